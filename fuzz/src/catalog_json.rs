@@ -5,7 +5,10 @@ use catalog::{Service, json};
 /// Reads `input` as a record, as a state and as a list of records.
 pub fn run(input: &[u8]) {
     check_record(&json::decode_service(input));
-    for records in [json::decode_state(input), json::decode_records(input)] {
+    for records in [
+        json::decode_state_records(input),
+        json::decode_records(input),
+    ] {
         match records {
             Ok(records) => records.iter().for_each(check_record),
             Err(error) => check_error(&error),

@@ -12,20 +12,20 @@ pub mod stand_in;
 pub mod stream;
 pub mod template;
 
-use memberlist::wire::{ClusterFilter, Message};
+use memberlist::wire::{ClusterNameFilter, Message};
 
 /// Name of the cluster in the seeds, which are recordings.
 pub const CLUSTER: &str = "lab";
 
 /// A strict member of [`CLUSTER`], a lenient one, and two of other clusters.
-pub fn filters() -> [ClusterFilter; 4] {
+pub fn filters() -> [ClusterNameFilter; 4] {
     [
         (CLUSTER, false),
         (CLUSTER, true),
         ("", false),
         ("other", true),
     ]
-    .map(|(name, accept_missing)| ClusterFilter {
+    .map(|(name, accept_missing)| ClusterNameFilter {
         name: name.to_owned(),
         accept_missing,
     })

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use arbitrary::Unstructured;
 use bytes::Bytes;
 use memberlist::node::{
-    Config, Event, LostMember, Member, Node, Profile, STREAM_USER_BYTES_MAX, StreamRequest,
-    TcpOutcome, Transmit,
+    Config, Event, LostMember, Member, MemberlistVariant, Node, STREAM_USER_MESSAGE_BYTES_MAX,
+    StreamRequest, TcpOutcome, Transmit,
 };
 use memberlist::sim::go_sidecar::check_datagram;
 use memberlist::wire::{Message, NodeState, StreamDecoder, StreamMessage, decode_packet};
@@ -65,7 +65,7 @@ fn config(switches: u8, seed: u64) -> Config {
         config.members_max = 4;
     }
     if on(3) {
-        config.profile = Profile::HashiCorp;
+        config.profile = MemberlistVariant::HashiCorp;
     }
     if on(4) {
         config.udp_buffer_size = 9000;
@@ -136,7 +136,7 @@ impl Bench {
                 let table = operation::table(join, &entries, state, &self.node);
                 self.check_our_side(join);
                 // The versions in the input may be incompatible.
-                let _ = self.node.merge(self.now, table, join);
+                let _ = self.node.merge_push_pull(self.now, table, join);
             }
             Operation::Pass { time } => {
                 self.pass(Duration::from_millis(u64::from(time).pow(2) / 2));
@@ -235,7 +235,7 @@ impl Bench {
                 // The target may also be another address that announces the node's own name.
                 StreamRequest::Ping { deadline, .. } => assert!(deadline > self.now),
                 StreamRequest::User { payload, .. } => {
-                    assert!(payload.len() <= STREAM_USER_BYTES_MAX);
+                    assert!(payload.len() <= STREAM_USER_MESSAGE_BYTES_MAX);
                 }
             }
         }
@@ -273,7 +273,7 @@ impl Bench {
         if let Err(problem) = check_datagram(&transmit.bytes, CLUSTER) {
             panic!("the fork would reject {:?}: {problem}", transmit.bytes);
         }
-        let decoded = decode_packet(&transmit.bytes, &config.cluster_filter());
+        let decoded = decode_packet(&transmit.bytes, &config.cluster_name_filter());
         assert_eq!(decoded.errors, []);
         for message in &decoded.messages {
             match message {
@@ -330,13 +330,14 @@ impl Bench {
 
     fn check_bounds(&self) {
         let (node, config) = (&self.node, self.node.config());
-        assert!(node.membership_queue_len() <= config.members_max);
-        assert!(node.user_queue_len() <= config.broadcasts_max);
+        assert!(node.queued_membership_message_count() <= config.members_max);
+        assert!(node.queued_user_broadcast_count() <= config.broadcasts_max);
         assert!(node.health_score() < config.awareness_max_multiplier);
         let late = node.counters().late_wakeups;
         assert_eq!(late, self.pauses, "there was no pause");
         let next = node.poll_timeout().expect("timers are armed");
-        let queued = node.membership_queue_len() + node.user_queue_len() > 0;
+        let queued =
+            node.queued_membership_message_count() + node.queued_user_broadcast_count() > 0;
         let is_alone = node.members().iter().all(|member| member.name == US);
         let longest = if queued && !is_alone {
             config.gossip_interval
@@ -350,11 +351,11 @@ impl Bench {
     fn check_our_side(&self, join: bool) {
         let mut ours = self.node.local_push_pull_state(join);
         assert!(ours.nodes.iter().all(|node| node.incarnation > 0));
-        let filter = self.node.config().cluster_filter();
+        let filter = self.node.config().cluster_name_filter();
         for node in &mut ours.nodes {
             if node.state == NodeState::Left {
                 // The fork has no such state; only peers of the other generation receive it.
-                assert_eq!(self.node.config().profile, Profile::HashiCorp);
+                assert_eq!(self.node.config().profile, MemberlistVariant::HashiCorp);
                 node.state = NodeState::Dead;
             }
         }
@@ -365,6 +366,6 @@ impl Bench {
         }
         let mut decoder = StreamDecoder::new(filter);
         assert!(decoder.feed(&stream).is_ok());
-        assert_eq!(decoder.skipped_entries(), 0);
+        assert_eq!(decoder.skipped_entry_count(), 0);
     }
 }

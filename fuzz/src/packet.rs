@@ -3,7 +3,7 @@
 use memberlist::sim::go_sidecar::check_datagram;
 use memberlist::wire::limits::{COMPOUND_PARTS_MAX, MESSAGES_AND_ERRORS_PER_PACKET_MAX};
 use memberlist::wire::{
-    ClusterFilter, Message, PacketBuilder, WireError, decode_packet, encode_message,
+    ClusterNameFilter, Message, PacketBuilder, WireError, decode_packet, encode_message,
 };
 
 use super::{filters, unwritable};
@@ -39,13 +39,13 @@ fn check_error(error: &WireError) {
 }
 
 /// Encodes messages as one datagram in every way, and decodes the result.
-fn reads_back(messages: &[&Message], filter: &ClusterFilter) {
+fn reads_back(messages: &[&Message], filter: &ClusterNameFilter) {
     let mut builder = PacketBuilder::new();
     for message in messages {
         assert!(builder.push(&encode_message(message, &filter.name)));
     }
     for (compress, crc) in [(false, false), (true, false), (true, true)] {
-        let datagram = builder.clone().finish(compress, crc);
+        let datagram = builder.clone().build_datagram(compress, crc);
         if let Err(problem) = check_datagram(&datagram, &filter.name) {
             panic!("the fork would reject {messages:?}: {problem}");
         }

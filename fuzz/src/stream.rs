@@ -3,7 +3,7 @@
 //! Input: a filter index, the number of cuts, two bytes for each cut, then the stream.
 
 use memberlist::wire::{
-    ClusterFilter, NodeState, StreamDecoder, StreamMessage, StreamProgress, WireError,
+    ClusterNameFilter, NodeState, StreamDecoder, StreamMessage, StreamProgress, WireError,
     encode_stream,
 };
 
@@ -54,7 +54,7 @@ pub fn run(input: &[u8]) {
     }
 }
 
-fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, filter: &ClusterFilter) -> Outcome {
+fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, filter: &ClusterNameFilter) -> Outcome {
     let mut decoder = StreamDecoder::new(filter.clone());
     let mut message = None;
     for piece in pieces {
@@ -68,14 +68,14 @@ fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, filter: &ClusterFilter) 
     }
     Outcome {
         message,
-        at_eof: decoder.finish_at_eof(),
-        skipped: decoder.skipped_entries(),
-        first_skipped: decoder.first_skipped_entry().cloned(),
+        at_eof: decoder.check_complete_at_eof(),
+        skipped: decoder.skipped_entry_count(),
+        first_skipped: decoder.first_skipped_entry_error().cloned(),
     }
 }
 
 /// Encodes the message in every way, and decodes the result.
-fn reads_back(message: &StreamMessage, filter: &ClusterFilter) {
+fn reads_back(message: &StreamMessage, filter: &ClusterNameFilter) {
     let mut expected = message.clone();
     if let StreamMessage::PushPull(table) = &mut expected {
         for node in &mut table.nodes {

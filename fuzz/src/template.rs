@@ -3,13 +3,14 @@
 //! Steps and output of a template are limited, not its time, so this target checks those limits.
 
 use gotemplate::{
-    Functions, OUTPUT_BYTES_MAX, ParameterType, Record, SOURCE_BYTES_MAX, Template, Time, Value,
+    Functions, OUTPUT_BYTES_MAX, ParameterType, Record, TEMPLATE_SOURCE_BYTES_MAX, Template, Time,
+    Value,
 };
 
 /// Parses `input` and executes it.
 pub fn run(input: &[u8]) {
     let source = String::from_utf8_lossy(input);
-    if source.len() > SOURCE_BYTES_MAX {
+    if source.len() > TEMPLATE_SOURCE_BYTES_MAX {
         return;
     }
     let functions = functions();
@@ -79,19 +80,19 @@ fn now() -> Value {
 fn functions() -> Functions<'static> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     Functions::new()
-        .with("now", &[], |_| Ok(now()))
-        .with("host", &[], |_| Ok("10.20.0.11".into()))
-        .with("container", &[], |_| Ok("node-a".into()))
-        .with("tcp", &[ParameterType::Int64], |arguments| {
+        .with_function("now", &[], |_| Ok(now()))
+        .with_function("host", &[], |_| Ok("10.20.0.11".into()))
+        .with_function("container", &[], |_| Ok("node-a".into()))
+        .with_function("tcp", &[ParameterType::Int64], |arguments| {
             Ok(arguments[0].clone())
         })
-        .with("udp", &[ParameterType::Int64], |_| Ok(Value::Int64(-1)))
-        .with("bindIP", &[], |_| Ok("192.168.168.168".into()))
-        .with("getMode", &[ParameterType::String], |_| Ok("http".into()))
-        .with("getPorts", &[ParameterType::String], |_| {
+        .with_function("udp", &[ParameterType::Int64], |_| Ok(Value::Int64(-1)))
+        .with_function("bindIP", &[], |_| Ok("192.168.168.168".into()))
+        .with_function("getMode", &[ParameterType::String], |_| Ok("http".into()))
+        .with_function("getPorts", &[ParameterType::String], |_| {
             Ok(Value::map([("10100", "32790".into())], "".into()))
         })
-        .with(
+        .with_function(
             "portFor",
             &[
                 ParameterType::String,
@@ -99,7 +100,7 @@ fn functions() -> Functions<'static> {
             ],
             |arguments| Ok(arguments[0].clone()),
         )
-        .with(
+        .with_function(
             "ipFor",
             &[
                 ParameterType::String,
@@ -107,7 +108,7 @@ fn functions() -> Functions<'static> {
             ],
             |_| Err("no such port".to_owned()),
         )
-        .with("sanitizeName", &[ParameterType::String], move |arguments| {
+        .with_function("sanitizeName", &[ParameterType::String], move |arguments| {
             Ok(text(&arguments[0]).to_lowercase().into())
         })
 }

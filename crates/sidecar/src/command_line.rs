@@ -11,14 +11,15 @@ use config::{AgentFlags, row::Variable, variables};
 use haproxy_api::settings::HaproxyApiFlags;
 use keys::token::{self, JoinToken, TokenError};
 use problem::Exit;
-use sys::text::suggest::Vocabulary;
+use sys::text::suggest::KnownWords;
 
 const ABOUT_TEXT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";
 
 static VERSION: LazyLock<String> = LazyLock::new(|| crate::VERSION.to_string());
 
-/// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description is one short line.
+/// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description
+/// is one short line.
 #[derive(Debug, Parser)]
 #[command(name = "sidecar", version = VERSION.as_str(), about = ABOUT_TEXT, long_about = None, after_help = EXIT_CODES_HELP)]
 pub struct Cli {
@@ -69,7 +70,7 @@ pub enum Command {
     Static {
         /// Action to run.
         #[command(subcommand)]
-        action: StaticAction,
+        action: StaticFileSubcommand,
     },
     /// Configure this host's HAProxy from an agent on another host.
     HaproxyApi(HaproxyApiFlags),
@@ -128,11 +129,11 @@ pub enum Command {
 
 /// Actions for static files.
 #[derive(Debug, Subcommand)]
-pub enum StaticAction {
+pub enum StaticFileSubcommand {
     /// Show the services and routes of a static file, or the line and column of its first error.
     ///
-    /// Reads the file and computes the routes as an agent with this environment would. The exit code is 1
-    /// if the file is invalid.
+    /// Reads the file and computes the routes as an agent with this environment would. The exit
+    /// code is 1 if the file is invalid.
     Check {
         /// Static file; default: the configured one (STATIC_CONFIG_FILE).
         file: Option<PathBuf>,
@@ -186,7 +187,7 @@ fn variable_name_in_argument(word: &str) -> Option<&str> {
         .chars()
         .all(|char| char.is_ascii_uppercase() || char == '_');
     let has_prefix = name.starts_with("SIDECAR_") || name.starts_with("HAPROXY_API_");
-    (variables::is_setting(name) || (is_name && has_prefix)).then_some(name)
+    (variables::is_setting_name(name) || (is_name && has_prefix)).then_some(name)
 }
 
 /// Returns a one-line error for an unknown flag or command, with a suggestion; `None` for other
@@ -241,7 +242,7 @@ fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> S
         _ => {
             let commands = command.get_subcommands();
             let commands = commands.filter(|command| !command.is_hide_set());
-            let names: Vocabulary<'_> = commands.map(clap::Command::get_name).collect();
+            let names: KnownWords<'_> = commands.map(clap::Command::get_name).collect();
             match names.closest(unknown) {
                 Some(meant) => format!("did you mean {meant}?"),
                 None => format!("`{path} --help` lists all commands"),
@@ -269,7 +270,7 @@ fn find_subcommand_path(words: impl Iterator<Item = OsString>) -> (String, clap:
 fn similar_setting(flag: &str) -> Option<&'static Variable> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
     let mut all = variables::VARIABLES.iter();
-    let names: Vocabulary<'_> = all.clone().map(|variable| short(variable.name)).collect();
+    let names: KnownWords<'_> = all.clone().map(|variable| short(variable.name)).collect();
     let meant = names.closest(flag)?;
     all.find(|variable| short(variable.name) == meant)
 }

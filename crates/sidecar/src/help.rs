@@ -17,7 +17,7 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
     ("Add and remove hosts", "invite join expel"),
 ];
 /// The space-separated commands that `--help` lists without a description.
-const NAME_ONLY_COMMANDS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
+const COMMANDS_WITHOUT_DESCRIPTION: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
 const NAME_ONLY_COMMANDS_PER_LINE: usize = 6;
 const NAME_COLUMN_WIDTH: usize = 10;
 
@@ -52,12 +52,12 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
         "{heading}Other commands{heading:#} (see `sidecar help COMMAND`):"
     );
     let is_built_in = |name: &&str| program.find_subcommand(name).is_some();
-    for names in Vec::from_iter(NAME_ONLY_COMMANDS.split(' ').filter(is_built_in))
+    for names in Vec::from_iter(COMMANDS_WITHOUT_DESCRIPTION.split(' ').filter(is_built_in))
         .chunks(NAME_ONLY_COMMANDS_PER_LINE)
     {
         let _ = writeln!(text, "  {literal}{}{literal:#}", names.join(", "));
     }
-    let missing = missing_commands(&program);
+    let missing = commands_not_in_this_build(&program);
     if !missing.is_empty() {
         let _ = writeln!(
             text,
@@ -73,7 +73,7 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
 }
 
 /// Returns the commands that the help would list but this build does not include.
-pub(crate) fn missing_commands(program: &Command) -> Vec<&'static str> {
+pub(crate) fn commands_not_in_this_build(program: &Command) -> Vec<&'static str> {
     listed_commands()
         .filter(|name| program.find_subcommand(name).is_none())
         .collect()
@@ -83,7 +83,7 @@ pub(crate) fn listed_commands() -> impl Iterator<Item = &'static str> {
     let groups = COMMAND_GROUPS
         .iter()
         .map(|(_, names)| *names)
-        .chain([NAME_ONLY_COMMANDS]);
+        .chain([COMMANDS_WITHOUT_DESCRIPTION]);
     groups.flat_map(|names| names.split(' '))
 }
 

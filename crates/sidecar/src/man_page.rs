@@ -48,7 +48,7 @@ pub fn render(mut program: Command) -> String {
     page.add_heading("SH", "OPTIONS");
     page.add_arguments(&program);
     page.add_heading("SH", "COMMANDS");
-    let missing = crate::help::missing_commands(&program).join(", ");
+    let missing = crate::help::commands_not_in_this_build(&program).join(", ");
     if !missing.is_empty() {
         page.add_text(&format!("This build lacks {missing}. The Debian package and the full archive for Linux have them."));
     }

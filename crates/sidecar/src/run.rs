@@ -6,7 +6,7 @@ use std::{env, net::SocketAddr, process::ExitCode};
 use clap::CommandFactory as _;
 use cli::{commands, keygen, static_check, terminal::Output};
 use config::LogFormat;
-use drivers::envoy::bootstrap::Bootstrap;
+use drivers::envoy::bootstrap::BootstrapConfig;
 #[cfg(target_os = "linux")]
 use drivers::worker;
 use haproxy_api::settings::HaproxyApiFlags;
@@ -14,7 +14,7 @@ use problem::{Error, Exit};
 use sys::process::{self, signals::Signals};
 
 use crate::{
-    command_line::{self, Cli, Command, StaticAction},
+    command_line::{self, Cli, Command, StaticFileSubcommand},
     man_page,
 };
 
@@ -24,7 +24,7 @@ pub fn main() -> ExitCode {
     // Run the stand-in command before building clap's parser. Each stand-in container runs that
     // command for a long time, and would otherwise keep the parser's memory.
     #[cfg(all(feature = "deploy", target_os = "linux"))]
-    if let Some(exit) = compose::stand_in::run(words()) {
+    if let Some(exit) = compose::stand_in::run_if_helper_subcommand(words()) {
         return exit;
     }
     if let Some(error) = command_line::env_var_as_argument_error(words()) {
@@ -58,7 +58,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         None => run_agent(cli)?,
         Some(Command::Client(command)) => {
             #[cfg(feature = "deploy")]
-            let advice = commands::workstation_advice;
+            let advice = commands::run_on_project_host_advice;
             #[cfg(not(feature = "deploy"))]
             let advice = || None;
             let running = commands::run(command, &cli.agent, Cli::command, advice, output);
@@ -70,13 +70,13 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             block_on(commands::print_config(&cli.agent, *json, output))??;
         }
         Some(Command::Keygen { bytes }) => {
-            output.write(&keygen::generate(*bytes)?)?;
-            output.write("\n")?;
+            output.write_unwrapped(&keygen::generate_gossip_key(*bytes)?)?;
+            output.write_unwrapped("\n")?;
         }
         Some(Command::Static { action }) => block_on(check_static_file(cli, action, output))??,
         Some(Command::HaproxyApi(flags)) => run_haproxy_api(flags.clone())?,
         Some(Command::EnvoyBootstrap { sotw, admin }) => {
-            output.json(&envoy_bootstrap_json(cli, *sotw, *admin)?)?;
+            output.write_json(&envoy_bootstrap_json(cli, *sotw, *admin)?)?;
         }
         #[cfg(feature = "demo")]
         Some(Command::Demo) => block_on(demo::run())??,
@@ -84,22 +84,22 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         Some(Command::Simulate(options)) => {
             let report = simulator::run(options, output.colours)?;
             if options.json {
-                output.write(&report)?;
+                output.write_unwrapped(&report)?;
             } else {
-                output.lines(report.lines())?;
+                output.write_lines(report.lines())?;
             }
         }
         #[cfg(target_os = "linux")]
         Some(Command::ProxyWorker { settings, succeed }) => {
             let settings = sys::json::decode(settings)?;
             let outcome = worker::run(&settings, *succeed, |level, format, logs| {
-                logging::start_with(level, format, move || logs.clone());
+                logging::start_with_output(level, format, move || logs.clone());
             });
             outcome.map_err(anyhow::Error::from_boxed)?;
         }
-        Some(Command::Variables) => output.lines(config::variables::help_text().lines())?,
-        Some(Command::ManPage) => output.write(&man_page::render(Cli::command()))?,
-        Some(Command::Version) => output.write(&Cli::command().render_version())?,
+        Some(Command::Variables) => output.write_lines(config::variables::help_text().lines())?,
+        Some(Command::ManPage) => output.write_unwrapped(&man_page::render(Cli::command()))?,
+        Some(Command::Version) => output.write_unwrapped(&Cli::command().render_version())?,
         #[cfg(feature = "demo")]
         Some(Command::SampleService {
             listen,
@@ -162,19 +162,19 @@ fn resolve_config(cli: &Cli) -> anyhow::Result<config::Config> {
 
 async fn check_static_file(
     cli: &Cli,
-    action: &StaticAction,
+    action: &StaticFileSubcommand,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let StaticAction::Check { file, json } = action;
+    let StaticFileSubcommand::Check { file, json } = action;
     let config = resolve_config(cli)?;
     let file = file.clone().unwrap_or_else(|| config.static_file.clone());
-    let outcome = static_check::preview_file(&config, file).await?;
+    let outcome = static_check::preview_static_file(&config, file).await?;
     if *json {
-        let printed = output.json(&static_check::outcome_to_json(&outcome)?);
+        let printed = output.write_json(&static_check::outcome_to_json(&outcome)?);
         outcome?;
         return Ok(printed?);
     }
-    Ok(output.lines(&commands::preview_lines(&outcome?, output))?)
+    Ok(output.write_lines(&commands::preview_lines(&outcome?, output))?)
 }
 
 fn envoy_bootstrap_json(
@@ -183,7 +183,7 @@ fn envoy_bootstrap_json(
     admin: Option<SocketAddr>,
 ) -> anyhow::Result<String> {
     let config = resolve_config(cli)?;
-    let bootstrap = Bootstrap {
+    let bootstrap = BootstrapConfig {
         node: config.node_name,
         cluster_name: config.cluster_name,
         port: config.envoy.grpc_port,
@@ -202,12 +202,12 @@ fn report_error(error: &anyhow::Error) -> Exit {
     };
     if error.exit != Exit::Ok {
         let mut errors = Output::stderr();
-        let _ = errors.lines([&cli::terminal::error_line(error, &errors)]);
+        let _ = errors.write_lines([&cli::terminal::error_line(error, &errors)]);
     }
     error.exit
 }
 
 /// Prints an error. If that fails, there is no other place to report it.
 fn print_error(text: &str) {
-    let _ = Output::stderr().lines(format!("sidecar: {text}").lines());
+    let _ = Output::stderr().write_lines(format!("sidecar: {text}").lines());
 }

@@ -3,7 +3,7 @@
 use clap::CommandFactory as _;
 use config::{
     ValueOrigin,
-    testing::{environment, resolve},
+    testing::{environment_map, try_config_from_variables},
     variables::AGENT_ADDRESS_VARIABLE,
 };
 use haproxy_api::settings::{HaproxyApiFlags, Settings};
@@ -13,7 +13,7 @@ use sys::release_fixtures;
 /// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable
 /// has no effect.
 fn agent_reads(name: &str) -> bool {
-    let Ok(config) = resolve(&[(name, "x")]) else {
+    let Ok(config) = try_config_from_variables(&[(name, "x")]) else {
         return true;
     };
     let origin = ValueOrigin::Variable(name.to_owned());
@@ -27,7 +27,7 @@ fn agent_reads(name: &str) -> bool {
 
 /// Returns the settings of `sidecar haproxy-api` as text; `None` if it rejects a value.
 fn companion_settings(variables: &[(&str, &str)]) -> Option<String> {
-    let settings = Settings::read(HaproxyApiFlags::default(), &environment(variables)).ok()?;
+    let settings = Settings::read(HaproxyApiFlags::default(), &environment_map(variables)).ok()?;
     let own = (
         settings.http_bind,
         settings.log_level,

@@ -19,7 +19,7 @@ use api::{
     api_tokens,
     http::{TlsFiles, TlsTerminator},
 };
-use config::{Config, Flags, LogFormat};
+use config::{Config, FlagValues, LogFormat};
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
     docker::{Encryption, EngineEndpoint, ping_engine},
@@ -38,7 +38,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 use serde_json::{Value, json};
-use sys::{lock, subprocess::command::SECRET_VARIABLES};
+use sys::{lock, subprocess::command::SECRET_ENV_VARS};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -240,7 +240,7 @@ async fn ask_kubernetes(access: ApiAccess) -> Result<(), String> {
         timeout: TIMEOUT,
         hold: None,
     };
-    let preview = kubernetes::preview(config, "n1", Resolver::default());
+    let preview = kubernetes::preview_discovery(config, "n1", Resolver::default());
     preview
         .await
         .map(drop)
@@ -280,7 +280,7 @@ async fn gossip_keys(dir: &Path, errors: &mut Errors) {
     for content in broken_documents(&stored) {
         fs::write(dir.join("keys"), &content).unwrap();
         errors.add(key_file::load_file(&dir.join("keys")).await);
-        fs::write(dir.join(state_files::KEYS_FILE), &content).unwrap();
+        fs::write(dir.join(state_files::GOSSIP_KEYS_FILE_NAME), &content).unwrap();
         errors.add(state_files::read_stored_keys(dir));
     }
 }
@@ -290,7 +290,7 @@ async fn engine_certificates(dir: &Path, errors: &mut Errors) {
     let certificates = Some(dir.to_owned());
     let url = format!("tcp://127.0.0.1:{port}");
     let endpoint =
-        EngineEndpoint::with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
+        EngineEndpoint::parse_with_encryption(&url, &Encryption::Tls { certificates }).unwrap();
     for content in broken_files() {
         for broken in ["ca.pem", "cert.pem", "key.pem"] {
             fs::write(dir.join("ca.pem"), pem("CERTIFICATE", CERTIFICATE)).unwrap();
@@ -416,13 +416,13 @@ async fn settings(dir: &Path, errors: &mut Errors) {
 async fn variables(_: &Path, errors: &mut Errors) {
     for content in broken_files() {
         let content = String::from_utf8_lossy(&content);
-        for name in SECRET_VARIABLES
+        for name in SECRET_ENV_VARS
             .iter()
             .copied()
             .chain(["SIDECAR_API_TLS_CERT"])
         {
             let variables = BTreeMap::from([(name.to_owned(), content.clone().into_owned())]);
-            let resolved = Config::resolve(&Flags::new(), &variables, "n1");
+            let resolved = Config::resolve(&FlagValues::new(), &variables, "n1");
             errors.add(resolved.map_err(|errors| format!("{errors:?}")));
         }
     }
@@ -463,7 +463,7 @@ async fn commands(dir: &Path, errors: &mut Errors) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_and_logs_contain_no_secret() {
-    logging::start_with(tracing::Level::TRACE, LogFormat::Text, || Log);
+    logging::start_with_output(tracing::Level::TRACE, LogFormat::Text, || Log);
     check("API certificate and key", api_certificate_and_key).await;
     check("API tokens", api_tokens).await;
     check("gossip keys", gossip_keys).await;

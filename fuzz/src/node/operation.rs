@@ -7,8 +7,8 @@ use arbitrary::Arbitrary;
 use bytes::Bytes;
 use memberlist::node::Node;
 use memberlist::wire::{
-    Ack, IndirectPing, Message, Nack, NodeState, PacketBuilder, Ping, PushNode, PushPull, RawIp,
-    ReplyAddress, Versions, encode_message,
+    Ack, IndirectPing, Message, Nack, NodeState, PacketBuilder, Ping, ProtocolVersions, PushPull,
+    PushPullEntry, RawIp, ReplyAddress, encode_message,
 };
 
 use super::{super::CLUSTER, US};
@@ -177,12 +177,12 @@ fn raw_address(id: u8, at: u8) -> RawIp {
     }
 }
 
-fn versions(choice: u8) -> Versions {
+fn versions(choice: u8) -> ProtocolVersions {
     match choice {
-        250.. => Versions([3, 5, 4, 0, 0, 0]),
-        240.. => Versions([1, 5, 2, 2, 5, 5]),
-        220.. => Versions([1, 2, 2, 0, 0, 0]),
-        _ => Versions::SUPPORTED,
+        250.. => ProtocolVersions([3, 5, 4, 0, 0, 0]),
+        240.. => ProtocolVersions([1, 5, 2, 2, 5, 5]),
+        220.. => ProtocolVersions([1, 2, 2, 0, 0, 0]),
+        _ => ProtocolVersions::SUPPORTED,
     }
 }
 
@@ -199,7 +199,7 @@ pub(super) fn datagram(messages: &[MessageTemplate], wrap: Wrap, node: &Node) ->
     for template in messages.iter().take(PARTS_MAX) {
         builder.push(&message(template, node));
     }
-    builder.finish(wrap.compress, wrap.crc)
+    builder.build_datagram(wrap.compress, wrap.crc)
 }
 
 fn message(template: &MessageTemplate, receiver: &Node) -> Vec<u8> {
@@ -312,7 +312,7 @@ fn number(out: &mut Vec<u8>, value: u32) {
 
 /// Returns the table of another member as decoded: no live entry has incarnation 0.
 pub(super) fn table(join: bool, entries: &[EntryTemplate], state: bool, node: &Node) -> PushPull {
-    let entry = |template: &EntryTemplate| PushNode {
+    let entry = |template: &EntryTemplate| PushPullEntry {
         name: name(template.node),
         addr: raw_address(template.node, template.at),
         port: 7946,
@@ -326,7 +326,7 @@ pub(super) fn table(join: bool, entries: &[EntryTemplate], state: bool, node: &N
         },
         versions: versions(template.versions),
     };
-    let readable = |node: &PushNode| {
+    let readable = |node: &PushPullEntry| {
         !node.name.is_empty() && (node.incarnation > 0 || node.state != NodeState::Alive)
     };
     let nodes = entries.iter().take(PARTS_MAX).map(entry).filter(readable);

@@ -9,46 +9,46 @@ const BOUNDS: &str = "\
 hosts | gossip/memberlist/src/node/config.rs members_max
 name of a host | gossip/memberlist/src/node/config.rs NAME_BYTES_MAX
 name of the cluster | gossip/memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX
-gossip keys | gossip/memberlist/src/wire/limits.rs KEYS_MAX
+gossip keys | gossip/memberlist/src/wire/limits.rs KEYRING_KEYS_MAX
 open invitations | gossip/keys/src/roster.rs INVITATIONS_MAX
 invited guests | gossip/keys/src/roster.rs GUESTS_MAX
-guests at one member | gossip/guest/src/server.rs CONNECTIONS_MAX
+guests at one member | gossip/guest/src/server.rs GUEST_CONNECTIONS_MAX
 expulsions | gossip/keys/src/roster.rs EXPULSIONS_MAX
-services with a [home](../guides/databases.md) | base/catalog/src/homes.rs HOMES_MAX
+services with a [home](../guides/databases.md) | base/catalog/src/homes.rs SERVICES_WITH_HOME_MAX
 record timestamp ahead of cluster time | base/catalog/src/state.rs FUTURE_CLOCK_SKEW_MAX
-age of a Go Sidecar's record | base/catalog/src/entry.rs RECORD_LIFESPAN
-the same while draining | base/catalog/src/entry.rs DRAINING_LIFESPAN
+age of a Go Sidecar's record | base/catalog/src/entry.rs UNREFRESHED_RECORD_LIFESPAN
+the same while draining | base/catalog/src/entry.rs DRAINING_RECORD_LIFESPAN
 age of a tombstone | base/catalog/src/entry.rs TOMBSTONE_LIFESPAN
-tombstones of one host | base/catalog/src/state.rs HOST_TOMBSTONES_MAX
-time since a host died or left | base/catalog/src/departed.rs DEPARTED_LIFESPAN
+tombstones of one host | base/catalog/src/state.rs TOMBSTONES_PER_HOST_MAX
+time since a host died or left | base/catalog/src/departed.rs DEPARTED_HOST_LIFESPAN
 hosts that died or left | base/catalog/src/departed.rs DEPARTED_HOSTS_MAX
-instances of a dead host | base/catalog/src/departed.rs INSTANCES_PER_HOST_MAX
-instances of one host | base/catalog/src/load.rs HOST_INSTANCES_MAX
-instance ports per host | base/catalog/src/load.rs HOST_PORTS_MAX
+instances of a dead host | base/catalog/src/departed.rs DEAD_HOST_INSTANCES_MAX
+instances of one host | base/catalog/src/load.rs LIVE_INSTANCES_PER_HOST_MAX
+instance ports per host | base/catalog/src/load.rs PORTS_PER_HOST_MAX
 name, image or other text | base/catalog/src/service.rs TEXT_FIELD_BYTES_MAX
-ports of an instance | base/catalog/src/service.rs INSTANCE_PORTS_MAX
-size of the static file | services/discovery/src/static_file.rs FILE_BYTES_MAX
-entries of the static file | services/discovery/src/static_file/schema.rs TARGETS_MAX
-static ports with another `Hostname` | base/catalog/src/load.rs HOST_PORTS_MAX
+ports of an instance | base/catalog/src/service.rs PORTS_PER_INSTANCE_MAX
+size of the static file | services/discovery/src/static_file.rs STATIC_FILE_BYTES_MAX
+entries of the static file | services/discovery/src/static_file/schema.rs STATIC_FILE_ENTRIES_MAX
+static ports with another `Hostname` | base/catalog/src/load.rs PORTS_PER_HOST_MAX
 argument of a static check | services/discovery/src/static_file/schema.rs CHECK_ARGS_BYTES_MAX
 value of a `HealthCheck…` label | services/discovery/src/docker/labels.rs CHECK_LABEL_BYTES_MAX
-header fields of a check | services/health/src/check/kinds.rs HEADERS_MAX
-response head of a check | base/net/src/http_client.rs HEAD_BYTES_MAX
-response body of a check | base/net/src/http_client.rs BODY_BYTES_MAX
-output of a check's command | base/sys/src/subprocess/command.rs OUTPUT_BYTES_MAX
-template size | base/gotemplate/src/lib.rs SOURCE_BYTES_MAX
-Docker's list of containers | base/docker/src/client.rs LISTING_BYTES_MAX
+header fields of a check | services/health/src/check/kinds.rs CONFIGURED_HTTP_HEADERS_MAX
+response head of a check | base/net/src/http_client.rs RESPONSE_HEAD_BYTES_MAX
+response body of a check | base/net/src/http_client.rs RESPONSE_BODY_BYTES_MAX
+output of a check's command | base/sys/src/subprocess/command.rs CAPTURED_OUTPUT_BYTES_MAX
+template size | base/gotemplate/src/lib.rs TEMPLATE_SOURCE_BYTES_MAX
+Docker's list of containers | base/docker/src/client.rs LIST_RESPONSE_BYTES_MAX
 labelled pods | services/discovery/src/kubernetes/store.rs OBJECTS_PER_KIND_MAX
 webhooks | app/api/src/webhooks/mod.rs LISTENERS_MAX
 clients, if [open files](#open-files) suffice | dataplane/proxy/src/builtin/limits/mod.rs connections_max
-HTTP header size | dataplane/proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
+HTTP header size | dataplane/proxy/src/builtin/http/mod.rs MESSAGE_HEAD_BYTES_MAX
 HTTP header fields | dataplane/proxy/src/builtin/http/head_error.rs HEADER_FIELDS_MAX
-streams of an HTTP/2 connection | dataplane/proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
+streams of an HTTP/2 connection | dataplane/proxy/src/builtin/http/h2/mod.rs STREAMS_PER_CONNECTION_MAX
 time to send request headers | dataplane/proxy/src/builtin/limits/mod.rs client_timeout
 idle time between requests | dataplane/proxy/src/builtin/limits/mod.rs idle_timeout
 pause of an upload after a successful response | dataplane/proxy/src/builtin/limits/mod.rs idle_timeout
 pause of an upload after any other response | dataplane/proxy/src/builtin/http/mod.rs LINGER_TOTAL_TIMEOUT
-the same over HTTP/2, after a status of 400 or more | dataplane/proxy/src/builtin/http/h2/client.rs UPLOAD_STOP_TIMEOUT
+the same over HTTP/2, after a status of 400 or more | dataplane/proxy/src/builtin/http/h2/client.rs UPLOAD_GRACE_AFTER_ERROR_STATUS
 queued access log lines | dataplane/proxy/src/builtin/access_log.rs QUEUED_LINES_MAX
 UDP session without a datagram | dataplane/proxy/src/builtin/udp.rs SESSION_IDLE_TIMEOUT
 the same after only one datagram | dataplane/proxy/src/builtin/udp.rs SINGLE_DATAGRAM_IDLE_TIMEOUT
@@ -56,32 +56,32 @@ datagrams waiting in a socket | dataplane/proxy/src/builtin/udp.rs SOCKET_BUFFER
 HAProxy, runtime mode: pools of each kind | dataplane/drivers/src/haproxy/settings.rs MAX
 HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
 HAProxy, classic mode: time for a command | dataplane/drivers/src/haproxy/command.rs COMMAND_TIMEOUT
-kernel: services | dataplane/drivers/src/kernel/tables.rs SERVICES_MAX
-kernel: endpoints | dataplane/drivers/src/kernel/tables.rs ENDPOINTS_MAX
+kernel: services | dataplane/drivers/src/kernel/tables.rs SERVICES_MAP_CAPACITY
+kernel: endpoints | dataplane/drivers/src/kernel/tables.rs ENDPOINTS_MAP_CAPACITY
 kernel: slots per service (sum of its weights in lowest terms) | dataplane/drivers/src/kernel/round_robin.rs SLOTS_PER_CYCLE_MAX
-connected Envoys | dataplane/drivers/src/envoy/server.rs STREAMS_MAX
-connections | app/api/src/http/limits.rs CONNECTIONS_MAX
-event streams | app/api/src/http/limits.rs WATCHERS_MAX
+connected Envoys | dataplane/drivers/src/envoy/server.rs XDS_STREAMS_MAX
+connections | app/api/src/http/limits.rs NON_STREAMING_CONNECTIONS_MAX
+event streams | app/api/src/http/limits.rs STREAMING_CLIENTS_MAX
 changes kept for streams and webhooks | app/api/src/http/v2/event_log.rs RETAINED_CHANGES_MAX
-request head | app/api/src/http/connection.rs BUFFER_BYTES_MAX
-request header fields | app/api/src/http/connection.rs HEADERS_MAX
-request body | app/api/src/http/request_body.rs BODY_BYTES_MAX
+request head | app/api/src/http/connection.rs CONNECTION_BUFFER_BYTES_MAX
+request header fields | app/api/src/http/connection.rs REQUEST_HEADERS_MAX
+request body | app/api/src/http/request_body.rs REQUEST_BODY_BYTES_MAX
 time to send headers, or between requests | app/api/src/http/connection.rs REQUEST_HEAD_TIMEOUT
 time that a client leaves a response unread | app/api/src/http/connection.rs WRITE_TIMEOUT
-tokens | app/api/src/api_tokens.rs TOKENS_MAX
+tokens | app/api/src/api_tokens.rs TOKENS_PER_FILE_MAX
 `wait` of a drain | app/api/src/http/commands.rs CONFIRMATION_WAIT_MAX
 `timeout` of a drain | app/api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | app/api/src/http/v2/wait.rs WAIT_TIMEOUT_MAX
 instances that `wait` tracks | app/api/src/http/v2/wait.rs INSTANCES_PER_WAIT_MAX
-document that a command reads | app/cli/src/api_client/agent.rs BODY_BYTES_MAX
-endpoints of the built-in proxy in `/metrics` | app/api/src/metrics/plane.rs ENDPOINTS_WITH_SERIES_MAX
-services in `/metrics` | app/api/src/metrics/outages.rs SERVICES_WITH_SERIES_MAX
+document that a command reads | app/cli/src/api_client/agent.rs RESPONSE_BODY_BYTES_MAX
+endpoints of the built-in proxy in `/metrics` | app/api/src/metrics/plane.rs ENDPOINTS_IN_METRICS_MAX
+services in `/metrics` | app/api/src/metrics/outages.rs SERVICES_IN_METRICS_MAX
 duration of a profile | app/api/src/http/profile.rs PROFILE_SECONDS_MAX
-events in the history | gossip/history/src/store.rs EVENTS_MAX
+events in the history | gossip/history/src/store.rs STORED_EVENTS_MAX
 UDP answer | dataplane/dns/src/answer.rs UDP_RESPONSE_BYTES_MAX
-long UDP answers to another host, per second | dataplane/dns/src/rate_limit.rs RESPONSE_BYTES_PER_SECOND
+long UDP answers to another host, per second | dataplane/dns/src/rate_limit.rs BYTES_PER_SECOND_PER_CLIENT_MAX
 records in an answer | dataplane/dns/src/answer.rs ANSWER_RECORDS_MAX
-TCP connections | dataplane/dns/src/streams.rs CONNECTIONS_MAX
+TCP connections | dataplane/dns/src/streams.rs TCP_CONNECTIONS_MAX
 name of a service | dataplane/dns/src/names.rs LABEL_BYTES_MAX
 ";
 

@@ -11,11 +11,11 @@ use catalog::LocalHost;
 use cluster_state::status::ClusterStatus;
 use config::{
     Config,
-    advertise::{AddressSelector, no_address_problem},
+    advertise::{AddressSelector, no_advertisable_address_problem},
 };
 use net::{
-    advertise::{AdvertisedAddress, SelectionRule},
-    interfaces::{Reachability, interfaces, reachability},
+    advertise::{AddressSelectionRule, AdvertisedAddress},
+    interfaces::{InterfaceReachability, interfaces, reachability},
 };
 use problem::Reporter;
 use tokio::sync::watch;
@@ -40,9 +40,9 @@ pub(super) fn initial_local_host(config: &Config, advertised: IpAddr) -> LocalHo
 /// Returns the addresses of bridges inside this host, such as Docker's.
 fn bridge_addresses() -> BTreeSet<IpAddr> {
     let interfaces = interfaces();
-    let inner = interfaces
-        .iter()
-        .filter(|interface| reachability(interface, &interfaces) == Reachability::HostOnly);
+    let inner = interfaces.iter().filter(|interface| {
+        reachability(interface, &interfaces) == InterfaceReachability::HostOnly
+    });
     inner
         .flat_map(|interface| interface.addresses.iter().copied())
         .collect()
@@ -83,15 +83,15 @@ impl Agent {
         // serves its own host at 127.0.0.1.
         let mut reporter = Reporter::default();
         reporter.set(
-            (advertised.rule == SelectionRule::Nothing)
-                .then(|| no_address_problem().into_warning()),
+            (advertised.rule == AddressSelectionRule::LoopbackFallback)
+                .then(|| no_advertisable_address_problem().into_warning()),
         );
         let bound = gossip.local_addr();
         selector.is_v4_only = bound.is_ipv4();
         let (advertise_tx, status_tx) =
             (self.advertise_tx.clone(), self.statuses.cluster_tx.clone());
         let host_tx = self.host_tx.clone();
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             let mut candidate = None;
             loop {
                 tokio::time::sleep(INTERFACE_CHECK_INTERVAL).await;
@@ -103,8 +103,8 @@ impl Agent {
                     continue;
                 }
                 let current = *advertise_tx.borrow();
-                let chosen = selector.choose(Some(current)).await;
-                if chosen.ip == current || chosen.rule == SelectionRule::Nothing {
+                let chosen = selector.select_address(Some(current)).await;
+                if chosen.ip == current || chosen.rule == AddressSelectionRule::LoopbackFallback {
                     candidate = None;
                     continue;
                 }
@@ -119,7 +119,7 @@ impl Agent {
                 );
                 reporter.set(None);
                 publish_address(&status_tx, &chosen, bound.port());
-                gossip.set_advertise(chosen.ip).await;
+                gossip.set_advertised_ip(chosen.ip).await;
                 advertise_tx.send_replace(chosen.ip);
                 host_tx.send_modify(|host| host.address = Some(chosen.ip));
             }

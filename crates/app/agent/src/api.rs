@@ -21,12 +21,12 @@ use ::api::{
 };
 use catalog::Change;
 use cluster_state::readiness;
-use history::collect::ClusterHistory;
+use history::collect::ClusterHistoryReader;
 use keys::store::KeyStore;
-use net::{agent_port::AgentPort, api_beacon, bind_address::reachable_ip};
+use net::{agent_port::AgentPort, api_beacon, bind_address::reachable_ip_for_bound};
 use problem::Reporter;
-use proxy::plane::Reports;
-use routes::View;
+use proxy::plane::PlaneReports;
+use routes::RoutingView;
 use sys::{files::state_file::StateDirectory, journal::Cursor};
 use tokio::{
     net::TcpListener,
@@ -34,7 +34,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use traffic::ClusterTraffic;
+use traffic::ClusterTrafficCollector;
 
 use super::{Agent, join_state::JoinState, writer::WriterHandle};
 
@@ -44,15 +44,15 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Everything that the API needs from other components: its data sources, and the channels on which
 /// it sends commands.
 pub(super) struct ApiDependencies {
-    pub(super) views_rx: watch::Receiver<Arc<View>>,
+    pub(super) views_rx: watch::Receiver<Arc<RoutingView>>,
     pub(super) gossip: memberlist::Handle,
     pub(super) plane: ::api::schema::DataPlaneInfo,
-    pub(super) reports: Reports,
+    pub(super) reports: PlaneReports,
     pub(super) dns: Option<Arc<dns::SharedDnsStatus>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
     pub(super) changes: Cursor<Change>,
-    pub(super) history: ClusterHistory,
-    pub(super) traffic: ClusterTraffic,
+    pub(super) history: ClusterHistoryReader,
+    pub(super) traffic: ClusterTrafficCollector,
     pub(super) inventories: cluster_state::inventories::InventoryReader,
     pub(super) problems: Arc<::api::cluster_problems::ClusterProblemCollector>,
     pub(super) keys: Option<Arc<KeyStore>>,
@@ -68,7 +68,7 @@ impl Agent {
     /// apply new routes, a stale catalog, or a cluster that rejects this host.
     pub(super) fn start_readiness_publisher(
         &self,
-        views_rx: &watch::Receiver<Arc<View>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         are_routes_applied_rx: watch::Receiver<bool>,
         is_current_rx: watch::Receiver<bool>,
         is_excluded_rx: watch::Receiver<bool>,
@@ -81,7 +81,7 @@ impl Agent {
             is_excluded_rx,
             pending_tx,
         );
-        self.spawn(publish);
+        self.spawn_until_shutdown(publish);
         pending_rx
     }
 
@@ -95,9 +95,9 @@ impl Agent {
             started: SystemTime::now(),
             version: self.version,
         });
-        if let Some(receiver) = &self.config.stats {
+        if let Some(receiver) = &self.config.statsd_server {
             let (name, resolver) = (self.config.node_name.clone(), self.resolver.clone());
-            self.spawn(statsd::run(
+            self.spawn_until_shutdown(statsd::send_reports_forever(
                 receiver.clone(),
                 name,
                 metrics.clone(),
@@ -127,10 +127,14 @@ impl Agent {
         let gossip = inputs.gossip;
         let hosts = Arc::new(HostListCache::new(
             inputs.views_rx.clone(),
-            gossip.members_changed(),
+            gossip.watch_members(),
         ));
         let event_log = Arc::new(EventLog::starting_now());
-        self.spawn(event_log.clone().run(inputs.changes));
+        self.spawn_until_shutdown(
+            event_log
+                .clone()
+                .record_changes_and_wake_clients(inputs.changes),
+        );
         let api = Api {
             views_rx: inputs.views_rx,
             local: status,
@@ -152,7 +156,7 @@ impl Agent {
             engine: self.docker_settings(),
             page: Arc::new(http::WebUi::load(config.api.ui_directory.as_deref())),
             profiler: config.api.profiler.then(http::ProfilerLock::default),
-            settings: config::print::settings_response(config).into(),
+            settings: config::print::settings_response_json(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
             role: ProcessRole::Member(Box::new(AgentCommandChannels {
                 drain_tx: inputs.writer.drain_tx,
@@ -208,20 +212,20 @@ impl Agent {
         // join line. On a host that is configured through environment variables, the API stays
         // open, because scripts may rely on it.
         AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
-            .with_closed_to_public(self.config.has_stored_line)
+            .with_closed_to_public(self.config.has_stored_join_line)
     }
 
     fn start_tls_reloader(&self) -> Option<TlsTerminator> {
         let files = self.config.api.tls.clone()?;
         let (tls, reloader) = TlsTerminator::new();
-        self.spawn(reloader.watch_files(files, self.reloads_tx.subscribe()));
+        self.spawn_until_shutdown(reloader.watch_files(files, self.reloads_tx.subscribe()));
         Some(tls)
     }
 
     /// Starts the task that serves the API. The task cancels `api_logged` once it has logged either
     /// the web UI's URL or the reason why the port cannot be bound yet.
     fn start_http(&self, api: Api, api_logged: CancellationToken) {
-        self.spawn(http::poll_status(api.clone()));
+        self.spawn_until_shutdown(http::poll_status(api.clone()));
         let (address, entrance) = (self.config.http_bind, self.api_loopback_alias().address);
         let page_url = web_ui_url(address, self.advertised_ip(), api.tls.is_some());
         let shutdown = self.shutdown.clone();
@@ -238,7 +242,7 @@ impl Agent {
                 // connections to the API are then refused, and the data planes report that.
                 Err(error) => debug!(%entrance, %error, "no second listener of the API"),
             }
-            let beacon = api_beacon::publish(address);
+            let beacon = api_beacon::publish_api_address(address);
             info!("the web UI and the API are at {page_url}");
             api_logged.cancel();
             let ends = shutdown.clone();
@@ -257,7 +261,7 @@ impl Agent {
 /// Returns the web UI's URL. If the API is bound to all addresses, the URL uses the advertised one,
 /// provided that the API listens on it.
 fn web_ui_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
-    let ip = reachable_ip(bound.ip(), advertised);
+    let ip = reachable_ip_for_bound(bound.ip(), advertised);
     let scheme = if is_encrypted { "https" } else { "http" };
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
 }
@@ -270,7 +274,7 @@ async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpLis
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
             Err(error) if !api_logged.is_cancelled() => {
-                let explain = move || AgentPort::Api.bind_problem(address, &error);
+                let explain = move || AgentPort::Api.bind_failure_problem(address, &error);
                 reporter.set(sys::task::spawn_blocking(explain).await);
                 api_logged.cancel();
             }

@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use catalog::Protocol;
 use net::api_alias::ApiAlias;
-use routes::{Endpoint, PortMap, Route, Routes, View};
+use routes::{Endpoint, PortMap, Route, Routes, RoutingView};
 use tokio::sync::watch;
 
 use super::Agent;
@@ -22,24 +22,24 @@ impl Agent {
     /// In the rewritten routes, the address of this agent's API is replaced by its loopback alias.
     pub(super) fn start_api_route_rewriter(
         &self,
-        views_rx: &watch::Receiver<Arc<View>>,
-    ) -> watch::Receiver<Arc<View>> {
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
+    ) -> watch::Receiver<Arc<RoutingView>> {
         let (api_alias, mut views_rx) = (self.api_loopback_alias(), views_rx.clone());
-        let first = View::empty(&self.config.node_name, &self.config.cluster_name);
+        let first = RoutingView::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             // Successive views often share the same `Arc` of routes. Rewrite the routes only when a
             // view has a different one.
             let (mut seen, mut routes) = (Arc::default(), Arc::default());
             views_rx.mark_changed();
             while views_rx.changed().await.is_ok() {
-                let view = View::clone(&views_rx.borrow_and_update());
+                let view = RoutingView::clone(&views_rx.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view.routes) {
                     seen = view.routes.clone();
                     routes = Arc::new(routes_with_api_alias(&seen, api_alias));
                 }
                 let routes = routes.clone();
-                diverted_tx.send_replace(Arc::new(View { routes, ..view }));
+                diverted_tx.send_replace(Arc::new(RoutingView { routes, ..view }));
             }
         });
         diverted_rx
@@ -49,7 +49,7 @@ impl Agent {
 /// Returns the routes with every address of the API replaced by the loopback address for data
 /// planes.
 fn routes_with_api_alias(routes: &Routes, api_alias: ApiAlias) -> Routes {
-    let is_api = api_alias.api_matcher(routes.host);
+    let is_api = api_alias.reaches_api_predicate(routes.host);
     // Never rewrite an address that lies in a container's own network namespace. Even if it equals
     // the API's address, it refers to that container.
     let namespaces = &routes.tunnels.namespaces;

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use ::api::cluster_problems::{ClusterProblemCollector, ProblemsQuery};
-use routes::View;
+use routes::RoutingView;
 use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
 
-use super::{Agent, gossip::Gossip};
+use super::{Agent, gossip::RunningGossip};
 
 impl Agent {
     pub(super) async fn start_problem_collector(
         &self,
         directory: StateDirectory,
-        gossip: &Gossip,
-        views_rx: &watch::Receiver<Arc<View>>,
+        gossip: &RunningGossip,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> Arc<ClusterProblemCollector> {
-        let reader = ClusterProblemCollector::load(
+        let reader = ClusterProblemCollector::with_saved_deploy_records(
             gossip.handle.clone(),
             views_rx.clone(),
             self.docker_settings(),
@@ -24,9 +24,9 @@ impl Agent {
         );
         let reader = Arc::new(reader.await);
         let following = reader.clone();
-        self.spawn(async move { following.deploys.follow_exits().await });
+        self.spawn_until_shutdown(async move { following.deploys.watch_container_exits().await });
         let handler_collector = reader.clone();
-        let handler = self.blocking_handler(async move |query: ProblemsQuery| {
+        let handler = self.to_blocking_query_handler(async move |query: ProblemsQuery| {
             Some(handler_collector.local_report(&query).await)
         });
         gossip.responder.add_handler(handler);

@@ -11,17 +11,17 @@ use api::schema;
 use drivers::worker;
 use drivers::{
     envoy::{self, EnvoyPlane},
-    kinds::{BuiltinPorts, DataPlaneKind, DataPlaneSetup},
+    kinds::{BuiltinProxyPorts, DataPlaneKind, DataPlaneSetup},
     takeover::{self, DataPlaneTakeover, FallbackPlane},
 };
-use keys::key_file::GossipKeys;
+use keys::key_file::GossipKeySource;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
 use problem::Problem;
 use proxy::{
     builtin,
     plane::{Plane, PlaneRunner, PreviousProxy},
 };
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -36,7 +36,7 @@ impl Agent {
     /// Starts the configured data plane, and the xDS server beside it.
     pub(super) fn start_data_planes(
         &self,
-        views_rx: &watch::Receiver<Arc<View>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         state_directory: Option<&Path>,
     ) -> (PlaneRunner, schema::DataPlaneInfo) {
         let planes = PlaneRunner {
@@ -46,16 +46,18 @@ impl Agent {
         };
         let kind = self.config.proxy;
         let mut others = planes.clone();
-        if kind.builtin_ports() == BuiltinPorts::Fallback {
-            let (delayed, forward) = takeover::delay_routes_for_builtin_proxy(&planes);
+        if kind.builtin_ports() == BuiltinProxyPorts::Fallback {
+            let (delayed, forward) = takeover::hold_routes_until_builtin_applies(&planes);
             others = delayed;
-            self.spawn(forward);
+            self.spawn_until_shutdown(forward);
         }
         let (predecessor_tx, predecessor_rx) = watch::channel(PreviousProxy::Absent);
         let bind_ip =
             (kind != DataPlaneKind::None).then(|| self.start_external_data_plane(kind, &others));
         match bind_ip {
-            Some(bind) => self.spawn(drivers::closed_ports::run(planes.clone(), bind)),
+            Some(bind) => {
+                self.spawn_until_shutdown(drivers::closed_ports::run(planes.clone(), bind));
+            }
             None => info!("no data plane: SIDECAR_PROXY is none"),
         }
         let stand_ins = state_directory.map(|directory| directory.join(STAND_INS_DIR));
@@ -72,7 +74,7 @@ impl Agent {
                 predecessor_rx,
             );
         }
-        self.spawn(super::stand_ins::watch_name_routing_faults(
+        self.spawn_until_shutdown(super::stand_ins::watch_name_routing_faults(
             self.host_tx.subscribe(),
             planes.clone(),
         ));
@@ -106,7 +108,7 @@ impl Agent {
             tasks: &self.tasks,
             bind,
             gossip_port: config.gossip_bind.port(),
-            reserved_ports: self.agent_ports(),
+            reserved_ports: self.reserved_agent_ports(),
             control_group: config.control_group.clone(),
             haproxy: config.haproxy.clone(),
             envoy_admin: envoy::AdminClient::new(
@@ -121,7 +123,7 @@ impl Agent {
     /// keys needs it to accept tunnels from other hosts.
     fn needs_builtin_proxy(&self) -> bool {
         self.config.proxy != DataPlaneKind::None
-            || self.config.gossip_security.keys != GossipKeys::None
+            || self.config.gossip_security.keys != GossipKeySource::None
     }
 
     fn start_builtin_proxy(
@@ -131,9 +133,9 @@ impl Agent {
         planes: &PlaneRunner,
         predecessor_rx: watch::Receiver<PreviousProxy>,
     ) {
-        let builtin = self.builtin_plane(bind, stand_in_directory);
+        let builtin = self.create_builtin_proxy(bind, stand_in_directory);
         match self.config.proxy.builtin_ports() {
-            BuiltinPorts::All => sys::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
+            BuiltinProxyPorts::All => sys::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
             share => {
                 let fallback = FallbackPlane::new(
                     builtin,
@@ -173,12 +175,12 @@ impl Agent {
 
     /// Creates the built-in proxy. On Linux it runs in a separate process that outlives the agent;
     /// on other systems it runs inside the agent.
-    fn builtin_plane(
+    fn create_builtin_proxy(
         &self,
         bind: IpAddr,
         stand_in_directory: Option<PathBuf>,
     ) -> impl Plane + use<> {
-        let options = builtin::BuiltinOptions {
+        let options = builtin::BuiltinProxyOptions {
             limits: builtin::ProxyLimits {
                 response_timeout: self.config.proxy_response_timeout,
                 ..builtin::ProxyLimits::default()
@@ -199,12 +201,16 @@ impl Agent {
                 log_format: config.log_format,
                 threads: config.proxy_threads,
                 open_files: sys::process::descriptors::open_files_limit(),
-                can_steer: self.host_tx.borrow().can_steer,
-                can_detach: drivers::kernel::can_detach(),
+                can_steer: self.host_tx.borrow().can_steer_connections,
+                can_detach: drivers::kernel::can_detach_programs(),
                 follows_exclusions: true,
                 options,
             };
-            worker::WorkerPlane::new(settings, logging::write_line, self.shutdown.clone())
+            worker::WorkerPlane::new(
+                settings,
+                logging::write_preformatted_line,
+                self.shutdown.clone(),
+            )
         };
         #[cfg(not(target_os = "linux"))]
         let plane = builtin::BuiltinPlane::new(&options, bind, None);
@@ -223,9 +229,9 @@ impl Agent {
         let gossip_port = self.config.gossip_bind.port();
         let ready = self.proxy_ready.clone();
         #[cfg(target_os = "linux")]
-        if let Some(rules) = takeover::LegacyRules::find(gossip_port) {
+        if let Some(rules) = takeover::LegacyNatTable::find(gossip_port) {
             let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
-            self.spawn(rules.drain_and_remove(views_rx, ready.clone(), leaving));
+            self.spawn_until_shutdown(rules.drain_and_remove(views_rx, ready.clone(), leaving));
         }
         let proxy_takeover = DataPlaneTakeover {
             kind: self.config.proxy,
@@ -237,10 +243,11 @@ impl Agent {
             ready,
         };
         #[cfg(target_os = "linux")]
-        let predecessor = worker::find_predecessor(gossip_port, self.needs_builtin_proxy());
+        let predecessor =
+            worker::find_or_stop_previous_worker(gossip_port, self.needs_builtin_proxy());
         #[cfg(not(target_os = "linux"))]
         let predecessor = std::future::ready(PreviousProxy::Absent);
-        self.spawn(proxy_takeover.run(predecessor));
+        self.spawn_until_shutdown(proxy_takeover.run(predecessor));
     }
 
     /// Returns the IP address at which to serve the services, and adds it to this host if
@@ -251,7 +258,7 @@ impl Agent {
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
         let (bind, problem) = if is_seed && !bind_address::host_has_address(wanted) {
-            let problem = bind_address::add_failed_problem(
+            let problem = bind_address::cannot_add_address_problem(
                 wanted,
                 "a seed has this address, so it belongs to another host",
             );
@@ -262,10 +269,10 @@ impl Agent {
                 Some(problem.fix(remedy).with_command("")),
             )
         } else {
-            bind_address::prepare_for_data_plane(wanted, plane)
+            bind_address::prepare_bind_address(wanted, plane)
         };
         self.publish_bind_address(bind);
-        self.spawn(bind_address::keep_assigned(bind, problem));
+        self.spawn_until_shutdown(bind_address::keep_bind_address_assigned(bind, problem));
         bind
     }
 
@@ -276,22 +283,24 @@ impl Agent {
             host.bind = Some(bind);
             #[cfg(target_os = "linux")]
             {
-                host.can_redirect = proxy::nft::can_redirect(bind, self.config.gossip_bind.port());
-                host.can_steer = host.address != Some(bind) && proxy::steering::can_steer(bind);
+                host.can_redirect_ports =
+                    proxy::nft::can_redirect(bind, self.config.gossip_bind.port());
+                host.can_steer_connections =
+                    host.address != Some(bind) && proxy::steering::can_steer(bind);
             }
-            host.agent_ports = self.agent_ports();
+            host.agent_ports = self.reserved_agent_ports();
             host.agent_ports.extend(
                 self.config
                     .envoy
                     .use_grpc_api
                     .then_some(self.config.envoy.grpc_port),
             );
-            host.has_other_proxy = self.config.proxy.builtin_ports() == BuiltinPorts::Fallback;
+            host.has_other_proxy = self.config.proxy.builtin_ports() == BuiltinProxyPorts::Fallback;
         });
     }
 
     /// Ports of the agent itself, which are reserved and cannot be service ports.
-    pub(super) fn agent_ports(&self) -> Vec<u16> {
+    pub(super) fn reserved_agent_ports(&self) -> Vec<u16> {
         let config = &self.config;
         let own = [
             Some(config.http_bind),

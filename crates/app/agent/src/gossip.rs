@@ -6,9 +6,9 @@ use std::sync::Arc;
 use cluster_state::{
     attachment_state::Attachment,
     data_homes::machine_copy::MachineCopyQuery,
-    detached::{ReachProber, change_feed::ChangeFeed, follower::Follower},
+    detached::{ReachProber, change_feed::ChangeFeed, follower::CatalogFollower},
     gossip_delegate::CatalogDelegate,
-    join::{Joiner, KeyRenewal, known_members::KnownMembers},
+    join::{KeyRenewal, SeedJoiner, known_members::KnownMembers},
     member_meta::{self, MemberMeta, TunnelMode},
     peer_query::QueryResponder,
     reachability::{self, broken_paths, problems},
@@ -22,7 +22,7 @@ use keys::{
 };
 use memberlist::StartError;
 use net::{advertise::AdvertisedAddress, agent_port::AgentPort};
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
 
 use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StoredState};
@@ -32,7 +32,7 @@ use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::Stor
 const AGENT_CONNECTION_QUEUE_DEPTH: usize = 256;
 
 /// The running gossip node, before its events are handed to the catalog writer.
-pub(super) struct Gossip {
+pub(super) struct RunningGossip {
     pub(super) handle: memberlist::Handle,
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) suspend_detector: Arc<SuspendDetector>,
@@ -54,8 +54,8 @@ impl Agent {
         advertised: &AdvertisedAddress,
         selector: AddressSelector,
         stored: &StoredState,
-        views_rx: &watch::Receiver<Arc<View>>,
-    ) -> anyhow::Result<(Gossip, mpsc::Receiver<IncomingGuest>)> {
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
+    ) -> anyhow::Result<(RunningGossip, mpsc::Receiver<IncomingGuest>)> {
         let awake = Arc::new(SuspendDetector::new());
         let responder = Arc::new(QueryResponder::default());
         let feed = Arc::new(ChangeFeed::new(views_rx.clone()));
@@ -65,7 +65,7 @@ impl Agent {
             suspend_detector: awake.clone(),
             responder: responder.clone(),
         };
-        let keys = self.open_keys(stored.directory.clone()).await?;
+        let keys = self.load_host_keys(stored.directory.clone()).await?;
         let config = self
             .gossip_config(advertised, keys.as_ref(), &stored.members)
             .await?;
@@ -75,7 +75,7 @@ impl Agent {
             .await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
-                anyhow::Error::from(AgentPort::Gossip.bind_problem(*addr, source))
+                anyhow::Error::from(AgentPort::Gossip.bind_failure_problem(*addr, source))
             }
             StartError::Config(_) => error.into(),
         })?;
@@ -90,7 +90,7 @@ impl Agent {
         }
         let status_tx = &self.statuses.cluster_tx;
         let own = self.config.node_name.clone();
-        self.spawn(problems::report_connectivity_problems(
+        self.spawn_until_shutdown(problems::report_connectivity_problems(
             own,
             status_tx.subscribe(),
         ));
@@ -100,7 +100,7 @@ impl Agent {
         let tester = reachability::query_handler(handle.clone(), unreached_tx, views_rx.clone());
         responder.add_handler(tester);
         feed.start(handle.clone());
-        self.spawn(broken_paths::watch_broken_paths(
+        self.spawn_until_shutdown(broken_paths::watch_broken_paths(
             handle.clone(),
             unreached_rx,
             status_tx.clone(),
@@ -110,7 +110,7 @@ impl Agent {
         if let Some(keys) = &keys {
             self.start_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
         }
-        let gossip = Gossip {
+        let gossip = RunningGossip {
             handle,
             events_rx,
             suspend_detector: awake,
@@ -193,7 +193,7 @@ impl Agent {
     pub(super) fn start_reachability_probes(
         &self,
         gossip: &memberlist::Handle,
-        views_rx: &watch::Receiver<Arc<View>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         commands_tx: &mpsc::Sender<WriterCommand>,
         keys: Option<Arc<KeyStore>>,
     ) -> watch::Receiver<bool> {
@@ -201,7 +201,7 @@ impl Agent {
         let (is_current_tx, is_current_rx) = watch::channel(true);
         let (unreaching_tx, unreaching_rx) = watch::channel(Vec::new());
         if let Some(keys) = &keys {
-            keys.watch_attachment(attachment_rx.clone());
+            keys.set_attachment_receiver(attachment_rx.clone());
         }
         let prober = ReachProber {
             gossip: gossip.clone(),
@@ -212,8 +212,8 @@ impl Agent {
             unreaching_tx,
             is_current_rx: is_current_rx.clone(),
         };
-        self.spawn(prober.run());
-        let follower = Follower {
+        self.spawn_until_shutdown(prober.run());
+        let follower = CatalogFollower {
             attachment_rx,
             unreaching_rx,
             gossip: gossip.clone(),
@@ -223,11 +223,11 @@ impl Agent {
             keys: keys.map(|keys| Box::new(SeedKeyFetcher(keys)) as Box<dyn KeyRenewal>),
             is_current_tx,
         };
-        self.spawn(follower.run());
+        self.spawn_until_shutdown(follower.run());
         is_current_rx
     }
 
-    pub(super) fn start_join(
+    pub(super) fn start_joining_cluster(
         &self,
         gossip: memberlist::Handle,
         commands_tx: mpsc::Sender<WriterCommand>,
@@ -235,7 +235,7 @@ impl Agent {
         members: KnownMembers,
     ) {
         let timeout_tx = commands_tx.clone();
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             tokio::time::sleep(FIRST_JOIN_TIMEOUT).await;
             // If joining takes too long, let the catalog writer proceed as if this host had joined.
             // The writer ignores the second `Joined` that is sent when the join does finish.
@@ -249,8 +249,8 @@ impl Agent {
             // Sending fails only after the catalog writer has stopped, which ends the agent anyway.
             let _ = commands_tx.send(WriterCommand::Joined).await;
         };
-        let joiner = Joiner::new(
-            self.config.join_settings(),
+        let joiner = SeedJoiner::new(
+            self.config.seed_join_settings(),
             gossip,
             self.advertise_tx.subscribe(),
             self.resolver.clone(),

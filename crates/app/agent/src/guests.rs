@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use guest::GuestServer;
 use keys::{guest_connection::IncomingGuest, store::KeyStore};
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
-use traffic::HostTraffic;
+use traffic::HostTrafficHandle;
 
 use super::Agent;
 
@@ -19,8 +19,8 @@ impl Agent {
         keys: Option<Arc<KeyStore>>,
         gossip: &memberlist::Handle,
         guests_rx: mpsc::Receiver<IncomingGuest>,
-        (views_rx, is_current_rx): (watch::Receiver<Arc<View>>, watch::Receiver<bool>),
-        traffic: &HostTraffic,
+        (views_rx, is_current_rx): (watch::Receiver<Arc<RoutingView>>, watch::Receiver<bool>),
+        traffic: &HostTrafficHandle,
     ) {
         let Some(store) = keys else { return };
         let server = GuestServer {
@@ -30,6 +30,6 @@ impl Agent {
             is_current_rx,
             traffic: traffic.clone(),
         };
-        self.spawn(server.run(guests_rx));
+        self.spawn_until_shutdown(server.run(guests_rx));
     }
 }

@@ -6,16 +6,16 @@ use catalog::Change;
 use cluster_state::state_machine::MemberChange;
 use history::{
     Recorder,
-    collect::{self, ClusterHistory},
+    collect::{self, ClusterHistoryReader},
 };
-use routes::View;
+use routes::RoutingView;
 use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, SharedJournal},
 };
 use tokio::sync::watch;
 
-use super::{Agent, gossip::Gossip};
+use super::{Agent, gossip::RunningGossip};
 
 impl Agent {
     /// Starts the event history. It records events once this host begins to route, and responds to
@@ -23,11 +23,11 @@ impl Agent {
     pub(super) async fn start_history(
         &self,
         directory: StateDirectory,
-        gossip: &Gossip,
+        gossip: &RunningGossip,
         changes: &SharedJournal<Change>,
         members: &SharedJournal<MemberChange>,
-        views_rx: &watch::Receiver<Arc<View>>,
-    ) -> ClusterHistory {
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
+    ) -> ClusterHistoryReader {
         let own = Recorder::load(directory.clone()).await;
         let recorder = Recorder {
             views_rx: views_rx.clone(),
@@ -40,7 +40,7 @@ impl Agent {
         let (handler_history, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
         let handler = move |query| Some(collect::respond(&handler_history, &checks_rx, query));
         gossip.responder.add_handler(handler);
-        ClusterHistory {
+        ClusterHistoryReader {
             own,
             gossip: Some(gossip.handle.clone()),
         }

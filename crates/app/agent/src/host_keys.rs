@@ -16,12 +16,12 @@ use keys::{
     background_sync,
     exchange::{KeyServer, compat},
     guest_connection::IncomingGuest,
-    key_file::{self, GossipKeys},
+    key_file::{self, GossipKeySource},
     peer_connection::HostIdentity,
     problems,
     store::{
         KeyStore,
-        startup::{HostSettings, load_identity},
+        startup::{HostIdentitySettings, load_identity},
     },
     trust::TrustState,
 };
@@ -50,11 +50,11 @@ impl Agent {
     /// Loads the gossip keys and this host's key pair, and passes the key pair to the proxy.
     /// Returns `None` if there is no gossip key, because peers need one in order to trust a key
     /// pair.
-    pub(super) async fn open_keys(
+    pub(super) async fn load_host_keys(
         &self,
         directory: StateDirectory,
     ) -> anyhow::Result<Option<HostKeys>> {
-        if self.config.gossip_security.keys == GossipKeys::None {
+        if self.config.gossip_security.keys == GossipKeySource::None {
             if self.config.seeds.is_empty()
                 && let Some(problem) =
                     run_blocking_work(move || problems::lost_join_line_problem(directory.path()?))
@@ -67,7 +67,7 @@ impl Agent {
         let (config, ip) = (self.config.clone(), self.advertised_ip());
         let opened = run_blocking_work(move || -> std::io::Result<(HostKeys, TunnelKey)> {
             let host = host_settings(&config, ip);
-            let GossipKeys::Token(token) = &config.gossip_security.keys else {
+            let GossipKeySource::Token(token) = &config.gossip_security.keys else {
                 let (own, seed) = load_identity(&directory, host)?;
                 return Ok((HostKeys { own, store: None }, seed));
             };
@@ -81,7 +81,7 @@ impl Agent {
         self.host_tx
             .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
         if let Some(store) = &keys.store {
-            self.publish_trust(store);
+            self.start_roster_publisher(store);
         }
         Ok(Some(keys))
     }
@@ -89,16 +89,16 @@ impl Agent {
     /// Publishes the expelled hosts and the valid guests now, and starts a task that publishes them
     /// again after each change. The first publication is synchronous, so that the first routes
     /// already include them.
-    fn publish_trust(&self, store: &KeyStore) {
+    fn start_roster_publisher(&self, store: &KeyStore) {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
-        publish_trust(&trust_rx.borrow_and_update(), &host_tx);
-        self.spawn(async move {
+        publish_guests_and_expulsions(&trust_rx.borrow_and_update(), &host_tx);
+        self.spawn_until_shutdown(async move {
             // The loop ends when the key store, which owns the sender, is dropped.
             while !matches!(
                 timeout(GUEST_EXPIRY_CHECK_INTERVAL, trust_rx.changed()).await,
                 Ok(Err(_))
             ) {
-                publish_trust(&trust_rx.borrow_and_update(), &host_tx);
+                publish_guests_and_expulsions(&trust_rx.borrow_and_update(), &host_tx);
             }
         });
     }
@@ -112,22 +112,26 @@ impl Agent {
         connections_rx: mpsc::Receiver<AppConnection>,
         guests_tx: mpsc::Sender<IncomingGuest>,
     ) {
-        self.spawn(problems::report_duplicate_host_key(
+        self.spawn_until_shutdown(problems::report_duplicate_host_key(
             keys.own.name.clone(),
             gossip.clone(),
         ));
         if let Some((store, line)) = keys.store.as_ref().zip(self.config.join_line_source()) {
             store.attach_gossip(gossip.clone());
             compat::serve(responder, store.clone());
-            self.spawn(KeyServer::Store(store.clone(), guests_tx).serve(connections_rx));
-            self.spawn(problems::report_key_problems(store.clone(), line));
-            self.spawn(background_sync::run(store.clone(), gossip.clone()));
+            self.spawn_until_shutdown(
+                KeyServer::Store(store.clone(), guests_tx).serve(connections_rx),
+            );
+            self.spawn_until_shutdown(problems::report_key_problems(store.clone(), line));
+            self.spawn_until_shutdown(background_sync::run(store.clone(), gossip.clone()));
             return;
         }
-        self.spawn(KeyServer::ManualKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
-        self.spawn(problems::report_manual_key_problems(gossip.clone()));
+        self.spawn_until_shutdown(
+            KeyServer::ManualKeys(keys.own.clone(), gossip.clone()).serve(connections_rx),
+        );
+        self.spawn_until_shutdown(problems::report_manual_key_problems(gossip.clone()));
         compat::serve_manual_keys(responder, gossip.clone());
-        if let GossipKeys::File(path) = &self.config.gossip_security.keys {
+        if let GossipKeySource::File(path) = &self.config.gossip_security.keys {
             let follow =
                 key_file::watch_key_file(path.clone(), gossip.clone(), self.shutdown.clone());
             sys::task::spawn_tracked(&self.tasks, follow);
@@ -135,8 +139,8 @@ impl Agent {
     }
 }
 
-pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostSettings<'_> {
-    HostSettings {
+pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostIdentitySettings<'_> {
+    HostIdentitySettings {
         name: &config.node_name,
         ip,
         cluster: &config.cluster_name,
@@ -144,7 +148,7 @@ pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostSettings<'_> {
     }
 }
 
-fn publish_trust(trust: &TrustState, host_tx: &watch::Sender<LocalHost>) {
+fn publish_guests_and_expulsions(trust: &TrustState, host_tx: &watch::Sender<LocalHost>) {
     let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
     let valid = guests.filter(|(_, guest)| guest.is_valid(now));
     let guests = BTreeMap::from_iter(valid.map(|(key, guest)| (*key, guest.access.clone())));

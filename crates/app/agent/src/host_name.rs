@@ -12,7 +12,10 @@ const PLACEHOLDER_HOSTNAMES: [&str; 3] = ["localhost", "localhost.localdomain", 
 /// Waits until the machine's host name changes so that the agent's node name is no longer `name`.
 /// Returns the new configuration from `resolve`. A change that yields no valid configuration is
 /// ignored.
-pub(super) async fn wait_for_rename(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
+pub(super) async fn wait_for_hostname_change(
+    name: String,
+    resolve: impl Fn() -> Option<Config>,
+) -> Config {
     let mut seen = name.clone();
     loop {
         tokio::time::sleep(HOSTNAME_CHECK_INTERVAL).await;

@@ -31,10 +31,10 @@ pub(super) fn lock_gossip_port(gossip: SocketAddr) -> Result<Option<UnixDatagram
             let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
             let port = AgentPort::Gossip;
             let owner = port
-                .find_owner(gossip)
-                .or_else(|| port.find_owner(anywhere));
+                .find_port_owner(gossip)
+                .or_else(|| port.find_port_owner(anywhere));
             let is_visible = owner.is_some();
-            let mut problem = port.in_use_problem(gossip, owner);
+            let mut problem = port.port_in_use_problem(gossip, owner);
             problem
                 .what
                 .insert_str(0, "an agent already runs on this host, and ");

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use cluster_state::inventories::InventoryReader;
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::watch;
 
-use super::{Agent, gossip::Gossip};
+use super::{Agent, gossip::RunningGossip};
 
 impl Agent {
     pub(super) fn start_inventory_responder(
         &self,
-        gossip: &Gossip,
-        views_rx: &watch::Receiver<Arc<View>>,
+        gossip: &RunningGossip,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> InventoryReader {
         let reader = InventoryReader {
             gossip: gossip.handle.clone(),
@@ -22,8 +22,9 @@ impl Agent {
             resolver: self.resolver.clone(),
         };
         let handler_reader = reader.clone();
-        let handler =
-            self.blocking_handler(async move |query| Some(handler_reader.respond(query).await));
+        let handler = self.to_blocking_query_handler(async move |query| {
+            Some(handler_reader.respond(query).await)
+        });
         gossip.responder.add_handler(handler);
         reader
     }

@@ -22,16 +22,18 @@ use cluster_state::{
     },
     member_meta,
 };
-use config::{AgentFlags, Config, ResolvePurpose, advertise::advertise_address, seeds_of};
+use config::{
+    AgentFlags, Config, ConfigPurpose, advertise::advertise_address, seeds_from_join_token,
+};
 use keys::{
     commands::JoinLineChange,
     join::trial_join::{JoinCandidate, TrialJoinSuccess},
-    key_file::GossipKeys,
+    key_file::GossipKeySource,
     store::{
         KeyStore,
         join_line_file::{self, JOIN_LINE_FILE_NAME},
         startup::StoredKeysMatch,
-        state_files::{self, KEYS_FILE, NewClusterKeyError},
+        state_files::{self, GOSSIP_KEYS_FILE_NAME, NewClusterKeyError},
     },
     token::JoinToken,
 };
@@ -133,7 +135,7 @@ impl JoinRequestHandler {
 
     /// Prepares the state directory for the new join line. Call this only after the agent has
     /// stopped writing to the directory.
-    pub(super) async fn prepare_state_directory(self, new_line: &PendingJoinLine) {
+    pub(super) async fn forget_members_if_leaving(self, new_line: &PendingJoinLine) {
         if new_line.stop == StopMode::Leave {
             run_blocking_work(move || KnownMembers::delete_file(&self.directory)).await;
         }
@@ -173,7 +175,7 @@ impl JoinRequestHandler {
             move || join_line_file::write(directory.path().ok_or(io::ErrorKind::NotFound)?, &token);
         run_blocking_work(write)
             .await
-            .map_err(|error| store_failure_problem(self.directory.path(), &error))?;
+            .map_err(|error| join_line_store_problem(self.directory.path(), &error))?;
         let joined = JoinResponse {
             restarts: true,
             has_peers: admission.is_some() || (has_peers && new_line.stop == StopMode::Restart),
@@ -200,8 +202,8 @@ impl JoinRequestHandler {
             .filter(|ip| *ip != agent.advertised_ip() && bind_address::host_has_address(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
         let token = match &config.gossip_security.keys {
-            GossipKeys::None => self.new_cluster_token(agent).await?,
-            GossipKeys::Token(token)
+            GossipKeySource::None => self.new_cluster_token(agent).await?,
+            GossipKeySource::Token(token)
                 if address.is_some() && self.is_only_host_of_new_cluster(agent, token).await =>
             {
                 token.clone()
@@ -232,7 +234,8 @@ impl JoinRequestHandler {
     /// the host has peers or seeds, since a new key would cut it off from them.
     async fn new_cluster_token(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
-        let (seeds, unresolved) = resolve_seeds(&config.join_settings(), &agent.resolver).await;
+        let (seeds, unresolved) =
+            resolve_seeds(&config.seed_join_settings(), &agent.resolver).await;
         let seeds = seeds
             .into_iter()
             .filter(|(address, _)| !self.is_this_host(agent, *address));
@@ -256,7 +259,9 @@ impl JoinRequestHandler {
             );
         }
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
-        let key = run_blocking_work(move || state_files::new_cluster_key(&directory, &name)).await;
+        let key =
+            run_blocking_work(move || state_files::load_or_create_cluster_key(&directory, &name))
+                .await;
         Ok(JoinToken {
             key: key.map_err(|error| cluster_key_creation_problem(self.directory.path(), error))?,
             is_invitation: false,
@@ -289,7 +294,7 @@ impl JoinRequestHandler {
         // host or one of its peers.
         let is_in_its_cluster = uses_its_keys && (hosts.has_peer || hosts.has_this_host);
         let present = &agent.config.gossip_security;
-        let is_line_in_use = present.keys == GossipKeys::Token(token.clone());
+        let is_line_in_use = present.keys == GossipKeySource::Token(token.clone());
         let is_repeated = is_line_in_use && uses_its_keys && self.has_live_peers();
         if is_repeated
             || (is_in_its_cluster && present.is_private == config.gossip_security.is_private)
@@ -355,7 +360,7 @@ impl JoinRequestHandler {
 
     fn set_switching_cluster(&self, is_moving: bool) {
         if let Some(keys) = &self.keys {
-            keys.set_switching_cluster(is_moving);
+            keys.set_joining_other_cluster(is_moving);
         }
     }
 
@@ -414,8 +419,8 @@ struct JoinLineHosts {
 impl JoinLineHosts {
     async fn resolve(agent: &Agent, token: &JoinToken, config: &Config, gossip: &Handle) -> Self {
         let seeds = Seeds {
-            list: seeds_of(token),
-            ..config.join_settings()
+            list: seeds_from_join_token(token),
+            ..config.seed_join_settings()
         };
         let (all, unresolved) = resolve_seeds(&seeds, &agent.resolver).await;
         let mut addresses = all.clone();
@@ -469,7 +474,7 @@ impl JoinLineHosts {
         }
         match candidate.request_admission(&in_order).await {
             Ok(admission) => Ok(admission),
-            Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
+            Err(Some((address, error))) => Err(self.seeds.join_failure_problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
                 Problem::failed(PROBLEM_CATEGORY, "the join line lists no other host")
                     .because("it was created on a machine with this host's address, but this host does not have its key")
@@ -488,7 +493,7 @@ fn config_with_join_line(
     token: &JoinToken,
 ) -> Result<Config, Problem> {
     let directories = &agent.config.user_directories;
-    let config = flags.resolve_with_join_line(ResolvePurpose::Agent, directories, &|_| {
+    let config = flags.resolve_with_join_line(ConfigPurpose::Agent, directories, &|_| {
         Ok(Some(token.clone()))
     });
     config.map_err(|errors| {
@@ -503,9 +508,9 @@ fn config_with_join_line(
 
 fn key_in_settings_problem(config: &Config) -> Problem {
     let variable = match config.gossip_security.keys {
-        GossipKeys::File(_) => "SIDECAR_GOSSIP_KEY_FILE",
-        GossipKeys::Given(_) => "SIDECAR_GOSSIP_KEY",
-        GossipKeys::Token(_) | GossipKeys::None => "SIDECAR_JOIN",
+        GossipKeySource::File(_) => "SIDECAR_GOSSIP_KEY_FILE",
+        GossipKeySource::Given(_) => "SIDECAR_GOSSIP_KEY",
+        GossipKeySource::Token(_) | GossipKeySource::None => "SIDECAR_JOIN",
     };
     Problem::failed(
         PROBLEM_CATEGORY,
@@ -519,7 +524,7 @@ fn key_in_settings_problem(config: &Config) -> Problem {
 
 fn cluster_key_creation_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Problem {
     match error {
-        NewClusterKeyError::Failed(error) => store_failure_problem(directory, &error),
+        NewClusterKeyError::Failed(error) => join_line_store_problem(directory, &error),
         in_use @ NewClusterKeyError::InUse(_) => Problem::failed(
             PROBLEM_CATEGORY,
             "this agent runs without its join line",
@@ -527,12 +532,12 @@ fn cluster_key_creation_problem(directory: Option<&Path>, error: NewClusterKeyEr
         .because(in_use)
         .fix(format!(
             "to rejoin that cluster, run `sidecar join` with the old join line or a new one; to \
-             create a new cluster, delete {KEYS_FILE} in SIDECAR_STATE_DIR"
+             create a new cluster, delete {GOSSIP_KEYS_FILE_NAME} in SIDECAR_STATE_DIR"
         )),
     }
 }
 
-fn store_failure_problem(directory: Option<&Path>, error: &io::Error) -> Problem {
+fn join_line_store_problem(directory: Option<&Path>, error: &io::Error) -> Problem {
     let Some(directory) = directory else {
         return Problem::failed(PROBLEM_CATEGORY, "cannot store the join line")
             .fix("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
@@ -555,7 +560,7 @@ mod tests {
     #[test]
     fn full_disk_is_reported_with_its_path() {
         let error = io::Error::from(io::ErrorKind::StorageFull);
-        let problem = store_failure_problem(Some(Path::new("/srv/state")), &error);
+        let problem = join_line_store_problem(Some(Path::new("/srv/state")), &error);
         assert!(problem.what.ends_with("/srv/state"), "{problem}");
         assert!(problem.remedy.starts_with("free space"), "{problem}");
     }

@@ -38,7 +38,11 @@ enum PeerState {
 }
 
 impl JoinState {
-    fn evaluate(peers: PeerState, seeds: &[SeedStatus], exclusion: Option<NotMemberError>) -> Self {
+    fn from_peers_and_seeds(
+        peers: PeerState,
+        seeds: &[SeedStatus],
+        exclusion: Option<NotMemberError>,
+    ) -> Self {
         match (exclusion, peers) {
             (Some(NotMemberError::Expelled), _) => Self::Expelled,
             (Some(NotMemberError::NotAdmitted), _) => Self::Refused,
@@ -76,22 +80,26 @@ impl Agent {
         gossip: &Handle,
         keys: Option<Arc<KeyStore>>,
     ) -> (watch::Receiver<JoinState>, watch::Receiver<bool>) {
-        let mut members_rx = gossip.members_changed();
+        let mut members_rx = gossip.watch_members();
         let mut status_rx = self.statuses.cluster_tx.subscribe();
         let mut trust_rx = keys.as_ref().map(|keys| keys.subscribe());
         let exclusion = move || keys.as_ref()?.require_membership().err();
         let mut peers = PeerState::Never;
-        let (state_tx, state_rx) = watch::channel(JoinState::evaluate(peers, &[], exclusion()));
+        let (state_tx, state_rx) =
+            watch::channel(JoinState::from_peers_and_seeds(peers, &[], exclusion()));
         let (is_excluded_tx, is_excluded_rx) = watch::channel(state_rx.borrow().is_excluded());
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             loop {
                 if members_rx.borrow_and_update().len() > 1 {
                     peers = PeerState::Present;
                 } else if peers == PeerState::Present {
                     peers = PeerState::Lost;
                 }
-                let state =
-                    JoinState::evaluate(peers, &status_rx.borrow_and_update().seeds, exclusion());
+                let state = JoinState::from_peers_and_seeds(
+                    peers,
+                    &status_rx.borrow_and_update().seeds,
+                    exclusion(),
+                );
                 if *state_tx.borrow() != state {
                     state_tx.send_replace(state);
                     is_excluded_tx.send_replace(state.is_excluded());
@@ -143,7 +151,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                JoinState::evaluate(peers, std::slice::from_ref(seed), exclusion),
+                JoinState::from_peers_and_seeds(peers, std::slice::from_ref(seed), exclusion),
                 expected
             );
         }

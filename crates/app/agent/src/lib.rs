@@ -45,16 +45,16 @@ use std::{
 use ::api::{http::RETAINED_CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster_state::{status::ClusterStatus, writer::WriterCommand};
-use config::{AgentFlags, Config, ResolvePurpose, advertise::AddressSelector};
+use config::{AgentFlags, Config, ConfigPurpose, advertise::AddressSelector};
 use discovery::{DiscoveryStatus, docker::jobs::Jobs};
 use futures_util::future::LocalBoxFuture;
 use health::CheckStatuses;
 use net::{
-    advertise::{AdvertisedAddress, SelectionRule},
+    advertise::{AddressSelectionRule, AdvertisedAddress},
     resolver::Resolver,
 };
 use problem::{Problem, Reporter};
-use routes::View;
+use routes::RoutingView;
 use sys::{
     journal::{Cursor, Journal, SharedJournal},
     process::{
@@ -161,10 +161,10 @@ async fn run_until_reconfigured(
     let directories = config.user_directories.clone();
     let resolve = || {
         flags
-            .resolve_with_directories(ResolvePurpose::Agent, &directories)
+            .resolve_with_directories(ConfigPurpose::Agent, &directories)
             .ok()
     };
-    let renamed = host_name::wait_for_rename(config.node_name.clone(), resolve);
+    let renamed = host_name::wait_for_hostname_change(config.node_name.clone(), resolve);
     raise_descriptor_limit();
     let mut reporter = Reporter::default();
     let warnings = config.warnings.iter();
@@ -172,13 +172,13 @@ async fn run_until_reconfigured(
     reporter.set(warnings.chain(low_descriptor_limit_warning()));
     let resolver = Resolver::default();
     let mut selector = AddressSelector::new(&config, resolver.clone());
-    let advertised = selector.choose(None).await;
+    let advertised = selector.select_address(None).await;
     let agent = Agent {
         advertise_tx: watch::channel(advertised.ip).0,
         host_tx: watch::Sender::new(address::initial_local_host(&config, advertised.ip)),
         jobs_tx: watch::Sender::default(),
         initial_advertised_ip: match advertised.rule {
-            SelectionRule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
+            AddressSelectionRule::LoopbackFallback => Ipv4Addr::UNSPECIFIED.into(),
             _ => advertised.ip,
         },
         config,
@@ -217,7 +217,7 @@ async fn run_until_reconfigured(
         }
         new_line = join_commands.wait_for_new_join_line(&agent, flags) => {
             agent.stop(new_line.stop, running).await;
-            join_commands.prepare_state_directory(&new_line).await;
+            join_commands.forget_members_if_leaving(&new_line).await;
             return Ok(Some(new_line.config));
         }
     };
@@ -256,7 +256,7 @@ impl Agent {
         selector: AddressSelector,
     ) -> anyhow::Result<(RunningAgent, JoinRequestHandler)> {
         let config = &self.config;
-        let first_view = View::empty(&config.node_name, &config.cluster_name);
+        let first_view = RoutingView::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
         let stored = self.load_state().await;
         let (gossip, guests_rx) = self
@@ -275,7 +275,7 @@ impl Agent {
             .start_history(directory, &gossip, &changes, &members, &views_rx)
             .await;
         let locks_tx = self
-            .start_locks(stored.directory.clone(), &gossip, &views_rx)
+            .start_cluster_lock_tasks(stored.directory.clone(), &gossip, &views_rx)
             .await;
         let inventories = self.start_inventory_responder(&gossip, &views_rx);
         let problems = self
@@ -286,12 +286,13 @@ impl Agent {
         // is missed.
         let cursor = Cursor::new(&changes);
         let outputs = (views_tx, changes, members);
-        let writer = self.start_writer(gossip, sources, local_rx, &stored, outputs);
+        let writer = self.start_catalog_writer(gossip, sources, local_rx, &stored, outputs);
         let (planes, plane) = self.start_data_planes(
             &self.start_api_route_rewriter(&views_rx),
             stored.directory.path(),
         );
-        let are_routes_applied_rx = self.start_route_acks(&planes, writer.routed_tx.clone());
+        let are_routes_applied_rx =
+            self.start_applied_routes_reporter(&planes, writer.routed_tx.clone());
         let traffic = self.start_traffic_stats(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
@@ -313,7 +314,7 @@ impl Agent {
             is_excluded_rx,
         );
         #[cfg(target_os = "linux")]
-        self.spawn(systemd::run(
+        self.spawn_until_shutdown(systemd::run_notifier(
             self.proxy_ready.clone(),
             ready_rx.clone(),
             join_state_rx.clone(),
@@ -345,7 +346,7 @@ impl Agent {
             // wait for that. Sending cannot fail: the writer runs until `commands_tx` is dropped.
             let _ = commands_tx.send(WriterCommand::Joined).await;
         } else {
-            self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
+            self.start_joining_cluster(handle.clone(), commands_tx.clone(), keys, stored.members);
         }
         let running = RunningAgent {
             gossip: handle,
@@ -355,7 +356,10 @@ impl Agent {
     }
 
     /// Spawns a task that is cancelled when the agent shuts down.
-    fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
+    fn spawn_until_shutdown<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) {
         let shutdown = self.shutdown.clone();
         sys::task::spawn_tracked(&self.tasks, async move {
             shutdown.run_until_cancelled(task).await;
@@ -363,7 +367,7 @@ impl Agent {
     }
 
     /// Wraps an async query handler in a blocking one, as the query responder requires.
-    fn blocking_handler<Q, A, F: AsyncFn(Q) -> Option<A>>(
+    fn to_blocking_query_handler<Q, A, F: AsyncFn(Q) -> Option<A>>(
         &self,
         handler: F,
     ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
@@ -374,7 +378,7 @@ impl Agent {
 
     /// Reports a problem that stays active until the agent stops.
     fn report_permanent_problem(&self, problem: Problem) {
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             let mut reporter = Reporter::default();
             reporter.set([problem]);
             std::future::pending::<()>().await;

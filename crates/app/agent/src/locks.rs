@@ -6,11 +6,11 @@ use std::sync::Arc;
 use cluster_state::locks::{Grantor, HolderRequest, LockHolder};
 #[cfg(target_os = "linux")]
 use discovery::docker::stand_in_callers::StandInCallers;
-use routes::View;
+use routes::RoutingView;
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::sync::{mpsc, watch};
 
-use super::{Agent, gossip::Gossip};
+use super::{Agent, gossip::RunningGossip};
 
 #[cfg(target_os = "linux")]
 mod socket;
@@ -21,18 +21,18 @@ const LOCK_REQUEST_QUEUE_DEPTH: usize = 256;
 impl Agent {
     /// Starts the tasks that acquire and grant cluster-wide locks for jobs and deploys. Returns the
     /// channel on which to request a lock.
-    pub(super) async fn start_locks(
+    pub(super) async fn start_cluster_lock_tasks(
         &self,
         directory: StateDirectory,
-        gossip: &Gossip,
-        views_rx: &watch::Receiver<Arc<View>>,
+        gossip: &RunningGossip,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> mpsc::Sender<HolderRequest> {
         let stored = directory.clone();
         let own = run_blocking_work(move || Grantor::load(stored)).await;
         let handler_locks = own.clone();
         let handler = move |query| handler_locks.respond(&query);
         gossip.responder.add_handler(handler);
-        self.spawn(
+        self.spawn_until_shutdown(
             own.clone()
                 .run_lock_expiry(gossip.handle.clone(), views_rx.clone()),
         );
@@ -43,17 +43,17 @@ impl Agent {
             jobs_rx: self.jobs_tx.subscribe(),
         };
         let (requests_tx, requests_rx) = mpsc::channel(LOCK_REQUEST_QUEUE_DEPTH);
-        self.spawn(holder.run(requests_rx));
+        self.spawn_until_shutdown(holder.run(requests_rx));
         #[cfg(target_os = "linux")]
         if let Some(path) = directory.path() {
             let stand_ins = path.join(super::data_plane::STAND_INS_DIR);
             let callers = StandInCallers::new(self.config.docker.clone(), self.resolver.clone());
-            self.spawn(
+            self.spawn_until_shutdown(
                 callers
                     .clone()
                     .track_running_containers(self.host_tx.subscribe()),
             );
-            self.spawn(socket::serve(stand_ins, requests_tx.clone(), callers));
+            self.spawn_until_shutdown(socket::serve(stand_ins, requests_tx.clone(), callers));
         }
         requests_tx
     }

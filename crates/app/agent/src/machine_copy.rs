@@ -31,10 +31,10 @@ impl Agent {
             is_copy: stored.homes.origin.is_copy,
         };
         if let Some(former) = original_gossip_address(gossip, stored).filter(|_| !own.is_copy) {
-            own.is_copy = own.has_original_at(gossip, former).await;
+            own.is_copy = own.original_machine_responds_at(gossip, former).await;
         }
         let (copies_tx, copies_rx) = watch::channel(None);
-        self.spawn(machine_copy::report_machine_copies(copies_rx));
+        self.spawn_until_shutdown(machine_copy::report_machine_copies(copies_rx));
         let handler_state = own.clone();
         responder.add_handler(move |other| Some(handler_state.respond(other, &copies_tx)));
         own
@@ -59,13 +59,13 @@ impl Agent {
             .iter()
             .map(|member| member.addr)
             .collect();
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             if own.is_copy {
-                home_manager.finish_copy_check(true).await;
-                own.announce_copy(gossip, members).await;
+                home_manager.store_clone_check_result(true).await;
+                own.keep_announcing_clone(gossip, members).await;
             } else if let Some(former) = former {
                 let is_copy = own.wait_for_original_at(&gossip, former).await;
-                home_manager.finish_copy_check(is_copy).await;
+                home_manager.store_clone_check_result(is_copy).await;
                 if is_copy {
                     found.cancel();
                 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use cluster_state::route_ack::AppliedRoutes;
 use proxy::plane::{PlaneRunner, ServedRoutes};
-use routes::View;
+use routes::RoutingView;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -23,13 +23,13 @@ impl Agent {
     /// routed here.
     ///
     /// Returns a channel that says whether the data plane applies new routes in time.
-    pub(super) fn start_route_acks(
+    pub(super) fn start_applied_routes_reporter(
         &self,
         planes: &PlaneRunner,
         routed_tx: watch::Sender<AppliedRoutes>,
     ) -> watch::Receiver<bool> {
         let (are_routes_applied_tx, are_routes_applied_rx) = watch::channel(false);
-        self.spawn(report_applied_routes(
+        self.spawn_until_shutdown(report_applied_routes(
             planes.clone(),
             routed_tx,
             are_routes_applied_tx,
@@ -72,7 +72,7 @@ async fn report_applied_routes(
 
 /// Builds the report that tells the catalog writer that the data planes have applied the routes of
 /// `view`. It includes the ports and instances that they do not serve.
-fn applied_routes_state(view: &View, served: ServedRoutes) -> AppliedRoutes {
+fn applied_routes_state(view: &RoutingView, served: ServedRoutes) -> AppliedRoutes {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;
     left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));

@@ -6,10 +6,10 @@ use api::webhooks::{self, WebhookDispatcher};
 use catalog::Change;
 use config::{Discovery, checks::health_config};
 use discovery::{SourceEvent, SourceName, WebhookUrls};
-use health::{HealthConfig, LocalUpdate};
-use keys::key_file::GossipKeys;
+use health::{HealthConfig, LocalInstanceUpdate};
+use keys::key_file::GossipKeySource;
 use net::{connector::Dialer, http_client::HttpClient};
-use routes::View;
+use routes::RoutingView;
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 use tracing::info;
@@ -18,7 +18,7 @@ use super::Agent;
 
 /// Capacity of the queues from discovery to the health checker, and from there to the catalog
 /// writer. Senders wait while a queue is full.
-const EVENT_QUEUE_DEPTH: usize = 1024;
+const DISCOVERY_EVENT_QUEUE_DEPTH: usize = 1024;
 
 impl Agent {
     /// Returns the initial discovery sources.
@@ -31,7 +31,7 @@ impl Agent {
                 sources.clone()
             }
             Discovery::Automatic => {
-                discovery::detect_available(
+                discovery::detect_available_sources(
                     &self.config.docker,
                     &self.config.static_file,
                     &self.resolver,
@@ -45,21 +45,21 @@ impl Agent {
         &self,
         sources: &[SourceName],
     ) -> mpsc::Receiver<(SourceName, SourceEvent)> {
-        let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
+        let (events_tx, events_rx) = mpsc::channel(DISCOVERY_EVENT_QUEUE_DEPTH);
         let settings = discovery::DiscoverySettings {
             docker: self.config.docker.clone(),
             docker_naming: self.config.docker_naming.clone(),
             docker_rules: discovery::docker::LabelValidationRules {
-                agent_ports: self.agent_ports(),
+                agent_ports: self.reserved_agent_ports(),
                 bind_ip: self.config.bind_ip,
                 check_diagnostics: health::check_diagnostics,
             },
-            docker_hold: self.config.docker_hold,
+            docker_hold: self.config.docker_outage_grace_period,
             kubernetes: self.config.kubernetes.clone(),
             static_file: self.config.static_file.clone(),
             hostname: self.config.node_name.clone(),
             advertise_rx: self.advertise_tx.subscribe(),
-            has_gossip_key: self.config.gossip_security.keys != GossipKeys::None,
+            has_gossip_key: self.config.gossip_security.keys != GossipKeySource::None,
             status_tx: self.statuses.sources_tx.clone(),
             host_tx: self.host_tx.clone(),
             jobs_tx: self.jobs_tx.clone(),
@@ -85,8 +85,11 @@ impl Agent {
     pub(super) fn start_health(
         &self,
         source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
-    ) -> (mpsc::Receiver<LocalUpdate>, watch::Receiver<WebhookUrls>) {
-        let (updates_tx, updates_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
+    ) -> (
+        mpsc::Receiver<LocalInstanceUpdate>,
+        watch::Receiver<WebhookUrls>,
+    ) {
+        let (updates_tx, updates_rx) = mpsc::channel(DISCOVERY_EVENT_QUEUE_DEPTH);
         let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let (advertise_rx, checks_tx) = (
             self.advertise_tx.subscribe(),
@@ -117,9 +120,11 @@ impl Agent {
     fn instance_dialer(&self) -> Dialer {
         let host_rx = self.host_tx.subscribe();
         let resolver = self.resolver.clone().with_static_addresses(host_rx.clone());
-        Dialer::new(resolver).with_namespaces(move |listed| {
+        Dialer::new(resolver).with_namespace_lookup(move |listed| {
             let host = host_rx.borrow();
-            let (_, namespace) = host.namespaces().find(|(ip, _)| *ip == listed)?;
+            let (_, namespace) = host
+                .isolated_container_namespaces()
+                .find(|(ip, _)| *ip == listed)?;
             Some(namespace)
         })
     }
@@ -127,7 +132,7 @@ impl Agent {
     pub(super) fn start_webhooks(
         &self,
         changes: SharedJournal<Change>,
-        views_rx: &watch::Receiver<Arc<View>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         listeners_rx: watch::Receiver<WebhookUrls>,
     ) {
         let settings = webhooks::WebhookSettings {
@@ -141,6 +146,6 @@ impl Agent {
         // Start the dispatcher here, not in its task, so that it subscribes before the catalog
         // writer makes its first change.
         let dispatcher = WebhookDispatcher::start(settings);
-        self.spawn(dispatcher.run(listeners_rx));
+        self.spawn_until_shutdown(dispatcher.track_discovered_listeners(listeners_rx));
     }
 }

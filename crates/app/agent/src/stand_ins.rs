@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use catalog::{LocalHost, LocalProjects};
+use catalog::{LocalComposeStatus, LocalHost};
 use problem::{Problem, Reporter};
 use proxy::plane::PlaneRunner;
 use routes::ExclusionReason;
@@ -54,7 +54,7 @@ pub(super) async fn watch_name_routing_faults(
 }
 
 fn find_name_routing_faults(
-    projects: &LocalProjects,
+    projects: &LocalComposeStatus,
     planes: &PlaneRunner,
 ) -> BTreeSet<(NameRoutingFault, String)> {
     let mut unconnected = projects.stand_ins.clone();

@@ -10,10 +10,10 @@ use std::{
 
 use catalog::Snapshot;
 use config::{Config, Setting, variables};
-use keys::key_file::GossipKeys;
+use keys::key_file::GossipKeySource;
 use net::advertise::AdvertisedAddress;
 use problem::shell_quote;
-use routes::View;
+use routes::RoutingView;
 use sys::version::Version;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +41,7 @@ pub(super) fn log_settings(config: &Config, version: Version<'_>) {
         "sidecar {} starts",
         version
     );
-    let chosen = config.non_default_assignments();
+    let chosen = config.non_default_shell_assignments();
     if !chosen.is_empty() {
         info!("non-default settings: {chosen}; `sidecar config` shows all settings");
     }
@@ -51,7 +51,7 @@ pub(super) fn log_settings(config: &Config, version: Version<'_>) {
 pub(super) fn log_gossip(advertised: &AdvertisedAddress, gossip: &memberlist::Handle) {
     let encrypted = if gossip.is_encrypting() {
         "encrypted"
-    } else if gossip.keys().is_empty() {
+    } else if gossip.keys_in_use().is_empty() {
         "not encrypted: every host that reaches its port can join, until you run `sidecar invite` or `sidecar join-token`"
     } else {
         "not encrypted yet; `sidecar join-token --finish` changes that"
@@ -72,11 +72,11 @@ impl Agent {
         &self,
         api_logged: CancellationToken,
         mut ready_rx: watch::Receiver<Vec<&'static str>>,
-        mut views_rx: watch::Receiver<Arc<View>>,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
         join_state_rx: watch::Receiver<JoinState>,
     ) {
-        let join_advice = join_advice(&self.config, self.advertised_ip());
-        self.spawn(async move {
+        let join_advice = advice_for_adding_host(&self.config, self.advertised_ip());
+        self.spawn_until_shutdown(async move {
             if routes::wait_for_routing(&mut views_rx).await.is_none() {
                 return;
             }
@@ -113,7 +113,7 @@ fn log_ready(snapshot: &Snapshot, state: JoinState) {
 ///
 /// The instructions normally use an invitation. If this host's seeds or keys are configured through
 /// variables instead of a join line, they list the variables to set.
-fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
+fn advice_for_adding_host(config: &Config, advertised: IpAddr) -> Option<String> {
     if advertised.is_loopback() {
         return None;
     }
@@ -125,11 +125,13 @@ fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
     };
     let by_settings = |keys| join_advice_with_settings(config, advertised, keys, allowed);
     Some(match security.keys {
-        GossipKeys::Token(_) => join_advice_with_invitation(config, allowed),
-        GossipKeys::None if config.seeds.is_empty() => join_advice_with_invitation(config, allowed),
-        GossipKeys::None => by_settings(""),
-        GossipKeys::Given(_) => by_settings(" with the same SIDECAR_GOSSIP_KEY"),
-        GossipKeys::File(_) => by_settings(" with a copy of the key file"),
+        GossipKeySource::Token(_) => join_advice_with_invitation(config, allowed),
+        GossipKeySource::None if config.seeds.is_empty() => {
+            join_advice_with_invitation(config, allowed)
+        }
+        GossipKeySource::None => by_settings(""),
+        GossipKeySource::Given(_) => by_settings(" with the same SIDECAR_GOSSIP_KEY"),
+        GossipKeySource::File(_) => by_settings(" with a copy of the key file"),
     })
 }
 
@@ -170,14 +172,17 @@ fn join_advice_with_settings(
 
 #[cfg(test)]
 mod tests {
-    use config::testing::config;
+    use config::testing::config_from_variables;
 
     use super::*;
 
     #[test]
     fn join_advice_has_shared_settings_but_no_secret() {
         let command = |advertised: &str, settings: &[(&str, &str)]| {
-            join_advice(&config(settings), advertised.parse().unwrap())
+            advice_for_adding_host(
+                &config_from_variables(settings),
+                advertised.parse().unwrap(),
+            )
         };
         let expected = "to add a host, start its agent with these settings: SIDECAR_SEEDS=10.0.0.1";
         let seeds = [("SIDECAR_SEEDS", "10.0.0.9")];
@@ -206,11 +211,12 @@ mod tests {
 
     #[test]
     fn new_host_proposes_a_join_line() {
-        let advice = join_advice(&config(&[]), "10.0.0.1".parse().unwrap());
+        let advice =
+            advice_for_adding_host(&config_from_variables(&[]), "10.0.0.1".parse().unwrap());
         let expected = "to add a host, run `sidecar invite` on this host, and paste its output into `sidecar join` on the new host";
         assert_eq!(advice.unwrap(), expected);
-        let labelled = config(&[("SIDECAR_GOSSIP_LABEL", "blue")]);
-        let advice = join_advice(&labelled, "10.0.0.1".parse().unwrap());
+        let labelled = config_from_variables(&[("SIDECAR_GOSSIP_LABEL", "blue")]);
+        let advice = advice_for_adding_host(&labelled, "10.0.0.1".parse().unwrap());
         assert!(advice.unwrap().contains("with SIDECAR_GOSSIP_LABEL=blue"));
     }
 }

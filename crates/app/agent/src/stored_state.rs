@@ -10,12 +10,12 @@ use cluster_state::{
     join::known_members::KnownMembers,
     writer::{
         self,
-        claims_file::{self, StoredClaims},
+        claims_file::{self, StoredPortClaims},
     },
 };
-use config::{AgentFlags, Config, ResolvePurpose, ValueOrigin, variables::STATE_DIR};
+use config::{AgentFlags, Config, ConfigPurpose, ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
-use keys::{key_file::GossipKeys, store::command_proof};
+use keys::{key_file::GossipKeySource, store::command_proof};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tracing::info;
 
@@ -27,7 +27,7 @@ pub(super) struct StoredState {
     pub(super) members: KnownMembers,
     pub(super) departed: Vec<DepartedHost>,
     pub(super) drains: Option<StoredDrains>,
-    pub(super) local_claims: StoredClaims,
+    pub(super) local_claims: StoredPortClaims,
     pub(super) homes: StoredHomes,
 }
 
@@ -40,9 +40,9 @@ pub(super) fn lock_user_directories(
     mut config: Config,
     flags: &AgentFlags,
 ) -> anyhow::Result<(Config, Vec<File>)> {
-    let (locked, locks) = config.user_directories.lock();
+    let (locked, locks) = config.user_directories.create_and_lock();
     if locked != config.user_directories {
-        let resolved = flags.resolve_with_directories(ResolvePurpose::Agent, &locked);
+        let resolved = flags.resolve_with_directories(ConfigPurpose::Agent, &locked);
         config = resolved.map_err(|errors| config::invalid_config_error(&errors))?;
     }
     if let Some(path) = &locked.state {
@@ -68,7 +68,7 @@ impl Agent {
             &config.node_name,
             self.advertised_ip(),
         );
-        let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
+        let has_token = matches!(config.gossip_security.keys, GossipKeySource::Token(_));
         let (name, address) = (config.node_name.clone(), self.advertised_ip());
         let stored = run_blocking_work(move || {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
@@ -93,18 +93,19 @@ impl Agent {
             (stored, containers)
         });
         let (stored, containers) = stored.await;
-        self.host_tx.send_modify(|host| containers.restore(host));
+        self.host_tx
+            .send_modify(|host| containers.copy_into_host(host));
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
-            containers_file::save_on_change(
+            containers_file::save_containers_on_change(
                 directory,
                 containers,
                 self.host_tx.subscribe(),
                 shutdown,
             ),
         );
-        self.spawn(stored.directory.clone().retry_failed_writes());
+        self.spawn_until_shutdown(stored.directory.clone().retry_failed_writes());
         stored
     }
 }

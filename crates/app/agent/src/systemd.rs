@@ -23,7 +23,7 @@ use super::join_state::JoinState;
 /// - `READY`, once `proxy_ready` is cancelled.
 /// - A status line with the join state and the start-up steps that `/ready` still waits for.
 /// - Watchdog pings, as long as the catalog writer responds on `commands_tx`.
-pub(super) async fn run(
+pub(super) async fn run_notifier(
     proxy_ready: CancellationToken,
     pending_rx: watch::Receiver<Vec<&'static str>>,
     join_state_rx: watch::Receiver<JoinState>,
@@ -34,8 +34,8 @@ pub(super) async fn run(
     }
     let ended = tokio::try_join!(
         notify_ready(proxy_ready),
-        notify_status(pending_rx, join_state_rx),
-        notify_watchdog(commands_tx)
+        keep_status_line_updated(pending_rx, join_state_rx),
+        ping_watchdog_while_responsive(commands_tx)
     );
     if let Err(error) = ended {
         let remedy =
@@ -55,7 +55,7 @@ async fn notify_ready(proxy_ready: CancellationToken) -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Ready])
 }
 
-async fn notify_status(
+async fn keep_status_line_updated(
     mut pending_rx: watch::Receiver<Vec<&'static str>>,
     mut join_state_rx: watch::Receiver<JoinState>,
 ) -> io::Result<()> {
@@ -79,7 +79,9 @@ async fn notify_status(
     }
 }
 
-async fn notify_watchdog(commands_tx: mpsc::Sender<WriterCommand>) -> io::Result<()> {
+async fn ping_watchdog_while_responsive(
+    commands_tx: mpsc::Sender<WriterCommand>,
+) -> io::Result<()> {
     let Some(limit) = sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero()) else {
         return Ok(());
     };

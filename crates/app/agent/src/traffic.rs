@@ -2,7 +2,7 @@
 
 use cluster_state::peer_query::QueryResponder;
 use proxy::plane::PlaneRunner;
-use traffic::{ClusterTraffic, HostTraffic, Recorder};
+use traffic::{ClusterTrafficCollector, HostTrafficHandle, TrafficRecorder};
 
 use super::Agent;
 
@@ -12,20 +12,21 @@ impl Agent {
         planes: &PlaneRunner,
         gossip: &memberlist::Handle,
         responder: &QueryResponder,
-    ) -> ClusterTraffic {
-        let own = HostTraffic::default();
-        let recorder = Recorder {
+    ) -> ClusterTrafficCollector {
+        let own = HostTrafficHandle::default();
+        let recorder = TrafficRecorder {
             views_rx: planes.views_rx.clone(),
             sources_rx: self.statuses.sources_tx.subscribe(),
             planes: planes.reports.clone(),
             member_tx: None,
         };
-        self.spawn(recorder.run(own.clone()));
+        self.spawn_until_shutdown(recorder.run(own.clone()));
         let handler_traffic = own.clone();
-        let handler =
-            self.blocking_handler(async move |query| handler_traffic.respond(query).await);
+        let handler = self.to_blocking_query_handler(async move |query| {
+            handler_traffic.answer_peer_query(query).await
+        });
         responder.add_handler(handler);
         let gossip = Some(gossip.clone());
-        ClusterTraffic { own, gossip }
+        ClusterTrafficCollector { own, gossip }
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use catalog::LocalHost;
 use memberlist::{
-    AppChannels, AppConnection, Config, Delegate, Event, Handle, SharedPort, StartError,
+    AppConnection, AppConnectionSenders, Config, Delegate, Event, Handle, PortSharingOptions,
+    StartError,
 };
-use net::host_key::derive_key;
-use routes::View;
+use net::host_key::derive_proof_key;
+use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
 
 use super::Agent;
@@ -21,23 +22,24 @@ impl Agent {
         &self,
         config: Config,
         delegate: Arc<dyn Delegate>,
-        views_rx: &watch::Receiver<Arc<View>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         connections_tx: mpsc::Sender<AppConnection>,
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         // The proxy worker process of an earlier agent may still hold the gossip port, so take the
         // port back from it.
         #[cfg(target_os = "linux")]
-        let (port, inherited) = drivers::worker::GossipPort::reclaim_from_worker(config.bind).await;
+        let (port, inherited) =
+            drivers::worker::SharedGossipPort::reclaim_from_worker(config.bind).await;
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
         let (tls_tx, tls_rx) = mpsc::channel(PENDING_TUNNELS_MAX);
         // Tunnels and agent-to-agent connections authenticate with a gossip key, so they need a
         // keyring.
-        let entrances = config.keyring.is_some().then_some(AppChannels {
+        let entrances = config.keyring.is_some().then_some(AppConnectionSenders {
             tls_tx,
             connections_tx,
         });
-        let shared = SharedPort {
+        let shared = PortSharingOptions {
             inherited,
             app_channels: entrances,
         };
@@ -58,10 +60,10 @@ impl Agent {
     /// publication is synchronous, so that the first routes already have the keys.
     fn publish_tunnel_keys(&self, gossip: Handle) {
         // Subscribe before the keys are read, so that no change is missed.
-        let mut changed_rx = gossip.keys_changed();
+        let mut changed_rx = gossip.watch_key_changes();
         let host_tx = self.host_tx.clone();
         publish_keys(&gossip, &host_tx);
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             while changed_rx.changed().await.is_ok() {
                 publish_keys(&gossip, &host_tx);
             }
@@ -71,9 +73,9 @@ impl Agent {
 
 fn publish_keys(gossip: &Handle, host_tx: &watch::Sender<LocalHost>) {
     let keys = gossip
-        .keys()
+        .keys_in_use()
         .iter()
-        .map(|key| derive_key(key.secret_bytes()))
+        .map(|key| derive_proof_key(key.secret_bytes()))
         .collect();
     host_tx.send_modify(|host| host.tunnel_keys = keys);
 }

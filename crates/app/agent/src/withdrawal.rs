@@ -38,7 +38,7 @@ impl Agent {
             let _ = fs::remove_file(file);
         }
         let withdrawal = self.withdrawal.clone();
-        self.spawn(async move {
+        self.spawn_until_shutdown(async move {
             withdrawal.cancelled().await;
             let mut reporter = Reporter::default();
             reporter.set([shutting_down_warning()]);

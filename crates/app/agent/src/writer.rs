@@ -6,27 +6,27 @@ use std::sync::Arc;
 use catalog::Change;
 use cluster_state::{
     data_homes::HomeManager,
-    departures::Departures,
-    drains::drains_file::{self, StoredDrains, WriteStatus},
+    departures::DepartedHostsSync,
+    drains::drains_file::{self, DrainsWriteResult, StoredDrains},
     replica::Replica,
     route_ack::AppliedRoutes,
     state_machine::{ClusterCounters, ClusterMachine, MemberChange},
     writer::{
-        self, CatalogWriter, ConfirmRoutingRequest, DrainRequest, HoldRequest, HostDrainRequest,
-        WriterCommand, WriterReceivers, WriterSenders, claims_file,
+        self, CatalogWriter, ConfirmRoutingRequest, DrainRequest, HostDrainRequest,
+        TrafficHoldRequest, WriterCommand, WriterReceivers, WriterSenders, claims_file,
     },
 };
 use discovery::SourceName;
-use health::LocalUpdate;
-use routes::{RouteDeriver, View};
+use health::LocalInstanceUpdate;
+use routes::{RouteDeriver, RoutingView};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 
-use super::{Agent, gossip::Gossip, stored_state::StoredState};
+use super::{Agent, gossip::RunningGossip, stored_state::StoredState};
 
 /// The channels on which the writer publishes views, instance changes and member changes.
 type WriterOutputs = (
-    watch::Sender<Arc<View>>,
+    watch::Sender<Arc<RoutingView>>,
     SharedJournal<Change>,
     SharedJournal<MemberChange>,
 );
@@ -36,23 +36,23 @@ pub(super) struct WriterHandle {
     pub(super) commands_tx: mpsc::Sender<WriterCommand>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
     pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
-    pub(super) hold_tx: mpsc::Sender<HoldRequest>,
+    pub(super) hold_tx: mpsc::Sender<TrafficHoldRequest>,
     pub(super) routing_tx: mpsc::Sender<ConfirmRoutingRequest>,
-    pub(super) drains_written_rx: watch::Receiver<WriteStatus>,
+    pub(super) drains_written_rx: watch::Receiver<DrainsWriteResult>,
     /// Tells the writer which catalog version the data plane has applied.
     pub(super) routed_tx: watch::Sender<AppliedRoutes>,
     pub(super) counters: Arc<ClusterCounters>,
-    pub(super) departures: Departures,
+    pub(super) departures: DepartedHostsSync,
     pub(super) homes: HomeManager,
 }
 
 impl Agent {
     /// Starts the only task that changes the catalog.
-    pub(super) fn start_writer(
+    pub(super) fn start_catalog_writer(
         &self,
-        gossip: Gossip,
+        gossip: RunningGossip,
         sources: Vec<SourceName>,
-        local_rx: mpsc::Receiver<LocalUpdate>,
+        local_rx: mpsc::Receiver<LocalInstanceUpdate>,
         stored: &StoredState,
         (view_tx, changes, members): WriterOutputs,
     ) -> WriterHandle {
@@ -63,7 +63,7 @@ impl Agent {
         let (routing_tx, routing_rx) = mpsc::channel(64);
         let (routed_tx, routed_rx) = watch::channel(AppliedRoutes::default());
         let (kept_tx, kept_rx) = watch::channel(StoredDrains::default());
-        let (written_tx, drains_written_rx) = watch::channel(WriteStatus::default());
+        let (written_tx, drains_written_rx) = watch::channel(DrainsWriteResult::default());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,
@@ -82,14 +82,14 @@ impl Agent {
             .with_drains(kept.map(|kept| kept.drains.clone()), writer::now())
             .with_host_drain(kept.and_then(|kept| kept.host), writer::now())
             .with_uptime(writer::suspend::time_since_boot(), writer::now())
-            .with_local_claims(stored.local_claims.clone());
+            .with_stored_port_claims(stored.local_claims.clone());
         replica.set_locality(name, Some(self.config.locality.clone()));
         let mut core = ClusterMachine::new(replica, counters.clone(), rand::random());
-        if stored.members.had_peers() {
+        if stored.members.previous_agent_had_peers() {
             core.start_wait_for_restarting_peers(writer::now());
         }
-        core.merge_departed(stored.departed.clone(), writer::now());
-        let departures = Departures {
+        core.merge_departed_hosts(stored.departed.clone(), writer::now());
+        let departures = DepartedHostsSync {
             gossip: gossip.handle.clone(),
             views_rx: view_tx.subscribe(),
             commands_tx: commands_tx.downgrade(),
@@ -141,8 +141,8 @@ impl Agent {
 
     fn start_home_manager(
         &self,
-        views_rx: watch::Receiver<Arc<View>>,
-        gossip: &Gossip,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
+        gossip: &RunningGossip,
         stored: &StoredState,
     ) -> HomeManager {
         let home_manager = HomeManager::new(
@@ -172,8 +172,8 @@ impl Agent {
 
     fn start_departure_tracking(
         &self,
-        departures: &Departures,
-        gossip: &Gossip,
+        departures: &DepartedHostsSync,
+        gossip: &RunningGossip,
         stored: &StoredState,
     ) {
         let handler_state = departures.clone();
@@ -185,7 +185,7 @@ impl Agent {
                 .as_ref()
                 .is_some_and(|trust_rx| trust_rx.borrow().roster.is_expelled_name(name))
         };
-        self.spawn(
+        self.spawn_until_shutdown(
             cluster_state::departures::silent_host_evidence::probe_silent_hosts(
                 departures.clone(),
                 is_expelled,

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use sys::files::secret_file;
 
 /// Maximum number of valid tokens, enough for rotation and for one token per program.
-const TOKENS_MAX: usize = 16;
+const TOKENS_PER_FILE_MAX: usize = 16;
 /// Minimum length of a token; shorter ones could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 /// Maximum length of a token; longer ones might not fit into a request head with other fields.
@@ -93,7 +93,7 @@ enum TokenFileError {
     #[error("API token file {path:?}, line {line}: not a token, expected {TOKEN_FORMAT_TEXT}")]
     Line { path: PathBuf, line: usize },
     #[error(
-        "API token file {path:?} has {number} tokens: expected 1 to {TOKENS_MAX}, one per line"
+        "API token file {path:?} has {number} tokens: expected 1 to {TOKENS_PER_FILE_MAX}, one per line"
     )]
     Number { path: PathBuf, number: usize },
 }
@@ -101,19 +101,19 @@ enum TokenFileError {
 /// Parses a token file: one token per line. Blank lines and lines that begin with `#` are ignored.
 fn parse_token_file(path: &Path, text: &str) -> Result<ApiTokens, TokenFileError> {
     let (path, mut tokens) = (path.to_owned(), Vec::new());
-    for (line, token) in secret_file::content_lines(text) {
+    for (line, token) in secret_file::non_comment_lines(text) {
         if !is_well_formed_token(token) {
             return Err(TokenFileError::Line { path, line });
         }
         tokens.push(Zeroizing::new(token.to_owned()));
     }
     match tokens.len() {
-        1..=TOKENS_MAX => Ok(ApiTokens(tokens)),
+        1..=TOKENS_PER_FILE_MAX => Ok(ApiTokens(tokens)),
         number => Err(TokenFileError::Number { path, number }),
     }
 }
 
-fn parse_read_result(
+fn tokens_from_read_result(
     path: &Path,
     read: io::Result<Zeroizing<String>>,
 ) -> Result<ApiTokens, TokenFileError> {
@@ -132,7 +132,7 @@ pub async fn watch_token_file(
     shutdown: CancellationToken,
 ) {
     secret_file::watch_and_reload(path.clone(), shutdown, |text| {
-        let read = parse_read_result(&path, text).map_err(|error| {
+        let read = tokens_from_read_result(&path, text).map_err(|error| {
             let effect = if tokens_tx.borrow().is_empty() {
                 "the API accepts no token until the file can be read"
             } else {

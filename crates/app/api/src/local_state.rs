@@ -17,7 +17,7 @@ use std::{
 };
 
 use catalog::{CatalogState, HostRecords, LocalHost, Port, Service, Snapshot};
-use net::http_client::url_address;
+use net::http_client::url_host_and_port;
 
 /// Identifies a port of a service across hosts: service name, protocol, real port and service port.
 type PortKey<'a> = (&'a str, &'a str, u16, u16);
@@ -56,13 +56,13 @@ pub(crate) fn snapshot_for_local_client(snapshot: &Snapshot, host: &LocalHost) -
 
 /// Returns whether a webhook listener's URL points to this host.
 pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
-    let Some(address) = url_address(url) else {
+    let Some(address) = url_host_and_port(url) else {
         return false;
     };
     let name = address.host.to_ascii_lowercase();
     match name.parse::<IpAddr>() {
-        Ok(ip) => ip.is_loopback() || host.is_own_address(ip),
-        Err(_) => name.is_empty() || name == "localhost" || host.own_names.contains(&name),
+        Ok(ip) => ip.is_loopback() || host.is_advertised_or_nat_address(ip),
+        Err(_) => name.is_empty() || name == "localhost" || host.own_dns_names.contains(&name),
     }
 }
 
@@ -75,11 +75,11 @@ fn loopback_addresses<'a>(
     host: &LocalHost,
 ) -> BTreeMap<PortKey<'a>, IpAddr> {
     let is_of_own_name = |ip: &IpAddr| {
-        let mut names = host.own_names.iter();
+        let mut names = host.own_dns_names.iter();
         names.any(|name| host.static_addresses.get(name) == Some(ip))
     };
     let local_address = |port: &Port| {
-        let announced = SocketAddr::new(Service::address_of(port)?, port.port);
+        let announced = SocketAddr::new(Service::port_ip_address(port)?, port.port);
         Some(host.local_address_for(port.protocol()?, announced).ip()).filter(is_of_own_name)
     };
     let own = snapshot.hosts.get(&snapshot.hostname).into_iter();
@@ -158,7 +158,7 @@ mod tests {
         let loopback = "127.0.1.1".parse().unwrap();
         let host = LocalHost {
             address: "10.0.0.1".parse().ok(),
-            own_names: ["a".to_owned()].into(),
+            own_dns_names: ["a".to_owned()].into(),
             static_addresses: [("a".to_owned(), loopback)].into(),
             loopback_ports: [((Protocol::Tcp, 6379), loopback)].into(),
             ..LocalHost::default()
@@ -185,7 +185,7 @@ mod tests {
     fn listener_is_local_at_any_address_or_name_of_the_host() {
         let host = LocalHost {
             address: "10.0.0.1".parse().ok(),
-            own_names: ["a".to_owned()].into(),
+            own_dns_names: ["a".to_owned()].into(),
             ..LocalHost::default()
         };
         let is_local = |name| is_local_url(&format!("http://{name}:7778/update"), &host);

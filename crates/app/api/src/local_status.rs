@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use cluster_state::status::ClusterStatus;
 use discovery::DiscoveryStatus;
 use health::CheckStatuses;
-use proxy::{builtin::PlaneStatus, plane::Reports};
+use proxy::{builtin::BuiltinProxyStatus, plane::PlaneReports};
 
 use crate::{
     audience::Audience,
@@ -32,29 +32,29 @@ pub struct LocalStatus {
     /// Membership of this host in its cluster.
     pub cluster_rx: watch::Receiver<ClusterStatus>,
     /// Status reports of the data planes.
-    pub planes: Reports,
+    pub planes: PlaneReports,
     /// Traffic statistics of this host's clients.
-    pub calls: traffic::HostTraffic,
+    pub calls: traffic::HostTrafficHandle,
     /// Status of the DNS server, if it runs.
     pub dns: Option<Arc<dns::SharedDnsStatus>>,
 }
 
 impl LocalStatus {
     /// Status of the built-in proxy; empty if it does not run.
-    pub(crate) fn proxy_status(&self) -> Arc<PlaneStatus> {
+    pub(crate) fn proxy_status(&self) -> Arc<BuiltinProxyStatus> {
         self.planes.builtin_status().unwrap_or_default()
     }
 
     /// Returns a status in which no component is running.
-    pub fn idle() -> Self {
+    pub fn with_no_running_components() -> Self {
         Self {
             problems: Vec::new,
             sources_rx: watch::channel(DiscoveryStatus::default()).1,
             checks_rx: watch::channel(CheckStatuses::default()).1,
             listeners_rx: watch::channel(BTreeMap::new()).1,
             cluster_rx: watch::channel(ClusterStatus::default()).1,
-            planes: Reports::default(),
-            calls: traffic::HostTraffic::default(),
+            planes: PlaneReports::default(),
+            calls: traffic::HostTrafficHandle::default(),
             dns: None,
         }
     }

@@ -25,7 +25,7 @@ use std::{
 use catalog::Status;
 use cluster_state::state_machine::ClusterCounters;
 use problem::Problem;
-use routes::View;
+use routes::RoutingView;
 use sys::version::Version;
 use tokio::sync::watch;
 
@@ -35,7 +35,7 @@ use crate::local_status::LocalStatus;
 #[derive(Debug)]
 pub struct Metrics {
     /// The newest catalog.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The gossip node.
     pub gossip: memberlist::Handle,
     /// Counters of the catalog writer, such as the records received and sent.
@@ -95,13 +95,12 @@ struct SampleWriter<'a> {
 
 impl SampleWriter<'_> {
     /// Writes the only sample of a family without labels.
-    fn write_unlabelled(self, write_unlabelled: impl Display) {
-        self.text
-            .write_line(format_args!("{} {write_unlabelled}", self.name));
+    fn write_unlabelled(self, value: impl Display) {
+        self.text.write_line(format_args!("{} {value}", self.name));
     }
 
     /// Writes a sample. `labels` are pairs such as `kind="Tcp"`, separated by commas.
-    fn add(&mut self, labels: impl Display, value: impl Display) {
+    fn add_sample(&mut self, labels: impl Display, value: impl Display) {
         let name = self.name;
         self.text
             .write_line(format_args!("{name}{{{labels}}} {value}"));
@@ -110,7 +109,7 @@ impl SampleWriter<'_> {
     /// Writes one sample for each `(labels, item)` pair. `read` extracts the value from the item.
     fn add_each<T, V: Display>(mut self, items: &[(String, T)], read: impl Fn(&T) -> V) {
         for (labels, item) in items {
-            self.add(labels, read(item));
+            self.add_sample(labels, read(item));
         }
     }
 }
@@ -126,7 +125,7 @@ fn escape_label(value: &str) -> String {
         .replace('\n', "\\n")
 }
 
-fn write_problems(current: Vec<Problem>, text: &mut MetricsText) {
+fn write_problem_count_metrics(current: Vec<Problem>, text: &mut MetricsText) {
     let mut counts = BTreeMap::<String, u64>::new();
     for Problem { part, severity, .. } in current {
         let severity = format!("{severity:?}").to_lowercase();
@@ -142,25 +141,25 @@ impl Metrics {
     /// Returns all metrics in Prometheus text format.
     pub fn render(&self) -> String {
         let mut text = MetricsText::default();
-        self.write_process(&mut text);
-        self.write_catalog(&mut text);
-        self.write_record_counters(&mut text);
-        self.write_catalog_writer_steps(&mut text);
-        self.write_gossip(&mut text);
-        plane::render(&self.status.proxy_status(), &mut text);
-        self.write_client_traffic(&mut text);
-        self.write_haproxy(&mut text);
-        self.write_kernel_plane(&mut text);
-        self.write_envoy(&mut text);
-        self.write_dns(&mut text);
-        self.write_discovery_sources(&mut text);
-        self.write_health_checks(&mut text);
-        self.write_webhook_listeners(&mut text);
-        write_problems((self.status.problems)(), &mut text);
+        self.write_process_metrics(&mut text);
+        self.write_catalog_metrics(&mut text);
+        self.write_catalog_sync_metrics(&mut text);
+        self.write_writer_timing_metrics(&mut text);
+        self.write_gossip_metrics(&mut text);
+        plane::write_builtin_proxy_metrics(&self.status.proxy_status(), &mut text);
+        self.write_client_traffic_metrics(&mut text);
+        self.write_haproxy_metrics(&mut text);
+        self.write_kernel_plane_metrics(&mut text);
+        self.write_envoy_metrics(&mut text);
+        self.write_dns_metrics(&mut text);
+        self.write_discovery_source_metrics(&mut text);
+        self.write_health_check_metrics(&mut text);
+        self.write_webhook_metrics(&mut text);
+        write_problem_count_metrics((self.status.problems)(), &mut text);
         text.0
     }
 
-    fn write_catalog(&self, text: &mut MetricsText) {
+    fn write_catalog_metrics(&self, text: &mut MetricsText) {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let mut by_status: HashMap<Status, u64> = HashMap::new();
         for service in snapshot.services() {
@@ -178,10 +177,10 @@ impl Metrics {
             .counter("sidecar_catalog_snapshots_total")
             .write_unlabelled(snapshot.version);
         let view = self.views_rx.borrow().clone();
-        outages::render(&view, text);
+        outages::write_outage_metrics(&view, text);
     }
 
-    fn write_catalog_writer_steps(&self, text: &mut MetricsText) {
+    fn write_writer_timing_metrics(&self, text: &mut MetricsText) {
         let timings = &self.counters.timings;
         let steps = [
             ("message", &timings.message),
@@ -200,11 +199,14 @@ impl Metrics {
             .add_each(&steps, |(_, micros)| *micros as f64 / 1e6);
     }
 
-    fn write_discovery_sources(&self, text: &mut MetricsText) {
+    fn write_discovery_source_metrics(&self, text: &mut MetricsText) {
         let sources = self.status.sources_rx.borrow().clone();
         let rows = Vec::from_iter(sources.sources.iter().map(|(source, status)| {
             let labels = format!("source=\"{}\"", source.as_str());
-            (labels, (status, sources.subjects_with_diagnostics(*source)))
+            (
+                labels,
+                (status, sources.count_subjects_with_diagnostics(*source)),
+            )
         }));
         text.begin_family("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")
@@ -217,7 +219,7 @@ impl Metrics {
             .add_each(&rows, |(_, warnings)| *warnings);
     }
 
-    fn write_webhook_listeners(&self, text: &mut MetricsText) {
+    fn write_webhook_metrics(&self, text: &mut MetricsText) {
         let help = "Webhook events, by result: delivered, failed (one per request), merged with \
                     later events.";
         let mut events = text
@@ -231,39 +233,39 @@ impl Metrics {
                 ("merged", view.merged),
             ] {
                 let labels = format_args!("listener=\"{listener}\",result=\"{result}\"");
-                events.add(labels, count);
+                events.add_sample(labels, count);
             }
         }
     }
 
-    fn write_health_checks(&self, text: &mut MetricsText) {
+    fn write_health_check_metrics(&self, text: &mut MetricsText) {
         let checks = self.status.checks_rx.borrow();
         let mut by_status = text
             .begin_family("Health checks of this host's instances, by kind and resulting status.")
             .gauge("sidecar_checks");
         for ((kind, status), count) in checks.count_by_kind_and_status() {
-            by_status.add(format_args!("kind=\"{kind}\",status=\"{status}\""), count);
+            by_status.add_sample(format_args!("kind=\"{kind}\",status=\"{status}\""), count);
         }
         let mut results = text
             .begin_family("Results of health checks, by kind.")
             .counter("sidecar_check_results_total");
         for (kind, total) in &checks.results {
             for (result, count) in [("passed", total.passed), ("failed", total.failed)] {
-                results.add(format_args!("kind=\"{kind}\",result=\"{result}\""), count);
+                results.add_sample(format_args!("kind=\"{kind}\",result=\"{result}\""), count);
             }
         }
         let mut durations = text
             .begin_family("Total duration of health checks, by kind.")
             .counter("sidecar_check_duration_seconds_total");
         for (kind, total) in &checks.results {
-            durations.add(
+            durations.add_sample(
                 format_args!("kind=\"{kind}\""),
                 total.duration.as_secs_f64(),
             );
         }
     }
 
-    fn write_record_counters(&self, text: &mut MetricsText) {
+    fn write_catalog_sync_metrics(&self, text: &mut MetricsText) {
         let counters = &self.counters;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         text.begin_family("Records received from peers.")
@@ -283,8 +285,8 @@ impl Metrics {
         let help = "State exchanges that this host started with other agents (not Go Sidecars), \
                     by whether both states matched.";
         let mut exchanges = text.begin_family(help).counter("sidecar_exchanges_total");
-        exchanges.add("result=\"same\"", read(&counters.exchanges_same));
-        exchanges.add("result=\"different\"", read(&counters.exchanges_different));
+        exchanges.add_sample("result=\"same\"", read(&counters.exchanges_same));
+        exchanges.add_sample("result=\"different\"", read(&counters.exchanges_different));
         text.begin_family("Changes of the catalog that were published.")
             .counter("sidecar_changes_total")
             .write_unlabelled(read(&counters.changes));

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 ///
 /// # Errors
 /// If the operating system provides no random numbers.
-pub fn generate(bytes: usize) -> anyhow::Result<Zeroizing<String>> {
+pub fn generate_gossip_key(bytes: usize) -> anyhow::Result<Zeroizing<String>> {
     let mut key = Zeroizing::new(vec![0; bytes]);
     SysRng
         .try_fill_bytes(&mut key)
@@ -26,7 +26,7 @@ mod tests {
     #[test]
     fn generated_keys_are_valid_and_unique() {
         for (bytes, letters) in [(16, 24), (24, 32), (32, 44)] {
-            let [one, other] = [(); 2].map(|()| generate(bytes).unwrap());
+            let [one, other] = [(); 2].map(|()| generate_gossip_key(bytes).unwrap());
             assert_eq!(one.len(), letters);
             assert_ne!(parse_key(&one).unwrap(), parse_key(&other).unwrap());
         }

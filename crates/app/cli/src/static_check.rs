@@ -46,7 +46,7 @@ pub struct StaticFilePreview {
 ///
 /// # Errors
 /// If no network interface has an address that other hosts can reach.
-pub async fn preview_file(
+pub async fn preview_static_file(
     config: &Config,
     file: PathBuf,
 ) -> anyhow::Result<Result<StaticFilePreview, StaticError>> {
@@ -83,9 +83,9 @@ pub async fn preview_file(
         .warnings
         .extend(names.problems().iter().map(ToString::to_string));
     for mut instance in instances {
-        names.apply_addresses(&mut instance);
+        names.write_resolved_addresses(&mut instance);
         let warnings = &mut preview.warnings;
-        warnings.extend(unrouted_warning(&instance.service, free));
+        warnings.extend(missing_service_port_warning(&instance.service, free));
         let check = health::preview_check_status(&health, &instance);
         let name = &instance.service.name;
         let notices = check.notices.iter();
@@ -96,7 +96,7 @@ pub async fn preview_file(
             updated: now.wall,
             ..instance.service
         };
-        state.apply(service.clone(), RecordAuthor::Own, now)?;
+        state.merge_record(service.clone(), RecordAuthor::Own, now)?;
         preview.services.push((service, check));
     }
     preview.routes = Routes::from_snapshot(state.snapshot());
@@ -113,7 +113,7 @@ fn free_service_port(instances: &[Instance]) -> u16 {
 }
 
 /// Returns the warning for a service without a ServicePort; `free` is a port to suggest.
-fn unrouted_warning(service: &Service, free: u16) -> Option<String> {
+fn missing_service_port_warning(service: &Service, free: u16) -> Option<String> {
     let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
     let mut ports = service.port_list().iter().filter(tcp);
     if ports.clone().any(|port| port.service_port != 0) {
@@ -156,7 +156,7 @@ pub fn outcome_to_json(
                 "valid": true,
                 "file": preview.path.display().to_string(),
                 "services": services.collect::<Result<Vec<_>, serde_json::Error>>()?,
-                "routing": routes_response::build(&preview.routes),
+                "routing": routes_response::to_api_routes(&preview.routes),
                 "remarks": preview.warnings,
             })
         }

@@ -7,7 +7,8 @@ use std::{
 
 use net::{
     advertise::{
-        AdvertisedAddress, SeedRoute, SelectionRule, best_advertise_candidates, choose_address,
+        AddressSelectionRule, AdvertisedAddress, SeedRoute, best_advertise_candidates,
+        choose_address,
     },
     interfaces::{interfaces, source_address_for},
     resolver::Resolver,
@@ -42,12 +43,14 @@ impl AddressSelector {
         let bound = config.gossip_bind.ip();
         let bound = Some(bound).filter(|ip| !ip.is_unspecified());
         let by = |rule| move |ip| AdvertisedAddress { ip, rule };
-        let configured = config.advertise_ip.map(by(SelectionRule::Configured));
+        let configured = config
+            .advertise_ip
+            .map(by(AddressSelectionRule::Configured));
         let mut exclude = config.exclude_ips.clone();
         // Never advertise the services' bind address: it is the same on every host.
         exclude.push(config.bind_ip);
         Self {
-            configured: configured.or_else(|| bound.map(by(SelectionRule::Bound))),
+            configured: configured.or_else(|| bound.map(by(AddressSelectionRule::Bound))),
             seeds: config.seeds.clone(),
             resolved: Vec::new(),
             resolved_at: None,
@@ -58,7 +61,7 @@ impl AddressSelector {
     }
 
     /// Returns the best address now; keeps `current` unless another one is better.
-    pub async fn choose(&mut self, current: Option<IpAddr>) -> AdvertisedAddress {
+    pub async fn select_address(&mut self, current: Option<IpAddr>) -> AdvertisedAddress {
         if let Some(configured) = self.configured {
             return configured;
         }
@@ -67,7 +70,7 @@ impl AddressSelector {
         self.best_address(seeds, current)
             .unwrap_or_else(|| AdvertisedAddress {
                 ip: Ipv4Addr::LOCALHOST.into(),
-                rule: SelectionRule::Nothing,
+                rule: AddressSelectionRule::LoopbackFallback,
             })
     }
 
@@ -126,14 +129,16 @@ impl AddressSelector {
 /// # Errors
 /// No network interface has a suitable address.
 pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
-    Ok(select_without_dns(config)?.ip)
+    Ok(select_address_without_dns(config)?.ip)
 }
 
 /// Returns the other addresses of this host that would be as suitable to advertise as `chosen`. The
 /// list is empty unless the address was picked from the network interfaces, rather than determined
 /// by the settings.
 pub fn alternative_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
-    if !select_without_dns(config).is_ok_and(|address| address.rule == SelectionRule::Interface) {
+    if !select_address_without_dns(config)
+        .is_ok_and(|address| address.rule == AddressSelectionRule::Interface)
+    {
         return Vec::new();
     }
     let exclude = AddressSelector::new(config, Resolver::default()).exclude;
@@ -142,7 +147,7 @@ pub fn alternative_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
     others
 }
 
-fn select_without_dns(config: &Config) -> Result<AdvertisedAddress, Problem> {
+fn select_address_without_dns(config: &Config) -> Result<AdvertisedAddress, Problem> {
     let selector = AddressSelector::new(config, Resolver::default());
     let seeds = config.seeds.iter();
     let seeds = seeds.filter_map(|seed| seed.host.parse().ok());
@@ -150,11 +155,11 @@ fn select_without_dns(config: &Config) -> Result<AdvertisedAddress, Problem> {
     selector
         .configured
         .or_else(best)
-        .ok_or_else(no_address_problem)
+        .ok_or_else(no_advertisable_address_problem)
 }
 
 /// Returns the problem for a host without an address that other hosts can reach.
-pub fn no_address_problem() -> Problem {
+pub fn no_advertisable_address_problem() -> Problem {
     Problem::failed(
         "address",
         "no network interface has an address that other hosts can reach",

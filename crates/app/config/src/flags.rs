@@ -7,10 +7,10 @@ use keys::store::join_line_file;
 use sys::text::invisible::is_invisible;
 
 use super::{
-    Config, ConfigError, Flags, ResolvePurpose, UserDirectories, VARIABLE_PREFIX,
+    Config, ConfigError, ConfigPurpose, FlagValues, UserDirectories, VARIABLE_PREFIX,
     row::FlagArgument,
     stored_line::JoinLineReader,
-    variables::{AGENT_ADDRESS_VARIABLE, VARIABLES, is_setting},
+    variables::{AGENT_ADDRESS_VARIABLE, VARIABLES, is_setting_name},
 };
 
 /// Flags of the agent.
@@ -26,7 +26,7 @@ pub struct AgentFlags {
 /// The settings given as command line flags. Falling back to environment variables is left to
 /// `SettingsReader`, which also records where each value came from.
 #[derive(Debug, Default)]
-struct SettingFlags(Flags);
+struct SettingFlags(FlagValues);
 
 impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
@@ -73,7 +73,7 @@ impl AgentFlags {
     /// # Errors
     /// Returns all errors at once.
     pub fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
-        self.resolve_for(ResolvePurpose::Agent)
+        self.resolve_for(ConfigPurpose::Agent)
     }
 
     /// Whether any agent setting is given, by these flags or in the environment of this process.
@@ -82,18 +82,18 @@ impl AgentFlags {
         // them set in every shell.
         let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
         let is_ours = |name: &String| {
-            (is_setting(name) && !is_dockers(name))
+            (is_setting_name(name) && !is_dockers(name))
                 || (name.starts_with(VARIABLE_PREFIX) && name != AGENT_ADDRESS_VARIABLE)
         };
         !self.settings.0.is_empty() || environment().keys().any(is_ours)
     }
 
     /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
-    pub fn resolve_for(&self, purpose: ResolvePurpose) -> Result<Config, Vec<ConfigError>> {
+    pub fn resolve_for(&self, purpose: ConfigPurpose) -> Result<Config, Vec<ConfigError>> {
         let environment = environment();
         let plain = || {
             Config::resolve_for(
-                ResolvePurpose::Keyless,
+                ConfigPurpose::Keyless,
                 &self.settings.0,
                 &environment,
                 &sys::hostname(),
@@ -111,7 +111,7 @@ impl AgentFlags {
     /// This lets a running agent keep the directories that it started with.
     pub fn resolve_with_directories(
         &self,
-        purpose: ResolvePurpose,
+        purpose: ConfigPurpose,
         directories: &UserDirectories,
     ) -> Result<Config, Vec<ConfigError>> {
         self.resolve_with_join_line(purpose, directories, &join_line_file::read)
@@ -121,7 +121,7 @@ impl AgentFlags {
     /// instead of from disk.
     pub fn resolve_with_join_line(
         &self,
-        purpose: ResolvePurpose,
+        purpose: ConfigPurpose,
         directories: &UserDirectories,
         read_line: JoinLineReader<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
@@ -147,7 +147,7 @@ impl AgentFlags {
 /// are removed, as are invisible characters at the edges.
 pub fn environment() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    normalise_values(
+    strip_quotes_and_invisibles(
         std::env::vars_os()
             .map(|(name, value)| (text(name), text(value)))
             .collect(),
@@ -155,7 +155,9 @@ pub fn environment() -> BTreeMap<String, String> {
 }
 
 /// Removes surrounding quotes and invisible characters from the values, as [`environment`] does.
-pub(super) fn normalise_values(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn strip_quotes_and_invisibles(
+    variables: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     let commands = VARIABLES.iter().filter(|variable| variable.is_command);
     let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.haproxy_api_name]));
     let variables = variables.into_iter().map(|(name, value)| {

@@ -44,19 +44,19 @@ use discovery::{
     kubernetes::KubernetesConfig,
 };
 use keys::{
-    key_file::GossipKeys,
+    key_file::GossipKeySource,
     token::{DEFAULT_SEED_PORT, JoinToken},
 };
 use net::http_client::without_credentials;
 pub use print::invalid_config_error;
 use serde::Serialize;
 pub use sys::log::log_format::LogFormat;
-use sys::text::{invisible, suggest::Vocabulary};
+use sys::text::{invisible, suggest::KnownWords};
 
 use self::variables::*;
 pub use self::{
     flags::{AgentFlags, environment},
-    parse::HIDDEN_PLACEHOLDER,
+    parse::HIDDEN_SECRET_PLACEHOLDER,
     planes::EnvoyConfig,
     reader::SettingsReader,
     security::{ApiConfig, GossipSecurity},
@@ -135,7 +135,7 @@ pub struct Config {
     pub docker_naming: ServiceNaming,
     /// How long instances are kept while the Docker daemon is unreachable (`SIDECAR_DOCKER_HOLD`);
     /// `None` for no limit.
-    pub docker_hold: Option<Duration>,
+    pub docker_outage_grace_period: Option<Duration>,
     /// Settings of Kubernetes discovery (`K8S_KUBE_API_IP` and related variables).
     pub kubernetes: KubernetesConfig,
     /// File that lists the services that run without Docker (`STATIC_CONFIG_FILE`).
@@ -160,7 +160,7 @@ pub struct Config {
     /// Encryption and access settings of gossip (`SIDECAR_GOSSIP_KEY` and related variables).
     pub gossip_security: GossipSecurity,
     /// Host and port of the StatsD server that receives metrics (`SIDECAR_STATS_ADDR`).
-    pub stats: Option<(String, u16)>,
+    pub statsd_server: Option<(String, u16)>,
     /// Most verbose level that is logged (`SIDECAR_LOGGING_LEVEL`).
     pub log_level: tracing::Level,
     /// Format of log lines, text or JSON (`SIDECAR_LOGGING_FORMAT`).
@@ -170,10 +170,10 @@ pub struct Config {
     /// Warnings to log at the start.
     pub warnings: Vec<String>,
     /// Whether a variable with an unknown name seems meant to hold the gossip key or join line.
-    pub has_misnamed_key: bool,
+    pub has_misnamed_gossip_key: bool,
     /// Whether `sidecar join` or `sidecar invite` has stored a join line (the token for joining the
     /// cluster). Also true if a gossip key in the settings overrides that line.
-    pub has_stored_line: bool,
+    pub has_stored_join_line: bool,
     /// Directories that replace the defaults for a user other than root.
     pub user_directories: UserDirectories,
 }
@@ -203,7 +203,7 @@ pub enum ValueOrigin {
     Service(String),
     /// The value comes from the stored join line (the token for joining the cluster). Holds the
     /// file's path.
-    StoredLine(String),
+    StoredJoinLine(String),
     /// The default for a user other than root; see [`user_directories`].
     UserDirectory,
 }
@@ -238,13 +238,13 @@ impl ConfigError {
             None => invisible::find(value)?.to_string(),
         };
         let expected = format!("visible text in UTF-8; {problem}");
-        Some(Self::new(name, HIDDEN_PLACEHOLDER, &expected))
+        Some(Self::new(name, HIDDEN_SECRET_PLACEHOLDER, &expected))
     }
 }
 
 /// What a configuration is resolved for, which determines whether a gossip key is required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResolvePurpose {
+pub enum ConfigPurpose {
     /// The configuration is for starting an agent, so private mode requires a gossip key.
     Agent,
     /// The configuration is for a command that does not have the gossip key, or is about to
@@ -253,12 +253,12 @@ pub enum ResolvePurpose {
 }
 
 /// Values of flags by flag name; a repeated flag has several.
-pub type Flags = BTreeMap<&'static str, Vec<String>>;
+pub type FlagValues = BTreeMap<&'static str, Vec<String>>;
 
 impl Config {
     /// Returns the seeds to join, together with the settings that error messages about a failed
     /// join mention.
-    pub fn join_settings(&self) -> cluster_state::join::seeds::Seeds {
+    pub fn seed_join_settings(&self) -> cluster_state::join::seeds::Seeds {
         cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
             line: self.join_line_source(),
@@ -274,8 +274,10 @@ impl Config {
             &self.gossip_security.keys,
             &self.setting(JOIN.name())?.origin,
         ) {
-            (GossipKeys::Token(_), ValueOrigin::StoredLine(_)) => Some(JoinLineSource::Stored),
-            (GossipKeys::Token(_), _) => Some(JoinLineSource::Setting),
+            (GossipKeySource::Token(_), ValueOrigin::StoredJoinLine(_)) => {
+                Some(JoinLineSource::Stored)
+            }
+            (GossipKeySource::Token(_), _) => Some(JoinLineSource::Setting),
             _ => None,
         }
     }
@@ -287,83 +289,83 @@ impl Config {
     /// # Errors
     /// Returns all errors at once.
     pub fn resolve(
-        flags: &Flags,
+        flags: &FlagValues,
         environment: &BTreeMap<String, String>,
         hostname: &str,
     ) -> Result<Self, Vec<ConfigError>> {
-        Self::resolve_for(ResolvePurpose::Agent, flags, environment, hostname)
+        Self::resolve_for(ConfigPurpose::Agent, flags, environment, hostname)
     }
 
     /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
     pub fn resolve_for(
-        purpose: ResolvePurpose,
-        flags: &Flags,
+        purpose: ConfigPurpose,
+        flags: &FlagValues,
         environment: &BTreeMap<String, String>,
         hostname: &str,
     ) -> Result<Self, Vec<ConfigError>> {
         let mut reader = SettingsReader::new(flags, environment);
-        let token = reader.get(&JOIN);
-        let gossip_port = reader.get(&BIND_PORT);
-        let gossip_bind = SocketAddr::new(reader.get(&GOSSIP_BIND_IP), gossip_port);
+        let token = reader.read_setting(&JOIN);
+        let gossip_port = reader.read_setting(&BIND_PORT);
+        let gossip_bind = SocketAddr::new(reader.read_setting(&GOSSIP_BIND_IP), gossip_port);
         let node_name = reader.read_node_name(hostname);
-        let seeds = reader.get(&SEEDS).into_iter();
+        let seeds = reader.read_setting(&SEEDS).into_iter();
         let mut config = Self {
             seeds: seeds
                 .map(|address| seed_with_default_port(address, gossip_port))
                 .collect(),
-            cluster_name: reader.get(&CLUSTER_NAME),
+            cluster_name: reader.read_setting(&CLUSTER_NAME),
             locality: Locality {
-                zone: reader.get(&ZONE),
-                region: reader.get(&REGION),
+                zone: reader.read_setting(&ZONE),
+                region: reader.read_setting(&REGION),
             },
-            advertise_ip: reader.get(&ADVERTISE_IP),
-            exclude_ips: reader.get(&EXCLUDE_IPS),
+            advertise_ip: reader.read_setting(&ADVERTISE_IP),
+            exclude_ips: reader.read_setting(&EXCLUDE_IPS),
             gossip_bind,
-            http_bind: reader.get(&HTTP_BIND),
+            http_bind: reader.read_setting(&HTTP_BIND),
             api: reader.read_api_config([hostname, &node_name]),
             node_name,
-            state_dir: reader.get(&STATE_DIR),
-            bind_ip: reader.get(&BIND_IP),
+            state_dir: reader.read_setting(&STATE_DIR),
+            bind_ip: reader.read_setting(&BIND_IP),
             proxy: reader.read_data_plane(),
-            control_group: reader.get(&CGROUP),
-            proxy_threads: NonZeroUsize::new(reader.get(&PROXY_THREADS)),
-            proxy_response_timeout: reader.get(&PROXY_RESPONSE_TIMEOUT),
-            proxy_access_log: reader.get(&PROXY_ACCESS_LOG),
-            private_clients: reader.get(&PRIVATE_CLIENTS),
+            control_group: reader.read_setting(&CGROUP),
+            proxy_threads: NonZeroUsize::new(reader.read_setting(&PROXY_THREADS)),
+            proxy_response_timeout: reader.read_setting(&PROXY_RESPONSE_TIMEOUT),
+            proxy_access_log: reader.read_setting(&PROXY_ACCESS_LOG),
+            private_clients: reader.read_setting(&PRIVATE_CLIENTS),
             haproxy: reader.read_haproxy_config(),
             envoy: reader.read_envoy_config(),
             dns: DnsConfig {
-                bind: reader.get(&DNS_BIND),
-                ttl: reader.get(&DNS_TTL),
+                bind: reader.read_setting(&DNS_BIND),
+                ttl: reader.read_setting(&DNS_TTL),
             },
-            discovery: reader.read_discovery(),
+            discovery: reader.read_discovery_sources(),
             docker: reader.read_docker_endpoint(),
             docker_naming: reader.read_service_naming(),
-            docker_hold: reader.get(&DOCKER_HOLD),
+            docker_outage_grace_period: reader.read_setting(&DOCKER_HOLD),
             kubernetes: reader.read_kubernetes_config(),
-            static_file: reader.get(&STATIC_CONFIG_FILE),
-            listeners: reader.get(&LISTENERS_URLS),
-            leave_on_stop: reader.get(&LEAVE_ON_STOP),
-            default_check_endpoint: reader.get(&DEFAULT_CHECK_ENDPOINT),
-            gossip_interval: reader.get(&GOSSIP_INTERVAL),
-            gossip_messages: reader.get(&GOSSIP_MESSAGES),
-            push_pull_interval: reader.get(&PUSH_PULL_INTERVAL),
-            handoff_queue_depth: reader.get(&HANDOFF_QUEUE_DEPTH),
-            delegate_versions: reader.get(&GOSSIP_DELEGATE_VERSIONS),
+            static_file: reader.read_setting(&STATIC_CONFIG_FILE),
+            listeners: reader.read_setting(&LISTENERS_URLS),
+            leave_on_stop: reader.read_setting(&LEAVE_ON_STOP),
+            default_check_endpoint: reader.read_setting(&DEFAULT_CHECK_ENDPOINT),
+            gossip_interval: reader.read_setting(&GOSSIP_INTERVAL),
+            gossip_messages: reader.read_setting(&GOSSIP_MESSAGES),
+            push_pull_interval: reader.read_setting(&PUSH_PULL_INTERVAL),
+            handoff_queue_depth: reader.read_setting(&HANDOFF_QUEUE_DEPTH),
+            delegate_versions: reader.read_setting(&GOSSIP_DELEGATE_VERSIONS),
             gossip_security: reader.read_gossip_security(token),
-            stats: reader.get(&STATS_ADDR),
-            log_level: reader.get(&LOGGING_LEVEL),
-            log_format: reader.get(&LOGGING_FORMAT),
+            statsd_server: reader.read_setting(&STATS_ADDR),
+            log_level: reader.read_setting(&LOGGING_LEVEL),
+            log_format: reader.read_setting(&LOGGING_FORMAT),
             settings: Vec::new(),
             warnings: unknown_variable_warnings(environment),
-            has_misnamed_key: environment
+            has_misnamed_gossip_key: environment
                 .iter()
                 .any(|(name, value)| service::is_misnamed_gossip_key(name, value)),
-            has_stored_line: false,
+            has_stored_join_line: false,
             user_directories: UserDirectories::default(),
         };
-        if purpose == ResolvePurpose::Agent && config.gossip_security.is_private {
-            reader.require_key();
+        if purpose == ConfigPurpose::Agent && config.gossip_security.is_private {
+            reader.require_key_for_private_mode();
         }
         if reader.errors.is_empty() {
             config.apply_derived_settings(reader);
@@ -375,8 +377,8 @@ impl Config {
     /// Completes the configuration: adds the join token's seeds and cluster name, the list of
     /// settings for printing, and the warnings.
     fn apply_derived_settings(&mut self, mut reader: SettingsReader<'_>) {
-        if let GossipKeys::Token(token) = &self.gossip_security.keys {
-            for seed in seeds_of(token) {
+        if let GossipKeySource::Token(token) = &self.gossip_security.keys {
+            for seed in seeds_from_join_token(token) {
                 if !self.seeds.contains(&seed) {
                     self.seeds.push(seed);
                 }
@@ -388,7 +390,7 @@ impl Config {
             }
         }
         let urls = self.listeners.iter().map(|url| without_credentials(url));
-        reader.setting(&LISTENERS_URLS).value = Vec::from_iter(urls).join(" ");
+        reader.recorded_setting(&LISTENERS_URLS).value = Vec::from_iter(urls).join(" ");
         let position = |name| VARIABLES.iter().position(|variable| variable.name == name);
         self.settings = reader.settings;
         self.settings.sort_by_key(|setting| position(setting.name));
@@ -429,18 +431,18 @@ impl SettingsReader<'_> {
     /// Reads the node name, which defaults to `hostname`. In that case the hostname must be a valid
     /// node name.
     fn read_node_name(&mut self, hostname: &str) -> String {
-        let mut name = self.get(&NODE_NAME);
+        let mut name = self.read_setting(&NODE_NAME);
         if !self.has_value(&NODE_NAME) {
             name =
                 self.value_or_record_errors(NODE_NAME.name(), hostname, parse::node_name(hostname));
         }
-        self.setting(&NODE_NAME).value = name.clone().unwrap_or_default();
+        self.recorded_setting(&NODE_NAME).value = name.clone().unwrap_or_default();
         name.unwrap_or_default()
     }
 }
 
 /// Returns the seed hosts that a join token lists.
-pub fn seeds_of(token: &JoinToken) -> Vec<Seed> {
+pub fn seeds_from_join_token(token: &JoinToken) -> Vec<Seed> {
     let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
     addresses
         .map(|address| seed_with_default_port(address, DEFAULT_SEED_PORT))
@@ -456,10 +458,12 @@ fn seed_with_default_port((host, port): parse::HostPort, default_port: u16) -> S
 fn unknown_variable_warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
     let mut warnings = Vec::new();
     let is_known = |name: &str| {
-        is_setting(name) || IGNORED_GO_VARIABLES.contains(&name) || name == AGENT_ADDRESS_VARIABLE
+        is_setting_name(name)
+            || IGNORED_GO_VARIABLES.contains(&name)
+            || name == AGENT_ADDRESS_VARIABLE
     };
     let own = VARIABLES.iter().map(|variable| variable.name);
-    let own: Vocabulary<'_> = own
+    let own: KnownWords<'_> = own
         .filter(|name| name.starts_with(VARIABLE_PREFIX))
         .collect();
     for name in environment.keys().filter(|name| !is_known(name)) {

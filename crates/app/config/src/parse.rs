@@ -1,7 +1,7 @@
 //! Parsers for the values of settings. No I/O.
 //!
-//! A parser returns [`Parsed`]. [`single_value`], [`optional`] and [`list`] build a parser from a
-//! description of the expected format and a function that returns an `Option`.
+//! A parser returns [`Parsed`]. [`required_value`], [`optional_value`] and [`list`] build a parser
+//! from a description of the expected format and a function that returns an `Option`.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -17,18 +17,18 @@ use discovery::{
     docker::{EngineEndpoint, ServiceNaming},
 };
 use drivers::{
-    haproxy::{HaproxyMode, HaproxyPools},
+    haproxy::{HaproxyMode, HaproxyPoolCounts},
     kinds::DataPlaneKind,
 };
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
-use net::{connector::Address, http_client::check_url};
+use net::{connector::Address, http_client::validate_url};
 use proxy::client_acl::AllowedClient;
 use sys::text::values::{parse_bool, parse_duration, parse_int, parse_list};
 use tracing::Level;
 
 /// Placeholder for a secret.
-pub const HIDDEN_PLACEHOLDER: &str = "(hidden)";
+pub const HIDDEN_SECRET_PLACEHOLDER: &str = "(hidden)";
 /// Expected format of the advertised address.
 pub(super) const ADVERTISE_IP_EXPECTATION: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
@@ -55,17 +55,21 @@ fn invalid_value(quoted: Option<&str>, expected: impl Into<String>) -> Vec<Inval
     vec![InvalidValue { quoted, expected }]
 }
 
-pub fn single_value<T>(text: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Parsed<T> {
+pub fn required_value<T>(
+    text: &str,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Parsed<T> {
     parse(text).ok_or_else(|| invalid_value(None, expected))
 }
 
-/// Like [`single_value`]; an empty text means `None`.
-pub fn optional<T>(
+/// Like [`required_value`]; an empty text means `None`.
+pub fn optional_value<T>(
     text: &str,
     expected: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Parsed<Option<T>> {
-    unless_empty(text, |text| single_value(text, expected, &parse))
+    unless_empty(text, |text| required_value(text, expected, &parse))
 }
 
 pub(super) fn unless_empty<T>(text: &str, parse: impl Fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
@@ -80,7 +84,7 @@ pub(super) fn list<T>(text: &str, expected: &str, parse: fn(&str) -> Option<T>) 
         // contains a comma, even an item without `@` may hold part of that password.
         let quoted = match item.rsplit_once('@') {
             Some((_, host)) => &format!("…@{host}"),
-            None if text.contains('@') => HIDDEN_PLACEHOLDER,
+            None if text.contains('@') => HIDDEN_SECRET_PLACEHOLDER,
             None => &item,
         };
         match parse(&item) {
@@ -119,30 +123,34 @@ pub fn optional_text<T: for<'a> From<&'a str>>(text: &str) -> Parsed<Option<T>> 
 
 /// Returns `text` unchanged if `is_valid` is true, and otherwise an error that states what is
 /// `expected`.
-fn accept_if<T: for<'a> From<&'a str>>(text: &str, is_valid: bool, expected: &str) -> Parsed<T> {
-    single_value(text, expected, |text| is_valid.then(|| text.into()))
+fn accept_text_if<T: for<'a> From<&'a str>>(
+    text: &str,
+    is_valid: bool,
+    expected: &str,
+) -> Parsed<T> {
+    required_value(text, expected, |text| is_valid.then(|| text.into()))
 }
 
 pub(super) fn bounded_string(text: &str, bytes_max: usize) -> Parsed<String> {
     let expected = format!("at most {bytes_max} bytes");
-    accept_if(text, text.len() <= bytes_max, &expected)
+    accept_text_if(text, text.len() <= bytes_max, &expected)
 }
 
 /// Parses a value without whitespace, for use in HAProxy's configuration or in a command.
 pub(super) fn single_word(text: &str) -> Parsed<String> {
     let is_word = !text.contains(|char: char| char.is_control() || char.is_whitespace());
-    accept_if(text, is_word, "text without spaces or control characters")
+    accept_text_if(text, is_word, "text without spaces or control characters")
 }
 
 pub(super) fn path(text: &str) -> Parsed<PathBuf> {
     let is_path = !text.is_empty() && !text.contains(char::is_control);
-    accept_if(text, is_path, "the path of a file or directory")
+    accept_text_if(text, is_path, "the path of a file or directory")
 }
 
 pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
     let expected = "an absolute path, or an empty value";
     unless_empty(text, |text| {
-        accept_if(text, text.starts_with('/'), expected)
+        accept_text_if(text, text.starts_with('/'), expected)
     })
 }
 
@@ -151,7 +159,7 @@ pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
 pub(super) fn secret_path(text: &str) -> Parsed<Option<PathBuf>> {
     let expected = "the path of the file, not its content";
     match text.contains("-----BEGIN ") {
-        true => Err(invalid_value(Some(HIDDEN_PLACEHOLDER), expected)),
+        true => Err(invalid_value(Some(HIDDEN_SECRET_PLACEHOLDER), expected)),
         false => optional_text(text),
     }
 }
@@ -159,24 +167,24 @@ pub(super) fn secret_path(text: &str) -> Parsed<Option<PathBuf>> {
 pub(super) fn node_name(text: &str) -> Parsed<String> {
     let is_name = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
     let expected = "a name of 1 to 255 bytes without control characters";
-    accept_if(text, is_name, expected)
+    accept_text_if(text, is_name, expected)
 }
 
 /// Parses the name of a zone or region.
 pub(super) fn locality_name(text: &str) -> Parsed<String> {
     let bytes_max = Locality::NAME_BYTES_MAX;
     let expected = format!("at most {bytes_max} letters, digits and characters of \"._-\"");
-    accept_if(text, Locality::is_valid_name(text), &expected)
+    accept_text_if(text, Locality::is_valid_name(text), &expected)
 }
 
 pub(super) fn boolean(text: &str) -> Parsed<bool> {
-    single_value(text, "true or false", parse_bool)
+    required_value(text, "true or false", parse_bool)
 }
 
 pub(super) fn number<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Parsed<T> {
     let expected = format!("a whole number from {} to {}", range.start(), range.end());
     let number = parse_int(text).filter(|number| range.contains(number));
-    single_value(text, &expected, |_| number?.try_into().ok())
+    required_value(text, &expected, |_| number?.try_into().ok())
 }
 
 pub(super) fn port(text: &str) -> Parsed<u16> {
@@ -184,17 +192,17 @@ pub(super) fn port(text: &str) -> Parsed<u16> {
 }
 
 pub(super) fn duration(text: &str) -> Parsed<Duration> {
-    single_value(text, "a duration such as 20s, 1m30s or 0", parse_duration)
+    required_value(text, "a duration such as 20s, 1m30s or 0", parse_duration)
 }
 
 /// Parses a duration; zero means no limit.
-pub(super) fn time_limit(text: &str) -> Parsed<Option<Duration>> {
+pub(super) fn optional_duration_limit(text: &str) -> Parsed<Option<Duration>> {
     duration(text).map(non_zero)
 }
 
-pub(super) fn interval(text: &str) -> Parsed<Duration> {
+pub(super) fn non_zero_duration(text: &str) -> Parsed<Duration> {
     let parse = |text: &str| parse_duration(text).filter(|interval| interval.as_millis() > 0);
-    single_value(
+    required_value(
         text,
         "a duration of at least 1ms such as 200ms or 1s",
         parse,
@@ -222,11 +230,11 @@ fn is_unicast(ip: &IpAddr) -> bool {
 
 pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
     let parse = |text: &str| unicast_ip(text).filter(|ip| !ip.is_unspecified());
-    optional(text, ADVERTISE_IP_EXPECTATION, parse)
+    optional_value(text, ADVERTISE_IP_EXPECTATION, parse)
 }
 
 pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
-    let ip = optional(text, "an IP address for this host", unicast_ip)?;
+    let ip = optional_value(text, "an IP address for this host", unicast_ip)?;
     Ok(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
 }
 
@@ -278,19 +286,19 @@ pub(super) fn seeds(text: &str) -> Parsed<Vec<HostPort>> {
 }
 
 pub(super) fn statsd_server(text: &str) -> Parsed<Option<(String, u16)>> {
-    let server = optional(text, "HOST:PORT of a statsd server", host_port)?;
+    let server = optional_value(text, "HOST:PORT of a statsd server", host_port)?;
     Ok(server.map(|(host, port)| (host, port.unwrap_or(DEFAULT_STATSD_PORT))))
 }
 
-pub(super) fn api_hosts(text: &str) -> Parsed<Vec<String>> {
+pub(super) fn api_host_names(text: &str) -> Parsed<Vec<String>> {
     let expected = "names without ports such as sidecar.example.com, or *.example.com";
     list(text, expected, |name| {
         is_host_name(name.strip_prefix("*.").unwrap_or(name)).then(|| name.to_lowercase())
     })
 }
 
-pub(super) fn urls(text: &str) -> Parsed<Vec<String>> {
-    let parse = |url: &str| check_url(url).is_ok().then(|| url.to_owned());
+pub(super) fn url_list(text: &str) -> Parsed<Vec<String>> {
+    let parse = |url: &str| validate_url(url).is_ok().then(|| url.to_owned());
     list(text, "URLs such as http://HOST:PORT/PATH", parse)
 }
 
@@ -313,7 +321,7 @@ pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
 
 pub(super) fn delegate_versions(text: &str) -> Parsed<[u8; 3]> {
     let expected = "three numbers from 0 to 255: min,max,current, with min <= current <= max";
-    single_value(text, expected, |text| {
+    required_value(text, expected, |text| {
         let versions @ [min, max, current]: [u8; 3] =
             parse_all_items(text, from_str)?.try_into().ok()?;
         (min..=max).contains(&current).then_some(versions)
@@ -322,7 +330,7 @@ pub(super) fn delegate_versions(text: &str) -> Parsed<[u8; 3]> {
 
 pub(super) fn data_plane(text: &str) -> Parsed<DataPlaneKind> {
     let names = DataPlaneKind::ALL.map(DataPlaneKind::name);
-    single_value(
+    required_value(
         text,
         &format!("one of {}", names.join(", ")),
         DataPlaneKind::from_name,
@@ -348,10 +356,10 @@ pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     ranges.filter(|ranges| !ranges.is_empty())
 }
 
-pub(super) fn haproxy_pools(text: &str) -> Option<HaproxyPools> {
+pub(super) fn haproxy_pools(text: &str) -> Option<HaproxyPoolCounts> {
     let [http, tcp]: [u16; 2] = parse_all_items(text, from_str)?.try_into().ok()?;
-    let is_valid = (1..=HaproxyPools::MAX).contains(&http.max(tcp));
-    is_valid.then_some(HaproxyPools { http, tcp })
+    let is_valid = (1..=HaproxyPoolCounts::MAX).contains(&http.max(tcp));
+    is_valid.then_some(HaproxyPoolCounts { http, tcp })
 }
 
 pub(super) fn discovery_sources(text: &str) -> Parsed<Vec<SourceName>> {
@@ -366,7 +374,7 @@ pub(super) fn discovery_sources(text: &str) -> Parsed<Vec<SourceName>> {
 /// settings.
 pub(super) fn docker_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
-    accept_if(text, EngineEndpoint::parse(text).is_ok(), expected)
+    accept_text_if(text, EngineEndpoint::parse(text).is_ok(), expected)
 }
 
 /// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.

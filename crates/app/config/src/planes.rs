@@ -50,7 +50,10 @@ impl SettingsReader<'_> {
     /// implies that another proxy serves the ports, and HAProxy settings imply the HAProxy data
     /// plane.
     pub(super) fn read_data_plane(&mut self) -> DataPlaneKind {
-        let (kind, is_disabled) = (self.get(&PROXY), self.get(&HAPROXY_DISABLE));
+        let (kind, is_disabled) = (
+            self.read_setting(&PROXY),
+            self.read_setting(&HAPROXY_DISABLE),
+        );
         let text = |name: &str| self.environment.get(name).map_or("", String::as_str);
         let first_set =
             |names: &[&'static str]| names.iter().copied().find(|name| !text(name).is_empty());
@@ -67,10 +70,10 @@ impl SettingsReader<'_> {
     }
 
     pub fn read_haproxy_config(&mut self) -> HaproxyConfig {
-        let mode = self.get(&HAPROXY_MODE);
-        let template_file = self.get(&HAPROXY_TEMPLATE_FILE);
-        let reload_command = self.get(&HAPROXY_RELOAD_COMMAND);
-        let verify_command = self.get(&HAPROXY_VERIFY_COMMAND);
+        let mode = self.read_setting(&HAPROXY_MODE);
+        let template_file = self.read_setting(&HAPROXY_TEMPLATE_FILE);
+        let reload_command = self.read_setting(&HAPROXY_RELOAD_COMMAND);
+        let verify_command = self.read_setting(&HAPROXY_VERIFY_COMMAND);
         let automatic = match (&template_file, &reload_command, &verify_command) {
             (None, None, None) => HaproxyMode::Runtime,
             _ => HaproxyMode::Classic,
@@ -78,29 +81,29 @@ impl SettingsReader<'_> {
         HaproxyConfig {
             mode: mode.unwrap_or(automatic),
             template_file,
-            config_file: self.get(&HAPROXY_CONFIG_FILE),
-            pid_file: self.get(&HAPROXY_PID_FILE),
+            config_file: self.read_setting(&HAPROXY_CONFIG_FILE),
+            pid_file: self.read_setting(&HAPROXY_PID_FILE),
             reload_command,
             verify_command,
-            user: self.get(&HAPROXY_USER),
-            group: self.get(&HAPROXY_GROUP),
-            use_hostnames: self.get(&HAPROXY_USE_HOSTNAMES),
-            binary: self.get(&HAPROXY_BINARY),
-            hold_down: self.get(&HAPROXY_HOLD_DOWN),
-            dir: self.get(&HAPROXY_DIR),
-            ports: self.get(&HAPROXY_PORTS),
-            pools: self.get(&HAPROXY_POOLS),
+            user: self.read_setting(&HAPROXY_USER),
+            group: self.read_setting(&HAPROXY_GROUP),
+            use_hostnames: self.read_setting(&HAPROXY_USE_HOSTNAMES),
+            binary: self.read_setting(&HAPROXY_BINARY),
+            hold_down: self.read_setting(&HAPROXY_HOLD_DOWN),
+            dir: self.read_setting(&HAPROXY_DIR),
+            ports: self.read_setting(&HAPROXY_PORTS),
+            pools: self.read_setting(&HAPROXY_POOLS),
         }
     }
 
     pub(super) fn read_envoy_config(&mut self) -> EnvoyConfig {
         EnvoyConfig {
-            use_grpc_api: self.get(&ENVOY_USE_GRPC_API),
-            grpc_port: self.get(&ENVOY_GRPC_PORT),
-            bind_ip: self.get(&ENVOY_BIND_IP),
-            use_hostnames: self.get(&ENVOY_USE_HOSTNAMES),
-            settings_file: self.get(&ENVOY_SETTINGS_FILE),
-            admin: self.get(&ENVOY_ADMIN),
+            use_grpc_api: self.read_setting(&ENVOY_USE_GRPC_API),
+            grpc_port: self.read_setting(&ENVOY_GRPC_PORT),
+            bind_ip: self.read_setting(&ENVOY_BIND_IP),
+            use_hostnames: self.read_setting(&ENVOY_USE_HOSTNAMES),
+            settings_file: self.read_setting(&ENVOY_SETTINGS_FILE),
+            admin: self.read_setting(&ENVOY_ADMIN),
         }
     }
 }

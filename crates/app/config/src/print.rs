@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    Config, ConfigError, HIDDEN_PLACEHOLDER, Setting, ValueOrigin, user_directories,
+    Config, ConfigError, HIDDEN_SECRET_PLACEHOLDER, Setting, ValueOrigin, user_directories,
     variables::find_variable,
 };
 
@@ -34,7 +34,7 @@ impl Config {
 
     /// Returns the settings that differ from their defaults, as shell assignments. Secrets are
     /// hidden.
-    pub fn non_default_assignments(&self) -> String {
+    pub fn non_default_shell_assignments(&self) -> String {
         Vec::from_iter(
             self.non_default_settings()
                 .map(Setting::to_shell_assignment),
@@ -82,7 +82,7 @@ impl Setting {
         if find_variable(self.name).is_some_and(|variable| variable.is_command)
             && !self.value.is_empty()
         {
-            return HIDDEN_PLACEHOLDER;
+            return HIDDEN_SECRET_PLACEHOLDER;
         }
         &self.value
     }
@@ -100,7 +100,7 @@ fn describe_origin(setting: &Setting) -> String {
         ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
         ValueOrigin::Variable(name) => format!("environment, {name}"),
         ValueOrigin::Flag(flag) => format!("--{flag}"),
-        ValueOrigin::Service(place) | ValueOrigin::StoredLine(place) => place.clone(),
+        ValueOrigin::Service(place) | ValueOrigin::StoredJoinLine(place) => place.clone(),
     }
 }
 
@@ -117,14 +117,14 @@ fn api_settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema
 /// Returns the response body of `/api/v2/settings`: the settings of the running agent and its
 /// warnings about them. `directory` is the base of relative paths and `network` the network
 /// namespace; both are `null` if the system does not report them.
-pub fn settings_response(config: &Config) -> String {
+pub fn settings_response_json(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
     schema::encode(&schema::Settings {
         settings: api_settings(config, Setting::redacted_value),
         warnings: config.warnings.clone(),
         directory: directory.map(|path| path.display().to_string()),
         network: network_namespace(),
-        misnamed_key: config.has_misnamed_key,
+        misnamed_key: config.has_misnamed_gossip_key,
     })
 }
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use keys::token;
 use net::http_client::without_credentials;
-use sys::subprocess::command::SECRET_VARIABLES;
+use sys::subprocess::command::SECRET_ENV_VARS;
 
 use super::{
-    ConfigError, Flags, HIDDEN_PLACEHOLDER, Setting, ValueOrigin,
+    ConfigError, FlagValues, HIDDEN_SECRET_PLACEHOLDER, Setting, ValueOrigin,
     parse::Parsed,
     row::{SettingRow, Variable},
 };
@@ -25,7 +25,7 @@ const TRAILING_COMMENT_HINT: &str =
     reason = "the variables may hold secrets"
 )]
 pub struct SettingsReader<'a> {
-    flags: &'a Flags,
+    flags: &'a FlagValues,
     pub(super) environment: &'a BTreeMap<String, String>,
     pub(super) settings: Vec<Setting>,
     pub errors: Vec<ConfigError>,
@@ -34,7 +34,7 @@ pub struct SettingsReader<'a> {
 }
 
 impl<'a> SettingsReader<'a> {
-    pub fn new(flags: &'a Flags, environment: &'a BTreeMap<String, String>) -> Self {
+    pub fn new(flags: &'a FlagValues, environment: &'a BTreeMap<String, String>) -> Self {
         Self {
             flags,
             environment,
@@ -46,7 +46,7 @@ impl<'a> SettingsReader<'a> {
 
     /// Returns the value of a setting, and records it for printing. No part of a secret appears in
     /// a recorded setting or in an error.
-    pub fn get<T>(&mut self, row: &SettingRow<T>) -> T {
+    pub fn read_setting<T>(&mut self, row: &SettingRow<T>) -> T {
         let Variable { name, default, .. } = row.variable;
         let (mut text, given_as, origin) = self.find_raw_value(&row.variable);
         if let Some(error) = ConfigError::for_invalid_character(&given_as, &text) {
@@ -56,13 +56,13 @@ impl<'a> SettingsReader<'a> {
         // Hide the value of any setting that contains a secret. A missing quote or line break in an
         // environment file can make the join token part of another variable's value.
         let has_secret = token::contains_token(&text)
-            || SECRET_VARIABLES
+            || SECRET_ENV_VARS
                 .iter()
                 .any(|name| text.contains(&format!("{name}=")));
         let value = match &*text {
-            _ if has_secret => HIDDEN_PLACEHOLDER.to_owned(),
-            _ if SECRET_VARIABLES.contains(&name) && !text.is_empty() => {
-                HIDDEN_PLACEHOLDER.to_owned()
+            _ if has_secret => HIDDEN_SECRET_PLACEHOLDER.to_owned(),
+            _ if SECRET_ENV_VARS.contains(&name) && !text.is_empty() => {
+                HIDDEN_SECRET_PLACEHOLDER.to_owned()
             }
             // Strip credentials only from URLs: a regex may also contain a colon and an `@`.
             url if url.contains("://") => without_credentials(url),
@@ -150,8 +150,8 @@ impl<'a> SettingsReader<'a> {
         self.errors.push(error);
     }
 
-    /// Returns the value and origin that [`Self::get`] recorded for a setting.
-    pub(super) fn setting<T>(&mut self, row: &SettingRow<T>) -> &mut Setting {
+    /// Returns the value and origin that [`Self::read_setting`] recorded for a setting.
+    pub(super) fn recorded_setting<T>(&mut self, row: &SettingRow<T>) -> &mut Setting {
         let mut settings = self.settings.iter_mut();
         let setting = settings.find(|setting| setting.name == row.name());
         setting.expect("invariant: a setting is read before others refer to it")
@@ -160,13 +160,13 @@ impl<'a> SettingsReader<'a> {
     /// Returns whether a setting has neither a flag nor a variable. The setting must have been
     /// read.
     pub(super) fn is_unset<T>(&mut self, row: &SettingRow<T>) -> bool {
-        self.setting(row).origin == ValueOrigin::Default
+        self.recorded_setting(row).origin == ValueOrigin::Default
     }
 
     /// Returns whether a setting has a non-empty value, even an invalid one. The setting must have
     /// been read.
     pub(super) fn has_value<T>(&mut self, row: &SettingRow<T>) -> bool {
-        !self.setting(row).value.is_empty()
+        !self.recorded_setting(row).value.is_empty()
     }
 
     /// Replaces a setting's default with `text`, which the variable `source` implies, and returns
@@ -178,7 +178,7 @@ impl<'a> SettingsReader<'a> {
         source: &str,
     ) -> Option<T> {
         self.is_unset(row).then_some(())?;
-        let setting = self.setting(row);
+        let setting = self.recorded_setting(row);
         (setting.value, setting.origin) = (text.into(), ValueOrigin::Variable(source.into()));
         (row.parse)(text).ok()
     }

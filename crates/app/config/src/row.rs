@@ -80,7 +80,7 @@ impl<T> SettingRow<T> {
         self.variable.name
     }
 
-    pub const fn fallbacks(mut self, names: &'static [&'static str]) -> Self {
+    pub const fn fallback_names(mut self, names: &'static [&'static str]) -> Self {
         self.variable.fallbacks = names;
         self
     }
@@ -113,7 +113,7 @@ impl<T> SettingRow<T> {
         self
     }
 
-    pub(super) const fn shell_command(mut self) -> Self {
+    pub(super) const fn mark_as_shell_command(mut self) -> Self {
         self.variable.is_command = true;
         self
     }

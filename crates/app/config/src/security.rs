@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use api::{api_tokens::TokenSource, http::TlsFiles};
-use keys::{key_file::GossipKeys, token::JoinToken};
+use keys::{key_file::GossipKeySource, token::JoinToken};
 use memberlist::Subnet;
 
-use super::{HIDDEN_PLACEHOLDER, SettingsReader, row::SettingRow, variables::*};
+use super::{HIDDEN_SECRET_PLACEHOLDER, SettingsReader, row::SettingRow, variables::*};
 
 /// Access control and TLS of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct ApiConfig {
 pub struct GossipSecurity {
     /// Source of the gossip keys (`SIDECAR_JOIN`, `SIDECAR_GOSSIP_KEY` or
     /// `SIDECAR_GOSSIP_KEY_FILE`).
-    pub keys: GossipKeys,
+    pub keys: GossipKeySource,
     /// Whether unencrypted incoming gossip is rejected (`SIDECAR_GOSSIP_VERIFY_INCOMING`).
     pub verify_incoming: bool,
     /// Whether outgoing gossip is encrypted (`SIDECAR_GOSSIP_VERIFY_OUTGOING`).
@@ -52,7 +52,7 @@ impl SettingsReader<'_> {
             (Some(tokens), _) => TokenSource::Given(tokens),
             (None, file) => file.map_or(TokenSource::None, TokenSource::File),
         };
-        let token_reads = self.get(&API_TOKEN_READS);
+        let token_reads = self.read_setting(&API_TOKEN_READS);
         if token_reads && !self.has_value(&API_TOKEN) && !self.has_value(&API_TOKEN_FILE) {
             let expected = "false, or a token in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE";
             self.record_error(API_TOKEN_READS.name(), "true", expected);
@@ -64,19 +64,22 @@ impl SettingsReader<'_> {
                 names.extend([name.clone(), format!("{name}.local")]);
             }
         }
-        names.extend(self.get(&API_HOSTS));
+        names.extend(self.read_setting(&API_HOSTS));
         ApiConfig {
             tokens,
             token_reads,
-            ui_directory: self.get(&UI_DIR),
-            profiler: self.get(&PROFILER),
+            ui_directory: self.read_setting(&UI_DIR),
+            profiler: self.read_setting(&PROFILER),
             names,
             tls: self.read_tls_files(),
         }
     }
 
     fn read_tls_files(&mut self) -> Option<TlsFiles> {
-        let (certificate, key) = (self.get(&API_TLS_CERT), self.get(&API_TLS_KEY));
+        let (certificate, key) = (
+            self.read_setting(&API_TLS_CERT),
+            self.read_setting(&API_TLS_KEY),
+        );
         for (given, other) in [(API_TLS_CERT, API_TLS_KEY), (API_TLS_KEY, API_TLS_CERT)] {
             if self.has_value(&given) && !self.has_value(&other) {
                 let expected = format!(
@@ -91,34 +94,34 @@ impl SettingsReader<'_> {
     }
 
     pub(super) fn read_gossip_security(&mut self, token: Option<JoinToken>) -> GossipSecurity {
-        let mut is_private = self.get(&PRIVATE);
+        let mut is_private = self.read_setting(&PRIVATE);
         if token.as_ref().is_some_and(|token| token.is_private) {
             is_private |= self
                 .set_implied_default(&PRIVATE, "true", JOIN.name())
                 .is_some();
         }
         let keys = match self.read_secret_or_file(&GOSSIP_KEY, &GOSSIP_KEY_FILE) {
-            (Some(keyring), _) => GossipKeys::Given(keyring),
-            (None, file) => file.map_or(GossipKeys::None, GossipKeys::File),
+            (Some(keyring), _) => GossipKeySource::Given(keyring),
+            (None, file) => file.map_or(GossipKeySource::None, GossipKeySource::File),
         };
         let has_file = self.has_value(&GOSSIP_KEY_FILE) && !self.has_value(&GOSSIP_KEY);
-        if token.is_some() && (has_file || keys != GossipKeys::None) {
+        if token.is_some() && (has_file || keys != GossipKeySource::None) {
             let expected = "no value while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
-            self.record_error(JOIN.name(), HIDDEN_PLACEHOLDER, expected);
+            self.record_error(JOIN.name(), HIDDEN_SECRET_PLACEHOLDER, expected);
         }
         GossipSecurity {
-            keys: token.map_or(keys, GossipKeys::Token),
-            verify_incoming: self.get(&GOSSIP_VERIFY_INCOMING),
-            verify_outgoing: self.get(&GOSSIP_VERIFY_OUTGOING),
+            keys: token.map_or(keys, GossipKeySource::Token),
+            verify_incoming: self.read_setting(&GOSSIP_VERIFY_INCOMING),
+            verify_outgoing: self.read_setting(&GOSSIP_VERIFY_OUTGOING),
             is_private,
-            label: self.get(&GOSSIP_LABEL),
-            allow_from: self.get(&GOSSIP_ALLOW),
+            label: self.read_setting(&GOSSIP_LABEL),
+            allow_from: self.read_setting(&GOSSIP_ALLOW),
         }
     }
 
     /// Records an error if `SIDECAR_PRIVATE` is on but no gossip key is configured. An invalid key
     /// is reported separately.
-    pub(super) fn require_key(&mut self) {
+    pub(super) fn require_key_for_private_mode(&mut self) {
         let has_key = self.has_value(&GOSSIP_KEY) || self.has_value(&GOSSIP_KEY_FILE);
         if !has_key && !self.has_value(&JOIN) {
             let expected = "a gossip key as well: start the agent with the line that `sidecar join-token --private` prints";
@@ -133,19 +136,23 @@ impl SettingsReader<'_> {
         file: &SettingRow<Option<PathBuf>>,
     ) -> (T, Option<PathBuf>) {
         let error_count = self.errors.len();
-        let value = self.get(secret);
+        let value = self.read_setting(secret);
         if !self.has_value(secret) {
-            return (value, self.get(file));
+            return (value, self.read_setting(file));
         }
         // Hold back errors about the secret's format, so that a conflict between the two settings
         // is reported first.
         let format_errors = self.errors.split_off(error_count);
-        let path = self.get(file);
+        let path = self.read_setting(file);
         if self.has_value(file) {
             let name = secret.name();
             let expected = format!("no value while {name} is set: keep one of the two");
             let path = path.as_ref().and_then(|path| path.to_str());
-            self.record_error(file.name(), path.unwrap_or(HIDDEN_PLACEHOLDER), &expected);
+            self.record_error(
+                file.name(),
+                path.unwrap_or(HIDDEN_SECRET_PLACEHOLDER),
+                &expected,
+            );
         }
         self.errors.extend(format_errors);
         (value, None)
@@ -158,8 +165,8 @@ impl GossipSecurity {
         let mut warnings = Vec::new();
         let mut warn = |name: &str, effect: &str| {
             let effect = match self.keys {
-                GossipKeys::Token(_) => ", which has no effect with SIDECAR_JOIN",
-                GossipKeys::None => ", which has no effect without gossip keys",
+                GossipKeySource::Token(_) => ", which has no effect with SIDECAR_JOIN",
+                GossipKeySource::None => ", which has no effect without gossip keys",
                 _ => &format!(": {effect}; use this only while migrating to encryption"),
             };
             warnings.push(format!("{name} is false{effect}"));
@@ -172,7 +179,8 @@ impl GossipSecurity {
             let effect = "this host sends its gossip in plain text";
             warn(GOSSIP_VERIFY_OUTGOING.name(), effect);
         }
-        if matches!(&self.keys, GossipKeys::Token(token) if token.is_private && !self.is_private) {
+        if matches!(&self.keys, GossipKeySource::Token(token) if token.is_private && !self.is_private)
+        {
             let warning = "SIDECAR_PRIVATE=false overrides the private line in SIDECAR_JOIN: traffic to published ports \
                            may be in plain text";
             warnings.push(warning.to_owned());

@@ -8,26 +8,27 @@ use std::collections::BTreeMap;
 
 use keys::token::{self, JoinToken};
 use problem::{Problem, shell_quote};
-use sys::text::{invisible, suggest::Vocabulary};
+use sys::text::{invisible, suggest::KnownWords};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories, ValueOrigin,
+    Config, ConfigError, ConfigPurpose, FlagValues, HIDDEN_SECRET_PLACEHOLDER, UserDirectories,
+    ValueOrigin,
     environment_file::{EntryContent, EnvFileEntry, is_variable_name, parse},
-    flags::normalise_values,
+    flags::strip_quotes_and_invisibles,
     stored_line::JoinLineReader,
     unknown_variable_warnings,
-    variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
+    variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting_name},
 };
 
 /// The component name in this module's problem reports. `sidecar doctor` also uses it as the name
 /// of the check.
-pub const PROBLEM_CATEGORY: &str = "settings-file";
+pub const SETTINGS_FILE_COMPONENT: &str = "settings-file";
 /// The command that makes changes to the settings files take effect.
 pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
 /// Variables that give an agent a gossip key.
 const GOSSIP_KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
 /// Maximum number of problems reported about the settings files.
-const PROBLEMS_MAX: usize = 32;
+const REPORTED_PROBLEMS_MAX: usize = 32;
 
 /// The environment variables of the systemd service, and the errors in its files.
 #[derive(Default)]
@@ -63,7 +64,7 @@ enum IgnoreReason {
     Export,
     Invisible,
     /// The name is misspelt or missing.
-    Name,
+    MisspeltName,
     /// The line is part of a value that begins on the given line.
     InValue(usize),
     /// The line is part of a comment that begins on the given line.
@@ -71,12 +72,12 @@ enum IgnoreReason {
     /// A later line, whose number this holds, sets the same variable again.
     Replaced(usize),
     /// systemd rejects the whole file because the given line is not UTF-8 text.
-    NoText(usize),
+    NonTextFile(usize),
 }
 
 impl ServiceSettings {
     /// Creates the settings from the unit's own variables, which its environment files override.
-    pub fn from_unit(variables: BTreeMap<String, String>) -> Self {
+    pub fn from_unit_variables(variables: BTreeMap<String, String>) -> Self {
         Self {
             variables,
             ..Self::default()
@@ -85,7 +86,7 @@ impl ServiceSettings {
 
     /// Applies the contents of one of the unit's environment files, and records the lines that have
     /// no effect. Files must be added in the order in which systemd reads them.
-    pub fn add_file(&mut self, path: &str, content: &[u8]) {
+    pub fn add_environment_file(&mut self, path: &str, content: &[u8]) {
         // A UTF-16 file is full of NUL bytes. They are removed below, so that a line with a join
         // token is recognised even in such a file.
         let text = String::from_utf8_lossy(content);
@@ -96,8 +97,9 @@ impl ServiceSettings {
             let Some(variable) = intended_variable(line) else {
                 continue;
             };
-            let reason = rejected_at.map(IgnoreReason::NoText);
-            let Some(reason) = reason.or_else(|| why_ignored(line, number, variable, &entries))
+            let reason = rejected_at.map(IgnoreReason::NonTextFile);
+            let Some(reason) =
+                reason.or_else(|| why_line_is_ignored(line, number, variable, &entries))
             else {
                 continue;
             };
@@ -112,38 +114,43 @@ impl ServiceSettings {
                 _ if GOSSIP_KEY_VARIABLES.contains(&variable) => self.ignored_keys.push(ignored),
                 // Report no problem for the line itself. A line is commented out or overridden on
                 // purpose, and a file that is not text is reported once, as a whole.
-                IgnoreReason::Comment | IgnoreReason::Replaced(_) | IgnoreReason::NoText(_) => {}
+                IgnoreReason::Comment
+                | IgnoreReason::Replaced(_)
+                | IgnoreReason::NonTextFile(_) => {}
                 _ => self.line_problems.push(ignored.to_problem().into_warning()),
             }
         }
         if let Some(number) = rejected_at {
-            let problem =
-                Problem::failed(PROBLEM_CATEGORY, format!("systemd ignores all of {path}"))
-                    .because(format!("line {number} is not UTF-8 text"))
-                    .fix("save the file as UTF-8, and restart the service");
+            let problem = Problem::failed(
+                SETTINGS_FILE_COMPONENT,
+                format!("systemd ignores all of {path}"),
+            )
+            .because(format!("line {number} is not UTF-8 text"))
+            .fix("save the file as UTF-8, and restart the service");
             return self.line_problems.insert(0, problem);
         }
         for EnvFileEntry { lines, content } in entries {
             if let EntryContent::Assignment { name, value } = content
                 && is_variable_name(&name)
             {
-                self.assign(name, value, format_location(path, *lines.start()));
+                self.set_variable(name, value, format_location(path, *lines.start()));
             }
         }
     }
 
-    fn assign(&mut self, name: String, value: String, location: String) {
-        let unknown = match is_setting(&name) || is_misnamed_gossip_key(&name, &value) {
+    fn set_variable(&mut self, name: String, value: String, location: String) {
+        let unknown = match is_setting_name(&name) || is_misnamed_gossip_key(&name, &value) {
             true => Vec::new(),
             false => unknown_variable_warnings(&BTreeMap::from([(name.clone(), String::new())])),
         };
         if let Some(warning) = unknown.first() {
-            let problem = Problem::warning(PROBLEM_CATEGORY, format!("{location} has no effect"));
+            let problem =
+                Problem::warning(SETTINGS_FILE_COMPONENT, format!("{location} has no effect"));
             return self.line_problems.push(problem.because(warning));
         }
-        if is_setting(&name) && value.starts_with('$') {
+        if is_setting_name(&name) && value.starts_with('$') {
             let problem = Problem::warning(
-                PROBLEM_CATEGORY,
+                SETTINGS_FILE_COMPONENT,
                 format!("{location}: {name} begins with `$`"),
             )
             .because("systemd does not expand variables or commands in this file")
@@ -162,21 +169,23 @@ impl ServiceSettings {
     }
 
     /// Returns the location of the setting from which the systemd service gets its gossip key.
-    pub fn effective_key_location(&self) -> Option<&str> {
+    pub fn effective_gossip_key_location(&self) -> Option<&str> {
         let name = GOSSIP_KEY_VARIABLES
             .into_iter()
             .find(|name| self.has_value(name))?;
-        Some(self.location_of(name))
+        Some(self.location_of_variable(name))
     }
 
     /// Returns the location of a line that is meant to set a gossip key, even if systemd ignores
     /// that line.
-    pub fn attempted_key_location(&self) -> Option<String> {
+    pub fn attempted_gossip_key_location(&self) -> Option<String> {
         let ignored = self
             .ignored_keys
             .last()
             .map(|line| format_location(&line.path, line.number));
-        self.effective_key_location().map(str::to_owned).or(ignored)
+        self.effective_gossip_key_location()
+            .map(str::to_owned)
+            .or(ignored)
     }
 
     fn has_value(&self, name: &str) -> bool {
@@ -185,7 +194,7 @@ impl ServiceSettings {
             .is_some_and(|value| !value.is_empty())
     }
 
-    fn location_of(&self, name: &str) -> &str {
+    fn location_of_variable(&self, name: &str) -> &str {
         self.locations
             .get(name)
             .map_or("the unit sidecar.service", String::as_str)
@@ -201,22 +210,22 @@ impl ServiceSettings {
         hostname: &str,
         read_line: JoinLineReader<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
-        let mut variables = normalise_values(self.variables.clone());
+        let mut variables = strip_quotes_and_invisibles(self.variables.clone());
         variables.retain(|name, value| !is_misnamed_gossip_key(name, value));
         let mut outcome = Config::resolve_with_join_line(
-            ResolvePurpose::Agent,
-            &Flags::new(),
+            ConfigPurpose::Agent,
+            &FlagValues::new(),
             &variables,
             hostname,
             &UserDirectories::default(),
             read_line,
         );
         for error in outcome.as_mut().err().into_iter().flatten() {
-            HIDDEN_PLACEHOLDER.clone_into(&mut error.value);
+            HIDDEN_SECRET_PLACEHOLDER.clone_into(&mut error.value);
         }
         for setting in outcome.iter_mut().flat_map(|config| &mut config.settings) {
             if let ValueOrigin::Variable(name) = &setting.origin {
-                setting.origin = ValueOrigin::Service(self.location_of(name).to_owned());
+                setting.origin = ValueOrigin::Service(self.location_of_variable(name).to_owned());
             }
         }
         outcome
@@ -228,12 +237,12 @@ impl ServiceSettings {
         let invalid = errors.iter().map(|ConfigError { name, expected, .. }| {
             let (what, remedy) = match self.variables.contains_key(name) {
                 true => (
-                    format!("{}: {name} is not usable", self.location_of(name)),
+                    format!("{}: {name} is not usable", self.location_of_variable(name)),
                     "correct or remove it",
                 ),
                 false => (format!("the service has no usable {name}"), "set it"),
             };
-            Problem::failed(PROBLEM_CATEGORY, what)
+            Problem::failed(SETTINGS_FILE_COMPONENT, what)
                 .because(format!("expected {expected}"))
                 .fix(format!("{remedy}, and restart the service"))
         });
@@ -244,14 +253,17 @@ impl ServiceSettings {
                 .filter_map(|line| self.ignored_key_problem(line)),
         );
         problems.extend(self.line_problems.iter().cloned());
-        problems.truncate(PROBLEMS_MAX);
+        problems.truncate(REPORTED_PROBLEMS_MAX);
         problems
     }
 
     fn ignored_key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
-        let (problem, has_key) = (line.to_problem(), self.effective_key_location().is_some());
+        let (problem, has_key) = (
+            line.to_problem(),
+            self.effective_gossip_key_location().is_some(),
+        );
         match line.reason {
-            IgnoreReason::NoText(_) => None,
+            IgnoreReason::NonTextFile(_) => None,
             // Another line sets a gossip key, so this commented-out line is just an old key.
             IgnoreReason::Comment if has_key => None,
             // Only warn about this ignored line: another line does set a gossip key, and that key
@@ -287,7 +299,7 @@ impl ServiceSettings {
             names.filter_map(|name| match (self.variables.get(name), running.get(name)) {
                 (None, Some(_)) if are_modified => Some(format!("{name} (removed)")),
                 (Some(new), old) if Some(new) != old && self.locations.contains_key(name) => {
-                    Some(format!("{name} ({})", self.location_of(name)))
+                    Some(format!("{name} ({})", self.location_of_variable(name)))
                 }
                 _ => None,
             });
@@ -312,16 +324,16 @@ fn first_non_text_line(text: &str, entries: &[EnvFileEntry]) -> Option<usize> {
 
 /// Whether a variable with an unknown name seems meant to give the agent a gossip key.
 pub(super) fn is_misnamed_gossip_key(name: &str, value: &str) -> bool {
-    !is_setting(name)
+    !is_setting_name(name)
         && (token::contains_token(value)
-            || (!value.is_empty() && intended_key_variable(name).is_some()))
+            || (!value.is_empty() && closest_gossip_key_variable(name).is_some()))
 }
 
-fn intended_key_variable(name: &str) -> Option<&'static str> {
+fn closest_gossip_key_variable(name: &str) -> Option<&'static str> {
     // Compare the name with all settings, not just with those that set a gossip key. Otherwise a
     // typo such as `SIDECAR_ZOEN` would be taken for `SIDECAR_JOIN` instead of `SIDECAR_ZONE`.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
-    let closest = Vocabulary::from_iter(names).closest(name);
+    let closest = KnownWords::from_iter(names).closest(name);
     closest.filter(|closest| GOSSIP_KEY_VARIABLES.contains(closest))
 }
 
@@ -340,11 +352,11 @@ fn intended_variable(line: &str) -> Option<&'static str> {
     let mut names = VARIABLES.iter().flat_map(|variable| variable.names());
     names
         .find(|name| *name == written)
-        .or_else(|| intended_key_variable(written))
+        .or_else(|| closest_gossip_key_variable(written))
 }
 
 /// Returns why a line does not set its variable; `None` if it does.
-fn why_ignored(
+fn why_line_is_ignored(
     line: &str,
     number: usize,
     variable: &str,
@@ -361,14 +373,16 @@ fn why_ignored(
             return overridden_reason(variable, value, later);
         }
         EntryContent::Assignment { .. } if first < number => IgnoreReason::InValue(first),
-        EntryContent::Assignment { name, .. } if is_setting(name) => IgnoreReason::InValue(first),
+        EntryContent::Assignment { name, .. } if is_setting_name(name) => {
+            IgnoreReason::InValue(first)
+        }
         _ if line.starts_with(['#', ';']) => IgnoreReason::Comment,
         EntryContent::Comment => IgnoreReason::InComment(first),
         _ if line.split_whitespace().next() == Some("export") => IgnoreReason::Export,
         EntryContent::Assignment { name, .. } if invisible::trim(name) == variable => {
             IgnoreReason::Invisible
         }
-        _ => IgnoreReason::Name,
+        _ => IgnoreReason::MisspeltName,
     })
 }
 
@@ -400,7 +414,7 @@ impl IgnoredLine {
             IgnoreReason::Invisible => {
                 "its name has an invisible character, such as a byte order mark".to_owned()
             }
-            IgnoreReason::Name => format!("the line does not begin with {variable}="),
+            IgnoreReason::MisspeltName => format!("the line does not begin with {variable}="),
             IgnoreReason::InValue(first) => {
                 format!("it is part of the value that begins on line {first}")
             }
@@ -412,12 +426,12 @@ impl IgnoredLine {
             IgnoreReason::Replaced(last) => {
                 format!("line {last} sets it again, and the last assignment counts")
             }
-            IgnoreReason::NoText(first) => format!("line {first} is not UTF-8 text"),
+            IgnoreReason::NonTextFile(first) => format!("line {first} is not UTF-8 text"),
         };
         let what = format!("{}: {variable} is ignored", format_location(path, *number));
-        let problem = Problem::failed(PROBLEM_CATEGORY, what).because(cause);
+        let problem = Problem::failed(SETTINGS_FILE_COMPONENT, what).because(cause);
         let script = match self.reason {
-            IgnoreReason::InValue(_) | IgnoreReason::NoText(_) => {
+            IgnoreReason::InValue(_) | IgnoreReason::NonTextFile(_) => {
                 return problem.fix("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");
             }
             IgnoreReason::InComment(_) => format!(r"{}s/\\$//", number - 1),

@@ -32,8 +32,8 @@ pub enum Discovery {
 }
 
 impl SettingsReader<'_> {
-    pub(super) fn read_discovery(&mut self) -> Discovery {
-        let mut chosen = self.get(&DISCOVERY);
+    pub(super) fn read_discovery_sources(&mut self) -> Discovery {
+        let mut chosen = self.read_setting(&DISCOVERY);
         chosen.dedup();
         match self.is_unset(&DISCOVERY) {
             true => Discovery::Automatic,
@@ -45,7 +45,10 @@ impl SettingsReader<'_> {
     /// same variables as the Docker CLI.
     pub(super) fn read_docker_endpoint(&mut self) -> EngineEndpoint {
         let home = self.environment.get("HOME").filter(|home| !home.is_empty());
-        let encryption = match (self.get(&DOCKER_TLS_VERIFY), self.get(&DOCKER_CERT_PATH)) {
+        let encryption = match (
+            self.read_setting(&DOCKER_TLS_VERIFY),
+            self.read_setting(&DOCKER_CERT_PATH),
+        ) {
             // Without the TLS variables, an `https://` URL still uses TLS, with the system's root
             // certificates.
             (false, None) => Encryption::None,
@@ -53,13 +56,17 @@ impl SettingsReader<'_> {
                 certificates: directory.or_else(|| Some(Path::new(home?).join(".docker"))),
             },
         };
-        let endpoint = EngineEndpoint::with_encryption(&self.get(&DOCKER_URL), &encryption);
+        let endpoint =
+            EngineEndpoint::parse_with_encryption(&self.read_setting(&DOCKER_URL), &encryption);
         endpoint.expect("invariant: a valid URL is valid with any encryption")
     }
 
     pub(super) fn read_service_naming(&mut self) -> ServiceNaming {
-        let (is_regex, label) = (self.get(&SERVICES_NAMER), self.get(&SERVICES_NAME_LABEL));
-        let pattern = self.get(&SERVICES_NAME_MATCH);
+        let (is_regex, label) = (
+            self.read_setting(&SERVICES_NAMER),
+            self.read_setting(&SERVICES_NAME_LABEL),
+        );
+        let pattern = self.read_setting(&SERVICES_NAME_MATCH);
         if !is_regex {
             return ServiceNaming::Label(label);
         }
@@ -75,21 +82,23 @@ impl SettingsReader<'_> {
     /// may also use, so invalid values are errors only if Kubernetes is a discovery source.
     pub(super) fn read_kubernetes_config(&mut self) -> KubernetesConfig {
         let error_count = self.errors.len();
-        let (server, has_tls) = self.kubernetes_server();
+        let (server, has_tls) = self.read_kubernetes_server();
         let account = ApiAccess::Account {
             server,
             has_tls,
-            directory: self.get(&K8S_CREDS_PATH),
+            directory: self.read_setting(&K8S_CREDS_PATH),
         };
         let config = KubernetesConfig {
-            access: self.get(&KUBECONFIG).map_or(account, ApiAccess::Kubeconfig),
-            namespace: self.get(&K8S_NAMESPACE),
-            all_nodes: self.get(&K8S_ANNOUNCE_ALL_NODES),
-            timeout: self.get(&K8S_KUBE_TIMEOUT),
-            hold: self.get(&KUBERNETES_HOLD),
+            access: self
+                .read_setting(&KUBECONFIG)
+                .map_or(account, ApiAccess::Kubeconfig),
+            namespace: self.read_setting(&K8S_NAMESPACE),
+            all_nodes: self.read_setting(&K8S_ANNOUNCE_ALL_NODES),
+            timeout: self.read_setting(&K8S_KUBE_TIMEOUT),
+            hold: self.read_setting(&KUBERNETES_HOLD),
         };
         if !self
-            .setting(&DISCOVERY)
+            .recorded_setting(&DISCOVERY)
             .value
             .contains(SourceName::Kubernetes.as_str())
         {
@@ -99,11 +108,14 @@ impl SettingsReader<'_> {
     }
 
     /// Returns the address of the Kubernetes API server, and whether it uses TLS.
-    fn kubernetes_server(&mut self) -> (Address, bool) {
-        let (host, port) = (self.get(&K8S_KUBE_API_IP), self.get(&K8S_KUBE_API_PORT));
+    fn read_kubernetes_server(&mut self) -> (Address, bool) {
+        let (host, port) = (
+            self.read_setting(&K8S_KUBE_API_IP),
+            self.read_setting(&K8S_KUBE_API_PORT),
+        );
         // Strip credentials from the recorded value. When Kubernetes discovery is off, an invalid
         // value is not rejected and would be printed.
-        let setting = self.setting(&K8S_KUBE_API_IP);
+        let setting = self.recorded_setting(&K8S_KUBE_API_IP);
         setting.value = without_credentials(&setting.value);
         let of_pod = [IN_CLUSTER_HOST_VARIABLE, IN_CLUSTER_PORT_VARIABLE]
             .map(|name| self.environment.get(name).cloned());

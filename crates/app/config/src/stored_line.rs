@@ -3,11 +3,13 @@
 
 use std::{collections::BTreeMap, io, path::Path};
 
-use keys::{key_file::GossipKeys, store::join_line_file::JOIN_LINE_FILE_NAME, token::JoinToken};
+use keys::{
+    key_file::GossipKeySource, store::join_line_file::JOIN_LINE_FILE_NAME, token::JoinToken,
+};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories, ValueOrigin,
-    variables::JOIN,
+    Config, ConfigError, ConfigPurpose, FlagValues, HIDDEN_SECRET_PLACEHOLDER, UserDirectories,
+    ValueOrigin, variables::JOIN,
 };
 
 /// A function that reads the join line from a state directory, like
@@ -18,8 +20,8 @@ impl Config {
     /// Like [`Self::resolve_for`], but also applies a non-root user's default directories and the
     /// join line stored in the state directory.
     pub fn resolve_with_join_line(
-        purpose: ResolvePurpose,
-        flags: &Flags,
+        purpose: ConfigPurpose,
+        flags: &FlagValues,
         environment: &BTreeMap<String, String>,
         hostname: &str,
         directories: &UserDirectories,
@@ -34,12 +36,12 @@ impl Config {
             state_dir: Some(directory),
             gossip_security,
             ..
-        }) = resolve_for(ResolvePurpose::Keyless, environment)
+        }) = resolve_for(ConfigPurpose::Keyless, environment)
         else {
             return resolve(environment);
         };
         let file = directory.join(JOIN_LINE_FILE_NAME).display().to_string();
-        let has_key = gossip_security.keys != GossipKeys::None;
+        let has_key = gossip_security.keys != GossipKeySource::None;
         let mut config = match read_line(&directory) {
             Ok(None) => return resolve(environment),
             Ok(Some(token)) if !has_key => {
@@ -66,10 +68,14 @@ impl Config {
                 let expected = format!(
                     "a join line, but {error}; delete the file, start the agent and use `sidecar join`"
                 );
-                return Err(vec![ConfigError::new(&file, HIDDEN_PLACEHOLDER, &expected)]);
+                return Err(vec![ConfigError::new(
+                    &file,
+                    HIDDEN_SECRET_PLACEHOLDER,
+                    &expected,
+                )]);
             }
         };
-        config.has_stored_line = true;
+        config.has_stored_join_line = true;
         Ok(config)
     }
 
@@ -81,7 +87,7 @@ impl Config {
             .iter_mut()
             .filter(|setting| setting.origin == of_line)
         {
-            setting.origin = ValueOrigin::StoredLine(file.to_owned());
+            setting.origin = ValueOrigin::StoredJoinLine(file.to_owned());
         }
     }
 }
@@ -111,8 +117,8 @@ mod tests {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         Config::resolve_with_join_line(
-            ResolvePurpose::Agent,
-            &Flags::new(),
+            ConfigPurpose::Agent,
+            &FlagValues::new(),
             &variables.collect(),
             "h1",
             &UserDirectories::default(),
@@ -131,7 +137,7 @@ mod tests {
         let config = resolve(&[("SIDECAR_JOIN", &line("set").encode())], &stored).unwrap();
         assert_eq!(config.join_line_source(), Some(JoinLineSource::Setting));
         assert_eq!(
-            (&*config.cluster_name, config.has_stored_line),
+            (&*config.cluster_name, config.has_stored_join_line),
             ("set", true)
         );
         let config = resolve(&[("SIDECAR_GOSSIP_KEY_FILE", "/keys")], &stored).unwrap();

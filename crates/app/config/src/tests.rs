@@ -1,11 +1,11 @@
 use std::net::Ipv4Addr;
 
 use discovery::{SourceName, docker::Encryption, kubernetes::ApiAccess};
-use drivers::haproxy::{HaproxyMode, HaproxyPools};
+use drivers::haproxy::{HaproxyMode, HaproxyPoolCounts};
 use expect_test::expect;
 
 use super::{
-    testing::{config, environment, resolve},
+    testing::{config_from_variables, environment_map, try_config_from_variables},
     *,
 };
 
@@ -16,7 +16,10 @@ const KEY_3: &str = "AwMDAwMDAwMDAwMDAwMDAw==";
 /// Returns the only error.
 #[track_caller]
 fn error(variables: &[(&str, &str)]) -> ConfigError {
-    let [error] = resolve(variables).unwrap_err().try_into().unwrap();
+    let [error] = try_config_from_variables(variables)
+        .unwrap_err()
+        .try_into()
+        .unwrap();
     error
 }
 
@@ -26,7 +29,7 @@ fn joined(items: &[impl ToString]) -> String {
 
 #[test]
 fn empty_environment_yields_the_defaults() {
-    let config = config(&[]);
+    let config = config_from_variables(&[]);
     assert_eq!(config.cluster_name, "default");
     assert_eq!(config.node_name, "web-01");
     let addresses = joined(&[config.gossip_bind, config.http_bind]);
@@ -39,7 +42,7 @@ fn empty_environment_yields_the_defaults() {
         (15, "builtin")
     );
     assert_eq!((config.dns.bind, config.dns.ttl), (None, 1));
-    assert!(config.warnings.is_empty() && config.non_default_assignments().is_empty());
+    assert!(config.warnings.is_empty() && config.non_default_shell_assignments().is_empty());
     assert_eq!(config.settings.len(), VARIABLES.len(), "each row is read");
     expect![[r#"EnvoyConfig { use_grpc_api: true, grpc_port: 7776, bind_ip: None, use_hostnames: false, settings_file: None, admin: Some("127.0.0.1:9901") }"#]].assert_eq(&format!("{:?}", config.envoy));
     expect![[r#"GossipSecurity { keys: None, verify_incoming: true, verify_outgoing: true, is_private: false, label: "", allow_from: [] }"#]].assert_eq(&format!("{:?}", config.gossip_security));
@@ -48,11 +51,14 @@ fn empty_environment_yields_the_defaults() {
 #[test]
 fn limits_of_gossip_are_read() {
     for (text, messages) in [("40", 40), ("0", 3)] {
-        let config = config(&[("SIDECAR_GOSSIP_MESSAGES", text)]);
+        let config = config_from_variables(&[("SIDECAR_GOSSIP_MESSAGES", text)]);
         assert_eq!(config.gossip_messages, messages);
     }
     let depth = "SIDECAR_HANDOFF_QUEUE_DEPTH";
-    assert_eq!(config(&[(depth, "7")]).handoff_queue_depth, 7);
+    assert_eq!(
+        config_from_variables(&[(depth, "7")]).handoff_queue_depth,
+        7
+    );
     assert_eq!(error(&[(depth, "0")]).name, depth);
 }
 
@@ -108,7 +114,7 @@ fn all_errors_are_reported_at_once() {
         ("SIDECAR_GOSSIP_INTERVAL", "0"),
         ("SIDECAR_PUSH_PULL_INTERVAL", "5"),
     ];
-    let errors = resolve(&variables).unwrap_err();
+    let errors = try_config_from_variables(&variables).unwrap_err();
     let names = Vec::from_iter(errors.iter().map(|error| &error.name));
     assert_eq!(names, variables.map(|(name, _)| name));
     let expected = r#"SIDECAR_PROXY="nginx" is not usable: expected one of builtin, kernel, haproxy, envoy, none"#;
@@ -120,20 +126,26 @@ fn private_traffic_needs_a_gossip_key() {
     let private = ("SIDECAR_PRIVATE", "true");
     let expected = error(&[private]).expected;
     assert!(expected.contains("sidecar join-token --private"));
-    config(&[private, ("SIDECAR_GOSSIP_KEY_FILE", "/keys")]);
+    config_from_variables(&[private, ("SIDECAR_GOSSIP_KEY_FILE", "/keys")]);
     let mistyped = error(&[private, ("SIDECAR_JOIN", "mistyped")]);
     assert_eq!(mistyped.name, "SIDECAR_JOIN");
-    let variables = environment(&[private]);
-    Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, "box").unwrap();
+    let variables = environment_map(&[private]);
+    Config::resolve_for(
+        ConfigPurpose::Keyless,
+        &FlagValues::new(),
+        &variables,
+        "box",
+    )
+    .unwrap();
 }
 
 #[test]
 fn flags_take_precedence_over_variables_and_replace_lists() {
-    let flags = Flags::from([
+    let flags = FlagValues::from([
         ("cluster-ip", vec!["10.0.0.1".into(), "seed:7000".into()]),
         ("cluster-name", vec!["flagged".into()]),
     ]);
-    let variables = environment(&[("SIDECAR_SEEDS", "other"), ("SIDECAR_CLUSTER_NAME", "x")]);
+    let variables = environment_map(&[("SIDECAR_SEEDS", "other"), ("SIDECAR_CLUSTER_NAME", "x")]);
     let config = Config::resolve(&flags, &variables, "box").unwrap();
     assert_eq!(joined(&config.seeds), "10.0.0.1:7946 seed:7000");
     assert_eq!(config.cluster_name, "flagged");
@@ -147,11 +159,11 @@ fn bind_address_falls_back_to_go_sidecars_variables() {
         (("HAPROXY_BIND_IP", ""), [0; 4], 0),
         (("BIND_IP", "10.1.1.9"), [10, 1, 1, 9], 1),
     ] {
-        let config = config(&[("BIND_IP", "10.1.1.9"), variable]);
+        let config = config_from_variables(&[("BIND_IP", "10.1.1.9"), variable]);
         assert_eq!(config.bind_ip, Ipv4Addr::from(ip));
         assert_eq!(config.warnings.len(), warnings);
     }
-    let both = config(&[("HAPROXY_BIND_IP", "::1"), ("ENVOY_BIND_IP", "::2")]);
+    let both = config_from_variables(&[("HAPROXY_BIND_IP", "::1"), ("ENVOY_BIND_IP", "::2")]);
     let addresses = [both.bind_ip, both.envoy.bind_ip.unwrap()];
     assert_eq!(joined(&addresses), "::1 ::2");
 }
@@ -159,7 +171,7 @@ fn bind_address_falls_back_to_go_sidecars_variables() {
 #[test]
 fn unknown_sidecar_variables_cause_a_warning() {
     let unrelated = ["USER", "DEBUG", "URL", "GROUP", "SEEDS"].map(|name| (name, "\u{fffd}"));
-    assert_eq!(config(&unrelated).warnings, [""; 0]);
+    assert_eq!(config_from_variables(&unrelated).warnings, [""; 0]);
     for (name, remedy) in [
         ("SIDECAR_SEED", "did you mean SIDECAR_SEEDS?"),
         ("SIDECR_SEEDS", "did you mean SIDECAR_SEEDS?"),
@@ -167,7 +179,7 @@ fn unknown_sidecar_variables_cause_a_warning() {
         ("SIDECAR_ODD", "`sidecar help variables` lists all"),
     ] {
         let expected = format!("{} is not a known setting; {remedy}", name.escape_default());
-        assert_eq!(config(&[(name, "x")]).warnings, [expected]);
+        assert_eq!(config_from_variables(&[(name, "x")]).warnings, [expected]);
     }
 }
 
@@ -175,15 +187,18 @@ fn unknown_sidecar_variables_cause_a_warning() {
 fn settings_without_an_effect_cause_a_warning() {
     for name in IGNORED_GO_VARIABLES {
         let expected = format!("{name} of Go Sidecar has no effect; remove it");
-        assert_eq!(config(&[(name, "1")]).warnings, [expected]);
+        assert_eq!(config_from_variables(&[(name, "1")]).warnings, [expected]);
     }
     let (user, group) = (("HAPROXY_USER", "proxy"), ("HAPROXY_GROUP", "proxy"));
     let expected =
         "without SIDECAR_PROXY=haproxy, these settings have no effect: HAPROXY_USER, HAPROXY_GROUP";
-    assert_eq!(config(&[user, group]).warnings, [expected]);
-    let with_haproxy = config(&[user, group, ("SIDECAR_PROXY", "haproxy")]);
+    assert_eq!(config_from_variables(&[user, group]).warnings, [expected]);
+    let with_haproxy = config_from_variables(&[user, group, ("SIDECAR_PROXY", "haproxy")]);
     assert_eq!(with_haproxy.warnings, [""; 0]);
-    assert_eq!(config(&[("HAPROXY_USER", "haproxy")]).warnings, [""; 0]);
+    assert_eq!(
+        config_from_variables(&[("HAPROXY_USER", "haproxy")]).warnings,
+        [""; 0]
+    );
 }
 
 #[test]
@@ -204,17 +219,20 @@ fn odd_characters_are_refused_by_position() {
 #[test]
 fn advertised_loopback_address_causes_a_warning() {
     let advertised = ("SIDECAR_ADVERTISE_IP", "127.0.0.2");
-    let alone = config(&[advertised]);
+    let alone = config_from_variables(&[advertised]);
     let error = alone.unreachable_address_error().unwrap();
     assert_eq!(alone.warnings, [error.to_string()]);
-    let one_machine = config(&[advertised, ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.2")]);
+    let one_machine = config_from_variables(&[advertised, ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.2")]);
     assert_eq!(one_machine.unreachable_address_error(), None);
 }
 
 #[test]
 fn cluster_name_may_be_empty_or_of_255_bytes() {
     for name in ["", &"c".repeat(255)] {
-        assert_eq!(config(&[("SIDECAR_CLUSTER_NAME", name)]).cluster_name, name);
+        assert_eq!(
+            config_from_variables(&[("SIDECAR_CLUSTER_NAME", name)]).cluster_name,
+            name
+        );
     }
 }
 
@@ -222,7 +240,7 @@ fn cluster_name_may_be_empty_or_of_255_bytes() {
 fn discovery_lists_any_number_of_sources() {
     let both = vec![SourceName::Docker, SourceName::Static];
     for (text, sources) in [("", Vec::new()), ("docker static", both)] {
-        let discovery = config(&[("SIDECAR_DISCOVERY", text)]).discovery;
+        let discovery = config_from_variables(&[("SIDECAR_DISCOVERY", text)]).discovery;
         assert_eq!(discovery, Discovery::Chosen(sources));
     }
 }
@@ -232,13 +250,18 @@ fn all_seed_formats_are_parsed() {
     let given = "10.0.0.1 10.0.0.1:1,host host.example:99, ::1 [::1] [::1]:5";
     let expected =
         "10.0.0.1:7946 10.0.0.1:1 host:7946 host.example:99 [::1]:7946 [::1]:7946 [::1]:5";
-    assert_eq!(joined(&config(&[("SIDECAR_SEEDS", given)]).seeds), expected);
+    assert_eq!(
+        joined(&config_from_variables(&[("SIDECAR_SEEDS", given)]).seeds),
+        expected
+    );
 }
 
 #[test]
 fn dns_address_and_ttl_are_parsed() {
     for (ttl, seconds) in [("0", 0), ("0s", 0), ("1m", 60)] {
-        let dns = config(&[("SIDECAR_DNS_BIND", "[::1]:53"), ("SIDECAR_DNS_TTL", ttl)]).dns;
+        let dns =
+            config_from_variables(&[("SIDECAR_DNS_BIND", "[::1]:53"), ("SIDECAR_DNS_TTL", ttl)])
+                .dns;
         assert_eq!((dns.bind, dns.ttl), ("[::1]:53".parse().ok(), seconds));
     }
 }
@@ -246,7 +269,8 @@ fn dns_address_and_ttl_are_parsed() {
 #[test]
 fn printed_configuration_has_the_source_of_each_value() {
     let lines =
-        config(&[("HAPROXY_BIND_IP", "::1"), ("HAPROXY_TEMPLATE_FILE", "t")]).display_lines();
+        config_from_variables(&[("HAPROXY_BIND_IP", "::1"), ("HAPROXY_TEMPLATE_FILE", "t")])
+            .display_lines();
     assert_eq!(lines[0].len(), 50);
     for line in [
         "  * SIDECAR_BIND_IP: ::1 (environment, HAPROXY_BIND_IP)",
@@ -271,13 +295,17 @@ fn go_sidecars_variables_imply_the_data_plane() {
         (&[disabled, ("ENVOY_USE_GRPC_API", "false")], "none"),
         (&[disabled, envoy, ("SIDECAR_PROXY", "none")], "none"),
     ] {
-        assert_eq!(config(variables).proxy.name(), plane, "{variables:?}");
+        assert_eq!(
+            config_from_variables(variables).proxy.name(),
+            plane,
+            "{variables:?}"
+        );
     }
 }
 
 #[test]
 fn haproxy_defaults_are_go_sidecars_paths_and_runtime_mode() {
-    let mut haproxy = config(&[("SIDECAR_PROXY", "haproxy")]).haproxy;
+    let mut haproxy = config_from_variables(&[("SIDECAR_PROXY", "haproxy")]).haproxy;
     assert_eq!(haproxy.mode, HaproxyMode::Runtime);
     assert_eq!(&haproxy.config_file, "/etc/haproxy.cfg");
     assert_eq!(&haproxy.pid_file, "/var/run/haproxy.pid");
@@ -296,32 +324,38 @@ fn template_or_command_selects_classic_mode() {
         ("HAPROXY_VERIFY_COMMAND", "x"),
         ("SIDECAR_HAPROXY_MODE", "classic"),
     ] {
-        assert_eq!(config(&[variable]).haproxy.mode, HaproxyMode::Classic);
+        assert_eq!(
+            config_from_variables(&[variable]).haproxy.mode,
+            HaproxyMode::Classic
+        );
     }
 }
 
 #[test]
 fn haproxy_ports_and_pools_are_parsed() {
     let ports = ("SIDECAR_HAPROXY_PORTS", "80, 8000-8010");
-    let haproxy = config(&[ports, ("SIDECAR_HAPROXY_POOLS", "8,0")]).haproxy;
+    let haproxy = config_from_variables(&[ports, ("SIDECAR_HAPROXY_POOLS", "8,0")]).haproxy;
     assert_eq!(haproxy.ports, [80..=80, 8000..=8010]);
-    assert_eq!(haproxy.pools, HaproxyPools { http: 8, tcp: 0 });
+    assert_eq!(haproxy.pools, HaproxyPoolCounts { http: 8, tcp: 0 });
 }
 
 #[test]
 fn gossip_keys_keep_their_order_and_stay_hidden() {
-    let given = config(&[("SIDECAR_GOSSIP_KEY", &format!("{KEY_3},{KEY_1}"))]);
+    let given = config_from_variables(&[("SIDECAR_GOSSIP_KEY", &format!("{KEY_3},{KEY_1}"))]);
     let keys = [&[3; 16][..], &[1; 32]].map(|bytes| memberlist::Key::new(bytes).unwrap());
     let keyring = memberlist::Keyring::from_keys(keys).unwrap();
-    assert_eq!(given.gossip_security.keys, GossipKeys::Given(keyring));
+    assert_eq!(given.gossip_security.keys, GossipKeySource::Given(keyring));
     let printed = format!("{} {given:?}", joined(&given.display_lines()));
     assert!(printed.contains("  * SIDECAR_GOSSIP_KEY: (hidden) (environment)"));
     assert!(!printed.contains(&KEY_1[..6]) && !printed.contains(&KEY_3[..6]));
 
-    let file = config(&[("SIDECAR_GOSSIP_KEY_FILE", "/keys")]);
-    assert_eq!(file.gossip_security.keys, GossipKeys::File("/keys".into()));
-    let empty = config(&[("SIDECAR_GOSSIP_KEY", "")]);
-    assert_eq!(empty.gossip_security.keys, GossipKeys::None);
+    let file = config_from_variables(&[("SIDECAR_GOSSIP_KEY_FILE", "/keys")]);
+    assert_eq!(
+        file.gossip_security.keys,
+        GossipKeySource::File("/keys".into())
+    );
+    let empty = config_from_variables(&[("SIDECAR_GOSSIP_KEY", "")]);
+    assert_eq!(empty.gossip_security.keys, GossipKeySource::None);
     assert!(joined(&empty.display_lines()).contains("  * SIDECAR_GOSSIP_KEY:  ("));
 }
 
@@ -345,7 +379,7 @@ fn errors_for_invalid_gossip_keys_do_not_contain_them() {
 
 #[test]
 fn encryption_switches_and_label_are_parsed() {
-    let open = config(&[
+    let open = config_from_variables(&[
         ("SIDECAR_GOSSIP_KEY", KEY_1),
         ("SIDECAR_GOSSIP_VERIFY_INCOMING", "false"),
         ("SIDECAR_GOSSIP_LABEL", "blue"),
@@ -354,16 +388,19 @@ fn encryption_switches_and_label_are_parsed() {
     assert!(!security.verify_incoming && security.verify_outgoing);
     assert_eq!((&*security.label, open.warnings.len()), ("blue", 1));
     assert!(open.warnings[0].contains("accepted from anybody"));
-    let keyless = config(&[("SIDECAR_GOSSIP_VERIFY_OUTGOING", "0")]);
+    let keyless = config_from_variables(&[("SIDECAR_GOSSIP_VERIFY_OUTGOING", "0")]);
     assert!(keyless.warnings[0].contains("has no effect without gossip keys"));
 }
 
 #[test]
 fn allowed_gossip_networks_are_parsed() {
-    let config = config(&[("SIDECAR_GOSSIP_ALLOW", "10.0.0.0/8, 192.168.1.7 fd00::/8")]);
+    let config =
+        config_from_variables(&[("SIDECAR_GOSSIP_ALLOW", "10.0.0.0/8, 192.168.1.7 fd00::/8")]);
     let networks = joined(&config.gossip_security.allow_from);
     assert_eq!(networks, "10.0.0.0/8 192.168.1.7/32 fd00::/8");
-    let errors = resolve(&[("SIDECAR_GOSSIP_ALLOW", "10.0.0.0/8,10.0.0.1/8,all")]).unwrap_err();
+    let errors =
+        try_config_from_variables(&[("SIDECAR_GOSSIP_ALLOW", "10.0.0.0/8,10.0.0.1/8,all")])
+            .unwrap_err();
     let invalid = Vec::from_iter(errors.iter().map(|error| &error.value));
     assert_eq!(invalid, ["10.0.0.1/8", "all"]);
 }
@@ -371,10 +408,11 @@ fn allowed_gossip_networks_are_parsed() {
 #[test]
 fn private_clients_are_interfaces_and_networks() {
     let name = "SIDECAR_PRIVATE_CLIENTS";
-    let config = config(&[(name, "virbr0, tap* 10.0.0.0/8,fd00::7,::ffff:10.1.2.3")]);
+    let config =
+        config_from_variables(&[(name, "virbr0, tap* 10.0.0.0/8,fd00::7,::ffff:10.1.2.3")]);
     let clients = joined(&config.private_clients);
     assert_eq!(clients, "virbr0 tap* 10.0.0.0/8 fd00::7/128 10.1.2.3/32");
-    let errors = resolve(&[(name, "eth0,10.0.0.1/8,10.0.0.*,*br")]).unwrap_err();
+    let errors = try_config_from_variables(&[(name, "eth0,10.0.0.1/8,10.0.0.*,*br")]).unwrap_err();
     let invalid = Vec::from_iter(errors.iter().map(|error| &error.value));
     assert_eq!(invalid, ["10.0.0.1/8", "10.0.0.*", "*br"]);
 }
@@ -384,7 +422,7 @@ fn docker_host_is_the_fallback_for_an_unset_or_empty_url() {
     let host = ("DOCKER_HOST", "tcp://10.0.0.5:2375");
     for variables in [&[host][..], &[host, ("DOCKER_URL", "")]] {
         assert_eq!(
-            config(variables).docker,
+            config_from_variables(variables).docker,
             EngineEndpoint::parse(host.1).unwrap()
         );
     }
@@ -392,14 +430,20 @@ fn docker_host_is_the_fallback_for_an_unset_or_empty_url() {
 
 #[test]
 fn docker_service_names_come_from_a_label_or_a_pattern() {
-    let default = config(&[]);
+    let default = config_from_variables(&[]);
     assert!(
         matches!(&default.docker_naming, ServiceNaming::Label(label) if label == "ServiceName")
     );
-    assert_eq!(default.docker_hold, Some(Duration::from_secs(3600)));
-    assert_eq!(config(&[("SIDECAR_DOCKER_HOLD", "0")]).docker_hold, None);
+    assert_eq!(
+        default.docker_outage_grace_period,
+        Some(Duration::from_secs(3600))
+    );
+    assert_eq!(
+        config_from_variables(&[("SIDECAR_DOCKER_HOLD", "0")]).docker_outage_grace_period,
+        None
+    );
     let (namer, name) = (("SERVICES_NAMER", "regex"), "SERVICES_NAME_MATCH");
-    let naming = config(&[namer, (name, "^/(.+)(-[0-9a-z]{7,14})$")]).docker_naming;
+    let naming = config_from_variables(&[namer, (name, "^/(.+)(-[0-9a-z]{7,14})$")]).docker_naming;
     assert!(matches!(naming, ServiceNaming::Pattern(_)));
     for (pattern, reason) in [("^/.+$", "it has no group"), ("^/(.+", "unclosed group")] {
         let error = error(&[namer, (name, pattern)]);
@@ -423,18 +467,18 @@ fn docker_tls_variables_are_supported() {
         (&[("DOCKER_URL", "https://a")], tls(None)),
         (&[("DOCKER_URL", "http://a"), verify], Encryption::None),
     ] {
-        let EngineEndpoint::Tcp { encryption, .. } = config(variables).docker else {
+        let EngineEndpoint::Tcp { encryption, .. } = config_from_variables(variables).docker else {
             panic!("{variables:?} name no TCP endpoint");
         };
         assert_eq!(encryption, expected, "{variables:?}");
     }
-    let socket = config(&[verify, path]).docker;
+    let socket = config_from_variables(&[verify, path]).docker;
     assert_eq!(socket.to_string(), "unix:///var/run/docker.sock");
 }
 
 #[test]
 fn kubernetes_defaults_match_go_sidecar() {
-    let kubernetes = config(&[]).kubernetes;
+    let kubernetes = config_from_variables(&[]).kubernetes;
     assert_eq!(kubernetes.access.to_string(), "http://127.0.0.1:8080");
     assert_eq!(kubernetes.namespace.as_deref(), Some("default"));
     assert!(kubernetes.timeout == Duration::from_secs(3) && !kubernetes.all_nodes);
@@ -442,7 +486,7 @@ fn kubernetes_defaults_match_go_sidecar() {
 
 #[test]
 fn go_sidecars_short_variable_names_are_supported() {
-    let Config { kubernetes, .. } = config(&[
+    let Config { kubernetes, .. } = config_from_variables(&[
         ("KUBE_API_IP", "10.1.1.1"),
         ("KUBE_API_PORT", "443"),
         ("K8S_NAMESPACE", "shop"),
@@ -468,7 +512,9 @@ fn pods_use_their_own_cluster_by_default() {
         (("KUBE_API_IP", "127.0.0.1"), "http://127.0.0.1:8080"),
         (("SIDECAR_KUBECONFIG", "/config"), "/config"),
     ] {
-        let access = config(&[host, port, variable]).kubernetes.access;
+        let access = config_from_variables(&[host, port, variable])
+            .kubernetes
+            .access;
         assert_eq!(access.to_string(), server);
     }
 }
@@ -476,7 +522,7 @@ fn pods_use_their_own_cluster_by_default() {
 #[test]
 fn unused_kubernetes_settings_are_not_validated() {
     let invalid = ("KUBE_TIMEOUT", "soon");
-    config(&[invalid]);
+    config_from_variables(&[invalid]);
     let error = error(&[invalid, ("SIDECAR_DISCOVERY", "static,kubernetes_api")]);
     assert_eq!(error.name, "KUBE_TIMEOUT");
 }
@@ -493,11 +539,11 @@ fn passwords_in_urls_are_never_printed() {
         "SIDECAR_ENVOY_ADMIN",
     ];
     let assert_hidden = |name: &str, url: &str| {
-        let printed = match resolve(&[(name, url)]) {
+        let printed = match try_config_from_variables(&[(name, url)]) {
             Ok(config) => format!(
                 "{config:?}{:?}{}",
                 config.display_lines(),
-                config.non_default_assignments()
+                config.non_default_shell_assignments()
             ),
             Err(errors) => format!("{errors:?}"),
         };
@@ -519,14 +565,14 @@ fn passwords_in_urls_are_never_printed() {
 
 #[test]
 fn non_default_settings_are_one_line_without_secrets() {
-    let config = config(&[
+    let config = config_from_variables(&[
         ("SIDECAR_SEEDS", "10.0.0.1 10.0.0.2"),
         ("SIDECAR_BIND_PORT", "7946"),
         ("SIDECAR_CLUSTER_NAME", "it's"),
         ("SIDECAR_GOSSIP_KEY", KEY_3),
     ]);
     let expected = r"SIDECAR_SEEDS='10.0.0.1 10.0.0.2' SIDECAR_CLUSTER_NAME='it'\''s' SIDECAR_GOSSIP_KEY='(hidden)'";
-    assert_eq!(config.non_default_assignments(), expected);
+    assert_eq!(config.non_default_shell_assignments(), expected);
 }
 
 #[test]
@@ -539,7 +585,7 @@ fn comment_in_any_value_is_refused_or_reported() {
             ("SIDECAR_API_TLS_KEY", "key.pem"),
             (variable.name, &*value),
         ];
-        let messages = match resolve(&variables) {
+        let messages = match try_config_from_variables(&variables) {
             Ok(config) => config.warnings,
             Err(errors) => errors.iter().map(ToString::to_string).collect(),
         };
@@ -552,7 +598,7 @@ fn comment_in_any_value_is_refused_or_reported() {
         );
         let is_repeated = messages.concat().contains("production");
         assert!(
-            !(is_repeated && sys::subprocess::command::SECRET_VARIABLES.contains(&variable.name))
+            !(is_repeated && sys::subprocess::command::SECRET_ENV_VARS.contains(&variable.name))
         );
     }
 }
@@ -566,10 +612,10 @@ fn valid_value_keeps_its_comment() {
         ("# production", 1),
         ("shop#1", 0),
     ] {
-        let config = config(&[("SIDECAR_CLUSTER_NAME", name)]);
+        let config = config_from_variables(&[("SIDECAR_CLUSTER_NAME", name)]);
         assert_eq!(config.cluster_name, name);
         assert_eq!(config.warnings.len(), warnings, "{name}");
     }
-    let command = config(&[("HAPROXY_RELOAD_COMMAND", "reload # at once")]);
+    let command = config_from_variables(&[("HAPROXY_RELOAD_COMMAND", "reload # at once")]);
     assert_eq!(command.warnings, [""; 0]);
 }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use drivers::{haproxy::HaproxyMode, kinds::DataPlaneKind};
-use keys::store::{join_line_file::JOIN_LINE_FILE_NAME, state_files::KEYS_FILE};
+use keys::store::{join_line_file::JOIN_LINE_FILE_NAME, state_files::GOSSIP_KEYS_FILE_NAME};
 use net::bind_address;
 use problem::shell_quote;
 use sys::files::private_directory::{self, DirectoryError};
@@ -87,27 +87,32 @@ impl UserDirectories {
         });
         haproxy.retain(|_| private_directory::is_unwritable(&config.haproxy.dir));
         let mut found = Self::default();
-        found.state = found.first_usable(STATE_DIR.name(), state);
-        found.haproxy = found.first_usable(HAPROXY_DIR.name(), haproxy);
+        found.state = found.first_usable_directory(STATE_DIR.name(), state);
+        found.haproxy = found.first_usable_directory(HAPROXY_DIR.name(), haproxy);
         found
     }
 
     /// Returns the first of the `candidates` that can be used as a private directory, and records a
     /// warning for each one that is rejected. A missing or unwritable home directory causes no
     /// warning, because that is normal for services and containers.
-    fn first_usable(&mut self, variable: &str, candidates: Vec<PathBuf>) -> Option<PathBuf> {
+    fn first_usable_directory(
+        &mut self,
+        variable: &str,
+        candidates: Vec<PathBuf>,
+    ) -> Option<PathBuf> {
         candidates.into_iter().find(|path| {
             let existing = private_directory::exists(path);
             if let Err(error) = &existing {
-                self.warnings.push(rejection_warning(variable, path, error));
+                self.warnings
+                    .push(unusable_directory_warning(variable, path, error));
             }
-            existing.is_ok() && private_directory::has_usable_parent(path)
+            existing.is_ok() && private_directory::is_writable_with_trusted_parent(path)
         })
     }
 
     /// Creates the directories, and locks them until the returned files are dropped. The returned
     /// set omits directories for which that fails.
-    pub fn lock(&self) -> (Self, Vec<File>) {
+    pub fn create_and_lock(&self) -> (Self, Vec<File>) {
         let (mut locked, mut locks) = (self.clone(), Vec::new());
         for (variable, directory) in [
             (STATE_DIR.name(), &mut locked.state),
@@ -119,7 +124,7 @@ impl UserDirectories {
                 Err(error) => {
                     locked
                         .warnings
-                        .push(rejection_warning(variable, path, &error));
+                        .push(unusable_directory_warning(variable, path, &error));
                     *directory = None;
                 }
             }
@@ -144,7 +149,7 @@ impl CandidateDirectories {
     fn from_config(config: &Config, environment: &BTreeMap<String, String>) -> Self {
         let mut candidates = Self::default();
         let (port, state_home) = (config.gossip_bind.port(), user_state_directory(environment));
-        if config.is_unset(STATE_DIR.name()) {
+        if config.is_setting_unset(STATE_DIR.name()) {
             let name = format!("agent-{port}");
             candidates
                 .state
@@ -152,7 +157,7 @@ impl CandidateDirectories {
         }
         let uses_haproxy_dir =
             config.proxy == DataPlaneKind::Haproxy && config.haproxy.mode == HaproxyMode::Runtime;
-        if uses_haproxy_dir && config.is_unset(HAPROXY_DIR.name()) {
+        if uses_haproxy_dir && config.is_setting_unset(HAPROXY_DIR.name()) {
             // Only systemd login sessions have a runtime directory.
             let runtime =
                 base_directory(environment, "XDG_RUNTIME_DIR").map(|base| base.join("sidecar"));
@@ -168,7 +173,7 @@ impl CandidateDirectories {
 impl StateDirectoryContents {
     fn inspect(directory: &Path) -> Self {
         let is_readable = |path: &PathBuf| File::open(path).is_ok();
-        if [JOIN_LINE_FILE_NAME, KEYS_FILE]
+        if [JOIN_LINE_FILE_NAME, GOSSIP_KEYS_FILE_NAME]
             .iter()
             .any(|name| is_readable(&directory.join(name)))
         {
@@ -204,11 +209,13 @@ impl Config {
     /// Replaces the default state and HAProxy directories with the user's. Directories that were
     /// configured explicitly are kept.
     pub(super) fn with_directories(mut self, directories: &UserDirectories) -> Self {
-        if let Some(path) = self.replace_default(STATE_DIR.name(), directories.state.as_deref()) {
+        if let Some(path) =
+            self.override_default_directory(STATE_DIR.name(), directories.state.as_deref())
+        {
             self.state_dir = Some(path);
         }
         let haproxy = directories.haproxy.as_deref();
-        if let Some(path) = self.replace_default(HAPROXY_DIR.name(), haproxy) {
+        if let Some(path) = self.override_default_directory(HAPROXY_DIR.name(), haproxy) {
             self.haproxy.dir = path;
         }
         self.warnings.extend_from_slice(&directories.warnings);
@@ -216,8 +223,8 @@ impl Config {
         self
     }
 
-    fn replace_default(&mut self, name: &str, path: Option<&Path>) -> Option<PathBuf> {
-        let path = path.filter(|_| self.is_unset(name))?;
+    fn override_default_directory(&mut self, name: &str, path: Option<&Path>) -> Option<PathBuf> {
+        let path = path.filter(|_| self.is_setting_unset(name))?;
         let setting = self
             .settings
             .iter_mut()
@@ -226,7 +233,7 @@ impl Config {
         Some(path.to_owned())
     }
 
-    fn is_unset(&self, name: &str) -> bool {
+    fn is_setting_unset(&self, name: &str) -> bool {
         self.setting(name)
             .is_some_and(|setting| setting.origin == ValueOrigin::Default)
     }
@@ -243,7 +250,7 @@ impl Config {
     /// Only a non-root user's agent with the default bind address may: it serves just that user's
     /// programs, whereas a system-wide agent must also serve containers.
     fn allows_loopback_fallback(&self) -> bool {
-        self.user_directories.state.is_some() && self.is_unset(BIND_IP.name())
+        self.user_directories.state.is_some() && self.is_setting_unset(BIND_IP.name())
     }
 }
 
@@ -267,7 +274,7 @@ fn base_directory(environment: &BTreeMap<String, String>, name: &str) -> Option<
     is_valid.then(|| path.into())
 }
 
-fn rejection_warning(variable: &str, path: &Path, error: &DirectoryError) -> String {
+fn unusable_directory_warning(variable: &str, path: &Path, error: &DirectoryError) -> String {
     let path = path.to_string_lossy();
     let remedy = match error {
         DirectoryError::Mode(_) => format!("run `chmod 700 {}`", shell_quote(&path)),
@@ -279,13 +286,16 @@ fn rejection_warning(variable: &str, path: &Path, error: &DirectoryError) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{config, environment};
+    use crate::testing::{config_from_variables, environment_map};
 
     const HOME: (&str, &str) = ("HOME", "/home/ana");
     const HAPROXY: (&str, &str) = ("SIDECAR_PROXY", "haproxy");
 
     fn candidates(variables: &[(&str, &str)]) -> Vec<String> {
-        let found = CandidateDirectories::from_config(&config(variables), &environment(variables));
+        let found = CandidateDirectories::from_config(
+            &config_from_variables(variables),
+            &environment_map(variables),
+        );
         let paths = found.state.iter().chain(&found.haproxy);
         paths.map(|path| path.display().to_string()).collect()
     }
@@ -313,7 +323,7 @@ mod tests {
     #[test]
     fn root_and_set_variables_get_no_user_directory() {
         let unread = || panic!("root needs no settings for this");
-        let of_root = UserDirectories::find(true, unread, &environment(&[HOME, HAPROXY]));
+        let of_root = UserDirectories::find(true, unread, &environment_map(&[HOME, HAPROXY]));
         assert_eq!(of_root, UserDirectories::default());
         let no_state = ("SIDECAR_STATE_DIR", "");
         for variables in [
@@ -358,12 +368,16 @@ mod tests {
             haproxy: Some("/own/haproxy".into()),
             warnings: Vec::new(),
         };
-        let set = config(&[("SIDECAR_HAPROXY_DIR", "/set")]).with_directories(&directories);
+        let set = config_from_variables(&[("SIDECAR_HAPROXY_DIR", "/set")])
+            .with_directories(&directories);
         assert_eq!(set.state_dir, directories.state);
         assert_eq!(set.haproxy.dir, Path::new("/set"));
         let printed = "  * SIDECAR_STATE_DIR: /own/state (default without root)";
         assert!(set.display_lines().contains(&printed.to_owned()));
-        assert_eq!(set.non_default_assignments(), "SIDECAR_HAPROXY_DIR=/set");
+        assert_eq!(
+            set.non_default_shell_assignments(),
+            "SIDECAR_HAPROXY_DIR=/set"
+        );
     }
 
     #[test]
@@ -373,12 +387,12 @@ mod tests {
             ..UserDirectories::default()
         };
         assert!(
-            config(&[])
+            config_from_variables(&[])
                 .with_directories(&directories)
                 .allows_loopback_fallback()
         );
-        assert!(!config(&[]).allows_loopback_fallback());
-        let chosen = config(&[("SIDECAR_BIND_IP", "192.168.168.168")]);
+        assert!(!config_from_variables(&[]).allows_loopback_fallback());
+        let chosen = config_from_variables(&[("SIDECAR_BIND_IP", "192.168.168.168")]);
         assert!(
             !chosen
                 .with_directories(&directories)

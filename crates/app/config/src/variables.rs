@@ -12,7 +12,7 @@ use std::{
 use api::api_tokens::{self, ApiTokens};
 use discovery::SourceName;
 use drivers::{
-    haproxy::{HaproxyMode, HaproxyPools},
+    haproxy::{HaproxyMode, HaproxyPoolCounts},
     kinds::DataPlaneKind,
 };
 use keys::token::JoinToken;
@@ -63,7 +63,7 @@ table! {
     BIND_PORT: u16 = row("SIDECAR_BIND_PORT", "7946", port)
         .help("Gossip port, UDP and TCP, bound and advertised");
     GOSSIP_BIND_IP: IpAddr = row("SIDECAR_GOSSIP_BIND_IP", "0.0.0.0",
-        |text| single_value(text, "an IP address of this host, or 0.0.0.0", unicast_ip))
+        |text| required_value(text, "an IP address of this host, or 0.0.0.0", unicast_ip))
         .help("Address on which the gossip port is bound");
     GOSSIP_KEY: Option<Keyring> = row("SIDECAR_GOSSIP_KEY", "", |text| unless_empty(text, keyring))
         .help("Keys that encrypt gossip, in base64, separated by commas; the first one encrypts outgoing gossip. \
@@ -87,16 +87,16 @@ table! {
         .help("Networks (`10.0.0.0/8`) and addresses from which gossip is accepted; all if empty. Other hosts are \
                ignored and therefore considered dead");
     HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
-        |text| single_value(text, "IP:PORT of this host", unicast_socket))
+        |text| required_value(text, "IP:PORT of this host", unicast_socket))
         .help("Address and port of the HTTP API and web UI");
-    API_TOKEN: Option<ApiTokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::TOKEN_FORMAT_TEXT, ApiTokens::from_single_token))
+    API_TOKEN: Option<ApiTokens> = row("SIDECAR_API_TOKEN", "", |text| optional_value(text, api_tokens::TOKEN_FORMAT_TEXT, ApiTokens::from_single_token))
         .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
                only this host can");
     API_TOKEN_FILE: Option<PathBuf> = row("SIDECAR_API_TOKEN_FILE", "", secret_path)
         .help("File with such tokens instead, one per line; reloaded when it changes");
     API_TOKEN_READS: bool = row("SIDECAR_API_TOKEN_READS", "false", boolean)
         .help("Require a token from other hosts for everything except /health and /ready");
-    API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_hosts)
+    API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_host_names)
         .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
                sidecar.example.com or *.example.com; its own names and addresses are always accepted");
     API_TLS_CERT: Option<PathBuf> = row("SIDECAR_API_TLS_CERT", "", secret_path)
@@ -114,7 +114,7 @@ table! {
         .help("Directory for persistent state (drains, members, history and gossip keys); none if empty. Without \
                root, the default is ~/.local/state/sidecar/agent-PORT if /var/lib/sidecar is unusable");
     BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
-        .fallbacks(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
+        .fallback_names(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
         .haproxy_api_variable("HAPROXY_API_HAPROXY_BINDIP")
         .flag(5, None, "bind-ip", One("IP"), "Well-known address of the services")
         .help("Well-known address of the services, added to the loopback interface if no interface has it; empty for \
@@ -143,12 +143,12 @@ table! {
         .haproxy_api_variable("HAPROXY_API_HAPROXY_TEMPLATE")
         .help("Classic: template of the configuration file, reloaded when it changes; the built-in one if empty");
     HAPROXY_RELOAD_COMMAND: Option<String> = row("HAPROXY_RELOAD_COMMAND", "", optional_text)
-        .shell_command()
+        .mark_as_shell_command()
         .haproxy_api_variable("HAPROXY_API_HAPROXY_RELOADCMD")
         .help("Classic: shell command that makes HAProxy load the configuration file; if empty, the agent starts a \
                HAProxy that takes over from the one in the pid file");
     HAPROXY_VERIFY_COMMAND: Option<String> = row("HAPROXY_VERIFY_COMMAND", "", optional_text)
-        .shell_command()
+        .mark_as_shell_command()
         .haproxy_api_variable("HAPROXY_API_HAPROXY_VERIFYCMD")
         .help("Classic: shell command that checks the configuration file before it is loaded; `haproxy -c -f` if \
                empty");
@@ -175,38 +175,38 @@ table! {
         .help("Runtime: directory for HAProxy's configuration and sockets. Without root, the default is \
                $XDG_RUNTIME_DIR/sidecar/haproxy-PORT if /run/sidecar is unwritable");
     HAPROXY_PORTS: Vec<RangeInclusive<u16>> = row("SIDECAR_HAPROXY_PORTS", "10000-10999",
-        |text| single_value(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
+        |text| required_value(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
         .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");
-    HAPROXY_POOLS: HaproxyPools = row("SIDECAR_HAPROXY_POOLS", "512,512",
-        |text| single_value(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", haproxy_pools))
+    HAPROXY_POOLS: HaproxyPoolCounts = row("SIDECAR_HAPROXY_POOLS", "512,512",
+        |text| required_value(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", haproxy_pools))
         .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
     ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", boolean)
         .help("Serve xDS v3 for an Envoy on this host, with any data plane");
     ENVOY_GRPC_PORT: u16 = row("ENVOY_GRPC_PORT", "7776", port)
         .help("Port of the xDS server, on 127.0.0.1");
     ENVOY_BIND_IP: Option<IpAddr> = row("ENVOY_BIND_IP", "",
-        |text| optional(text, "an IP address of this host", unicast_ip))
+        |text| optional_value(text, "an IP address of this host", unicast_ip))
         .help("Address of Envoy's listeners; that of SIDECAR_BIND_IP if empty");
     ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", boolean)
         .help("Resolve the endpoints' hostnames for Envoy, instead of using their announced addresses");
     ENVOY_SETTINGS_FILE: Option<PathBuf> = row("SIDECAR_ENVOY_SETTINGS_FILE", "", optional_text)
         .help("JSON file with limits and timeouts of services for Envoy, reloaded when it changes; none if empty");
     ENVOY_ADMIN: Option<String> = row("SIDECAR_ENVOY_ADMIN", "127.0.0.1:9901",
-        |text| optional(text, "HOST:PORT", |text| Some(Address::parse(text).ok()?.authority())))
+        |text| optional_value(text, "HOST:PORT", |text| Some(Address::parse(text).ok()?.authority())))
         .help("Envoy's administration interface, HOST:PORT, from which the agent reads traffic figures; \
                empty for none");
     DNS_BIND: Option<SocketAddr> = row("SIDECAR_DNS_BIND", "",
-        |text| optional(text, "IP:PORT such as 192.168.168.168:53, or nothing", from_str))
+        |text| optional_value(text, "IP:PORT such as 192.168.168.168:53, or nothing", from_str))
         .help("Address and port of the DNS server for names such as NAME.service.sidecar, for example \
                192.168.168.168:53; none if empty");
-    DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| single_value(text, "whole seconds from 0 to 60s", ttl))
+    DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| required_value(text, "whole seconds from 0 to 60s", ttl))
         .help("TTL of DNS answers, in whole seconds up to 60s; 0 disables caching");
     DISCOVERY: Vec<SourceName> = row("SIDECAR_DISCOVERY", "", discovery_sources)
         .flag(4, Some('d'), "discover", Many("SOURCE"), "docker, static or kubernetes_api; repeatable")
         .help("Sources of this host's services: docker, static, kubernetes_api; if not set, docker and static where \
                available; if set but empty, none");
     DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", docker_url)
-        .fallbacks(&["DOCKER_HOST"])
+        .fallback_names(&["DOCKER_HOST"])
         .unset_if_empty()
         .help("Docker daemon: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
     DOCKER_TLS_VERIFY: bool = row("DOCKER_TLS_VERIFY", "", |text| Ok(!text.is_empty()))
@@ -214,49 +214,49 @@ table! {
                certificate is always verified");
     DOCKER_CERT_PATH: Option<PathBuf> = row("DOCKER_CERT_PATH", "", optional_text)
         .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
-    DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", time_limit)
+    DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", optional_duration_limit)
         .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
     SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", uses_regex_naming)
         .help("Source of service names: docker_label, or regex for a part of the container's name");
     SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
-        |text| single_value(text, "the name of a label", non_empty))
+        |text| required_value(text, "the name of a label", non_empty))
         .help("For docker_label: label with the service name; a container without it is named by its image reference");
     // The regex is compiled only if SERVICES_NAMER selects it.
     SERVICES_NAME_MATCH: String = row("SERVICES_NAME_MATCH", "", any_text)
         .help("For regex: expression whose first group is the service name; it is matched against the container's \
                name, which begins with a slash, such as ^/(.+)(-[0-9a-z]{7,14})$");
-    K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| single_value(text, "an address or a name", host))
-        .fallbacks(&["KUBE_API_IP"])
+    K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| required_value(text, "an address or a name", host))
+        .fallback_names(&["KUBE_API_IP"])
         .help("Kubernetes API server, by IP or name; in a pod, the in-cluster server unless this or the port is set");
     K8S_KUBE_API_PORT: u16 = row("K8S_KUBE_API_PORT", "8080", port)
-        .fallbacks(&["KUBE_API_PORT"])
+        .fallback_names(&["KUBE_API_PORT"])
         .help("Port of the Kubernetes API server; 443 and 6443 use TLS");
     K8S_NAMESPACE: Option<String> = row("K8S_NAMESPACE", "default", optional_text)
-        .fallbacks(&["NAMESPACE"])
+        .fallback_names(&["NAMESPACE"])
         .help("Namespace of the pods and Services to announce; all if set but empty");
-    K8S_KUBE_TIMEOUT: Duration = row("K8S_KUBE_TIMEOUT", "3s", interval)
-        .fallbacks(&["KUBE_TIMEOUT"])
+    K8S_KUBE_TIMEOUT: Duration = row("K8S_KUBE_TIMEOUT", "3s", non_zero_duration)
+        .fallback_names(&["KUBE_TIMEOUT"])
         .help("Connect and read timeout for the API server");
     K8S_CREDS_PATH: PathBuf = row("K8S_CREDS_PATH", "/var/run/secrets/kubernetes.io/serviceaccount", any_text)
-        .fallbacks(&["CREDS_PATH"])
+        .fallback_names(&["CREDS_PATH"])
         .help("Directory with token and ca.crt of a service account, reloaded when they change");
     K8S_ANNOUNCE_ALL_NODES: bool = row("K8S_ANNOUNCE_ALL_NODES", "false", boolean)
-        .fallbacks(&["ANNOUNCE_ALL_NODES"])
+        .fallback_names(&["ANNOUNCE_ALL_NODES"])
         .help("Announce the pods of all nodes instead of only this one");
     KUBECONFIG: Option<PathBuf> = row("SIDECAR_KUBECONFIG", "", optional_text)
         .help("kubeconfig file, used instead of address and service account; its current context applies");
-    KUBERNETES_HOLD: Option<Duration> = row("SIDECAR_KUBERNETES_HOLD", "1h", time_limit)
+    KUBERNETES_HOLD: Option<Duration> = row("SIDECAR_KUBERNETES_HOLD", "1h", optional_duration_limit)
         .help("Time to keep services while the Kubernetes API is unavailable; 0 for no limit");
     STATIC_CONFIG_FILE: PathBuf = row("STATIC_CONFIG_FILE", "static.json", any_text)
         .help("File with services that run without Docker");
-    LISTENERS_URLS: Vec<String> = row("LISTENERS_URLS", "", urls)
+    LISTENERS_URLS: Vec<String> = row("LISTENERS_URLS", "", url_list)
         .help("Webhook URLs that receive every service change by POST, with the whole state");
     LEAVE_ON_STOP: bool = row("SIDECAR_LEAVE_ON_STOP", "true", boolean)
         .help("Deregister this host's services on SIGTERM and SIGINT. With false, they stay registered as on SIGUSR1, \
                for a quick restart of the agent");
     DEFAULT_CHECK_ENDPOINT: String = row("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/version", any_text)
         .help("Path of the health check for services that specify none");
-    GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", interval)
+    GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", non_zero_duration)
         .help("Time between gossip rounds");
     // A value of 0 selects 3, the default of Go Sidecar's gossip library.
     GOSSIP_MESSAGES: usize = row("SIDECAR_GOSSIP_MESSAGES", "15",
@@ -265,7 +265,7 @@ table! {
     // A value of 0 selects 79 s, one second less than the time after which Go Sidecar expires a
     // live record.
     PUSH_PULL_INTERVAL: Duration = row("SIDECAR_PUSH_PULL_INTERVAL", "20s",
-        |text| Ok(time_limit(text)?.unwrap_or(Duration::from_secs(79))))
+        |text| Ok(optional_duration_limit(text)?.unwrap_or(Duration::from_secs(79))))
         .help("Time between full state exchanges with a random host; 0 means 79s");
     HANDOFF_QUEUE_DEPTH: usize = row("SIDECAR_HANDOFF_QUEUE_DEPTH", "1024", |text| number(text, 1..=1_000_000))
         .help("Maximum number of records from peers that wait to be merged; more are dropped and counted");
@@ -302,7 +302,7 @@ pub(super) fn find_variable(name: &str) -> Option<&'static Variable> {
 }
 
 /// Returns whether `name` is the current or a former name of a setting.
-pub fn is_setting(name: &str) -> bool {
+pub fn is_setting_name(name: &str) -> bool {
     let mut names = VARIABLES.iter().flat_map(Variable::names);
     names.any(|candidate| candidate == name)
 }
@@ -352,9 +352,9 @@ pub fn help_text() -> String {
         {
             others += &format!("\n{heading}:\n");
         }
-        let flag = wrap_if_non_empty(" (--", variable.flag_name(), ")");
-        let default = wrap_if_non_empty(" [default: ", variable.default, "]");
-        let fallbacks = wrap_if_non_empty(" [fallback: ", &variable.fallbacks.join(", "), "]");
+        let flag = surround_if_non_empty(" (--", variable.flag_name(), ")");
+        let default = surround_if_non_empty(" [default: ", variable.default, "]");
+        let fallbacks = surround_if_non_empty(" [fallback: ", &variable.fallbacks.join(", "), "]");
         let out = if COMMON_VARIABLES.contains(name) {
             &mut common
         } else {
@@ -366,7 +366,7 @@ pub fn help_text() -> String {
 }
 
 /// Returns `text` between `before` and `after`; an empty string if `text` is empty.
-fn wrap_if_non_empty(before: &str, text: &str, after: &str) -> String {
+fn surround_if_non_empty(before: &str, text: &str, after: &str) -> String {
     match text {
         "" => String::new(),
         text => [before, text, after].concat(),
@@ -393,10 +393,10 @@ mod tests {
             {
                 others += &head(heading);
             }
-            let flag = wrap_if_non_empty("`--", variable.flag_name(), "`");
-            let default = wrap_if_non_empty("`", variable.default, "`");
+            let flag = surround_if_non_empty("`--", variable.flag_name(), "`");
+            let default = surround_if_non_empty("`", variable.default, "`");
             let fallbacks =
-                wrap_if_non_empty(" (also read: `", &variable.fallbacks.join("`, `"), "`)");
+                surround_if_non_empty(" (also read: `", &variable.fallbacks.join("`, `"), "`)");
             let out = if COMMON_VARIABLES.contains(name) {
                 &mut common
             } else {

@@ -23,12 +23,12 @@ pub(super) const HOST_NUMBERS: RangeInclusive<u8> = 1..=3;
 /// Gossip port of the first agent. Each agent has its own port, since the port number identifies
 /// its built-in proxy.
 const FIRST_GOSSIP_PORT: u16 = 17946;
-const HTTP_PORT: u16 = 17777;
+const AGENT_API_PORT: u16 = 17777;
 /// Delay before a stopped process is restarted.
-const RESTART_DELAY: Duration = Duration::from_secs(10);
+const CHILD_RESTART_DELAY: Duration = Duration::from_secs(10);
 /// How long each child may take to exit after SIGTERM before it is killed. Agents leave the cluster
 /// in this time.
-const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+const CHILD_STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// ServicePorts of the two services.
 pub(super) const HELLO_SERVICE_PORT: u16 = 19500;
 pub(super) const WORLD_SERVICE_PORT: u16 = 19501;
@@ -61,7 +61,7 @@ const SAMPLE_SERVICES: &[SampleServiceSpec] = &[
 ];
 
 /// A child process, and the command to restart it.
-struct Process {
+struct ChildProcess {
     display_name: String,
     command: Command,
     child: Child,
@@ -72,7 +72,7 @@ struct Process {
 /// All processes of the demo, and their temporary directory, which is removed with them.
 pub(super) struct DemoProcesses {
     directory: PathBuf,
-    processes: Vec<Process>,
+    processes: Vec<ChildProcess>,
 }
 
 fn host_ip(host: u8) -> Ipv4Addr {
@@ -100,7 +100,7 @@ fn sidecar_command() -> anyhow::Result<String> {
 }
 
 pub(super) fn api_address(host: u8) -> SocketAddr {
-    SocketAddr::new(host_ip(host).into(), HTTP_PORT)
+    SocketAddr::new(host_ip(host).into(), AGENT_API_PORT)
 }
 
 /// Returns the URL of a service at the proxy of a host.
@@ -138,14 +138,14 @@ impl DemoProcesses {
         }
         HOST_NUMBERS
             .into_iter()
-            .try_for_each(|host| lab.add_agent(host))?;
+            .try_for_each(|host| lab.spawn_agent(host))?;
         Ok(lab)
     }
 
-    fn add_agent(&mut self, host: u8) -> anyhow::Result<()> {
+    fn spawn_agent(&mut self, host: u8) -> anyhow::Result<()> {
         let ip = host_ip(host);
         let file = self.directory.join(format!("static-{host}.json"));
-        fs::write(&file, static_file_json(host))
+        fs::write(&file, static_services_json(host))
             .with_context(|| format!("cannot write {}", file.display()))?;
         let seeds = Vec::from_iter(HOST_NUMBERS.map(|host| gossip_address(host).to_string()));
         let environment = [
@@ -194,7 +194,7 @@ impl DemoProcesses {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        self.processes.push(Process {
+        self.processes.push(ChildProcess {
             child: spawn(&mut command, &display_name)?,
             display_name,
             command,
@@ -214,7 +214,7 @@ impl DemoProcesses {
             let samples = SAMPLE_SERVICES
                 .iter()
                 .filter(|sample| sample.hosts.contains(&host));
-            let ports = [gossip.port(), HTTP_PORT]
+            let ports = [gossip.port(), AGENT_API_PORT]
                 .into_iter()
                 .chain(SAMPLE_SERVICES.iter().map(|sample| sample.service_port))
                 .chain(samples.map(|sample| sample.port));
@@ -227,7 +227,7 @@ impl DemoProcesses {
     }
 
     /// Detects children that have exited, and restarts them after a delay. Returns lines to print.
-    pub(super) fn restart_exited(&mut self) -> anyhow::Result<Vec<String>> {
+    pub(super) fn restart_exited_children(&mut self) -> anyhow::Result<Vec<String>> {
         let mut lines = Vec::new();
         for process in &mut self.processes {
             let display_name = &process.display_name;
@@ -236,7 +236,7 @@ impl DemoProcesses {
                     process.exited_at = Some(Instant::now());
                     lines.push(format!("{display_name} exited: {status}"));
                 }
-                (_, Some(ended)) if ended.elapsed() >= RESTART_DELAY => {
+                (_, Some(ended)) if ended.elapsed() >= CHILD_RESTART_DELAY => {
                     (process.child, process.exited_at) =
                         (spawn(&mut process.command, display_name)?, None);
                     lines.push(format!("{display_name} restarted, pid {}", process.pid()));
@@ -250,7 +250,7 @@ impl DemoProcesses {
     /// Returns the introduction, with a URL and commands to try. Every command works as printed.
     pub(super) fn introduction_text(&self) -> anyhow::Result<String> {
         // Agents are started last, so the last process is the agent that the text suggests killing.
-        let pid = self.processes.last().map_or(0, Process::pid);
+        let pid = self.processes.last().map_or(0, ChildProcess::pid);
         let sidecar = sidecar_command()?;
         let directory = self.directory.display();
         Ok(format!(
@@ -259,26 +259,26 @@ and checks its services, and routes to the healthy instances of all hosts.
 The demo keeps sending requests to \"hello\", which calls \"world\" for each.
 The map shows hosts as the callers, because the samples are not containers.
 
-  http://127.0.0.1:{HTTP_PORT}/   the web UI of the first host
+  http://127.0.0.1:{AGENT_API_PORT}/   the web UI of the first host
   http://127.0.0.1:{HELLO_SERVICE_PORT}/   service \"hello\", served by all three hosts in turn
   http://127.0.0.1:{WORLD_SERVICE_PORT}/   service \"world\", served by the other two
 
 Try these commands in another terminal. This one shows how fast changes spread:
 
   # Watch requests, errors and latency. Press q to quit.
-  {sidecar} top --addr 127.0.0.1:{HTTP_PORT}
+  {sidecar} top --addr 127.0.0.1:{AGENT_API_PORT}
   # Make a health check fail. With status=200 it passes again.
   curl -X POST 'http://127.0.0.2:18001/health?status=500'
   # Drain an instance, then put it back into rotation.
-  {sidecar} drain hello --addr 127.0.0.2:{HTTP_PORT}
-  {sidecar} undrain hello --addr 127.0.0.2:{HTTP_PORT}
+  {sidecar} drain hello --addr 127.0.0.2:{AGENT_API_PORT}
+  {sidecar} undrain hello --addr 127.0.0.2:{AGENT_API_PORT}
   # Kill an agent. It restarts after {restart} s.
   kill -9 {pid}
 
 Ctrl-C stops the demo. Logs are in {directory}.
 
 ",
-            restart = RESTART_DELAY.as_secs(),
+            restart = CHILD_RESTART_DELAY.as_secs(),
         ))
     }
 
@@ -293,14 +293,14 @@ Ctrl-C stops the demo. Logs are in {directory}.
     /// Sends SIGTERM to all children, kills those that do not exit in time, and removes the
     /// directory.
     pub(super) async fn stop(mut self) -> anyhow::Result<()> {
-        self.processes.iter().for_each(Process::terminate);
-        for Process {
+        self.processes.iter().for_each(ChildProcess::terminate);
+        for ChildProcess {
             display_name,
             child,
             ..
         } in &mut self.processes
         {
-            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+            if timeout(CHILD_STOP_TIMEOUT, child.wait()).await.is_err() {
                 let killed = child.kill().await;
                 killed.with_context(|| format!("cannot stop {display_name}"))?;
             }
@@ -310,7 +310,7 @@ Ctrl-C stops the demo. Logs are in {directory}.
     }
 }
 
-impl Process {
+impl ChildProcess {
     /// Returns the process ID; 0 if the process does not run.
     fn pid(&self) -> u32 {
         self.child.id().unwrap_or(0)
@@ -344,7 +344,7 @@ fn bind_error(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyh
 
 /// Returns the JSON file that declares one host's services for static discovery, in Go Sidecar's
 /// format.
-fn static_file_json(host: u8) -> String {
+fn static_services_json(host: u8) -> String {
     let targets: Vec<serde_json::Value> = SAMPLE_SERVICES
         .iter()
         .filter(|sample| sample.hosts.contains(&host))

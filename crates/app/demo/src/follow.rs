@@ -13,15 +13,19 @@ use tokio::sync::mpsc;
 use super::observer::AgentReport;
 
 /// Delay before a reconnect.
-const RECONNECT_DELAY: Duration = Duration::from_millis(10);
+const WATCH_RECONNECT_DELAY: Duration = Duration::from_millis(10);
 /// Timeout for the response head.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const WATCH_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one JSON message in an agent's watch stream. The demo's messages stay below it.
 const WATCH_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Watches the agent at `address`, and sends its list of instances to `reports_tx` after each
 /// change. Runs until the receiver is closed.
-pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sender<AgentReport>) {
+pub(super) async fn follow_agent(
+    agent: usize,
+    address: SocketAddr,
+    reports_tx: mpsc::Sender<AgentReport>,
+) {
     while !reports_tx.is_closed() {
         let mut connected = false;
         // Ignore why the stream ended: the response is always to reconnect.
@@ -30,7 +34,7 @@ pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sen
             let (at, seen) = (Instant::now(), None);
             let _ = reports_tx.send(AgentReport { agent, at, seen }).await;
         }
-        tokio::time::sleep(RECONNECT_DELAY).await;
+        tokio::time::sleep(WATCH_RECONNECT_DELAY).await;
     }
 }
 
@@ -41,9 +45,11 @@ async fn stream_reports(
     connected: &mut bool,
 ) -> anyhow::Result<()> {
     let client = HttpClient::new(Dialer::new(Resolver::default()));
-    let mut response = client.open(&watch_url(address), RESPONSE_TIMEOUT).await?;
+    let mut response = client
+        .get_streaming(&watch_url(address), WATCH_RESPONSE_TIMEOUT)
+        .await?;
     let mut buffer = Vec::new();
-    while let Some(data) = response.next().await? {
+    while let Some(data) = response.next_chunk().await? {
         buffer.extend_from_slice(&data);
         anyhow::ensure!(
             buffer.len() <= WATCH_MESSAGE_BYTES_MAX,
@@ -54,7 +60,7 @@ async fn stream_reports(
         let Some(newest) = documents.by_ref().map_while(Result::ok).last() else {
             continue;
         };
-        let records = catalog::json::decode_state(newest.get().as_bytes())?;
+        let records = catalog::json::decode_state_records(newest.get().as_bytes())?;
         buffer.drain(..documents.byte_offset());
         let records = records.into_iter().flatten();
         let seen =

@@ -41,7 +41,11 @@ pub async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
     let (reports_tx, mut reports_rx) = mpsc::channel(1024);
     for (agent, host) in HOST_NUMBERS.enumerate() {
-        sys::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
+        sys::task::spawn(follow::follow_agent(
+            agent,
+            api_address(host),
+            reports_tx.clone(),
+        ));
     }
     let mut observer = PropagationObserver::new(HOST_NUMBERS.map(node_name).collect());
     let served = load_generator::wait_until_services_respond();
@@ -55,7 +59,7 @@ pub async fn run() -> anyhow::Result<()> {
             _ = signals.wait_for_stop() => break,
             _ = hangups_rx.changed() => break,
             Some(AgentReport { agent, at, seen }) = reports_rx.recv() => {
-                let lines = observer.record(agent, at, seen);
+                let lines = observer.record_agent_report(agent, at, seen);
                 // Until all agents and services are up, changes are just part of startup, so hide
                 // them.
                 if is_introduced { lines } else { Vec::new() }
@@ -68,7 +72,7 @@ pub async fn run() -> anyhow::Result<()> {
                 print(&processes.introduction_text()?);
                 vec!["every host knows all instances and serves all services".to_owned()]
             }
-            _ = check_timer.tick() => processes.restart_exited()?,
+            _ = check_timer.tick() => processes.restart_exited_children()?,
         };
         for line in lines {
             print_event(started, &line);
@@ -80,10 +84,10 @@ pub async fn run() -> anyhow::Result<()> {
 
 fn print_event(started: Instant, event: &str) {
     let line = format!("{:>7.1} s  {event}", started.elapsed().as_secs_f64());
-    let _ = Output::stdout().lines([&line]);
+    let _ = Output::stdout().write_lines([&line]);
 }
 
 /// Prints a text. Errors are ignored, as the terminal may have been closed.
 fn print(text: &str) {
-    let _ = Output::stdout().write(text);
+    let _ = Output::stdout().write_unwrapped(text);
 }

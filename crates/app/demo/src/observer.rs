@@ -36,7 +36,7 @@ pub(super) struct PropagationObserver {
     views: Vec<Option<InstanceStatuses>>,
     /// Whether every agent has reported at least once. Until then, a change that only the first
     /// agent has seen would count as seen by all.
-    complete: bool,
+    have_all_agents_reported: bool,
     /// The last status that all agents agreed on, by the instance's host and ID.
     agreed: HashMap<(String, String), Status>,
     pending: BTreeMap<(String, String), PendingChange>,
@@ -48,14 +48,14 @@ impl PropagationObserver {
         Self {
             names,
             views,
-            complete: false,
+            have_all_agents_reported: false,
             agreed: HashMap::new(),
             pending: BTreeMap::new(),
         }
     }
 
     /// Records one agent's report, and returns the lines to print.
-    pub(super) fn record(
+    pub(super) fn record_agent_report(
         &mut self,
         agent: usize,
         at: Instant,
@@ -78,23 +78,23 @@ impl PropagationObserver {
             }
         }
         self.views[agent] = seen;
-        self.complete |= self.views.iter().all(Option::is_some);
-        lines.extend(self.completed_changes(at));
+        self.have_all_agents_reported |= self.views.iter().all(Option::is_some);
+        lines.extend(self.take_completed_change_lines(at));
         lines
     }
 
     /// Returns the number of instances once all agents agree that all are alive.
     pub(super) fn instance_count_if_all_alive(&self) -> Option<usize> {
-        let is_settled = self.complete && self.pending.is_empty();
+        let is_settled = self.have_all_agents_reported && self.pending.is_empty();
         let alive = self.agreed.values().all(|status| *status == Status::Alive);
         (is_settled && alive).then_some(self.agreed.len())
     }
 
     /// Removes the pending changes that every responding agent now reports, and returns a line to
     /// print for each.
-    fn completed_changes(&mut self, at: Instant) -> Vec<String> {
+    fn take_completed_change_lines(&mut self, at: Instant) -> Vec<String> {
         let answering = self.views.iter().flatten().count();
-        if !self.complete || answering == 0 {
+        if !self.have_all_agents_reported || answering == 0 {
             return Vec::new();
         }
         let hosts = match answering {
@@ -149,7 +149,7 @@ mod tests {
     fn alive_instance_is_reported_once_its_own_agent_responds() {
         let mut observer = PropagationObserver::new(vec!["h1".into(), "h2".into(), "h3".into()]);
         let at = Instant::now();
-        let mut record = |agent, view| observer.record(agent, at, view).join("|");
+        let mut record = |agent, view| observer.record_agent_report(agent, at, view).join("|");
         for agent in 0..3 {
             record(agent, view(Status::Tombstone));
         }
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn change_is_reported_once_all_responding_agents_have_it() {
         let mut observer = PropagationObserver::new(vec!["a".into(), "b".into(), "c".into()]);
-        observer.complete = true;
+        observer.have_all_agents_reported = true;
         let start = Instant::now();
         let started = "web on h1: new → Alive, on both hosts in 2.0 ms";
         let removed = "c no longer responds|web on h1: Alive → Down, on both hosts in 4.0 ms";
@@ -181,7 +181,10 @@ mod tests {
             (2, 34, None, removed, None),
         ] {
             let at = start + Duration::from_millis(millis);
-            assert_eq!(observer.record(agent, at, view).join("|"), lines);
+            assert_eq!(
+                observer.record_agent_report(agent, at, view).join("|"),
+                lines
+            );
             assert_eq!(
                 observer.instance_count_if_all_alive(),
                 all_alive,

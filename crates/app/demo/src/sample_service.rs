@@ -28,7 +28,7 @@ use sys::process::signals::Signals;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for a call to a sample service. All of them respond well within this time.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const SAMPLE_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SampleService {
     name: String,
@@ -51,7 +51,7 @@ struct SetHealthQuery {
 /// If a URL is invalid, the address cannot be bound, or signal handlers cannot be installed.
 pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Result<()> {
     for url in calls {
-        http_client::check_url(url).context("--calls")?;
+        http_client::validate_url(url).context("--calls")?;
     }
     let mut signals = Signals::listen()?;
     let listener = tokio::net::TcpListener::bind(listen)
@@ -64,13 +64,13 @@ pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Re
         client: client(),
     };
     let app = Router::new()
-        .route("/", get(respond))
-        .route("/health", get(report_health).post(set_health))
+        .route("/", get(handle_request))
+        .route("/health", get(handle_health_check).post(set_health))
         .with_state(Arc::new(service));
     let server = http_server::serve(
         listener,
         app,
-        http_server::default_protocols(),
+        http_server::http1_and_http2_config(),
         CancellationToken::new(),
     );
     tokio::select! {
@@ -86,11 +86,11 @@ pub(crate) fn client() -> HttpClient {
 
 /// Calls a sample service, and returns whether that succeeds.
 pub(crate) async fn request_succeeds(client: &HttpClient, url: &str) -> bool {
-    let response = client.get(url, HeaderMap::new(), RESPONSE_TIMEOUT).await;
+    let response = client.get(url, HeaderMap::new(), SAMPLE_CALL_TIMEOUT).await;
     response.is_ok_and(|response| response.status == 200)
 }
 
-async fn respond(State(service): State<Arc<SampleService>>) -> String {
+async fn handle_request(State(service): State<Arc<SampleService>>) -> String {
     for url in &service.calls {
         // Ignore a failed call. Otherwise, stopping one agent in the demo would look like failed
         // requests on all hosts.
@@ -99,7 +99,7 @@ async fn respond(State(service): State<Arc<SampleService>>) -> String {
     format!("{}\n", service.name)
 }
 
-async fn report_health(State(service): State<Arc<SampleService>>) -> StatusCode {
+async fn handle_health_check(State(service): State<Arc<SampleService>>) -> StatusCode {
     StatusCode::from_u16(service.health.load(Ordering::Relaxed)).unwrap_or(StatusCode::OK)
 }
 

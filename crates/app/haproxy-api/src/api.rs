@@ -16,21 +16,21 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use drivers::haproxy::State;
+use drivers::haproxy::HaproxyConfigState;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::debug;
 
 use super::{
     mirror::{ApplyOutcome, PostedState, StateMirror},
-    source::STATE_BYTES_MAX,
+    source::STATE_DOCUMENT_BYTES_MAX,
 };
 
 /// State shared by the HTTP handlers.
 #[derive(Debug, Clone)]
 pub(super) struct HandlerState {
     pub(super) mirror: Arc<Mutex<StateMirror>>,
-    pub(super) reports: proxy::plane::Reports,
+    pub(super) reports: proxy::plane::PlaneReports,
     /// Notified when the local copy of the agent's state has changed.
     pub(super) changes_tx: mpsc::Sender<()>,
     /// Notified when the local copy may have missed a change, so that the state is fetched again.
@@ -38,7 +38,7 @@ pub(super) struct HandlerState {
 }
 
 impl HandlerState {
-    pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
+    pub(super) fn lock_mirror(&self) -> MutexGuard<'_, StateMirror> {
         // A poisoned lock is safe to use: the mirrored state is only ever replaced as a whole, so a
         // panic cannot leave it half updated.
         sys::lock(&self.mirror)
@@ -49,7 +49,7 @@ impl HandlerState {
             .route("/update", post(handle_update))
             .route("/health", get(handle_health))
             .route("/state", get(handle_state))
-            .layer(DefaultBodyLimit::max(STATE_BYTES_MAX))
+            .layer(DefaultBodyLimit::max(STATE_DOCUMENT_BYTES_MAX))
             .with_state(self)
     }
 }
@@ -57,13 +57,13 @@ impl HandlerState {
 async fn handle_update(Shared(api): Shared<HandlerState>, body: Bytes) -> Response {
     // Parse on a blocking thread, because the document may have many megabytes.
     let read = sys::task::spawn_blocking(move || {
-        PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
+        PostedState::decode(&String::from_utf8_lossy(&body), Instant::now())
     });
     let post = match read.await.unwrap_or_else(|error| Err(error.into())) {
         Ok(post) => post,
         Err(error) => return error_response(&[error.to_string()]),
     };
-    let outcome = api.mirror().apply_post(post);
+    let outcome = api.lock_mirror().apply_post(post);
     // If the channel is full, a notification is already pending.
     let _ = match outcome {
         ApplyOutcome::Accepted => api.changes_tx.try_send(()),
@@ -78,16 +78,16 @@ async fn handle_update(Shared(api): Shared<HandlerState>, body: Bytes) -> Respon
 async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
     let haproxy = api.reports.haproxy_status().unwrap_or_default();
     let mut errors = Vec::new();
-    if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
+    if haproxy.is_running == Some(false) || haproxy.state == HaproxyConfigState::Waiting {
         errors.push("No HAproxy running!".to_owned());
     }
-    if haproxy.state == State::Failed {
+    if haproxy.state == HaproxyConfigState::Failed {
         errors.push("Last attempted HAproxy config write failed!".to_owned());
     }
     if !errors.is_empty() {
         return error_response(&errors);
     }
-    let mirror = api.mirror();
+    let mirror = api.lock_mirror();
     let document = json!({
         "message": "Healthy!",
         "last_changed": mirror.last_changed().to_string(),
@@ -97,7 +97,7 @@ async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
 }
 
 async fn handle_state(Shared(api): Shared<HandlerState>) -> Response {
-    let document = api.mirror().raw_state_json().map(str::to_owned);
+    let document = api.lock_mirror().raw_state_json().map(str::to_owned);
     match document {
         Some(document) => json_response(StatusCode::OK, document),
         None => error_response(&["No currently stored state".to_owned()]),

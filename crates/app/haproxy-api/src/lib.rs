@@ -33,7 +33,7 @@ use net::{
 };
 use problem::Reporter;
 use proxy::plane::PlaneRunner;
-use routes::{RouteDeriver, View};
+use routes::{RouteDeriver, RoutingView};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
     net::TcpListener,
@@ -54,7 +54,7 @@ use self::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between two fetches of the state, if the agent posts its changes to this
 /// process. Fetches are then only needed to recover from a missed post.
-const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
+const STATE_REFETCH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
 /// Runs `sidecar haproxy-api` until a signal stops it.
 ///
@@ -76,7 +76,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
-    let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
+    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
     let planes = PlaneRunner::new(views_rx, shutdown.clone());
     let api = HandlerState {
         mirror: Arc::new(Mutex::new(StateMirror::new(settings.subscribe.clone()))),
@@ -99,28 +99,31 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         // fetched only at the start and after a possibly missed change.
         let every = match settings.follow {
             Some(_) => Duration::ZERO,
-            None => REFETCH_INTERVAL,
+            None => STATE_REFETCH_INTERVAL_MIN,
         };
-        sys::task::spawn_in(
+        sys::task::spawn_in_join_set(
             &mut sources,
-            refetch_loop(source, api.clone(), refetch_rx, every),
+            refetch_state_on_request(source, api.clone(), refetch_rx, every),
         );
         let _ = refetch_tx.try_send(());
     }
     if let Some(authority) = settings.follow.clone() {
         let silence = source::WATCH_IDLE_TIMEOUT;
-        sys::task::spawn_in(
+        sys::task::spawn_in_join_set(
             &mut sources,
-            source::watch(client, authority, silence, refetch_tx),
+            source::watch_agent_for_changes(client, authority, silence, refetch_tx),
         );
     }
-    sys::task::spawn_in(
+    sys::task::spawn_in_join_set(
         &mut sources,
-        publish_views(api.clone(), changes_rx, views_tx),
+        publish_to_haproxy_driver(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) = bind_address::prepare_for_data_plane(settings.bind_ip, "HAProxy");
-    sys::task::spawn_in(&mut sources, bind_address::keep_assigned(bind, problem));
+    let (bind, problem) = bind_address::prepare_bind_address(settings.bind_ip, "HAProxy");
+    sys::task::spawn_in_join_set(
+        &mut sources,
+        bind_address::keep_bind_address_assigned(bind, problem),
+    );
     let reserved = vec![settings.http_bind.port()];
     sys::task::spawn_tracked(
         &tasks,
@@ -130,7 +133,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let server = http_server::serve(
         listener,
         api.router(),
-        http_server::default_protocols(),
+        http_server::http1_and_http2_config(),
         shutdown.clone(),
     );
     sys::task::spawn_tracked(&tasks, server);
@@ -143,7 +146,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 }
 
 /// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
-async fn refetch_loop(
+async fn refetch_state_on_request(
     mut source: StateClient,
     api: HandlerState,
     mut refetch_rx: mpsc::Receiver<()>,
@@ -151,9 +154,11 @@ async fn refetch_loop(
 ) {
     while refetch_rx.recv().await.is_some() {
         loop {
-            let before = api.mirror().accepted_count;
-            let document = source.fetch_with_retry(|| api.mirror().alive_count()).await;
-            if api.mirror().apply_fetched(document, before) == ApplyOutcome::Accepted {
+            let before = api.lock_mirror().accepted_count;
+            let document = source
+                .fetch_state_with_retry(|| api.lock_mirror().alive_count())
+                .await;
+            if api.lock_mirror().apply_fetched(document, before) == ApplyOutcome::Accepted {
                 break;
             }
         }
@@ -165,25 +170,25 @@ async fn refetch_loop(
 
 /// Publishes each new state to the HAProxy driver, together with the routes derived from it.
 /// HAProxy is left unchanged until the first state arrives.
-async fn publish_views(
+async fn publish_to_haproxy_driver(
     api: HandlerState,
     mut changes_rx: mpsc::Receiver<()>,
-    views_tx: watch::Sender<Arc<View>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
 ) {
     let mut deriver = RouteDeriver::for_host_at(Ipv4Addr::UNSPECIFIED.into());
     let mut unpublished = Reporter::default();
     while changes_rx.recv().await.is_some() {
         unpublished.set(
-            api.mirror()
+            api.lock_mirror()
                 .unpublished_ports()
                 .map(UnpublishedPort::to_problem),
         );
-        if let Some(snapshot) = api.mirror().snapshot() {
-            views_tx.send_replace(Arc::new(View {
+        if let Some(snapshot) = api.lock_mirror().snapshot() {
+            views_tx.send_replace(Arc::new(RoutingView {
                 routes: deriver.derive(&snapshot, &LocalHost::default()),
                 is_routing: true,
                 pending_steps: Vec::new(),
-                ..View::from_snapshot(snapshot)
+                ..RoutingView::from_snapshot(snapshot)
             }));
         }
     }

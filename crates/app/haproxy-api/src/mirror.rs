@@ -21,7 +21,7 @@ pub(super) struct DecodedState {
     /// Unpublished container ports, which are left out of the snapshot.
     unpublished: BTreeSet<UnpublishedPort>,
     /// Number of records that could not be decoded.
-    pub(super) unreadable: usize,
+    pub(super) undecodable_record_count: usize,
 }
 
 /// The webhook message that an agent posts: its whole state, and the instance that changed.
@@ -33,7 +33,7 @@ pub(super) struct PostedState {
 }
 
 #[derive(Deserialize)]
-struct StateHeader {
+struct StateMetadata {
     #[serde(rename = "LastChanged", default)]
     last_changed: String,
     #[serde(rename = "Hostname", default)]
@@ -75,11 +75,11 @@ impl DecodedState {
     ///
     /// # Errors
     /// If it is not a state document, or none of its records can be decoded.
-    pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let head: StateHeader = sys::json::decode(text)?;
+    pub(super) fn decode(text: &str, now: Instant) -> anyhow::Result<Self> {
+        let head: StateMetadata = sys::json::decode(text)?;
         let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
         let mut state = CatalogState::new(&head.hostname, &head.cluster_name);
-        let records = json::decode_state(text.as_bytes())?;
+        let records = json::decode_state_records(text.as_bytes())?;
         let (count, readable) = (records.len(), records.iter().flatten().count());
         if let (0, Some(Err(error))) = (readable, records.first()) {
             anyhow::bail!("its {} cannot be read: {error}", pluralize(count, "record"));
@@ -87,14 +87,14 @@ impl DecodedState {
         let mut unpublished = BTreeSet::new();
         for record in records.into_iter().flatten() {
             unpublished.extend(UnpublishedPort::from_record(&record));
-            add_record(&mut state, record, now);
+            add_mirrored_record(&mut state, record, now);
         }
         Ok(Self {
             text: text.to_owned(),
             last_changed,
             snapshot: state.snapshot().clone(),
             unpublished,
-            unreadable: count - readable,
+            undecodable_record_count: count - readable,
         })
     }
 
@@ -108,7 +108,7 @@ impl DecodedState {
 /// Adds a record to `state`, after removing its locality preference and its private ports. Neither
 /// is usable here: the agent's state document does not say where hosts are, and this process may
 /// run on a machine that cannot reach private ports.
-fn add_record(state: &mut CatalogState, mut record: Service, monotonic: Instant) {
+fn add_mirrored_record(state: &mut CatalogState, mut record: Service, monotonic: Instant) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
         ports.retain(|port| !port.is_private());
@@ -121,9 +121,9 @@ impl PostedState {
     ///
     /// # Errors
     /// If the message or its state cannot be decoded.
-    pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
+    pub(super) fn decode(text: &str, now: Instant) -> anyhow::Result<Self> {
         let envelope: PostedMessage<'_> = sys::json::decode(text)?;
-        let state = DecodedState::read(envelope.state.get(), now)?;
+        let state = DecodedState::decode(envelope.state.get(), now)?;
         let service = envelope.event.get("Service");
         Ok(Self {
             state,
@@ -146,19 +146,19 @@ impl StateMirror {
     /// [`StateMirror::accepted_count`] at the start of the fetch. If a newer state was posted since
     /// then, the fetched one is ignored.
     pub(super) fn apply_fetched(&mut self, document: DecodedState, before: u64) -> ApplyOutcome {
-        if self.accepted_count != before && self.is_older(&document) {
+        if self.accepted_count != before && self.is_newer_than(&document) {
             return ApplyOutcome::Stale;
         }
-        self.replace(document);
+        self.replace_state(document);
         ApplyOutcome::Accepted
     }
 
-    fn replace(&mut self, document: DecodedState) {
+    fn replace_state(&mut self, document: DecodedState) {
         self.accepted_count += 1;
         self.current = Some(document);
     }
 
-    fn is_older(&self, document: &DecodedState) -> bool {
+    fn is_newer_than(&self, document: &DecodedState) -> bool {
         let current = self.current.as_ref();
         current.is_some_and(|current| document.last_changed < current.last_changed)
     }
@@ -166,13 +166,13 @@ impl StateMirror {
     /// Accepts a posted state unless it is older than the current one. If the timestamps are equal,
     /// the posted state is accepted, because several changes may share a timestamp.
     pub(super) fn apply_post(&mut self, post: PostedState) -> ApplyOutcome {
-        if self.is_older(&post.state) {
+        if self.is_newer_than(&post.state) {
             return ApplyOutcome::Stale;
         }
         if let Some(service) = post.service {
             self.last_service_changed = service;
         }
-        self.replace(post.state);
+        self.replace_state(post.state);
         ApplyOutcome::Accepted
     }
 
@@ -190,7 +190,7 @@ impl StateMirror {
             let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
             let subscribed = |service: &&Arc<Service>| self.subscribed.contains(&service.name);
             for service in snapshot.services().filter(subscribed) {
-                add_record(&mut state, (**service).clone(), Instant::now());
+                add_mirrored_record(&mut state, (**service).clone(), Instant::now());
             }
             snapshot = state.snapshot().clone();
         }
@@ -253,7 +253,7 @@ mod tests {
         let text = format!(
             r#"{{"State":{state},"ChangeEvent":{{"Service":{{"Name":"x{second}"}},"PreviousStatus":0}}}}"#
         );
-        PostedState::read(&text, Instant::now()).unwrap()
+        PostedState::decode(&text, Instant::now()).unwrap()
     }
 
     fn served(mirror: &StateMirror) -> Vec<String> {
@@ -263,8 +263,8 @@ mod tests {
 
     #[test]
     fn posts_of_go_sidecar_are_decoded() {
-        let post = PostedState::read(RECORDED, Instant::now()).unwrap();
-        assert_eq!(post.state.unreadable, 0);
+        let post = PostedState::decode(RECORDED, Instant::now()).unwrap();
+        assert_eq!(post.state.undecodable_record_count, 0);
         let mut mirror = StateMirror::new([]);
         assert_eq!(mirror.apply_post(post), ApplyOutcome::Accepted);
         assert!(mirror.alive_count().unwrap() > 3);
@@ -283,7 +283,8 @@ mod tests {
         assert_eq!(mirror.apply_post(post(5, &["c"])), ApplyOutcome::Accepted);
         assert_eq!(served(&mirror), ["c"]);
         // A fetched state is current, even after a clock has gone back.
-        let fetched = |second| DecodedState::read(&state(second, &["d"]), Instant::now()).unwrap();
+        let fetched =
+            |second| DecodedState::decode(&state(second, &["d"]), Instant::now()).unwrap();
         let before = mirror.accepted_count;
         let outcome = mirror.apply_fetched(fetched(3), before);
         assert_eq!(outcome, ApplyOutcome::Accepted);
@@ -303,7 +304,7 @@ mod tests {
         let near = near.replace("\"Status\"", "\"Locality\":\"host\",\"Status\"");
         let near = near.replace("9001", "9000");
         let mut mirror = StateMirror::new([]);
-        let document = DecodedState::read(&near, Instant::now()).unwrap();
+        let document = DecodedState::decode(&near, Instant::now()).unwrap();
         mirror.apply_fetched(document, 0);
         let routes = Routes::from_snapshot(&mirror.snapshot().unwrap());
         assert_eq!(routes.by_port[&9000].endpoints.len(), 2);
@@ -313,16 +314,19 @@ mod tests {
     fn private_port_takes_no_route_from_published_ones() {
         let text = state(1, &["web", "web"]).replace("9001", "9000");
         let text = text.replacen("\"Ports\"", "\"PrivatePorts\"", 1);
-        let document = DecodedState::read(&text, Instant::now()).unwrap();
+        let document = DecodedState::decode(&text, Instant::now()).unwrap();
         let route = &Routes::from_snapshot(&document.snapshot).by_port[&9000];
-        assert_eq!((route.endpoints.len(), route.needs_builtin()), (1, false));
+        assert_eq!(
+            (route.endpoints.len(), route.needs_builtin_proxy()),
+            (1, false)
+        );
     }
 
     #[test]
     fn unpublished_ports_of_running_subscribed_services_are_reported() {
         let reported = |text: &str, subscribed: &[&str]| {
             let mut mirror = StateMirror::new(subscribed.iter().map(ToString::to_string));
-            mirror.apply_fetched(DecodedState::read(text, Instant::now()).unwrap(), 0);
+            mirror.apply_fetched(DecodedState::decode(text, Instant::now()).unwrap(), 0);
             Vec::from_iter(
                 mirror
                     .unpublished_ports()
@@ -359,11 +363,16 @@ mod tests {
     fn invalid_documents_fail_and_invalid_records_are_skipped() {
         let now = Instant::now();
         for text in ["", "[]", "{}", "{\"State\":null}", "{\"State\":3}"] {
-            assert!(PostedState::read(text, now).is_err(), "{text:?}");
+            assert!(PostedState::decode(text, now).is_err(), "{text:?}");
         }
         let text = state(1, &["a", "b"]).replace("\"Name\":\"b\"", "\"Name\":7");
-        assert_eq!(DecodedState::read(&text, now).unwrap().unreadable, 1);
+        assert_eq!(
+            DecodedState::decode(&text, now)
+                .unwrap()
+                .undecodable_record_count,
+            1
+        );
         let text = text.replace("\"Name\":\"a\"", "\"Name\":7");
-        assert!(DecodedState::read(&text, now).is_err());
+        assert!(DecodedState::decode(&text, now).is_err());
     }
 }

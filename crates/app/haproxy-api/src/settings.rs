@@ -13,8 +13,8 @@ use std::{
 use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use config::{
-    ConfigError, Flags, SettingsReader,
-    parse::{from_str, log_level, optional, optional_text, single_value},
+    ConfigError, FlagValues, SettingsReader,
+    parse::{from_str, log_level, optional_text, optional_value, required_value},
     row::{SettingRow, row},
     variables as agent,
 };
@@ -34,21 +34,21 @@ const LOG_LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 const DEFAULT_AGENT_API_PORT: u16 = 7777;
 
 const BIND_IP: SettingRow<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
-    single_value(text, "an IP address", from_str)
+    required_value(text, "an IP address", from_str)
 });
 const BIND_PORT: SettingRow<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
-    single_value(text, "a port", from_str)
+    required_value(text, "a port", from_str)
 });
 const LOGGING_LEVEL: SettingRow<tracing::Level> =
     row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", log_level)
-        .fallbacks(&[LOG_LEVEL_VARIABLE]);
+        .fallback_names(&[LOG_LEVEL_VARIABLE]);
 const FOLLOWED_AGENT: SettingRow<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
-    optional(text, "HOST:PORT of an agent's API", parse_agent_address)
+    optional_value(text, "HOST:PORT of an agent's API", parse_agent_address)
 });
 const STATE_URL: SettingRow<Option<String>> =
     row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
 
-type Variables = BTreeMap<String, String>;
+type EnvironmentVariables = BTreeMap<String, String>;
 
 /// Settings of `sidecar haproxy-api`.
 pub struct Settings {
@@ -101,14 +101,14 @@ pub struct HaproxyApiFlags {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ConfigFile {
-    haproxy_api: ServerSection,
+    haproxy_api: HaproxyApiSection,
     haproxy: HaproxySection,
     sidecar: SidecarSection,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct ServerSection {
+struct HaproxyApiSection {
     bind_ip: Option<String>,
     bind_port: Option<u16>,
     logging_level: Option<String>,
@@ -140,7 +140,10 @@ impl Settings {
     ///
     /// # Errors
     /// If a named file is missing, or the file or a value is invalid.
-    pub fn read(flags: HaproxyApiFlags, environment: &Variables) -> anyhow::Result<Self> {
+    pub fn read(
+        flags: HaproxyApiFlags,
+        environment: &EnvironmentVariables,
+    ) -> anyhow::Result<Self> {
         let own = environment.iter();
         let own =
             own.filter(|(name, _)| name.starts_with("HAPROXY_API_") || *name == LOG_LEVEL_VARIABLE);
@@ -172,18 +175,22 @@ fn combine_errors(errors: &[ConfigError]) -> anyhow::Error {
 /// Parses the TOML file. An error has only the line number and the reason, whereas the parser's own
 /// error would quote the whole line.
 fn parse(text: &str) -> Result<ConfigFile, String> {
-    invisible::check_lines(text).map_err(|(line, problem)| format!("line {line}: {problem}"))?;
+    invisible::reject_outside_comments(text)
+        .map_err(|(line, problem)| format!("line {line}: {problem}"))?;
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.unwrap_or_default().split('\n').count();
-        format!("line {line}: {}", user_file::redact_value(error.message()))
+        format!(
+            "line {line}: {}",
+            user_file::redact_value_in_serde_error(error.message())
+        )
     })
 }
 
 fn resolve(
     file: ConfigFile,
     flags: HaproxyApiFlags,
-    environment: &Variables,
+    environment: &EnvironmentVariables,
 ) -> anyhow::Result<Settings> {
     let (server, haproxy, sidecar) = (file.haproxy_api, file.haproxy, file.sidecar);
     let port = server.bind_port.map(|port| port.to_string());
@@ -225,15 +232,18 @@ fn resolve(
         let mode = texts.entry(agent::HAPROXY_MODE.name().to_owned());
         mode.or_insert_with(|| "classic".to_owned());
     }
-    let no_flags = Flags::new();
+    let no_flags = FlagValues::new();
     let mut reader = SettingsReader::new(&no_flags, &texts);
     let subscribe = Some(flags.subscribe).filter(|services| !services.is_empty());
     let settings = Settings {
-        http_bind: SocketAddr::new(reader.get(&BIND_IP), reader.get(&BIND_PORT)),
-        log_level: reader.get(&LOGGING_LEVEL),
-        follow: reader.get(&FOLLOWED_AGENT),
-        state_url: reader.get(&STATE_URL),
-        bind_ip: reader.get(&agent::BIND_IP),
+        http_bind: SocketAddr::new(
+            reader.read_setting(&BIND_IP),
+            reader.read_setting(&BIND_PORT),
+        ),
+        log_level: reader.read_setting(&LOGGING_LEVEL),
+        follow: reader.read_setting(&FOLLOWED_AGENT),
+        state_url: reader.read_setting(&STATE_URL),
+        bind_ip: reader.read_setting(&agent::BIND_IP),
         haproxy: reader.read_haproxy_config(),
         subscribe: subscribe.unwrap_or(sidecar.subscribe),
         warnings: reader.warnings,
@@ -249,20 +259,20 @@ fn parse_agent_address(text: &str) -> Option<String> {
         Some(Ok(_)) => text.to_owned(),
         _ => format!("{text}:{DEFAULT_AGENT_API_PORT}"),
     };
-    net::http_client::check_url(&format!("http://{authority}/")).ok()?;
+    net::http_client::validate_url(&format!("http://{authority}/")).ok()?;
     Some(authority)
 }
 
 #[cfg(test)]
 mod tests {
-    use config::testing::environment;
+    use config::testing::environment_map;
     use drivers::haproxy::HaproxyMode;
 
     use super::*;
 
     fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {
         let flags = HaproxyApiFlags::default();
-        resolve(parse(file)?, flags, &environment(variables)).map_err(|error| error.to_string())
+        resolve(parse(file)?, flags, &environment_map(variables)).map_err(|error| error.to_string())
     }
 
     /// The configuration file shipped in the container image of the original haproxy-api.
@@ -337,7 +347,7 @@ mod tests {
             ("HAPROXYAPI_LOGGING_LEVEL", "debug\u{fffd}"),
             (CONFIG_FILE_VARIABLE, "a\u{200b}.toml"),
         ] {
-            let environment = environment(&[(name, value)]);
+            let environment = environment_map(&[(name, value)]);
             let error = Settings::read(HaproxyApiFlags::default(), &environment).unwrap_err();
             assert!(error.to_string().starts_with(name), "{error}");
         }

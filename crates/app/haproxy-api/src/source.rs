@@ -13,16 +13,17 @@ use tracing::{info, warn};
 use super::mirror::DecodedState;
 
 /// Fetch timeout, the same as in the original haproxy-api.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const STATE_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of the agent's state document, in bytes. This is ten times the size of a state with
 /// 10,000 instances.
-pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(super) const STATE_DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Read timeout after which a watch is reopened, as in the original haproxy-api. It is the only way
 /// to detect a peer that vanished without closing the connection.
 pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Backoff between attempts to reach the agent. The original haproxy-api always waits 5 s. Retrying
 /// at least once a second costs little, and notices a restarted agent sooner.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+const AGENT_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// How long this process waits for a restarted agent to learn the cluster state, if the agent has
 /// no readiness endpoint. Go Sidecar has no such endpoint, and joins the cluster within this time.
 const AGENT_STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -74,11 +75,11 @@ impl StateClient {
 
     /// Fetches the agent's state. `previous` is the number of healthy instances in the current
     /// state; it is used to reject the incomplete state of an agent that has just restarted.
-    pub(super) async fn fetch(
+    pub(super) async fn fetch_state(
         &mut self,
         previous: Option<usize>,
     ) -> Result<DecodedState, FetchError> {
-        let fetched = self.try_fetch(previous).await;
+        let fetched = self.fetch_state_if_ready(previous).await;
         if let Err(FetchError::Http(_)) = fetched {
             self.responding_since = None;
             self.was_unreachable = true;
@@ -86,13 +87,16 @@ impl StateClient {
         fetched
     }
 
-    async fn try_fetch(&mut self, previous: Option<usize>) -> Result<DecodedState, FetchError> {
+    async fn fetch_state_if_ready(
+        &mut self,
+        previous: Option<usize>,
+    ) -> Result<DecodedState, FetchError> {
         let reports_readiness = self.check_readiness().await?;
         let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
         let url = without_credentials(&self.url);
         let (status, bytes) = self
             .client
-            .get_body(&self.url, STATE_BYTES_MAX, FETCH_TIMEOUT)
+            .get_body(&self.url, STATE_DOCUMENT_BYTES_MAX, STATE_FETCH_TIMEOUT)
             .await?;
         if status != 200 {
             return Err(FetchError::Status { url, status });
@@ -113,12 +117,12 @@ impl StateClient {
     /// Asks the agent whether it is ready. Returns `true` if it is, and `false` if the agent has no
     /// readiness endpoint. Fails with [`FetchError::NotReady`] while the agent is still starting.
     async fn check_readiness(&self) -> Result<bool, FetchError> {
-        let Some(url) = sibling_url(&self.url, "/ready") else {
+        let Some(url) = url_on_same_server(&self.url, "/ready") else {
             return Ok(false);
         };
         let response = self
             .client
-            .get(&url, HeaderMap::new(), FETCH_TIMEOUT)
+            .get(&url, HeaderMap::new(), STATE_FETCH_TIMEOUT)
             .await?;
         let reason = String::from_utf8_lossy(&response.body_preview);
         match response.status {
@@ -128,15 +132,15 @@ impl StateClient {
         }
     }
 
-    /// Repeats [`Self::fetch`] with backoff until it succeeds.
-    pub(super) async fn fetch_with_retry(
+    /// Repeats [`Self::fetch_state`] with backoff until it succeeds.
+    pub(super) async fn fetch_state_with_retry(
         &mut self,
         previous: impl Fn() -> Option<usize>,
     ) -> DecodedState {
-        let mut retries = RETRY_BACKOFF;
+        let mut retries = AGENT_RETRY_BACKOFF;
         let mut reporter = Reporter::default();
         loop {
-            match self.fetch(previous()).await {
+            match self.fetch_state(previous()).await {
                 Ok(document) => return document,
                 Err(error) => {
                     let problem =
@@ -148,22 +152,26 @@ impl StateClient {
                     }
                 }
             }
-            tokio::time::sleep_until(retries.start_next_delay()).await;
+            tokio::time::sleep_until(retries.schedule_next_attempt()).await;
         }
     }
 }
 
 fn parse_state(bytes: &Bytes) -> Result<DecodedState, String> {
     let text = String::from_utf8_lossy(bytes);
-    let document = DecodedState::read(&text, Instant::now()).map_err(|error| error.to_string())?;
-    if document.unreadable > 0 {
-        warn!(records = document.unreadable, "ignored invalid records");
+    let document =
+        DecodedState::decode(&text, Instant::now()).map_err(|error| error.to_string())?;
+    if document.undecodable_record_count > 0 {
+        warn!(
+            records = document.undecodable_record_count,
+            "ignored invalid records"
+        );
     }
     Ok(document)
 }
 
 /// Returns the URL of another path on the same server.
-fn sibling_url(url: &str, path: &str) -> Option<String> {
+fn url_on_same_server(url: &str, path: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;
     Some(format!("{scheme}://{authority}{path}"))
@@ -171,7 +179,7 @@ fn sibling_url(url: &str, path: &str) -> Option<String> {
 
 /// Watches an agent, and notifies `refetch_tx` of possible changes: at the start of each watch and
 /// after each message. Retries for ever.
-pub(super) async fn watch(
+pub(super) async fn watch_agent_for_changes(
     client: HttpClient,
     authority: String,
     idle_max: Duration,
@@ -179,10 +187,10 @@ pub(super) async fn watch(
 ) {
     let url = format!("http://{authority}/watch");
     let public_url = without_credentials(&url);
-    let mut retries = RETRY_BACKOFF;
+    let mut retries = AGENT_RETRY_BACKOFF;
     let mut reporter = Reporter::default();
     loop {
-        let reason = match client.open(&url, FETCH_TIMEOUT).await {
+        let reason = match client.get_streaming(&url, STATE_FETCH_TIMEOUT).await {
             Ok(response) if response.status != 200 => format!("status {}", response.status),
             Ok(mut response) => {
                 info!(url = public_url, "watching the agent for changes");
@@ -191,7 +199,7 @@ pub(super) async fn watch(
                 loop {
                     // If the channel is full, a notification is already pending.
                     let _ = refetch_tx.try_send(());
-                    match timeout(idle_max, response.next()).await {
+                    match timeout(idle_max, response.next_chunk()).await {
                         Ok(Ok(Some(_))) => {}
                         Ok(Ok(None)) => break "the agent closed the connection".to_owned(),
                         Ok(Err(error)) => break error.to_string(),
@@ -204,7 +212,7 @@ pub(super) async fn watch(
         let what = format!("cannot watch {public_url} for changes, retrying");
         let remedy = "check that --follow is the API address of a running sidecar agent";
         reporter.set([Problem::warning("source", what).because(reason).fix(remedy)]);
-        tokio::time::sleep_until(retries.start_next_delay()).await;
+        tokio::time::sleep_until(retries.schedule_next_attempt()).await;
     }
 }
 
@@ -224,7 +232,7 @@ mod tests {
 
     #[test]
     fn readiness_url_has_the_same_authority() {
-        let ready = |url| sibling_url(url, "/ready");
+        let ready = |url| url_on_same_server(url, "/ready");
         assert_eq!(ready("http://a:1/state?x=1").unwrap(), "http://a:1/ready");
         assert_eq!(ready("https://[::1]").unwrap(), "https://[::1]/ready");
         assert_eq!(ready("a:7777"), None);
@@ -237,7 +245,12 @@ mod tests {
         let authority = listener.local_addr().unwrap().to_string();
         let (refetch_tx, mut refetch_rx) = mpsc::channel(1);
         let silence = Duration::from_millis(50);
-        let watching = tokio::spawn(watch(client(), authority, silence, refetch_tx));
+        let watching = tokio::spawn(watch_agent_for_changes(
+            client(),
+            authority,
+            silence,
+            refetch_tx,
+        ));
         let mut streams = Vec::new();
         for _ in 0..3 {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -278,22 +291,28 @@ mod tests {
     async fn states_of_an_unready_agent_are_rejected() {
         let url = server(vec![(503, "join"), (200, "ready"), (200, EMPTY)]).await;
         let mut source = StateClient::new(client(), &url);
-        let error = source.fetch(Some(3)).await.unwrap_err();
+        let error = source.fetch_state(Some(3)).await.unwrap_err();
         assert!(matches!(error, FetchError::NotReady(awaited) if awaited == "join"));
-        assert_eq!(source.fetch(Some(3)).await.unwrap().alive_count(), 0);
+        assert_eq!(source.fetch_state(Some(3)).await.unwrap().alive_count(), 0);
     }
 
     #[tokio::test]
     async fn returning_agent_without_readiness_has_time_to_settle() {
         let url = server([(404, ""), (200, EMPTY)].repeat(2)).await;
         let mut source = StateClient::new(client(), &url);
-        assert!(source.fetch(Some(3)).await.is_ok(), "never unreachable");
+        assert!(
+            source.fetch_state(Some(3)).await.is_ok(),
+            "never unreachable"
+        );
         source.was_unreachable = true;
         source.responding_since = None;
-        let error = source.fetch(Some(3)).await.unwrap_err();
+        let error = source.fetch_state(Some(3)).await.unwrap_err();
         assert!(error.to_string().contains("knows only 0 of 3"), "{error}");
         // The server is gone.
-        assert!(matches!(source.fetch(None).await, Err(FetchError::Http(_))));
+        assert!(matches!(
+            source.fetch_state(None).await,
+            Err(FetchError::Http(_))
+        ));
         assert_eq!(source.responding_since, None);
     }
 }

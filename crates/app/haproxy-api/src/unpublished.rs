@@ -25,7 +25,7 @@ impl UnpublishedPort {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
             service_port: port.service_port,
-            port: PrivatePortReason::classify(&port.ip, port.port),
+            port: PrivatePortReason::from_private_address(&port.ip, port.port),
         })
     }
 

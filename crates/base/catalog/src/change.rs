@@ -39,7 +39,8 @@ impl Change {
     }
 }
 
-/// A port of an instance that has moved to another address, as after the failover of a database with a DNS name.
+/// A port of an instance that has moved to another address, as after the failover of a database
+/// with a DNS name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AddressChange {
     /// The old address, as `IP:PORT`.

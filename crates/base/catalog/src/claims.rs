@@ -31,7 +31,7 @@ impl PortClaim {
     pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
         let protocol = port.protocol().filter(|_| port.service_port != 0)?;
         let mode = match protocol {
-            Protocol::Tcp => Some(record.mode()?),
+            Protocol::Tcp => Some(record.parsed_proxy_mode()?),
             Protocol::Udp => None,
         };
         Some(Self {
@@ -58,7 +58,7 @@ impl PortClaim {
 
     /// Returns the smallest possible claim for the same port, as a lower bound for range queries.
     #[must_use]
-    pub fn lower_bound_for_port(&self) -> Self {
+    pub fn lowest_claim_for_same_port(&self) -> Self {
         Self {
             service: String::new(),
             mode: None,
@@ -99,7 +99,11 @@ impl ClaimIndex {
     /// Updates the index for a changed instance: removes the claims of its previous record
     /// `before`, and adds those of its current record `now`. Both are records as snapshots show
     /// them.
-    pub(crate) fn replace(&mut self, before: Option<&Service>, now: Option<&Service>) {
+    pub(crate) fn replace_instance_claims(
+        &mut self,
+        before: Option<&Service>,
+        now: Option<&Service>,
+    ) {
         let [before, now] =
             [before, now].map(|record| record.filter(|record| !record.is_tombstone()));
         if matches!((before, now), (Some(before), Some(now)) if before.has_same_content(now)) {
@@ -109,7 +113,11 @@ impl ClaimIndex {
             let Some(record) = record else { continue };
             let key = Arc::new((record.hostname.clone(), record.id.clone()));
             if record.tags.is_in_project() {
-                self.update_group(ClaimantGroup::InProject(record.name.clone()), &key, step);
+                self.update_group_membership(
+                    ClaimantGroup::InProject(record.name.clone()),
+                    &key,
+                    step,
+                );
             }
             for port in record.port_list() {
                 let Some(claim) = PortClaim::from_port(record, port) else {
@@ -120,7 +128,7 @@ impl ClaimIndex {
                     _ => ClaimantGroup::Holding(claim.protocol, claim.port),
                 };
                 for group in [of_port, ClaimantGroup::OfService(claim.service.clone())] {
-                    self.update_group(group, &key, step);
+                    self.update_group_membership(group, &key, step);
                 }
                 if let Some(mode) = claim.mode {
                     adjust_count(&mut self.modes, (claim.service.clone(), mode), step);
@@ -130,7 +138,7 @@ impl ClaimIndex {
         }
     }
 
-    fn update_group(&mut self, group: ClaimantGroup, key: &InstanceKey, step: isize) {
+    fn update_group_membership(&mut self, group: ClaimantGroup, key: &InstanceKey, step: isize) {
         let entry = (group, key.clone());
         if step > 0 {
             self.claimants.insert_mut(entry);
@@ -154,7 +162,7 @@ impl ClaimIndex {
     /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
     /// claims count as well as those in effect.
     pub(crate) fn has_conflict(&self, claim: &PortClaim) -> bool {
-        let claims = self.claims.range(claim.lower_bound_for_port()..);
+        let claims = self.claims.range(claim.lowest_claim_for_same_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));
         // Find all modes of this service. The range starts at the default mode, which sorts first.
         let modes = self
@@ -195,7 +203,7 @@ mod tests {
             (Some(&holder), Some(&waiting), [1, 0, 1]),
             (Some(&waiting), None, [0, 0, 0]),
         ] {
-            index.replace(before, now);
+            index.replace_instance_claims(before, now);
             let counts = groups.clone().map(|group| index.claimants(group).count());
             assert_eq!(counts, expected);
         }
@@ -211,17 +219,17 @@ mod tests {
         other_mode.ports.get_or_insert_default()[0].service_port = 1;
         for rival in [other_service, other_mode] {
             let mut index = ClaimIndex::default();
-            index.replace(None, Some(&web));
+            index.replace_instance_claims(None, Some(&web));
             assert!(!index.has_conflict(&claim));
-            index.replace(None, Some(&rival));
-            index.replace(None, Some(&rival));
-            index.replace(Some(&rival), None);
+            index.replace_instance_claims(None, Some(&rival));
+            index.replace_instance_claims(None, Some(&rival));
+            index.replace_instance_claims(Some(&rival), None);
             assert!(index.has_conflict(&claim));
             let gone = Service {
                 status: Status::Tombstone,
                 ..rival.clone()
             };
-            index.replace(Some(&rival), Some(&gone));
+            index.replace_instance_claims(Some(&rival), Some(&gone));
             assert!(!index.has_conflict(&claim));
         }
     }

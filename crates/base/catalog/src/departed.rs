@@ -17,17 +17,17 @@ use crate::{MemberKind, Service, Status, Timestamp, entry::with_status, json};
 
 /// How long a departed host stays listed. Gossip tries to reconnect to a dead host for just as
 /// long.
-pub const DEPARTED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
+pub const DEPARTED_HOST_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Maximum number of departed hosts that are listed. Hosts that left are dropped first, then the
 /// oldest deaths.
 pub(crate) const DEPARTED_HOSTS_MAX: usize = 256;
 /// Maximum number of instances kept for one dead host.
-const INSTANCES_PER_HOST_MAX: usize = 1024;
+const DEAD_HOST_INSTANCES_MAX: usize = 1024;
 
 /// How a host stopped being a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Departure {
+pub enum DepartureKind {
     /// The host stopped responding.
     Dead,
     /// The host announced that it was leaving, or an operator declared it permanently gone.
@@ -45,7 +45,7 @@ pub struct DepartedHost {
     /// The software that the host ran, if known.
     pub kind: Option<MemberKind>,
     /// Whether the host died or left.
-    pub departure: Departure,
+    pub departure: DepartureKind,
     /// Time at which the departure was noticed.
     pub since: Timestamp,
     /// Time of the last contact, if an agent knows it.
@@ -69,7 +69,7 @@ fn deserialize_valid_records<'de, D: Deserializer<'de>>(
 impl DepartedHost {
     /// Whether the host died, as opposed to leaving the cluster.
     pub fn is_dead(&self) -> bool {
-        self.departure == Departure::Dead
+        self.departure == DepartureKind::Dead
     }
 
     /// Whether this entry has newer information about the host than `other`.
@@ -81,10 +81,10 @@ impl DepartedHost {
         self.recency_key() > other.recency_key()
     }
 
-    fn recency_key(&self) -> (Option<Timestamp>, Departure) {
+    fn recency_key(&self) -> (Option<Timestamp>, DepartureKind) {
         match self.departure {
-            Departure::Dead => (self.last_heard, Departure::Dead),
-            Departure::Left => (Some(self.since), Departure::Left),
+            DepartureKind::Dead => (self.last_heard, DepartureKind::Dead),
+            DepartureKind::Left => (Some(self.since), DepartureKind::Left),
         }
     }
 
@@ -107,11 +107,11 @@ impl DepartedHost {
 
     /// Reduces `instances` to a limited number of this dead host's own tombstones, sorted and
     /// unique by ID. This is needed because the entry may come from a peer or from disk.
-    pub(crate) fn normalise(&mut self) {
+    pub(crate) fn normalise_instances(&mut self) {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;
         instances.retain(|instance| is_dead && instance.hostname == *name);
-        instances.truncate(INSTANCES_PER_HOST_MAX);
+        instances.truncate(DEAD_HOST_INSTANCES_MAX);
         instances.sort_unstable_by(|left, right| left.id.cmp(&right.id));
         instances.dedup_by(|left, right| left.id == right.id);
         for instance in instances.iter_mut().filter(|record| !record.is_tombstone()) {

@@ -43,12 +43,12 @@ impl IdentityHash {
     /// Hashes the instance's identity with its status and timestamp. The result is never 0, because
     /// 0 means "not in the digest". Pass `None` as `updated` for records whose timestamp changes
     /// with every refresh.
-    pub(crate) fn state_hash(self, status: Status, updated: Option<Timestamp>) -> u64 {
+    pub(crate) fn hash_with_status(self, status: Status, updated: Option<Timestamp>) -> u64 {
         let mut bytes = [0; 25];
         bytes[..8].copy_from_slice(&self.0.to_le_bytes());
         let nanos = updated.map_or(i128::MIN, Timestamp::as_unix_nanos);
         bytes[8..24].copy_from_slice(&nanos.to_le_bytes());
-        bytes[24] = status.as_wire();
+        bytes[24] = status.to_wire_number();
         xxh3_64(&bytes).max(1)
     }
 }
@@ -84,24 +84,24 @@ impl fmt::Debug for Digest {
 impl Digest {
     /// Returns the XOR of all bucket hashes. Two hosts with the same live records get the same
     /// value.
-    pub fn root(&self) -> u64 {
+    pub fn root_hash(&self) -> u64 {
         self.root
     }
 
     /// Buckets in which the two digests differ, ascending.
-    pub fn differing_buckets(&self, other: &Self) -> Buckets {
-        let pairs = self.buckets().zip(other.buckets()).enumerate();
+    pub fn differing_buckets(&self, other: &Self) -> BucketSet {
+        let pairs = self.bucket_hashes().zip(other.bucket_hashes()).enumerate();
         let differing = pairs.filter(|(_, (ours, theirs))| ours != theirs);
         differing.map(|(bucket, _)| bucket).collect()
     }
 
-    fn buckets(&self) -> impl Iterator<Item = u64> {
+    fn bucket_hashes(&self) -> impl Iterator<Item = u64> {
         self.pages.iter().flat_map(|page| **page)
     }
 
     /// Encodes the buckets as little-endian numbers.
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.buckets().flat_map(u64::to_le_bytes).collect()
+        self.bucket_hashes().flat_map(u64::to_le_bytes).collect()
     }
 
     /// Decodes a digest. Returns `None` unless the input is exactly [`DIGEST_BYTES`] long.
@@ -121,7 +121,7 @@ impl Digest {
     }
 
     /// Replaces a record's hash in its bucket. A hash of 0 means that the record is absent.
-    pub(crate) fn replace(&mut self, identity: IdentityHash, before: u64, now: u64) {
+    pub(crate) fn replace_record_hash(&mut self, identity: IdentityHash, before: u64, now: u64) {
         let bucket = identity.bucket();
         Arc::make_mut(&mut self.pages[bucket / BUCKETS_PER_PAGE])[bucket % BUCKETS_PER_PAGE] ^=
             before ^ now;
@@ -160,7 +160,7 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         add(part);
     }
-    let tags_entry = record.tags_entry();
+    let tags_entry = record.tags_gossip_entry();
     for port in ports
         .iter()
         .flatten()
@@ -182,13 +182,13 @@ pub fn content_hash(record: &Service) -> u64 {
 }
 
 /// A set of digest bucket indexes, each below [`BUCKET_COUNT`].
-pub type Buckets = BTreeSet<usize>;
+pub type BucketSet = BTreeSet<usize>;
 
 /// Size of an encoded set of buckets, in bytes.
 pub const BUCKET_BITMAP_BYTES: usize = BUCKET_COUNT / 8;
 
 /// Encodes a set of buckets as a bitmap, the lowest bit of each byte first.
-pub fn encode_buckets(buckets: &Buckets) -> [u8; BUCKET_BITMAP_BYTES] {
+pub fn encode_buckets(buckets: &BucketSet) -> [u8; BUCKET_BITMAP_BYTES] {
     let mut bitmap = [0; BUCKET_BITMAP_BYTES];
     for bucket in buckets {
         bitmap[bucket / 8] |= 1 << (bucket % 8);
@@ -198,7 +198,7 @@ pub fn encode_buckets(buckets: &Buckets) -> [u8; BUCKET_BITMAP_BYTES] {
 
 /// Decodes a set of buckets. Returns `None` unless the input is exactly [`BUCKET_BITMAP_BYTES`]
 /// long.
-pub fn decode_buckets(bitmap: &[u8]) -> Option<Buckets> {
+pub fn decode_buckets(bitmap: &[u8]) -> Option<BucketSet> {
     let is_set = |bucket: &usize| bitmap[bucket / 8] & (1 << (bucket % 8)) != 0;
     (bitmap.len() == BUCKET_BITMAP_BYTES).then(|| (0..BUCKET_COUNT).filter(is_set).collect())
 }
@@ -210,8 +210,9 @@ mod tests {
 
     fn insert(digest: &mut Digest, id: &str, updated: i128) -> (IdentityHash, u64) {
         let identity = IdentityHash::new("h", id);
-        let hash = identity.state_hash(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
-        digest.replace(identity, 0, hash);
+        let hash =
+            identity.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
+        digest.replace_record_hash(identity, 0, hash);
         (identity, hash)
     }
 
@@ -251,12 +252,12 @@ mod tests {
         for id in ["c", "a", "x", "b"] {
             insert(&mut other, id, 5);
         }
-        assert_ne!(one.root(), other.root());
+        assert_ne!(one.root_hash(), other.root_hash());
         let differing = one.differing_buckets(&other);
         assert_eq!(differing.len(), 1);
         assert!(differing.contains(&bucket_of(&service("h", "x", 5, Status::Alive))));
         let (identity, hash) = insert(&mut Digest::default(), "x", 5);
-        other.replace(identity, hash, 0);
+        other.replace_record_hash(identity, hash, 0);
         assert_eq!(one, other);
         assert!(one.differing_buckets(&other).is_empty());
     }
@@ -266,11 +267,11 @@ mod tests {
         let identity = IdentityHash::new("h", "a");
         let at = |nanos| Some(Timestamp::from_unix_nanos(nanos));
         let hashes = [
-            identity.state_hash(Status::Alive, at(5)),
-            identity.state_hash(Status::Alive, at(6)),
-            identity.state_hash(Status::Unhealthy, at(5)),
-            identity.state_hash(Status::Alive, None),
-            IdentityHash::new("ha", "").state_hash(Status::Alive, at(5)),
+            identity.hash_with_status(Status::Alive, at(5)),
+            identity.hash_with_status(Status::Alive, at(6)),
+            identity.hash_with_status(Status::Unhealthy, at(5)),
+            identity.hash_with_status(Status::Alive, None),
+            IdentityHash::new("ha", "").hash_with_status(Status::Alive, at(5)),
         ];
         for (index, hash) in hashes.iter().enumerate() {
             assert!(!hashes[..index].contains(hash));
@@ -282,7 +283,8 @@ mod tests {
         // Peers of other versions compute the same values; a change here is a change of the
         // protocol.
         let identity = IdentityHash::new("host-1", "c0ffee");
-        let hash = identity.state_hash(Status::Alive, Some(Timestamp::from_unix_nanos(1_700)));
+        let hash =
+            identity.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(1_700)));
         // Computed with another implementation of XXH3.
         assert_eq!(identity.0, 0xf0e420a64a7a72b5);
         assert_eq!(hash, 0x45f5256c16b62010);
@@ -303,7 +305,7 @@ mod tests {
         assert_eq!(decode_buckets(&bytes[1..]), None);
         assert_eq!(decode_buckets(&[&bytes[..], &[0]].concat()), None);
         // The value is fixed because other versions read it, too.
-        let bytes = encode_buckets(&Buckets::from([0, 9, 1023]));
+        let bytes = encode_buckets(&BucketSet::from([0, 9, 1023]));
         assert_eq!((bytes[0], bytes[1], bytes[127]), (1, 2, 128));
     }
 }

@@ -10,10 +10,10 @@ use crate::{ExpiryPolicy, Service, Status, digest::IdentityHash};
 
 /// How long a record that needs refreshes stays valid without one. After that, snapshots show it as
 /// a tombstone. Go Sidecar also uses 80 s.
-pub const RECORD_LIFESPAN: Duration = Duration::from_secs(80);
+pub const UNREFRESHED_RECORD_LIFESPAN: Duration = Duration::from_secs(80);
 /// How long the record of a draining instance stays valid without a refresh. Go Sidecar also uses
 /// 10 minutes.
-pub const DRAINING_LIFESPAN: Duration = Duration::from_secs(10 * 60);
+pub const DRAINING_RECORD_LIFESPAN: Duration = Duration::from_secs(10 * 60);
 /// How long tombstones, and the records of hosts that are down, are kept. Keeping them prevents an
 /// old record from bringing a dead instance back. Go Sidecar also uses 3 hours.
 pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
@@ -139,7 +139,7 @@ impl RecordEntry {
             return 0;
         }
         let needs_no_refresh = membership == HostMembership::Up(ExpiryPolicy::Membership);
-        identity.state_hash(
+        identity.hash_with_status(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
         )
@@ -154,17 +154,17 @@ impl RecordEntry {
             _ if self.visible_record().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
             HostMembership::Up(ExpiryPolicy::Membership) => None,
             HostMembership::Unknown | HostMembership::Up(ExpiryPolicy::Refresh) => {
-                Some(lifespan(self.record.status))
+                Some(lifespan_without_refresh(self.record.status))
             }
         }
     }
 }
 
 /// Time for which a live record is valid without a refresh.
-pub(crate) fn lifespan(status: Status) -> Duration {
+pub(crate) fn lifespan_without_refresh(status: Status) -> Duration {
     match status {
-        Status::Draining => DRAINING_LIFESPAN,
-        _ => RECORD_LIFESPAN,
+        Status::Draining => DRAINING_RECORD_LIFESPAN,
+        _ => UNREFRESHED_RECORD_LIFESPAN,
     }
 }
 

@@ -14,13 +14,13 @@ pub struct GuestScope(pub Vec<String>);
 impl GuestScope {
     /// Whether the scope includes this instance.
     pub fn allows(&self, instance: &Service) -> bool {
-        self.allows_name(&instance.name, instance.project().is_some())
+        self.allows_service(&instance.name, instance.project().is_some())
     }
 
     /// Whether the scope includes the instances of this service. `is_in_project` is needed because
     /// a slash in the name does not imply a project: a container without `ServiceName` is named
     /// after its image, such as `grafana/loki`.
-    pub fn allows_name(&self, service: &str, is_in_project: bool) -> bool {
+    pub fn allows_service(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
         self.includes_name(service)
             || project.is_some_and(|(project, _)| self.includes_name(project))
@@ -50,13 +50,13 @@ mod tests {
     fn name_stands_for_a_service_or_a_whole_project() {
         let scope = GuestScope(vec!["shop".to_owned(), "blog/db".to_owned()]);
         for service in ["shop", "shop/db", "blog/db"] {
-            assert!(scope.allows_name(service, true), "{service}");
+            assert!(scope.allows_service(service, true), "{service}");
         }
         for service in ["shop-staging/db", "shopping", "blog", "blog/db2", "db", ""] {
-            assert!(!scope.allows_name(service, true), "{service}");
-            assert!(GuestScope::default().allows_name(service, false));
+            assert!(!scope.allows_service(service, true), "{service}");
+            assert!(GuestScope::default().allows_service(service, false));
         }
-        assert!(!scope.allows_name("shop/loki", false), "an image");
-        assert!(scope.allows_name("blog/db", false));
+        assert!(!scope.allows_service("shop/loki", false), "an image");
+        assert!(scope.allows_service("blog/db", false));
     }
 }

@@ -19,11 +19,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{Service, Timestamp};
 
 /// Maximum number of services with a home.
-pub const HOMES_MAX: usize = 1024;
+pub const SERVICES_WITH_HOME_MAX: usize = 1024;
 /// Number of decisions that are kept for one service.
 const DECISIONS_PER_SERVICE_MAX: usize = 8;
 /// Maximum length of the name of a service or host.
-const NAME_BYTES_MAX: usize = 255;
+const SERVICE_OR_HOST_NAME_BYTES_MAX: usize = 255;
 
 /// Why a host was chosen as the home of a service (the host that holds its data).
 #[derive(
@@ -100,11 +100,13 @@ pub struct HomeDecisionMetadata<'a> {
 /// Why a decision cannot be recorded in the table.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HomeError {
-    /// The table already has [`HOMES_MAX`] services.
-    #[error("the cluster has homes for {HOMES_MAX} services, which is the limit")]
+    /// The table already has [`SERVICES_WITH_HOME_MAX`] services.
+    #[error("the cluster has homes for {SERVICES_WITH_HOME_MAX} services, which is the limit")]
     Full,
     /// A name is empty or too long.
-    #[error("{0:?} is no name: expected 1 to {NAME_BYTES_MAX} bytes without control characters")]
+    #[error(
+        "{0:?} is no name: expected 1 to {SERVICE_OR_HOST_NAME_BYTES_MAX} bytes without control characters"
+    )]
     InvalidName(String),
 }
 
@@ -272,7 +274,7 @@ impl Homes {
     /// Whether an instance must not get traffic, because it stores data locally but runs on another
     /// host than the service's home.
     pub fn excludes_from_routing(&self, instance: &Service) -> bool {
-        instance.tags.needs_home()
+        instance.tags.is_routed_only_at_home()
             && self
                 .host_of(&instance.name)
                 .is_some_and(|home| home != instance.hostname)
@@ -280,7 +282,7 @@ impl Homes {
 
     /// Returns a copy with only the services that `is_wanted` accepts.
     #[must_use]
-    pub fn filtered(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
+    pub fn filtered_by_service(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
         let mut homes = self.clone();
         homes.0.retain(|service, _| is_wanted(service));
         homes
@@ -333,7 +335,7 @@ impl Homes {
             is_replaced: false,
             by: metadata.by.to_owned(),
         });
-        self.add(service, &decisions)
+        self.merge_service_decisions(service, &decisions)
     }
 
     /// Merges the decisions of another host, as far as they fit into the table.
@@ -341,7 +343,7 @@ impl Homes {
         for (service, home) in other.iter() {
             // If the table is full, skip the service. The agent reports a full table elsewhere,
             // when it finds a stateful service without a home.
-            let _ = self.add(service, &home.0);
+            let _ = self.merge_service_decisions(service, &home.0);
         }
     }
 
@@ -359,14 +361,18 @@ impl Homes {
         self.merge(cluster);
     }
 
-    fn add(&mut self, service: &str, decisions: &[HomeDecision]) -> Result<(), HomeError> {
+    fn merge_service_decisions(
+        &mut self,
+        service: &str,
+        decisions: &[HomeDecision],
+    ) -> Result<(), HomeError> {
         if let Some(home) = self.0.get_mut(service) {
             home.merge(decisions);
             return Ok(());
         }
         let mut home = Home(Vec::new());
         home.merge(decisions);
-        if self.0.len() >= HOMES_MAX {
+        if self.0.len() >= SERVICES_WITH_HOME_MAX {
             // The table is full, so evict a service whose home was cleared. Do so only if the new
             // entry names a host. Otherwise agents would keep replacing one cleared entry with
             // another.
@@ -396,8 +402,8 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
             }
             if is_valid_name(&service) && !decisions.is_empty() {
                 // This cannot overflow the table for valid input, because no agent stores or sends
-                // more than `HOMES_MAX` homes. Ignore any excess.
-                let _ = homes.add(&service, &decisions);
+                // more than `SERVICES_WITH_HOME_MAX` homes. Ignore any excess.
+                let _ = homes.merge_service_decisions(&service, &decisions);
             }
         }
         homes
@@ -405,7 +411,7 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
 }
 
 fn is_valid_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+    (1..=SERVICE_OR_HOST_NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
 #[cfg(test)]

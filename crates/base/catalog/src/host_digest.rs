@@ -19,7 +19,7 @@ pub const HOST_DIGEST_BYTES: usize = 16;
 const FLAG_WITH_TIMESTAMPS: u64 = 1;
 /// Flag bit in a host's root hash: the host is considered dead.
 const FLAG_HOST_DOWN: u64 = 2;
-const FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
+const ROOT_HASH_FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
 
 /// Two hashes of a host's live records, with and without their timestamps. They cover the records
 /// as the host wrote them, regardless of its membership state.
@@ -34,7 +34,7 @@ pub(crate) struct HostDigest {
 impl HostDigest {
     /// Updates both hashes for a changed instance: removes its previous record `before`, and adds
     /// its current record `now`.
-    pub(crate) fn replace(
+    pub(crate) fn replace_record(
         &mut self,
         identity: IdentityHash,
         before: Option<&Service>,
@@ -42,8 +42,9 @@ impl HostDigest {
     ) {
         for record in before.into_iter().chain(now) {
             if !record.is_tombstone() {
-                self.with_timestamps ^= identity.state_hash(record.status, Some(record.updated));
-                self.without_timestamps ^= identity.state_hash(record.status, None);
+                self.with_timestamps ^=
+                    identity.hash_with_status(record.status, Some(record.updated));
+                self.without_timestamps ^= identity.hash_with_status(record.status, None);
             }
         }
     }
@@ -54,12 +55,12 @@ impl HostDigest {
         } else {
             self.with_timestamps
         };
-        root & !FLAGS_MASK
+        root & !ROOT_HASH_FLAGS_MASK
     }
 }
 
 /// Identifies a host in [`HostDigests`]. The hash is the same in all versions and on all machines.
-fn host_hash(name: &str) -> u64 {
+fn host_name_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
 
@@ -68,7 +69,7 @@ fn host_hash(name: &str) -> u64 {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostDigests {
     /// Maps the hash of each host's name to the hash of that host's records. The two lowest bits of
-    /// the latter hold flags; see [`FLAGS_MASK`].
+    /// the latter hold flags; see [`ROOT_HASH_FLAGS_MASK`].
     hosts: HashMap<u64, u64>,
 }
 
@@ -118,7 +119,7 @@ impl Snapshot {
             (root != 0).then(|| {
                 let flags = self.host_digest_flags(host);
                 (
-                    host_hash(&host.name),
+                    host_name_hash(&host.name),
                     host.digest.root_hash_for_flags(flags) | flags,
                 )
             })
@@ -146,10 +147,10 @@ impl Snapshot {
         let mut comparison = HostDigestComparison::default();
         let mut unseen = theirs.hosts.clone();
         for host in self.hosts.values() {
-            let host_hash = host_hash(&host.name);
+            let host_hash = host_name_hash(&host.name);
             let their_root = unseen.remove(&host_hash);
             if let Some(root) = their_root {
-                if host.digest.root_hash_for_flags(root) == root & !FLAGS_MASK {
+                if host.digest.root_hash_for_flags(root) == root & !ROOT_HASH_FLAGS_MASK {
                     continue;
                 }
                 if root & FLAG_HOST_DOWN == 0 {
@@ -174,8 +175,11 @@ impl Snapshot {
     ) -> impl Iterator<Item = &Arc<Service>> {
         host_hashes.sort_unstable();
         let hosts = self.hosts.values();
-        let chosen =
-            hosts.filter(move |host| host_hashes.binary_search(&host_hash(&host.name)).is_ok());
+        let chosen = hosts.filter(move |host| {
+            host_hashes
+                .binary_search(&host_name_hash(&host.name))
+                .is_ok()
+        });
         chosen.flat_map(|host| host.live_records())
     }
 }
@@ -198,9 +202,11 @@ mod tests {
     fn state(hostname: &str) -> CatalogState {
         let mut state = CatalogState::new(hostname, "");
         for name in ["a", "b", "c"] {
-            state.member_up(name, ExpiryPolicy::Membership, now());
+            state.mark_member_up(name, ExpiryPolicy::Membership, now());
             let record = service(name, "1", 500, Status::Alive);
-            state.apply(record, RecordAuthor::Peer, now()).unwrap();
+            state
+                .merge_record(record, RecordAuthor::Peer, now())
+                .unwrap();
         }
         state
     }
@@ -214,8 +220,8 @@ mod tests {
     fn equal_records_need_no_exchange_despite_dead_hosts() {
         let (mut one, mut other) = (state("a"), state("c"));
         for (state, down) in [(&mut one, "c"), (&mut other, "a")] {
-            state.member_down(down, now());
-            state.member_down("b", now());
+            state.mark_member_down(down, now());
+            state.mark_member_down("b", now());
         }
         assert_ne!(one.snapshot().digest, other.snapshot().digest);
         for (one, other) in [(&one, &other), (&other, &one)] {
@@ -230,15 +236,15 @@ mod tests {
     fn differing_hosts_are_offered_and_requested() {
         let (mut one, mut other) = (state("a"), state("c"));
         let newer = service("a", "1", 600, Status::Unhealthy);
-        one.apply(newer, RecordAuthor::Own, now()).unwrap();
+        one.merge_record(newer, RecordAuthor::Own, now()).unwrap();
         let more = service("c", "2", 600, Status::Alive);
-        other.apply(more, RecordAuthor::Own, now()).unwrap();
+        other.merge_record(more, RecordAuthor::Own, now()).unwrap();
         let comparison = one
             .snapshot()
             .compare_host_digests(&other.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["a", "c"]);
         assert_eq!(comparison.wanted, {
-            let mut both = vec![host_hash("a"), host_hash("c")];
+            let mut both = vec![host_name_hash("a"), host_name_hash("c")];
             both.sort_unstable();
             both
         });
@@ -250,11 +256,11 @@ mod tests {
     #[test]
     fn new_host_requests_no_records_of_dead_hosts() {
         let mut old = state("a");
-        old.member_down("c", now());
+        old.mark_member_down("c", now());
         let mut new = CatalogState::new("d", "");
-        new.member_up("d", ExpiryPolicy::Membership, now());
+        new.mark_member_up("d", ExpiryPolicy::Membership, now());
         let record = service("d", "1", 500, Status::Alive);
-        new.apply(record, RecordAuthor::Own, now()).unwrap();
+        new.merge_record(record, RecordAuthor::Own, now()).unwrap();
         let comparison = new
             .snapshot()
             .compare_host_digests(&old.snapshot().host_digests());
@@ -264,29 +270,31 @@ mod tests {
             .snapshot()
             .compare_host_digests(&new.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["a", "b"]);
-        assert_eq!(comparison.wanted, [host_hash("d")]);
+        assert_eq!(comparison.wanted, [host_name_hash("d")]);
     }
 
     #[test]
     fn outlines_ignore_refreshes_and_tombstones() {
         let (mut one, mut other) = (CatalogState::new("a", ""), CatalogState::new("b", ""));
         for (state, updated) in [(&mut one, 500), (&mut other, 600)] {
-            state.member_up("go", ExpiryPolicy::Refresh, now());
+            state.mark_member_up("go", ExpiryPolicy::Refresh, now());
             let record = service("go", "1", updated, Status::Alive);
-            state.apply(record, RecordAuthor::Peer, now()).unwrap();
+            state
+                .merge_record(record, RecordAuthor::Peer, now())
+                .unwrap();
         }
         let comparison = one
             .snapshot()
             .compare_host_digests(&other.snapshot().host_digests());
         assert!(comparison.offered.is_empty() && comparison.wanted.is_empty());
         let gone = service("go", "1", 700, Status::Tombstone);
-        one.apply(gone, RecordAuthor::Peer, now()).unwrap();
+        one.merge_record(gone, RecordAuthor::Peer, now()).unwrap();
         assert!(one.snapshot().host_digests().hosts.is_empty());
         let comparison = one
             .snapshot()
             .compare_host_digests(&other.snapshot().host_digests());
         assert!(comparison.offered.is_empty());
-        assert_eq!(comparison.wanted, [host_hash("go")]);
+        assert_eq!(comparison.wanted, [host_name_hash("go")]);
     }
 
     #[test]

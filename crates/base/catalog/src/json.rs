@@ -8,10 +8,10 @@
 mod decode;
 mod encode;
 
-pub use decode::{DecodeError, decode_records, decode_service, decode_state};
+pub use decode::{DecodeError, decode_records, decode_service, decode_state_records};
 pub use encode::{
     encode_change_event, encode_push_pull_state, encode_service, encode_service_list,
-    encode_services, encode_services_by_name, encode_state, write_json_string,
+    encode_services_and_members, encode_services_by_name, encode_state, write_json_string,
 };
 
 #[cfg(test)]

@@ -42,21 +42,21 @@ mod tunnel;
 pub use address_ownership::{AddressOwnership, BridgePort, NetworkNamespace, PrivateContainer};
 pub use change::{AddressChange, Change};
 pub use claims::{ClaimantGroup, PortClaim};
-pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
+pub use departed::{DEPARTED_HOST_LIFESPAN, DepartedHost, DepartureKind};
 pub use digest::{
-    BUCKET_BITMAP_BYTES, BUCKET_COUNT, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash,
+    BUCKET_BITMAP_BYTES, BUCKET_COUNT, BucketSet, DIGEST_BYTES, Digest, bucket_of, content_hash,
     decode_buckets, encode_buckets,
 };
-pub use entry::{DRAINING_LIFESPAN, RECORD_LIFESPAN, TOMBSTONE_LIFESPAN};
+pub use entry::{DRAINING_RECORD_LIFESPAN, TOMBSTONE_LIFESPAN, UNREFRESHED_RECORD_LIFESPAN};
 pub use fingerprint::Fingerprint;
 pub use guest::GuestScope;
 pub use homes::{
-    HOMES_MAX, Home, HomeDecision, HomeDecisionMetadata, HomeError, HomeReason, Homes,
+    Home, HomeDecision, HomeDecisionMetadata, HomeError, HomeReason, Homes, SERVICES_WITH_HOME_MAX,
 };
 pub use host_digest::{HOST_DIGEST_BYTES, HostDigestComparison, HostDigests};
-pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad};
+pub use load::{HostLoad, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
 pub use local_host::LocalHost;
-pub use local_projects::{LocalProjects, PlacementStatus, UnplacedContainer};
+pub use local_projects::{LocalComposeStatus, PlacementStatus, UnplacedContainer};
 pub use locality::{Locality, LocalityPolicy};
 pub use member_kind::{ExpiryPolicy, MemberKind};
 pub use port::{ClaimState, Port, PortAccess, Protocol};
@@ -64,10 +64,10 @@ pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
 pub use silent::{SILENT_HOST_GRACE_PERIOD, SilenceStage, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{
-    CatalogState, FUTURE_CLOCK_SKEW_MAX, HOST_TOMBSTONES_MAX, MergeOutcome, Now, RECORD_AGE_MAX,
-    RecordAuthor, RecordRejection,
+    CatalogState, FUTURE_CLOCK_SKEW_MAX, MergeOutcome, Now, RecordAuthor, RecordRejection,
+    TOMBSTONES_PER_HOST_MAX, UNREFRESHED_RECORD_AGE_MAX,
 };
 pub use sticky::StickyMode;
 pub use tags::Tags;
 pub use timestamp::{InvalidTimestamp, Timestamp};
-pub use tunnel::{GuestAccess, TunnelHost, TunnelKey, TunnelTrust};
+pub use tunnel::{GuestAccess, TunnelAuthConfig, TunnelHost, TunnelKey};

@@ -15,9 +15,9 @@ use crate::{Service, Timestamp};
 
 /// Maximum number of instances on one host. The limit allows for a static services file of the
 /// maximum size being replaced, when its old and new instances briefly exist together.
-pub const HOST_INSTANCES_MAX: usize = 25_000;
+pub const LIVE_INSTANCES_PER_HOST_MAX: usize = 25_000;
 /// Maximum total number of ports over all instances of one host.
-pub const HOST_PORTS_MAX: usize = 32_768;
+pub const PORTS_PER_HOST_MAX: usize = 32_768;
 
 /// The number of existing instances on a host, and of their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,25 +30,25 @@ pub struct HostLoad {
 
 impl HostLoad {
     /// Counts an instance with this many ports.
-    pub fn add(&mut self, ports: usize) {
+    pub fn add_instance(&mut self, ports: usize) {
         self.instances += 1;
         self.ports += ports;
     }
 
     /// Removes an instance with this many ports from the counts.
-    pub fn remove(&mut self, ports: usize) {
+    pub fn remove_instance(&mut self, ports: usize) {
         self.instances -= 1;
         self.ports -= ports;
     }
 
     /// Whether the instance limit is reached.
-    pub fn is_full(self) -> bool {
-        self.instances >= HOST_INSTANCES_MAX
+    pub fn is_at_instance_limit(self) -> bool {
+        self.instances >= LIVE_INSTANCES_PER_HOST_MAX
     }
 
     /// Whether this many more ports fit within the limit.
-    pub fn has_capacity_for(self, ports: usize) -> bool {
-        self.ports + ports <= HOST_PORTS_MAX
+    pub fn has_capacity_for_ports(self, ports: usize) -> bool {
+        self.ports + ports <= PORTS_PER_HOST_MAX
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn first_beyond_port_limit(mut records: Vec<&Arc<Service>>) -> Option
     records.sort_unstable_by_key(|&record| port_limit_rank(record));
     let mut load = HostLoad::default();
     records.into_iter().find(|record| {
-        load.add(record.port_list().len());
-        !load.has_capacity_for(0)
+        load.add_instance(record.port_list().len());
+        !load.has_capacity_for_ports(0)
     })
 }

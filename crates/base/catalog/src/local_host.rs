@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    AddressOwnership, Homes, LocalProjects, NetworkNamespace, Port, PrivateContainer, Protocol,
-    Service, TunnelKey, TunnelTrust,
+    AddressOwnership, Homes, LocalComposeStatus, NetworkNamespace, Port, PrivateContainer,
+    Protocol, Service, TunnelAuthConfig, TunnelKey,
 };
 
 /// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
@@ -18,10 +18,10 @@ pub struct LocalHost {
     pub address: Option<IpAddr>,
     /// For a host behind NAT: maps each port that is announced at the public `address` to the local
     /// interface address at which this host must connect to it.
-    pub local_ports: BTreeMap<(Protocol, u16), IpAddr>,
+    pub nat_local_addresses: BTreeMap<(Protocol, u16), IpAddr>,
     /// Maps ports that are announced at `address` to the loopback address at which this host
     /// connects to them instead. These are ports that the static services file lists under one of
-    /// `own_names`. Their servers may accept local clients only over loopback.
+    /// `own_dns_names`. Their servers may accept local clients only over loopback.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
@@ -29,7 +29,7 @@ pub struct LocalHost {
     pub bridge_addresses: BTreeSet<IpAddr>,
     /// Ports that this host's containers publish. Includes stopped containers, which need their
     /// ports free to start again.
-    pub published: BTreeSet<(Protocol, u16)>,
+    pub published_ports: BTreeSet<(Protocol, u16)>,
     /// Whether the agent is still waiting for Docker's list of published ports. Routes computed
     /// without that list could let HAProxy or Envoy bind a port that a container needs.
     pub awaits_published_ports: bool,
@@ -38,22 +38,22 @@ pub struct LocalHost {
     /// the container's published ports are known.
     pub pending_service_ports: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
-    pub can_redirect: bool,
+    pub can_redirect_ports: bool,
     /// Whether the kernel can steer connections on the bind address to a proxy socket that listens
     /// on a different port.
-    pub can_steer: bool,
+    pub can_steer_connections: bool,
     /// The ports on which the agent itself listens. Containers may connect to them at the bind
     /// address.
     pub agent_ports: Vec<u16>,
     /// Names of the members to which this host cannot connect.
-    pub unreachable: BTreeSet<String>,
+    pub unreachable_members: BTreeSet<String>,
     /// Whether HAProxy or Envoy runs in addition to the built-in proxy. That other proxy may have
     /// bound the ServicePorts.
     pub has_other_proxy: bool,
     /// Tunnel keys, one derived from each valid gossip key, in keyring order.
     pub tunnel_keys: Vec<TunnelKey>,
     /// This host's identity in tunnels, and the peers that it rejects.
-    pub tunnel_trust: TunnelTrust,
+    pub tunnel_trust: TunnelAuthConfig,
     /// Whether this host connects to other hosts only through tunnels (`SIDECAR_PRIVATE`).
     pub is_private: bool,
     /// Containers with private ports, by the ID of their instances.
@@ -62,13 +62,13 @@ pub struct LocalHost {
     pub static_addresses: BTreeMap<String, IpAddr>,
     /// The DNS names in `static_addresses` that refer to this host itself and resolve to a loopback
     /// address.
-    pub own_names: BTreeSet<String>,
+    pub own_dns_names: BTreeSet<String>,
     /// The addresses at which unhealthy static instances with DNS names failed their latest health
     /// check, by instance ID.
     pub failing_targets: BTreeMap<String, Vec<IpAddr>>,
     /// Services that Compose runs on this host without the override file of `sidecar compose`, as
     /// `PROJECT/SERVICE`.
-    pub unshared_services: BTreeSet<String>,
+    pub plain_compose_services: BTreeSet<String>,
     /// The data homes (the host that holds each stateful service's data), as far as this host knows
     /// them.
     pub homes: Arc<Homes>,
@@ -76,8 +76,8 @@ pub struct LocalHost {
     /// service's data has moved to another host.
     pub awaits_homes: bool,
     /// The Compose containers on this host that may need an operator's attention. A service that is
-    /// reported here is not also listed in `unshared_services`.
-    pub projects: LocalProjects,
+    /// reported here is not also listed in `plain_compose_services`.
+    pub projects: LocalComposeStatus,
 }
 
 impl LocalHost {
@@ -89,8 +89,8 @@ impl LocalHost {
 
     /// Whether `ip` is this host's advertised address or, on a host behind NAT, the local interface
     /// address that corresponds to it.
-    pub fn is_own_address(&self, ip: IpAddr) -> bool {
-        self.address == Some(ip) || self.local_ports.values().any(|local| *local == ip)
+    pub fn is_advertised_or_nat_address(&self, ip: IpAddr) -> bool {
+        self.address == Some(ip) || self.nat_local_addresses.values().any(|local| *local == ip)
     }
 
     /// Returns the address at which this host reaches a port that one of its own instances
@@ -100,7 +100,7 @@ impl LocalHost {
         let local = self
             .loopback_ports
             .get(&port)
-            .or_else(|| self.local_ports.get(&port));
+            .or_else(|| self.nat_local_addresses.get(&port));
         let local = local.filter(|_| self.address == Some(announced.ip()));
         local.map_or(announced, |ip| SocketAddr::new(*ip, announced.port()))
     }
@@ -108,7 +108,8 @@ impl LocalHost {
     /// Returns the evidence that the container behind a local instance's port still owns its
     /// address; `None` for a port of the host itself.
     pub fn address_ownership(&self, service: &Service, port: &Port) -> Option<AddressOwnership> {
-        let ip = Service::address_of(port).filter(|ip| port.is_private() && !ip.is_loopback())?;
+        let ip =
+            Service::port_ip_address(port).filter(|ip| port.is_private() && !ip.is_loopback())?;
         let container = self.containers.get(&service.id);
         let container = container.filter(|container| container.ip == ip);
         Some(container.map_or(AddressOwnership::Unknown, |container| container.residence))
@@ -116,7 +117,9 @@ impl LocalHost {
 
     /// Returns the local containers that can only be reached from inside their own network
     /// namespace, as pairs of announced address and namespace.
-    pub fn namespaces(&self) -> impl Iterator<Item = (IpAddr, NetworkNamespace)> {
+    pub fn isolated_container_namespaces(
+        &self,
+    ) -> impl Iterator<Item = (IpAddr, NetworkNamespace)> {
         let containers = self.containers.values();
         containers.filter_map(|container| Some((container.ip, container.namespace?)))
     }

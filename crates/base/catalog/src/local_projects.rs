@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// This host's Compose containers that may need an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct LocalProjects {
+pub struct LocalComposeStatus {
     /// Running containers that were not started as part of the services assigned to this host,
     /// keyed by `PROJECT/SERVICE`.
     pub uncovered: BTreeMap<String, UnplacedContainer>,
@@ -34,7 +34,7 @@ pub struct UnplacedContainer {
     /// Whether the container may store data.
     pub has_data: bool,
     /// Whether the container's service is assigned to this host, to another one, or to none.
-    pub coverage: PlacementStatus,
+    pub placement_status: PlacementStatus,
 }
 
 /// Whether a running container's service is assigned to this host, to another host, or to none. In

@@ -8,9 +8,9 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 /// A full list is discarded, which forces the next snapshot comparison to visit all records of the
 /// changed hosts. That is more expensive for a host with many records, so the capacity grows with
 /// the host's number of records.
-const LIST_LENGTH_BOUNDS: RangeInclusive<usize> = 64..=1024;
+const RECENT_CHANGES_CAPACITY_RANGE: RangeInclusive<usize> = 64..=1024;
 /// Scales the capacity of the list of recent changes: the capacity is the changed host's number of
-/// records divided by this value, clamped to [`LIST_LENGTH_BOUNDS`].
+/// records divided by this value, clamped to [`RECENT_CHANGES_CAPACITY_RANGE`].
 const RECORDS_PER_RETAINED_CHANGE: usize = 8;
 
 /// A node in the linked list of recent changes. It identifies a record that was stored or removed.
@@ -31,8 +31,10 @@ impl RecentChange {
         id: &Arc<str>,
         records: usize,
     ) {
-        let length_max = (records / RECORDS_PER_RETAINED_CHANGE)
-            .clamp(*LIST_LENGTH_BOUNDS.start(), *LIST_LENGTH_BOUNDS.end());
+        let length_max = (records / RECORDS_PER_RETAINED_CHANGE).clamp(
+            *RECENT_CHANGES_CAPACITY_RANGE.start(),
+            *RECENT_CHANGES_CAPACITY_RANGE.end(),
+        );
         let older = list.take().filter(|older| older.length < length_max);
         *list = Some(Arc::new(Self {
             host: host.clone(),

@@ -43,7 +43,7 @@ impl Status {
     }
 
     /// Returns the number that represents this status in JSON records.
-    pub fn as_wire(self) -> u8 {
+    pub fn to_wire_number(self) -> u8 {
         self as u8
     }
 }
@@ -117,7 +117,7 @@ pub struct Service {
     /// Version of this record: a timestamp from the clock of the host that wrote it. The newest
     /// wins.
     pub updated: Timestamp,
-    /// Proxy mode as written; see [`Service::mode`].
+    /// Proxy mode as written; see [`Service::parsed_proxy_mode`].
     pub proxy_mode: String,
     /// The instance's health, as reported by its own host.
     pub status: Status,
@@ -138,7 +138,7 @@ pub const DEFAULT_WEIGHT: u8 = 100;
 /// cannot be a name, an image reference or an address.
 const TEXT_FIELD_BYTES_MAX: usize = 1024;
 /// Maximum number of ports of one instance.
-const INSTANCE_PORTS_MAX: usize = 1024;
+const PORTS_PER_INSTANCE_MAX: usize = 1024;
 
 /// Why an instance record fails validation.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -180,7 +180,7 @@ impl Service {
 
     /// Returns the entry that carries the tags in the gossiped `Ports` list, if they are sent that
     /// way.
-    pub(crate) fn tags_entry(&self) -> Option<Port> {
+    pub(crate) fn tags_gossip_entry(&self) -> Option<Port> {
         let entry = self.tags.to_gossip_entry()?;
         let mut ports = self.ports.as_ref()?.iter();
         ports
@@ -195,7 +195,7 @@ impl Service {
     }
 
     /// Parses the `proxy_mode` field. Returns `None` if the mode is unknown.
-    pub fn mode(&self) -> Option<ProxyMode> {
+    pub fn parsed_proxy_mode(&self) -> Option<ProxyMode> {
         ProxyMode::parse(&self.proxy_mode)
     }
 
@@ -255,7 +255,7 @@ impl Service {
 
     /// The version part of the image reference: the tag after the last `/`, a shortened digest, or
     /// the whole reference.
-    pub fn version(&self) -> &str {
+    pub fn image_version(&self) -> &str {
         let last = self.image.rfind('/').map_or(0, |slash| slash + 1);
         if let Some(at) = self.image[last..].find('@') {
             let digest = &self.image[last + at + 1..];
@@ -320,11 +320,11 @@ impl Service {
         let tags_entry = self.tags.to_gossip_entry();
         let ports = self.port_list().iter().chain(&tags_entry);
         let length = ports.clone().count();
-        if length > INSTANCE_PORTS_MAX {
+        if length > PORTS_PER_INSTANCE_MAX {
             return Err(InvalidService::TooLong {
                 field: "Ports",
                 length,
-                max: INSTANCE_PORTS_MAX,
+                max: PORTS_PER_INSTANCE_MAX,
             });
         }
         let own = [
@@ -336,18 +336,18 @@ impl Service {
         ];
         let ports = ports.flat_map(|port| [("Type", &port.kind), ("IP", &port.ip)]);
         for (field, value) in own.into_iter().chain(ports) {
-            check_text(field, value)?;
+            validate_text_field(field, value)?;
         }
         Ok(())
     }
 
     /// IP address of a port, if its text is a valid one.
-    pub fn address_of(port: &Port) -> Option<IpAddr> {
+    pub fn port_ip_address(port: &Port) -> Option<IpAddr> {
         port.ip.parse().ok()
     }
 }
 
-fn check_text(field: &'static str, value: &str) -> Result<(), InvalidService> {
+fn validate_text_field(field: &'static str, value: &str) -> Result<(), InvalidService> {
     let length = value.len();
     if length > TEXT_FIELD_BYTES_MAX {
         return Err(InvalidService::TooLong {
@@ -401,7 +401,7 @@ pub(crate) mod tests {
             ("a/b@sha256:0123456789abcdef", "0123456789ab"),
         ] {
             record.image = image.into();
-            assert_eq!(record.version(), version, "{image}");
+            assert_eq!(record.image_version(), version, "{image}");
         }
     }
 

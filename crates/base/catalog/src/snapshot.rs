@@ -14,7 +14,7 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    Buckets, DepartedHost, Digest, ExpiryPolicy, HostLoad, Locality, Service, SilentHost,
+    BucketSet, DepartedHost, Digest, ExpiryPolicy, HostLoad, Locality, Service, SilentHost,
     Timestamp, TunnelHost, bucket_of,
     digest::IdentityHash,
     entry::{HostMembership, RecordEntry},
@@ -33,7 +33,7 @@ pub struct HostRecords {
     pub last_changed: Timestamp,
     /// Newest timestamp of a tombstone that was dropped early; see
     /// [`Snapshot::newest_dropped_tombstone`].
-    pub(crate) dropped_until: Option<Timestamp>,
+    pub(crate) newest_dropped_tombstone: Option<Timestamp>,
     /// The timestamp and instance ID of each tombstone, oldest first. Includes records that only
     /// appear as tombstones because their refresh is overdue.
     pub(crate) tombstones: RedBlackTreeSetSync<(Timestamp, Arc<str>)>,
@@ -55,7 +55,7 @@ impl HostRecords {
             name,
             last_updated: Timestamp::EPOCH,
             last_changed: Timestamp::EPOCH,
-            dropped_until: None,
+            newest_dropped_tombstone: None,
             tombstones: RedBlackTreeSetSync::new_sync(),
             entries: RedBlackTreeMapSync::new_sync(),
             digest: HostDigest::default(),
@@ -66,7 +66,8 @@ impl HostRecords {
     }
 
     /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as
-    /// tombstones. Those beyond [`HOST_PORTS_MAX`](crate::HOST_PORTS_MAX) appear without ports.
+    /// tombstones. Those beyond [`PORTS_PER_HOST_MAX`](crate::PORTS_PER_HOST_MAX) appear without
+    /// ports.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
         self.entries.values().map(RecordEntry::visible_record)
     }
@@ -116,7 +117,7 @@ pub struct Snapshot {
     /// were only just declared dead (see `silent`).
     pub tunnel_hosts: RedBlackTreeMapSync<Arc<str>, TunnelHost>,
     /// Counter that increases with every change of `members`, `localities` and `tunnel_hosts`.
-    pub topology: u64,
+    pub topology_version: u64,
     /// Digest of all live records, as their own hosts wrote them.
     pub digest: Arc<Digest>,
     /// Time of the last instance change that was more than a refresh. Never decreases, and
@@ -173,7 +174,7 @@ impl Snapshot {
             silent: Arc::default(),
             localities: RedBlackTreeMapSync::new_sync(),
             tunnel_hosts: RedBlackTreeMapSync::new_sync(),
-            topology: 0,
+            topology_version: 0,
             digest: Arc::default(),
             last_changed: Timestamp::EPOCH,
             cluster_name: cluster_name.into(),
@@ -216,7 +217,7 @@ impl Snapshot {
 
     /// Returns the records in these digest buckets, as their own hosts wrote them, ordered by host
     /// and ID. Leaves out expired records and those of dead hosts.
-    pub fn records_in_buckets(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn records_in_buckets(&self, buckets: &BucketSet) -> impl Iterator<Item = &Arc<Service>> {
         let records = self
             .hosts
             .values()
@@ -245,14 +246,14 @@ impl Snapshot {
             let identity = IdentityHash::new(&self.hostname, id);
             entry.digest_hash(identity, HostMembership::Up(ExpiryPolicy::Membership))
         });
-        own.fold(self.digest.root(), |root, hash| root ^ hash)
+        own.fold(self.digest.root_hash(), |root, hash| root ^ hash)
     }
 
     /// Newest timestamp among the host's tombstones that were dropped early because of
-    /// [`HOST_TOMBSTONES_MAX`](crate::HOST_TOMBSTONES_MAX). If a record of an unknown instance is
-    /// not newer than this, the instance may already be gone.
+    /// [`TOMBSTONES_PER_HOST_MAX`](crate::TOMBSTONES_PER_HOST_MAX). If a record of an unknown
+    /// instance is not newer than this, the instance may already be gone.
     pub fn newest_dropped_tombstone(&self, hostname: &str) -> Option<Timestamp> {
-        self.hosts.get(hostname)?.dropped_until
+        self.hosts.get(hostname)?.newest_dropped_tombstone
     }
 
     /// Returns the old and new version of each instance that differs from the `older` snapshot,

@@ -30,7 +30,7 @@ use crate::{
     Change, ExpiryPolicy, HostRecords, Locality, PortClaim, Service, Snapshot, Status,
     TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
     claims::{ClaimIndex, ClaimantGroup},
-    entry::{HostMembership, RecordEntry, RecordValidity, lifespan},
+    entry::{HostMembership, RecordEntry, RecordValidity, lifespan_without_refresh},
 };
 
 /// Maximum number of tombstones kept for one host. The oldest are dropped first.
@@ -38,11 +38,11 @@ use crate::{
 /// The timestamp of the newest dropped tombstone is remembered. A record of an unknown instance
 /// that is no newer than this timestamp may describe a deleted instance, so it is accepted only
 /// from the instance's own host.
-pub const HOST_TOMBSTONES_MAX: usize = 256;
+pub const TOMBSTONES_PER_HOST_MAX: usize = 256;
 /// Maximum age of a record whose host must refresh it periodically. An older record is rejected,
 /// because a tombstone that would override it may already have been deleted. As in Go Sidecar, the
 /// value is the tombstone lifespan plus one minute.
-pub const RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
+pub const UNREFRESHED_RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
 /// Records timestamped further than this in the future are rejected: no later record could override
 /// them.
 pub const FUTURE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
@@ -89,7 +89,7 @@ pub enum MergeOutcome {
 /// Reason for rejecting a record. The state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordRejection {
-    /// The record is older than [`RECORD_AGE_MAX`].
+    /// The record is older than [`UNREFRESHED_RECORD_AGE_MAX`].
     #[error("its stamp {0} is more than 3 h 1 min old")]
     Stale(Timestamp),
     /// The record's timestamp is more than [`FUTURE_CLOCK_SKEW_MAX`] in the future.
@@ -99,8 +99,8 @@ pub enum RecordRejection {
     /// dropped (see [`Snapshot::newest_dropped_tombstone`]).
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
-    /// The record's host already has [`HOST_INSTANCES_MAX`](crate::HOST_INSTANCES_MAX) other
-    /// instances.
+    /// The record's host already has
+    /// [`LIVE_INSTANCES_PER_HOST_MAX`](crate::LIVE_INSTANCES_PER_HOST_MAX) other instances.
     #[error("its host has too many instances")]
     TooManyInstances,
 }
@@ -147,12 +147,16 @@ impl CatalogState {
     ///
     /// # Errors
     /// The reason why the timestamp is rejected.
-    pub fn check_timestamp(&self, record: &Service, now: Now) -> Result<(), RecordRejection> {
+    pub fn check_timestamp_plausible(
+        &self,
+        record: &Service,
+        now: Now,
+    ) -> Result<(), RecordRejection> {
         // A host that is down is not in `members`, so the age limit applies to any of its records
         // that arrive late.
         let needs_no_refresh =
             self.view.members.get(&*record.hostname) == Some(&ExpiryPolicy::Membership);
-        if !needs_no_refresh && record.updated < now.wall.minus(RECORD_AGE_MAX) {
+        if !needs_no_refresh && record.updated < now.wall.minus(UNREFRESHED_RECORD_AGE_MAX) {
             return Err(RecordRejection::Stale(record.updated));
         }
         if record.updated > now.wall.plus(FUTURE_CLOCK_SKEW_MAX) {
@@ -167,7 +171,7 @@ impl CatalogState {
     /// # Errors
     /// Rejects a peer's record if its timestamp is implausible, or if its host has reached the
     /// instance limit. The state is then unchanged.
-    pub fn apply(
+    pub fn merge_record(
         &mut self,
         record: impl Into<Arc<Service>>,
         author: RecordAuthor,
@@ -175,7 +179,7 @@ impl CatalogState {
     ) -> Result<MergeOutcome, RecordRejection> {
         let mut record = record.into();
         if author != RecordAuthor::Own {
-            self.check_timestamp(&record, now)?;
+            self.check_timestamp_plausible(&record, now)?;
         }
         let host = self.view.hosts.get(&*record.hostname);
         if let Some(entry) = host.and_then(|host| host.entries.get(&*record.id)) {
@@ -193,7 +197,7 @@ impl CatalogState {
             {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
-        } else if host.is_some_and(|host| host.dropped_until >= Some(record.updated)) {
+        } else if host.is_some_and(|host| host.newest_dropped_tombstone >= Some(record.updated)) {
             // The instance is unknown here, but that may be because its tombstone was dropped. Only
             // the instance's own host knows whether the instance still exists.
             if record.is_tombstone() {
@@ -223,14 +227,15 @@ impl CatalogState {
             // makes the host's records appear as tombstones, so it must not expire before this
             // record.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
-            self.deadlines.set(&name, None, Some(forgotten));
+            self.deadlines.set_deadline(&name, None, Some(forgotten));
             self.remove_changed_silent_instance(&record);
         }
-        let mut changes = self.update_host(&name, (membership, membership), updated, |update| {
-            update.put(record, RecordValidity::Valid, now.monotonic);
-        });
-        // `update_host` marks every change as `derived` (inferred by this host), but this change
-        // was caused by a new record.
+        let mut changes =
+            self.update_host_records(&name, (membership, membership), updated, |update| {
+                update.store_record(record, RecordValidity::Valid, now.monotonic);
+            });
+        // `update_host_records` marks every change as `derived` (inferred by this host), but this
+        // change was caused by a new record.
         let change = changes.pop();
         Ok(MergeOutcome::New(change.map(|change| Change {
             derived: false,
@@ -248,15 +253,20 @@ impl CatalogState {
             wall: record.updated,
             monotonic,
         };
-        self.member_up(&record.hostname, ExpiryPolicy::Membership, now);
+        self.mark_member_up(&record.hostname, ExpiryPolicy::Membership, now);
         // A duplicate that is not newer leaves the state unchanged.
-        let _ = self.apply(record, RecordAuthor::Own, now);
+        let _ = self.merge_record(record, RecordAuthor::Own, now);
     }
 
     /// Marks a member as up, after it has joined, returned or changed its expiry policy. Snapshots
     /// then show its stored records instead of tombstones.
-    pub fn member_up(&mut self, name: &str, expiry_policy: ExpiryPolicy, now: Now) -> Vec<Change> {
-        self.mark_up(name, expiry_policy, None, now)
+    pub fn mark_member_up(
+        &mut self,
+        name: &str,
+        expiry_policy: ExpiryPolicy,
+        now: Now,
+    ) -> Vec<Change> {
+        self.mark_up_and_reevaluate(name, expiry_policy, None, now)
     }
 
     /// Marks a member that was down as up again. `started` is the start time of its agent. Does
@@ -265,14 +275,19 @@ impl CatalogState {
     /// Docker may have reassigned ephemeral ports while the member was down. If a healthy instance
     /// has such a port and its record is older than `started`, snapshots therefore show it as
     /// `Unknown` until a newer record arrives. Peers still get the unchanged record.
-    pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
+    pub fn mark_member_returned(
+        &mut self,
+        name: &str,
+        started: Timestamp,
+        now: Now,
+    ) -> Vec<Change> {
         if self.host_membership(name) != HostMembership::Down {
             return Vec::new();
         }
-        self.mark_up(name, ExpiryPolicy::Membership, Some(started), now)
+        self.mark_up_and_reevaluate(name, ExpiryPolicy::Membership, Some(started), now)
     }
 
-    fn mark_up(
+    fn mark_up_and_reevaluate(
         &mut self,
         name: &str,
         expiry_policy: ExpiryPolicy,
@@ -287,11 +302,11 @@ impl CatalogState {
         self.view.members.insert_mut(name.clone(), expiry_policy);
         self.view.departed.remove_mut(&name);
         self.unmark_host_silent(&name);
-        self.view.topology += 1;
-        self.deadlines.set(&name, None, None);
+        self.view.topology_version += 1;
+        self.deadlines.set_deadline(&name, None, None);
         // Restart the lifespan of all the host's records, because no refresh could arrive while it
         // was down.
-        self.reevaluate_host(
+        self.reevaluate_host_records(
             &name,
             (before, HostMembership::Up(expiry_policy)),
             valid_since,
@@ -310,7 +325,7 @@ impl CatalogState {
             Some(locality) => self.view.localities.insert_mut(name, Arc::new(locality)),
             None => drop(self.view.localities.remove_mut(&name)),
         }
-        self.view.topology += 1;
+        self.view.topology_version += 1;
         self.view.version += 1;
     }
 
@@ -324,13 +339,13 @@ impl CatalogState {
             Some(host) => self.view.tunnel_hosts.insert_mut(name, host),
             None => drop(self.view.tunnel_hosts.remove_mut(&name)),
         }
-        self.view.topology += 1;
+        self.view.topology_version += 1;
         self.view.version += 1;
     }
 
     /// Marks a member as down after it has died or left. Snapshots show its records as tombstones
     /// until the member returns.
-    pub fn member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
+    pub fn mark_member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
         let before = self.host_membership(name);
         if before == HostMembership::Down {
             return Vec::new();
@@ -341,16 +356,16 @@ impl CatalogState {
         if !self.view.silent.contains_key(&name) {
             self.view.tunnel_hosts.remove_mut(&name);
         }
-        self.view.topology += 1;
+        self.view.topology_version += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
-        self.deadlines.set(&name, None, Some(forgotten));
-        self.reevaluate_host(&name, (before, HostMembership::Down), None, now)
+        self.deadlines.set_deadline(&name, None, Some(forgotten));
+        self.reevaluate_host_records(&name, (before, HostMembership::Down), None, now)
     }
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
     /// are deleted.
-    pub fn expire(&mut self, now: Now) -> Vec<Change> {
-        self.advance_silent_hosts(now);
+    pub fn process_expired_deadlines(&mut self, now: Now) -> Vec<Change> {
+        self.advance_silence_stages(now);
         let mut changes = Vec::new();
         while let Some((at, (host, id))) = self.deadlines.pop_expired(now.monotonic) {
             let Some(id) = id else {
@@ -370,12 +385,12 @@ impl CatalogState {
             let (gone, record) = (entry.visible_record().is_tombstone(), entry.record.clone());
             let membership = self.host_membership(&host);
             let host_changes =
-                self.update_host(&host, (membership, membership), now.wall, |update| {
+                self.update_host_records(&host, (membership, membership), now.wall, |update| {
                     if gone {
-                        update.forget(&id);
+                        update.forget_record(&id);
                     } else {
-                        let received = at - lifespan(record.status);
-                        update.put(record, RecordValidity::Overdue, received);
+                        let received = at - lifespan_without_refresh(record.status);
+                        update.store_record(record, RecordValidity::Overdue, received);
                     }
                 });
             changes.extend(host_changes);
@@ -386,19 +401,19 @@ impl CatalogState {
     /// Removes every record with a timestamp after `limit`, including those of the local host. No
     /// tombstone is left behind, so older versions of these records can be accepted again. Takes
     /// time linear in the number of records.
-    pub fn forget_newer_than(&mut self, limit: Timestamp, now: Now) -> Vec<Change> {
-        self.forget_matching(now, |_, updated| updated > limit)
+    pub fn forget_records_newer_than(&mut self, limit: Timestamp, now: Now) -> Vec<Change> {
+        self.forget_matching_records(now, |_, updated| updated > limit)
     }
 
     /// Removes all records, tombstones included, of every host except `hostname`, and forgets which
     /// hosts are down. The list of members is unchanged. Takes time linear in the number of
     /// records.
     pub fn forget_other_hosts(&mut self, hostname: &str, now: Now) -> Vec<Change> {
-        self.unmark_silent_hosts(|_| true);
-        let changes = self.forget_matching(now, |host, _| host != hostname);
+        self.unmark_silent_hosts_where(|_| true);
+        let changes = self.forget_matching_records(now, |host, _| host != hostname);
         let down: Vec<Arc<str>> = self.deadlines.down_hosts().cloned().collect();
         for name in down.iter().filter(|name| ***name != *hostname) {
-            self.deadlines.set(name, None, None);
+            self.deadlines.set_deadline(name, None, None);
         }
         changes
     }
@@ -410,12 +425,12 @@ impl CatalogState {
             self.host_membership(&record.hostname),
         );
         let id = Arc::from(record.id.as_str());
-        self.update_host(&name, (membership, membership), now.wall, |update| {
-            update.forget(&id);
+        self.update_host_records(&name, (membership, membership), now.wall, |update| {
+            update.forget_record(&id);
         })
     }
 
-    fn forget_matching(
+    fn forget_matching_records(
         &mut self,
         now: Now,
         should_remove: impl Fn(&str, Timestamp) -> bool,
@@ -427,35 +442,41 @@ impl CatalogState {
                 .filter(|(_, entry)| should_remove(name, entry.record.updated))
                 .map(|(id, _)| id)
                 .collect();
-            let dropped_until = host.dropped_until.filter(|at| !should_remove(name, *at));
-            if ids.is_empty() && dropped_until == host.dropped_until {
+            let dropped_until = host
+                .newest_dropped_tombstone
+                .filter(|at| !should_remove(name, *at));
+            if ids.is_empty() && dropped_until == host.newest_dropped_tombstone {
                 continue;
             }
             let membership = self.host_membership(name);
-            changes.extend(
-                self.update_host(name, (membership, membership), now.wall, |update| {
-                    ids.into_iter().for_each(|id| update.forget(id));
+            changes.extend(self.update_host_records(
+                name,
+                (membership, membership),
+                now.wall,
+                |update| {
+                    ids.into_iter().for_each(|id| update.forget_record(id));
                     update.recompute_last_updated();
-                    update.host.dropped_until = dropped_until;
-                }),
-            );
+                    update.host.newest_dropped_tombstone = dropped_until;
+                },
+            ));
         }
         changes
     }
 
-    /// Time at which [`CatalogState::expire`] next has work to do; `None` when nothing can expire.
+    /// Time at which [`CatalogState::process_expired_deadlines`] next has work to do; `None` when
+    /// nothing can expire.
     pub fn next_expiry(&self) -> Option<Instant> {
         let silences = self.view.silent.values().map(|host| host.deadline());
         silences.chain(self.deadlines.earliest()).min()
     }
 
     /// Returns a record as its own host wrote it, not as snapshots show it.
-    pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn stored_record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         self.entry(hostname, id).map(|entry| &entry.record)
     }
 
     /// All records held for a host, as that host wrote them.
-    pub fn records_of(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn stored_records_of_host(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
         let host = self.view.hosts.get(hostname);
         host.into_iter()
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
@@ -463,7 +484,7 @@ impl CatalogState {
 
     /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
     /// claims count as well as those in effect.
-    pub fn has_conflict(&self, claim: &PortClaim) -> bool {
+    pub fn has_conflicting_claim(&self, claim: &PortClaim) -> bool {
         self.claims.has_conflict(claim)
     }
 
@@ -481,7 +502,7 @@ impl CatalogState {
     fn host_membership(&self, name: &str) -> HostMembership {
         match self.view.members.get(name) {
             Some(expiry_policy) => HostMembership::Up(*expiry_policy),
-            None if self.deadlines.is_down(name) => HostMembership::Down,
+            None if self.deadlines.is_host_down(name) => HostMembership::Down,
             None => HostMembership::Unknown,
         }
     }
@@ -496,7 +517,7 @@ impl CatalogState {
     /// Re-evaluates all records of a host after it went up or down, as if they had just been
     /// received. Records that have an ephemeral port and are older than `valid_since` become
     /// unverified.
-    fn reevaluate_host(
+    fn reevaluate_host_records(
         &mut self,
         name: &Arc<str>,
         memberships: (HostMembership, HostMembership),
@@ -504,8 +525,8 @@ impl CatalogState {
         now: Now,
     ) -> Vec<Change> {
         self.view.version += 1;
-        let records: Vec<Arc<Service>> = self.records_of(name).cloned().collect();
-        self.update_host(name, memberships, now.wall, |update| {
+        let records: Vec<Arc<Service>> = self.stored_records_of_host(name).cloned().collect();
+        self.update_host_records(name, memberships, now.wall, |update| {
             for record in records {
                 let validity = match valid_since {
                     Some(since) if record.updated < since && record.has_ephemeral_port() => {
@@ -513,7 +534,7 @@ impl CatalogState {
                     }
                     _ => RecordValidity::Valid,
                 };
-                update.put(record, validity, now.monotonic);
+                update.store_record(record, validity, now.monotonic);
             }
         })
     }
@@ -521,7 +542,7 @@ impl CatalogState {
     /// Runs `change` on the records of the host `name`, and returns the changes that snapshots will
     /// show. `before` and `membership` are the host's previous and current membership state. Does
     /// nothing if the host has no records.
-    fn update_host(
+    fn update_host_records(
         &mut self,
         name: &Arc<str>,
         (before, membership): (HostMembership, HostMembership),
@@ -551,7 +572,7 @@ impl CatalogState {
             view.last_changed = at.max(view.last_changed.next_nanosecond());
             view.changes += 1;
         }
-        if host.is_at_limit() {
+        if host.is_at_instance_or_port_limit() {
             self.hosts_at_limit.insert(name.clone());
         }
         if host.entries.is_empty() {

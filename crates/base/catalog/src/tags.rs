@@ -17,8 +17,8 @@ use crate::{ClaimState, Port, PortAccess, StickyMode};
 /// prefix.
 const TAGS_PORT_TYPE_PREFIX: &str = "traits ";
 const PROJECT_TAG: &str = "project";
-const DATA_TAG: &str = "data";
-const DATA_TAG_COPY_VALUE: &str = "copy";
+const STORES_DATA_TAG: &str = "data";
+const SEPARATE_COPY_TAG_VALUE: &str = "copy";
 const STICKY_TAG: &str = "sticky";
 const BACKUP_TAG: &str = "backup";
 const CLOSE_CONNECTIONS_TAG: &str = "close";
@@ -26,10 +26,10 @@ const FORMER_ADDRESSES_TAG: &str = "former";
 const ANY_LOCALITY_TAG: &str = "anywhere";
 const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
 const NON_LISTENING_PORTS_TAG: &str = "refuses";
-const HELD_BY_DEPLOY_TAG: &str = "held";
-/// Name of the tag that [`Tags::is_fallback`] reads. Agents of version 0.5.0 route by the same tag.
-/// Unlike this version, they remove it as soon as the instance's health check has passed once.
-const FALLBACK_TAG: &str = "unproven";
+const DRAINED_BY_DEPLOY_TAG: &str = "held";
+/// Name of the tag that [`Tags::is_last_resort`] reads. Agents of version 0.5.0 route by the same
+/// tag. Unlike this version, they remove it as soon as the instance's health check has passed once.
+const LAST_RESORT_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
 /// none.
@@ -41,24 +41,24 @@ impl Tags {
     /// `PROJECT/SERVICE`, and containers on other hosts reach it through a stand-in on their own
     /// host.
     pub fn is_in_project(&self) -> bool {
-        self.value(PROJECT_TAG).is_some()
+        self.tag_value(PROJECT_TAG).is_some()
     }
 
     /// Returns the names of all services in the project's Compose file. A host uses them to tell
     /// apart projects with the same name.
     pub fn project_services(&self) -> impl Iterator<Item = &str> {
-        let names = self.value(PROJECT_TAG).unwrap_or_default().split(',');
+        let names = self.tag_value(PROJECT_TAG).unwrap_or_default().split(',');
         names.filter(|name| !name.is_empty())
     }
 
     /// Marks the instance as part of a Compose project. `services` is a comma-separated list of the
     /// project's services.
-    pub fn set_project(&mut self, services: &str) {
-        self.add(PROJECT_TAG, services);
+    pub fn set_project_services(&mut self, services: &str) {
+        self.add_tag(PROJECT_TAG, services);
     }
 
     /// Removes the names of [`Self::project_services`].
-    pub fn hide_project_services(&mut self) {
+    pub fn clear_project_services(&mut self) {
         self.retain_project_services(|_| false);
     }
 
@@ -75,69 +75,70 @@ impl Tags {
     }
 
     /// Whether the instance stores data that an instance on another host would not have.
-    pub fn has_data(&self) -> bool {
-        self.value(DATA_TAG).is_some()
+    pub fn stores_local_data(&self) -> bool {
+        self.tag_value(STORES_DATA_TAG).is_some()
     }
 
-    /// Marks the instance as storing data; see [`Self::has_data`].
-    pub fn set_has_data(&mut self) {
-        self.add(DATA_TAG, "");
+    /// Marks the instance as storing data; see [`Self::stores_local_data`].
+    pub fn mark_as_storing_data(&mut self) {
+        self.add_tag(STORES_DATA_TAG, "");
     }
 
     /// Whether the instance stores its own copy of the data, and the user has chosen to let it
     /// serve alongside instances on other hosts anyway.
     pub fn allows_separate_data_copies(&self) -> bool {
-        self.value(DATA_TAG) == Some(DATA_TAG_COPY_VALUE)
+        self.tag_value(STORES_DATA_TAG) == Some(SEPARATE_COPY_TAG_VALUE)
     }
 
     /// Marks the instance as a copy that may serve alongside others; see
     /// [`Self::allows_separate_data_copies`].
     pub fn set_allows_separate_data_copies(&mut self) {
-        self.add(DATA_TAG, DATA_TAG_COPY_VALUE);
+        self.add_tag(STORES_DATA_TAG, SEPARATE_COPY_TAG_VALUE);
     }
 
     /// Whether the instance gets traffic only if it runs on its service's [home](crate::Homes), the
     /// host that holds the service's data.
-    pub fn needs_home(&self) -> bool {
-        self.has_data() && !self.allows_separate_data_copies()
+    pub fn is_routed_only_at_home(&self) -> bool {
+        self.stores_local_data() && !self.allows_separate_data_copies()
     }
 
     /// The service's sticky session mode, if any.
-    pub fn sticky(&self) -> Option<StickyMode> {
-        StickyMode::parse(self.value(STICKY_TAG)?)
+    pub fn sticky_mode(&self) -> Option<StickyMode> {
+        StickyMode::parse(self.tag_value(STICKY_TAG)?)
     }
 
     /// Sets the service's sticky session mode.
-    pub fn set_sticky(&mut self, sticky: &StickyMode) {
-        self.add(STICKY_TAG, &sticky.to_string());
+    pub fn set_sticky_mode(&mut self, sticky: &StickyMode) {
+        self.add_tag(STICKY_TAG, &sticky.to_string());
     }
 
     /// Whether the instance gets traffic only while no other instance is healthy.
     pub fn is_backup(&self) -> bool {
-        self.value(BACKUP_TAG).is_some()
+        self.tag_value(BACKUP_TAG).is_some()
     }
 
     /// Marks the instance as a backup; see [`Self::is_backup`].
     pub fn set_backup(&mut self) {
-        self.add(BACKUP_TAG, "");
+        self.add_tag(BACKUP_TAG, "");
     }
 
     /// Whether proxies close open connections to an instance of this service when that instance
     /// fails.
     pub fn closes_connections_on_failure(&self) -> bool {
-        self.value(CLOSE_CONNECTIONS_TAG).is_some()
+        self.tag_value(CLOSE_CONNECTIONS_TAG).is_some()
     }
 
-    /// Makes proxies close open connections to failed instances; see [`Self::closes_connections_on_failure`].
+    /// Makes proxies close open connections to failed instances; see
+    /// [`Self::closes_connections_on_failure`].
     pub fn set_closes_connections_on_failure(&mut self) {
-        self.add(CLOSE_CONNECTIONS_TAG, "");
+        self.add_tag(CLOSE_CONNECTIONS_TAG, "");
     }
 
     /// Addresses that the instance's DNS names no longer resolve to. With
     /// [`Self::closes_connections_on_failure`], connections to them are closed.
     pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self
-            .value(FORMER_ADDRESSES_TAG)
+            .tag_value(FORMER_ADDRESSES_TAG)
             .unwrap_or_default()
             .split(',');
         addresses.filter_map(|address| address.parse().ok())
@@ -145,30 +146,30 @@ impl Tags {
 
     /// Replaces the [`Self::former_addresses`].
     pub fn set_former_addresses(&mut self, addresses: &[IpAddr]) {
-        self.remove(FORMER_ADDRESSES_TAG);
+        self.remove_tag(FORMER_ADDRESSES_TAG);
         if !addresses.is_empty() {
             let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
-            self.add(FORMER_ADDRESSES_TAG, &addresses.join(","));
+            self.add_tag(FORMER_ADDRESSES_TAG, &addresses.join(","));
         }
     }
 
     /// Whether the instance has the label `Locality=any` and is published on a loopback address.
     /// The tag is recorded only for such instances, because `any` is already the default for all
     /// others.
-    pub fn has_any_locality(&self) -> bool {
-        self.value(ANY_LOCALITY_TAG).is_some()
+    pub fn prefers_any_locality(&self) -> bool {
+        self.tag_value(ANY_LOCALITY_TAG).is_some()
     }
 
     /// Records that the instance has the label `Locality=any`, so its clients do not prefer nearby
-    /// instances; see [`Self::has_any_locality`].
+    /// instances; see [`Self::prefers_any_locality`].
     pub fn set_any_locality(&mut self) {
-        self.add(ANY_LOCALITY_TAG, "");
+        self.add_tag(ANY_LOCALITY_TAG, "");
     }
 
     /// How many ports at the end of the port list were found listening without being declared by
     /// the container. They have no ServicePort, and are routed by service name.
     pub fn undeclared_port_count(&self) -> usize {
-        self.value(UNDECLARED_PORT_COUNT_TAG)
+        self.tag_value(UNDECLARED_PORT_COUNT_TAG)
             .and_then(|count| count.parse().ok())
             .unwrap_or(0)
     }
@@ -176,7 +177,7 @@ impl Tags {
     /// Records how many ports were observed but not declared; see [`Self::undeclared_port_count`].
     pub fn set_undeclared_port_count(&mut self, count: usize) {
         if count > 0 {
-            self.add(UNDECLARED_PORT_COUNT_TAG, &count.to_string());
+            self.add_tag(UNDECLARED_PORT_COUNT_TAG, &count.to_string());
         }
     }
 
@@ -184,7 +185,7 @@ impl Tags {
     /// but no process listens there yet.
     pub fn is_non_listening_port(&self, port: u16) -> bool {
         let mut ports = self
-            .value(NON_LISTENING_PORTS_TAG)
+            .tag_value(NON_LISTENING_PORTS_TAG)
             .unwrap_or_default()
             .split(',');
         ports.any(|other| other.parse() == Ok(port))
@@ -193,7 +194,7 @@ impl Tags {
     /// Records the declared TCP ports on which no process listens yet.
     pub fn set_non_listening_ports(&mut self, ports: &[u16]) {
         if !ports.is_empty() {
-            self.add(
+            self.add_tag(
                 NON_LISTENING_PORTS_TAG,
                 &Vec::from_iter(ports.iter().map(u16::to_string)).join(","),
             );
@@ -203,40 +204,40 @@ impl Tags {
     /// Whether the instance gets connections to its service name even when no instance of the
     /// service is healthy. This applies if its only check is a Docker `healthcheck`, which would
     /// not block any traffic under plain Compose.
-    pub fn is_fallback(&self) -> bool {
-        self.value(FALLBACK_TAG).is_some()
+    pub fn is_last_resort(&self) -> bool {
+        self.tag_value(LAST_RESORT_TAG).is_some()
     }
 
     /// Lets the instance get connections while its service has no healthy one; see
-    /// [`Self::is_fallback`].
-    pub fn set_fallback(&mut self) {
-        self.add(FALLBACK_TAG, "");
+    /// [`Self::is_last_resort`].
+    pub fn mark_as_last_resort(&mut self) {
+        self.add_tag(LAST_RESORT_TAG, "");
     }
 
-    /// Removes the tag that [`Self::is_fallback`] reads. The instance then gets traffic only if its
-    /// status allows it.
-    pub fn clear_fallback(&mut self) {
-        self.remove(FALLBACK_TAG);
+    /// Removes the tag that [`Self::is_last_resort`] reads. The instance then gets traffic only if
+    /// its status allows it.
+    pub fn clear_last_resort(&mut self) {
+        self.remove_tag(LAST_RESORT_TAG);
     }
 
     /// Whether the instance is draining only because a deploy is keeping traffic away from it. A
     /// restarted agent must not restore this state as if an operator had drained the instance.
-    pub fn is_held_by_deploy(&self) -> bool {
-        self.value(HELD_BY_DEPLOY_TAG).is_some()
+    pub fn is_drained_by_deploy(&self) -> bool {
+        self.tag_value(DRAINED_BY_DEPLOY_TAG).is_some()
     }
 
     /// Records that the instance is draining only because a deploy is keeping traffic away from it.
-    pub fn set_held_by_deploy(&mut self) {
-        self.add(HELD_BY_DEPLOY_TAG, "");
+    pub fn mark_drained_by_deploy(&mut self) {
+        self.add_tag(DRAINED_BY_DEPLOY_TAG, "");
     }
 
     /// Whether a failed health check must be announced even while the instance is draining. That is
     /// the case if a failure makes proxies close connections or move sticky sessions.
     pub fn reports_failure_while_draining(&self) -> bool {
-        self.closes_connections_on_failure() || self.sticky() == Some(StickyMode::OwnCookie)
+        self.closes_connections_on_failure() || self.sticky_mode() == Some(StickyMode::OwnCookie)
     }
 
-    fn value(&self, name: &str) -> Option<&str> {
+    fn tag_value(&self, name: &str) -> Option<&str> {
         // Fast path: the router calls this for every instance.
         if self.0.is_empty() {
             return None;
@@ -246,7 +247,7 @@ impl Tags {
         Some(pairs.find(|(key, _)| *key == name)?.1)
     }
 
-    fn add(&mut self, name: &str, value: &str) {
+    fn add_tag(&mut self, name: &str, value: &str) {
         let word = match value {
             "" => name.to_owned(),
             value => format!("{name}={}", value.replace(' ', "")),
@@ -254,7 +255,7 @@ impl Tags {
         self.0 = format!("{} {word}", self.0).trim_start().into();
     }
 
-    fn remove(&mut self, name: &str) {
+    fn remove_tag(&mut self, name: &str) {
         let words = self.0.split(' ');
         let kept = words.filter(|word| word.split('=').next() != Some(name));
         self.0 = Vec::from_iter(kept).join(" ").into();
@@ -275,7 +276,7 @@ impl Tags {
 
     /// Removes and parses the tags entry of a gossiped `Ports` list: the inverse of
     /// [`Self::to_gossip_entry`].
-    pub(crate) fn take_from_ports(ports: &mut Vec<Port>) -> Option<Self> {
+    pub(crate) fn take_from_gossip_ports(ports: &mut Vec<Port>) -> Option<Self> {
         let tags = Self(
             ports
                 .last()?
@@ -301,8 +302,8 @@ mod tests {
 
     fn database() -> Service {
         let mut record = service("a", "1", 1, Status::Alive);
-        record.tags.set_project("db, web");
-        record.tags.set_has_data();
+        record.tags.set_project_services("db, web");
+        record.tags.mark_as_storing_data();
         record
     }
 
@@ -352,7 +353,7 @@ mod tests {
     fn words_of_later_versions_are_kept() {
         let text = encode_service(&database()).replace(" data", " colour=red data");
         let record = decode_service(text.as_bytes()).unwrap();
-        assert!(record.tags.has_data());
+        assert!(record.tags.stores_local_data());
         assert!(record.tags.project_services().eq(["db", "web"]));
         assert_eq!(encode_service(&record), text);
     }

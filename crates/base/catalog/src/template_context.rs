@@ -31,7 +31,7 @@ impl TemplateInstance {
                 ),
                 ("Updated", timestamp_to_value(service.updated)),
                 ("ProxyMode", service.proxy_mode.as_str().into()),
-                ("Status", Value::Int(service.status.as_wire().into())),
+                ("Status", Value::Int(service.status.to_wire_number().into())),
             ],
         );
         Self {
@@ -52,7 +52,7 @@ impl TemplateInstance {
             "IsTombstone" => service.is_tombstone().into(),
             "IsDraining" => (service.status == Status::Draining).into(),
             "StatusString" => service.status.to_string().into(),
-            "Version" => service.version().into(),
+            "Version" => service.image_version().into(),
             "ListenerName" => format!("Service({}-{})", service.name, service.id).into(),
             _ => return None,
         })
@@ -68,7 +68,7 @@ impl TemplateInstance {
         match (number.as_int(), kind.as_str()) {
             (Some(number), Some(kind)) => Ok(Protocol::parse(kind)
                 .map_or(Value::Int64(-1), |protocol| {
-                    instance_port_value(&self.service, Some(number), protocol)
+                    port_behind_service_port(&self.service, Some(number), protocol)
                 })),
             _ => Err("wrong type of args: want an integer and a string".to_owned()),
         }
@@ -84,7 +84,7 @@ impl Object for TemplateInstance {
         self.fields.field(name)
     }
 
-    fn call(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
+    fn call_method(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         if method == "PortForServicePort" {
             return Some(self.port_for_service_port(arguments));
         }
@@ -99,8 +99,8 @@ impl Object for TemplateInstance {
         })
     }
 
-    fn print(&self) -> String {
-        self.fields.print()
+    fn to_go_string(&self) -> String {
+        self.fields.to_go_string()
     }
 }
 
@@ -124,7 +124,7 @@ pub fn timestamp_to_value(timestamp: Timestamp) -> Value {
 }
 
 /// Returns the instance's actual port for a ServicePort, or -1 if it has none.
-pub fn instance_port_value(
+pub fn port_behind_service_port(
     service: &Service,
     service_port: Option<i64>,
     protocol: Protocol,

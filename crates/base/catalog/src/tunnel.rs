@@ -37,7 +37,7 @@ pub struct TunnelHost {
 /// and the guests that it admits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TunnelTrust {
+pub struct TunnelAuthConfig {
     /// Seed of this host's key pair. Older agents have none.
     pub host_key: Option<TunnelKey>,
     /// Public key fingerprints of the hosts that were expelled from the cluster.
@@ -47,7 +47,7 @@ pub struct TunnelTrust {
     pub guests: BTreeMap<Fingerprint, GuestAccess>,
 }
 
-impl TunnelTrust {
+impl TunnelAuthConfig {
     /// Whether nothing is set, as on a host without a gossip key.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()

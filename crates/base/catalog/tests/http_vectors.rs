@@ -43,10 +43,10 @@ fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, Now) {
     let now = Now { wall, monotonic };
     let mut state = CatalogState::new("web-01", "lab");
     for member in members {
-        state.member_up(member, ExpiryPolicy::Refresh, now);
+        state.mark_member_up(member, ExpiryPolicy::Refresh, now);
     }
     for record in records {
-        state.apply(record, RecordAuthor::Peer, now).unwrap();
+        state.merge_record(record, RecordAuthor::Peer, now).unwrap();
     }
     (state, now)
 }
@@ -58,7 +58,7 @@ fn merged(records: Vec<Service>) -> Snapshot {
 }
 
 fn records_of_state(document: &str) -> Vec<Service> {
-    let records = json::decode_state(document.as_bytes()).unwrap();
+    let records = json::decode_state_records(document.as_bytes()).unwrap();
     records.into_iter().map(Result::unwrap).collect()
 }
 
@@ -131,7 +131,11 @@ fn services_documents_match_recordings() {
         let recorded = vector(&format!("http/{file}"));
         let document: Value = serde_json::from_str(&recorded).unwrap();
         let snapshot = merged(records_by_name(&document["Services"]));
-        assert_eq!(json::encode_services(&snapshot), recorded, "{file}");
+        assert_eq!(
+            json::encode_services_and_members(&snapshot),
+            recorded,
+            "{file}"
+        );
     }
 }
 
@@ -144,7 +148,7 @@ fn services_after_host_death_match_recording() {
     let members = names.map(|name| (Arc::from(name.as_str()), ExpiryPolicy::Refresh));
     snapshot.members = members.collect();
     assert_eq!(snapshot.members.size(), 2);
-    assert_eq!(json::encode_services(&snapshot), recorded);
+    assert_eq!(json::encode_services_and_members(&snapshot), recorded);
 }
 
 #[test]
@@ -159,7 +163,7 @@ fn state_with_dead_host_matches_recording() {
         }
     }
     let (mut state, now) = received(&[], records);
-    assert_eq!(state.member_down("web-03", now).len(), 2);
+    assert_eq!(state.mark_member_down("web-03", now).len(), 2);
     let document = serde_json::from_str(&recorded).unwrap();
     let snapshot = stamped(state.snapshot().clone(), &document);
     assert_eq!(json::encode_state(&snapshot), recorded);
@@ -299,7 +303,7 @@ fn invalid_utf8_decodes_as_replacement_character() {
     assert_eq!(record.name, "w\u{fffd}");
     let state =
         b"{\"Servers\":{\"h\":{\"Services\":{\"a\":{\"ID\":\"a\xfe\",\"Hostname\":\"h\"}}}}}";
-    let records = json::decode_state(state).unwrap();
+    let records = json::decode_state_records(state).unwrap();
     assert_eq!(records[0].as_ref().unwrap().id, "a\u{fffd}");
 }
 
@@ -307,11 +311,11 @@ fn invalid_utf8_decodes_as_replacement_character() {
 fn malformed_record_does_not_hide_the_others() {
     let recorded = br#"{"Servers":{"h":{"Services":{"a":{"ID":"a","Hostname":"h"},"b":{"ID":7}}},
         "g":{"Services":null},"f":null}}"#;
-    let records = json::decode_state(recorded).unwrap();
+    let records = json::decode_state_records(recorded).unwrap();
     assert_eq!(records.len(), 2);
     assert_eq!(records.iter().filter(|record| record.is_ok()).count(), 1);
-    assert!(json::decode_state(b"{}").unwrap().is_empty());
-    assert!(json::decode_state(b"{\"Servers\":[]}").is_err());
+    assert!(json::decode_state_records(b"{}").unwrap().is_empty());
+    assert!(json::decode_state_records(b"{\"Servers\":[]}").is_err());
 }
 
 #[test]
@@ -329,7 +333,7 @@ fn empty_snapshot_is_a_valid_document() {
     let empty = Snapshot::empty("web-01", "lab");
     assert_eq!(json::encode_services_by_name(&empty), "{}");
     assert_eq!(
-        json::encode_services(&empty),
+        json::encode_services_and_members(&empty),
         "{\n  \"Services\": {},\n  \"ClusterName\": \"lab\"\n}"
     );
     assert_eq!(
@@ -342,7 +346,7 @@ fn empty_snapshot_is_a_valid_document() {
         .members
         .insert_mut("web-01".into(), ExpiryPolicy::Membership);
     assert!(
-        json::encode_services(&alone)
+        json::encode_services_and_members(&alone)
             .contains("\"LastUpdated\": \"1970-01-01T00:00:00Z\",\n      \"ServiceCount\": 0\n")
     );
 }
@@ -352,7 +356,7 @@ fn expired_record_is_left_out_of_the_replica() {
     let records = records_of_state(&vector("http/api-state.json"));
     let (mut state, start) = received(&[], records);
     let later = Duration::from_secs(80);
-    state.expire(Now {
+    state.process_expired_deadlines(Now {
         wall: start.wall.plus(later),
         monotonic: start.monotonic + later,
     });

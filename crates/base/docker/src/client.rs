@@ -36,7 +36,8 @@ use crate::{
     transport::{RequestBody, Transport},
     types::{
         self, Container, ContainerDetails, ContainerInspect, ContainerListing, DaemonInfo,
-        EngineEvent, EventAction, IdResponse, Image, LastRun, Network, Volume, Volumes, short_id,
+        EngineEvent, EventAction, IdResponse, Image, LastRun, Network, Volume, VolumeListResponse,
+        short_id,
     },
 };
 
@@ -47,18 +48,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// until the requested end time.
 const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The events that describe a run of a container. `died` is Podman's name for `die`.
-const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
+const CONTAINER_RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
 /// Maximum size of a list response, such as the container list. One container takes one to four
 /// kilobytes.
-const LISTING_BYTES_MAX: usize = 64 << 20;
+const LIST_RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of one Docker event, in bytes. The limit is large because an event includes all of
 /// the container's labels, as does an inspect response.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 const INSPECT_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the `/info` response, which is usually a few kilobytes.
-const INFO_BYTES_MAX: usize = 1 << 20;
+const DAEMON_INFO_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the last lines of a log.
-const LOG_BYTES_MAX: usize = 8 << 20;
+const LOG_TAIL_BYTES_MAX: usize = 8 << 20;
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Pings the Docker daemon at `endpoint`, and returns the API version that it reports.
@@ -92,7 +93,7 @@ pub struct DockerClient {
     /// Whether the daemon runs without root; `None` until its settings have been read.
     is_rootless: Option<bool>,
     /// Image references of containers whose image has lost its tag, by the container's ID.
-    images: BTreeMap<String, String>,
+    original_image_references: BTreeMap<String, String>,
     timeout: Duration,
 }
 
@@ -116,7 +117,7 @@ impl DockerClient {
             is_local: false,
             reassigns_ports_on_restart: false,
             is_rootless: None,
-            images: BTreeMap::new(),
+            original_image_references: BTreeMap::new(),
             timeout,
         }
     }
@@ -182,7 +183,7 @@ impl DockerClient {
     /// Fetches the daemon's settings. Keeps the known ones if a Docker socket proxy denies the
     /// request.
     pub async fn refresh_daemon_settings(&mut self) -> Result<(), EngineError> {
-        let info = match self.info().await {
+        let info = match self.daemon_info().await {
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
             described => described?,
         };
@@ -192,10 +193,10 @@ impl DockerClient {
     }
 
     /// Fetches the daemon's `/info`.
-    pub async fn info(&self) -> Result<DaemonInfo, EngineError> {
+    pub async fn daemon_info(&self) -> Result<DaemonInfo, EngineError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
         let software = response.daemon_name_and_version();
-        let body = response.read_body(INFO_BYTES_MAX).await?;
+        let body = response.read_body(DAEMON_INFO_BYTES_MAX).await?;
         let mut info: DaemonInfo = serde_json::from_slice(&body).unwrap_or_default();
         info.is_podman = software
             .as_ref()
@@ -206,9 +207,11 @@ impl DockerClient {
 
     /// All containers, stopped ones included.
     pub async fn list_containers(&mut self) -> Result<ContainerListing, EngineError> {
-        let listing = self.fetch_listing("/containers/json?all=1").await?;
+        let listing = self
+            .fetch_container_listing("/containers/json?all=1")
+            .await?;
         let listed = |id: &String| listing.containers.iter().any(|listed| listed.id == *id);
-        self.images.retain(|id, _| listed(id));
+        self.original_image_references.retain(|id, _| listed(id));
         Ok(listing)
     }
 
@@ -218,7 +221,7 @@ impl DockerClient {
             "/containers/json?{}",
             filters_query_string(&[Filter::Id(id)])
         );
-        let mut listing = self.fetch_listing(&path).await?;
+        let mut listing = self.fetch_container_listing(&path).await?;
         // Docker's `id` filter matches by prefix, so keep only the exact match.
         listing.containers.retain(|container| container.id == id);
         listing
@@ -228,52 +231,64 @@ impl DockerClient {
     }
 
     /// All containers with this label, stopped ones included.
-    pub async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
+    pub async fn list_containers_with_label(
+        &self,
+        label: &str,
+    ) -> Result<Vec<Container>, EngineError> {
         let path = format!(
             "/containers/json?all=1&{}",
             filters_query_string(&[Filter::Label(label)])
         );
-        Ok(types::parse_listing(&self.get_body(&path, LISTING_BYTES_MAX).await?)?.containers)
+        Ok(types::parse_listing(&self.get_body(&path, LIST_RESPONSE_BYTES_MAX).await?)?.containers)
     }
 
     /// Subscribes to container events. With `since` (Unix nanoseconds by the daemon's clock), also
     /// replays past events as far as the daemon still has them.
-    pub async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
-        const EVENT_FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
-        self.filtered_events(EVENT_FILTER, since).await
+    pub async fn watch_discovery_events(
+        &self,
+        since: Option<i64>,
+    ) -> Result<EventStream, EngineError> {
+        const DISCOVERY_EVENT_FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
+        self.watch_events_with_filter(DISCOVERY_EVENT_FILTER, since)
+            .await
     }
 
     /// Subscribes to the create and remove events of all containers.
     pub async fn watch_creations_and_removals(&self) -> Result<EventStream, EngineError> {
-        const EVENT_FILTER: &str =
+        const CREATE_REMOVE_EVENT_FILTER: &str =
             r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
-        self.filtered_events(EVENT_FILTER, None).await
+        self.watch_events_with_filter(CREATE_REMOVE_EVENT_FILTER, None)
+            .await
     }
 
     /// Subscribes to the create, start, exit and remove events of containers with this label.
-    pub async fn watch_events_by_label(&self, label: &str) -> Result<EventStream, EngineError> {
+    pub async fn watch_lifecycle_by_label(&self, label: &str) -> Result<EventStream, EngineError> {
         let actions = [
             "create", "start", "die", "died", "stop", "destroy", "remove",
         ];
         let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
-        self.filtered_events(&filter.to_string(), None).await
+        self.watch_events_with_filter(&filter.to_string(), None)
+            .await
     }
 
     /// Subscribes to the start, kill, OOM, exit and remove events of containers with this label, as
-    /// input for a [`RunTracker`](types::RunTracker). `since` works as in [`DockerClient::events`].
+    /// input for a [`RunTracker`](types::RunTracker). `since` works as in
+    /// [`DockerClient::watch_discovery_events`].
     pub async fn watch_run_events_by_label(
         &self,
         label: &str,
         since: Option<i64>,
     ) -> Result<EventStream, EngineError> {
-        let actions = [&RUN_EVENTS[..], &["destroy", "remove"]].concat();
+        let actions = [&CONTAINER_RUN_EVENTS[..], &["destroy", "remove"]].concat();
         let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
-        self.filtered_events(&filter.to_string(), since).await
+        self.watch_events_with_filter(&filter.to_string(), since)
+            .await
     }
 
     /// The last completed run of a container, from the Docker daemon's recent events.
-    pub async fn last_run(&self, id: &str) -> LastRun {
-        let filter = json!({ "type": ["container"], "event": RUN_EVENTS, "container": [id] });
+    pub async fn fetch_last_container_run(&self, id: &str) -> LastRun {
+        let filter =
+            json!({ "type": ["container"], "event": CONTAINER_RUN_EVENTS, "container": [id] });
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let path = format!(
             "/events?filters={}&since=1&until={}.{:09}",
@@ -281,8 +296,11 @@ impl DockerClient {
             now.as_secs(),
             now.subsec_nanos()
         );
-        let lines =
-            with_timeout(PAST_EVENTS_TIMEOUT, self.get_body(&path, LISTING_BYTES_MAX)).await;
+        let lines = with_timeout(
+            PAST_EVENTS_TIMEOUT,
+            self.get_body(&path, LIST_RESPONSE_BYTES_MAX),
+        )
+        .await;
         LastRun::from_events(
             lines
                 .unwrap_or_default()
@@ -291,7 +309,7 @@ impl DockerClient {
         )
     }
 
-    async fn filtered_events(
+    async fn watch_events_with_filter(
         &self,
         filter: &str,
         since: Option<i64>,
@@ -320,22 +338,22 @@ impl DockerClient {
     }
 
     /// Inspects a container, running or not.
-    pub async fn inspect_full(&self, id: &str) -> Result<ContainerInspect, EngineError> {
-        self.get_json(&container_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
+    pub async fn inspect_container(&self, id: &str) -> Result<ContainerInspect, EngineError> {
+        self.get_json(&container_api_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// Inspects all containers that match these filters, newest first. Containers that are removed
     /// in the meantime are left out.
-    pub async fn inspect_matching(
+    pub async fn inspect_matching_containers(
         &self,
         filters: &[Filter<'_>],
     ) -> Result<Vec<ContainerInspect>, EngineError> {
         let path = format!("/containers/json?all=1&{}", filters_query_string(filters));
-        let listed: Option<Vec<IdResponse>> = self.get_json(&path, LISTING_BYTES_MAX).await?;
+        let listed: Option<Vec<IdResponse>> = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
         let mut descriptions = Vec::new();
         for container in listed.unwrap_or_default() {
-            match self.inspect_full(&container.id).await {
+            match self.inspect_container(&container.id).await {
                 Err(EngineError::NotFound { .. }) => {}
                 described => descriptions.push(described?),
             }
@@ -344,28 +362,34 @@ impl DockerClient {
     }
 
     /// Inspects a container, and returns only the fields that the agent keeps.
-    pub async fn inspect(&self, id: &str) -> Result<ContainerDetails, EngineError> {
-        self.inspect_full(id).await.map(ContainerDetails::from)
+    pub async fn inspect_container_details(
+        &self,
+        id: &str,
+    ) -> Result<ContainerDetails, EngineError> {
+        self.inspect_container(id).await.map(ContainerDetails::from)
     }
 
-    /// Like [`Self::inspect`], but only logs errors. For callers that expect occasional failures,
-    /// e.g. for a container that was just removed.
-    pub async fn try_inspect(&self, id: &str) -> Option<ContainerDetails> {
+    /// Like [`Self::inspect_container_details`], but only logs errors. For callers that expect
+    /// occasional failures, e.g. for a container that was just removed.
+    pub async fn inspect_container_or_log(&self, id: &str) -> Option<ContainerDetails> {
         let container = short_id(id);
         let log = |error| tracing::debug!(container, %error, "cannot inspect a container");
-        self.inspect(id).await.map_err(log).ok()
+        self.inspect_container_details(id).await.map_err(log).ok()
     }
 
     /// Returns a container's complete inspection as raw JSON, for copying its settings.
-    pub async fn inspect_raw(&self, id: &str) -> Result<Value, EngineError> {
-        self.get_json(&container_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
+    pub async fn inspect_container_json(&self, id: &str) -> Result<Value, EngineError> {
+        self.get_json(&container_api_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// Returns the raw inspections of a container and of its image.
-    pub async fn inspect_raw_with_image(&self, id: &str) -> Result<(Value, Value), EngineError> {
-        let container = self.inspect_raw(id).await?;
-        let path = image_path(container["Image"].as_str().unwrap_or_default(), "/json");
+    pub async fn inspect_container_and_image_json(
+        &self,
+        id: &str,
+    ) -> Result<(Value, Value), EngineError> {
+        let container = self.inspect_container_json(id).await?;
+        let path = image_api_path(container["Image"].as_str().unwrap_or_default(), "/json");
         Ok((
             container,
             self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await?,
@@ -375,9 +399,9 @@ impl DockerClient {
     /// The last lines of a container's log: first those of standard output, then those of standard
     /// error.
     pub async fn tail_logs(&self, id: &str, lines: usize) -> Result<String, EngineError> {
-        let path = container_path(id, &format!("/logs?stdout=1&stderr=1&tail={lines}"));
+        let path = container_api_path(id, &format!("/logs?stdout=1&stderr=1&tail={lines}"));
         Ok(types::demultiplex_log(
-            &self.get_body(&path, LOG_BYTES_MAX).await?,
+            &self.get_body(&path, LOG_TAIL_BYTES_MAX).await?,
         ))
     }
 
@@ -388,10 +412,10 @@ impl DockerClient {
         id: &str,
         path: &str,
     ) -> Result<impl AsyncRead + Unpin + use<>, EngineError> {
-        let path = container_path(id, &format!("/archive?path={}", percent_encoded(path)));
+        let path = container_api_path(id, &format!("/archive?path={}", percent_encoded(path)));
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
         let pieces = try_unfold(response, |mut response| async move {
-            let piece = response.next().await.map_err(io::Error::other)?;
+            let piece = response.next_chunk().await.map_err(io::Error::other)?;
             io::Result::Ok(piece.map(|piece| (piece, response)))
         });
         Ok(StreamReader::new(Box::pin(pieces)))
@@ -400,40 +424,40 @@ impl DockerClient {
     /// The names, with their tags, of the images that pass these filters.
     pub async fn image_names(&self, filters: &[Filter<'_>]) -> Result<Vec<String>, EngineError> {
         let path = format!("/images/json?{}", filters_query_string(filters));
-        let listed: Option<Vec<Image>> = self.get_json(&path, LISTING_BYTES_MAX).await?;
+        let listed: Option<Vec<Image>> = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
         Ok(listed
             .into_iter()
             .flatten()
-            .flat_map(Image::into_names)
+            .flat_map(Image::into_repo_tags)
             .collect())
     }
 
     /// The image with this name.
-    pub async fn image(&self, name: &str) -> Result<Image, EngineError> {
-        self.get_json(&image_path(name, "/json"), INSPECT_RESPONSE_BYTES_MAX)
+    pub async fn inspect_image(&self, name: &str) -> Result<Image, EngineError> {
+        self.get_json(&image_api_path(name, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// The volumes that pass these filters, in no order.
-    pub async fn volumes(&self, filters: &[Filter<'_>]) -> Result<Vec<Volume>, EngineError> {
+    pub async fn list_volumes(&self, filters: &[Filter<'_>]) -> Result<Vec<Volume>, EngineError> {
         let path = format!("/volumes?{}", filters_query_string(filters));
-        let listed: Volumes = self.get_json(&path, LISTING_BYTES_MAX).await?;
+        let listed: VolumeListResponse = self.get_json(&path, LIST_RESPONSE_BYTES_MAX).await?;
         Ok(listed.volumes.unwrap_or_default())
     }
 
     /// The volume with this name.
-    pub async fn volume(&self, name: &str) -> Result<Volume, EngineError> {
+    pub async fn inspect_volume(&self, name: &str) -> Result<Volume, EngineError> {
         let path = format!("/volumes/{}", percent_encoded(name));
         self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await
     }
 
     /// All networks.
-    pub async fn networks(&self) -> Result<Vec<Network>, EngineError> {
-        self.get_json("/networks", LISTING_BYTES_MAX).await
+    pub async fn list_networks(&self) -> Result<Vec<Network>, EngineError> {
+        self.get_json("/networks", LIST_RESPONSE_BYTES_MAX).await
     }
 
     /// The network with this name.
-    pub async fn network(&self, name: &str) -> Result<Network, EngineError> {
+    pub async fn inspect_network(&self, name: &str) -> Result<Network, EngineError> {
         let path = format!("/networks/{}", percent_encoded(name));
         self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await
     }
@@ -454,12 +478,16 @@ impl DockerClient {
         response.read_body(bytes_max).await
     }
 
-    async fn fetch_listing(&mut self, path: &str) -> Result<ContainerListing, EngineError> {
-        let mut listing = types::parse_listing(&self.get_body(path, LISTING_BYTES_MAX).await?)?;
+    async fn fetch_container_listing(
+        &mut self,
+        path: &str,
+    ) -> Result<ContainerListing, EngineError> {
+        let mut listing =
+            types::parse_listing(&self.get_body(path, LIST_RESPONSE_BYTES_MAX).await?)?;
         let untagged = listing.containers.iter_mut();
         let untagged = untagged.filter(|container| container.is_image_listed_by_id());
         for container in untagged.filter(|container| !container.is_stopped()) {
-            if let Some(image) = self.image_reference(&container.id).await {
+            if let Some(image) = self.original_image_reference(&container.id).await {
                 container.set_image(image);
             }
         }
@@ -468,12 +496,12 @@ impl DockerClient {
 
     /// Returns the image reference with which a container was created. Listings show the image ID
     /// instead once the tag has moved to a newer image.
-    async fn image_reference(&mut self, id: &str) -> Option<String> {
-        if !self.images.contains_key(id) {
-            let image = self.try_inspect(id).await?.image?;
-            self.images.insert(id.to_owned(), image);
+    async fn original_image_reference(&mut self, id: &str) -> Option<String> {
+        if !self.original_image_references.contains_key(id) {
+            let image = self.inspect_container_or_log(id).await?.image?;
+            self.original_image_references.insert(id.to_owned(), image);
         }
-        self.images.get(id).cloned()
+        self.original_image_references.get(id).cloned()
     }
 
     /// Sends a GET, and returns a successful response whose body is still unread.
@@ -504,7 +532,11 @@ impl EventStream {
                 }
                 None => {}
             }
-            let data = self.response.next().await?.ok_or(EngineError::Closed)?;
+            let data = self
+                .response
+                .next_chunk()
+                .await?
+                .ok_or(EngineError::Closed)?;
             self.lines.push(&data);
         }
     }
@@ -547,10 +579,10 @@ fn filters_query_string(filters: &[Filter<'_>]) -> String {
     format!("filters={}", percent_encoded(&lists.to_string()))
 }
 
-fn container_path(id: &str, rest: &str) -> String {
+fn container_api_path(id: &str, rest: &str) -> String {
     format!("/containers/{}{rest}", percent_encoded(id))
 }
 
-fn image_path(name: &str, rest: &str) -> String {
+fn image_api_path(name: &str, rest: &str) -> String {
     format!("/images/{}{rest}", percent_encoded(name))
 }

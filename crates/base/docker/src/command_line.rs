@@ -17,7 +17,7 @@ use hyper::{Method, Request, header::HOST, http::response::Parts};
 use net::http_connection::{Body, HttpConnection};
 use sys::{
     lock,
-    subprocess::program_output::{failure_message, output_with_timeout, piped_command},
+    subprocess::program_output::{output_with_timeout, piped_command, summarize_failure_stderr},
 };
 use tokio::{
     process::{Child, Command},
@@ -30,7 +30,7 @@ use crate::error::EngineError;
 pub(crate) const HOST_HEADER_VALUE: &str = "docker";
 /// How long to wait for a pooled connection to respond to a ping. Also limits the wait for a failed
 /// `docker` process to print its error.
-const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const PING_OR_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the response to a ping.
 const PING_RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of idle connections in the pool. A deploy needs one connection for each service
@@ -41,11 +41,11 @@ const IDLE_CONNECTIONS_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct CliConnectionPool {
     program: Vec<&'static str>,
-    idle: Mutex<Vec<Connection>>,
+    idle: Mutex<Vec<DialStdioConnection>>,
 }
 
 #[derive(Debug)]
-struct Connection {
+struct DialStdioConnection {
     http: HttpConnection,
     /// The `dial-stdio` process. Killed on drop; if our own process is killed, it exits when its
     /// stdin closes.
@@ -55,7 +55,7 @@ struct Connection {
 /// A connection checked out of the pool while a response is being read.
 #[derive(Debug)]
 pub(crate) struct PooledConnection {
-    connection: Box<Connection>,
+    connection: Box<DialStdioConnection>,
     owner: Arc<CliConnectionPool>,
 }
 
@@ -78,17 +78,17 @@ impl CliConnectionPool {
         self: &Arc<Self>,
         request: Request<Full<Bytes>>,
     ) -> Result<((Parts, Body), PooledConnection), EngineError> {
-        if let Some(mut kept) = self.take_idle(request.method()).await {
+        if let Some(mut kept) = self.take_idle_connection(request.method()).await {
             match kept.http.send(request.clone()).await {
                 Ok(response) => return Ok((response, self.wrap_as_pooled(kept))),
                 Err(_) if request.method().is_safe() => {}
-                Err(error) => return Err(self.connection_error(kept, error).await),
+                Err(error) => return Err(self.explain_connection_error(kept, error).await),
             }
         }
-        let mut new = self.dial().await?;
+        let mut new = self.spawn_dial_stdio().await?;
         match new.http.send(request).await {
             Ok(response) => Ok((response, self.wrap_as_pooled(new))),
-            Err(error) => Err(self.connection_error(new, error).await),
+            Err(error) => Err(self.explain_connection_error(new, error).await),
         }
     }
 
@@ -97,32 +97,36 @@ impl CliConnectionPool {
     /// Podman and socket proxies close idle connections. A read-only request can then be retried on
     /// a new connection, but a mutating request cannot. The connection is therefore pinged before a
     /// mutating request.
-    async fn take_idle(&self, method: &Method) -> Option<Connection> {
+    async fn take_idle_connection(&self, method: &Method) -> Option<DialStdioConnection> {
         let mut connection = lock(&self.idle).pop()?;
         let check = async {
             connection.http.is_open().await
                 && (method.is_safe() || connection.ping().await.is_some())
         };
-        let is_usable = timeout(CONNECTION_CHECK_TIMEOUT, check).await == Ok(true);
+        let is_usable = timeout(PING_OR_EXIT_TIMEOUT, check).await == Ok(true);
         is_usable.then_some(connection)
     }
 
-    fn wrap_as_pooled(self: &Arc<Self>, connection: Connection) -> PooledConnection {
+    fn wrap_as_pooled(self: &Arc<Self>, connection: DialStdioConnection) -> PooledConnection {
         PooledConnection {
             connection: Box::new(connection),
             owner: self.clone(),
         }
     }
 
-    async fn connection_error(&self, connection: Connection, error: hyper::Error) -> EngineError {
-        let reason = self.exit_reason(connection.process).await;
+    async fn explain_connection_error(
+        &self,
+        connection: DialStdioConnection,
+        error: hyper::Error,
+    ) -> EngineError {
+        let reason = self.dial_stdio_error_message(connection.process).await;
         reason.map_or_else(|| error.into(), EngineError::CommandLine)
     }
 
-    async fn dial(&self) -> Result<Connection, EngineError> {
+    async fn spawn_dial_stdio(&self) -> Result<DialStdioConnection, EngineError> {
         let cannot_run =
             |error: io::Error| EngineError::CommandLine(format!("cannot run docker: {error}"));
-        let mut command = self.command(&["system", "dial-stdio"]);
+        let mut command = self.docker_command(&["system", "dial-stdio"]);
         // Use a separate process group, so that Ctrl-C in the terminal does not kill this
         // connection. The caller may still need it to finish or undo a step.
         command.process_group(0);
@@ -131,35 +135,35 @@ impl CliConnectionPool {
             return Err(cannot_run(io::ErrorKind::BrokenPipe.into()));
         };
         let http = HttpConnection::open(tokio::io::join(output, input)).await?;
-        Ok(Connection { http, process })
+        Ok(DialStdioConnection { http, process })
     }
 
     /// Returns the error message of the `dial-stdio` process if it has failed.
-    async fn exit_reason(&self, process: Child) -> Option<String> {
-        let ended = timeout(CONNECTION_CHECK_TIMEOUT, process.wait_with_output()).await;
-        let reason = failure_message("docker", &ended.ok()?.ok()?)?;
+    async fn dial_stdio_error_message(&self, process: Child) -> Option<String> {
+        let ended = timeout(PING_OR_EXIT_TIMEOUT, process.wait_with_output()).await;
+        let reason = summarize_failure_stderr("docker", &ended.ok()?.ok()?)?;
         // The errors of `dial-stdio` are obscure and mention a "raw stream". Run `docker ps` to get
         // the familiar error message, which also suggests a fix.
         match output_with_timeout(
-            &mut self.command(&["ps", "--quiet"]),
+            &mut self.docker_command(&["ps", "--quiet"]),
             &[],
-            CONNECTION_CHECK_TIMEOUT,
+            PING_OR_EXIT_TIMEOUT,
         )
         .await
         {
-            Ok(Ok(output)) => failure_message("docker", &output).or(Some(reason)),
+            Ok(Ok(output)) => summarize_failure_stderr("docker", &output).or(Some(reason)),
             _ => Some(reason),
         }
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    fn docker_command(&self, arguments: &[&str]) -> Command {
         let mut command = piped_command(&self.program);
         command.args(arguments);
         command
     }
 }
 
-impl Connection {
+impl DialStdioConnection {
     async fn ping(&mut self) -> Option<()> {
         let ping = Request::get("/_ping").header(HOST, HOST_HEADER_VALUE);
         let ping = ping.body(Full::default()).ok()?;
@@ -171,7 +175,7 @@ impl Connection {
 
 impl PooledConnection {
     /// Returns the connection to the pool. The whole response must have been read.
-    pub(crate) fn release(self) {
+    pub(crate) fn return_to_pool(self) {
         let mut idle = lock(&self.owner.idle);
         if idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(*self.connection);

@@ -61,7 +61,7 @@ impl EngineEndpoint {
     /// Fails for any other scheme, a relative socket path, a missing host, a path after the port,
     /// or a port outside 1 to 65535.
     pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
-        Self::with_encryption(text, &Encryption::None)
+        Self::parse_with_encryption(text, &Encryption::None)
     }
 
     /// Like [`Self::parse`], but applies `encryption` to `tcp://` and `https://` URLs. With
@@ -69,7 +69,10 @@ impl EngineEndpoint {
     ///
     /// # Errors
     /// Fails in the same cases as [`EngineEndpoint::parse`].
-    pub fn with_encryption(text: &str, encryption: &Encryption) -> Result<Self, InvalidEndpoint> {
+    pub fn parse_with_encryption(
+        text: &str,
+        encryption: &Encryption,
+    ) -> Result<Self, InvalidEndpoint> {
         let fail = |reason| InvalidEndpoint {
             value: without_credentials(text),
             reason,
@@ -90,7 +93,7 @@ impl EngineEndpoint {
                     Encryption::None => TCP_PORT_DEFAULT,
                     Encryption::Tls { .. } => TLS_PORT_DEFAULT,
                 };
-                let (host, port) = host_and_port(rest, default).map_err(fail)?;
+                let (host, port) = parse_host_and_port(rest, default).map_err(fail)?;
                 Ok(Self::Tcp {
                     host: host.to_owned(),
                     port,
@@ -112,7 +115,7 @@ impl EngineEndpoint {
     }
 }
 
-fn host_and_port(text: &str, default: u16) -> Result<(&str, u16), &'static str> {
+fn parse_host_and_port(text: &str, default: u16) -> Result<(&str, u16), &'static str> {
     let text = text.strip_suffix('/').unwrap_or(text);
     if text.contains(['/', '?', '#', '@']) || text.contains(char::is_whitespace) {
         return Err("only host and port may follow the scheme");
@@ -207,7 +210,7 @@ mod tests {
             ("https://a:1", &tls, "https://a:1", Some("/certificates")),
             ("tcp://a", &tls, "https://a:2376", Some("/certificates")),
         ] {
-            let endpoint = EngineEndpoint::with_encryption(url, given).unwrap();
+            let endpoint = EngineEndpoint::parse_with_encryption(url, given).unwrap();
             assert_eq!(endpoint.to_string(), printed, "{url}");
             let wanted = Encryption::Tls {
                 certificates: certificates.map(Into::into),
@@ -218,7 +221,7 @@ mod tests {
             );
         }
         for (url, printed) in [("http://a", "tcp://a:2375"), ("unix:///a", "unix:///a")] {
-            let endpoint = EngineEndpoint::with_encryption(url, &tls).unwrap();
+            let endpoint = EngineEndpoint::parse_with_encryption(url, &tls).unwrap();
             assert_eq!(endpoint.to_string(), printed);
         }
     }

@@ -32,7 +32,7 @@ pub enum EngineError {
     #[error("{0}")]
     CommandLine(String),
     /// The daemon responded with 404: the requested object does not exist.
-    #[error("it answered {path} with 404 Not Found: {}", first_line(.message))]
+    #[error("it answered {path} with 404 Not Found: {}", truncated_first_line(.message))]
     NotFound {
         /// Path of the request.
         path: String,
@@ -43,7 +43,7 @@ pub enum EngineError {
     #[error("{0}")]
     Import(String),
     /// The daemon responded with an error status other than 404.
-    #[error("it answered {path} with {status}: {}", first_line(.message))]
+    #[error("it answered {path} with {status}: {}", truncated_first_line(.message))]
     Status {
         /// Path of the request.
         path: String,
@@ -65,7 +65,7 @@ pub enum EngineError {
 
 /// Returns the start of an error message's first line. The full message may be a whole HTML page
 /// from a Docker socket proxy.
-fn first_line(message: &str) -> String {
+fn truncated_first_line(message: &str) -> String {
     let line = message.lines().next().unwrap_or_default();
     line.chars()
         .filter(|char| !char.is_control())
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn messages_become_one_short_line() {
-        assert_eq!(first_line("<html>\nno</html>"), "<html>");
-        assert_eq!(first_line(&"x".repeat(900)).len(), 200);
+        assert_eq!(truncated_first_line("<html>\nno</html>"), "<html>");
+        assert_eq!(truncated_first_line(&"x".repeat(900)).len(), 200);
     }
 }

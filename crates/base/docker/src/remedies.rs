@@ -80,7 +80,7 @@ impl EngineEndpoint {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SocketPathState {
     /// A socket without a listener.
-    Closed,
+    NoListener,
     /// The path is not a socket. It may be a mount of `/dev/null`, or the directory that Docker
     /// creates when the source of a bind mount is missing.
     OtherFile,
@@ -91,7 +91,7 @@ enum SocketPathState {
 impl SocketPathState {
     fn classify(socket: &Path) -> Self {
         match fs::metadata(socket) {
-            Ok(file) if file.file_type().is_socket() => Self::Closed,
+            Ok(file) if file.file_type().is_socket() => Self::NoListener,
             Ok(_) => Self::OtherFile,
             Err(_) if socket.parent().is_some_and(Path::exists) => Self::Missing,
             Err(_) => Self::MissingDirectory,
@@ -154,8 +154,8 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
         ));
     }
     // Never suggest joining root's group, which would grant much more than socket access.
-    let group = account_name("/etc/group", gid).filter(|_| gid != 0);
-    let (Some(user), Some(group)) = (account_name("/etc/passwd", uid), group) else {
+    let group = quoted_user_or_group_name("/etc/group", gid).filter(|_| gid != 0);
+    let (Some(user), Some(group)) = (quoted_user_or_group_name("/etc/passwd", uid), group) else {
         return problem.fix(format!(
             "run the agent as root, or in the socket's group {gid}"
         ));
@@ -173,7 +173,7 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
 }
 
 /// Looks up a UID in `/etc/passwd` or a GID in `/etc/group`, and returns the shell-quoted name.
-fn account_name(file: &str, number: u32) -> Option<String> {
+fn quoted_user_or_group_name(file: &str, number: u32) -> Option<String> {
     fs::read_to_string(file).ok()?.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
@@ -205,7 +205,7 @@ mod tests {
         let socket = Path::new("/run/engine/docker.sock");
         for is_in_container in [false, true] {
             for found in [
-                SocketPathState::Closed,
+                SocketPathState::NoListener,
                 SocketPathState::Missing,
                 SocketPathState::MissingDirectory,
             ] {
@@ -246,7 +246,7 @@ mod tests {
         let at = |name| directory.path().join(name);
         drop(UnixListener::bind(at("closed")).unwrap());
         for (path, expected) in [
-            (at("closed"), SocketPathState::Closed),
+            (at("closed"), SocketPathState::NoListener),
             (at("none"), SocketPathState::Missing),
             (at("none/none"), SocketPathState::MissingDirectory),
             (at(""), SocketPathState::OtherFile),

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::{command_line::PooledConnection, error::EngineError};
 
 /// Maximum length of a Docker daemon's name and version, in characters.
-const SERVER_HEADER_CHARS_MAX: usize = 64;
+const DAEMON_NAME_CHARS_MAX: usize = 64;
 /// Maximum size of an error's body that is read.
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 
@@ -23,7 +23,7 @@ pub(crate) struct Response {
     pub(crate) timeout: Duration,
     /// The pooled `docker` CLI connection, which returns to the pool once the body is read; `None`
     /// for a direct socket.
-    pub(crate) lease: Option<PooledConnection>,
+    pub(crate) pooled_connection: Option<PooledConnection>,
 }
 
 impl Response {
@@ -31,14 +31,14 @@ impl Response {
     pub(crate) fn api_version(&self) -> Option<String> {
         let named = self.head.headers.get("api-version")?;
         let named = named.to_str().ok()?.trim();
-        is_version(named).then(|| named.to_owned())
+        is_major_minor_version(named).then(|| named.to_owned())
     }
 
     /// Name and version of the daemon, such as `Docker 20.10.24`, if it reports them.
     pub(crate) fn daemon_name_and_version(&self) -> Option<String> {
         let named = self.head.headers.get(SERVER)?.to_str().ok()?;
         let named = named.split_whitespace().next()?;
-        let named: String = named.chars().take(SERVER_HEADER_CHARS_MAX).collect();
+        let named: String = named.chars().take(DAEMON_NAME_CHARS_MAX).collect();
         Some(named.replacen('/', " ", 1))
     }
 
@@ -66,8 +66,8 @@ impl Response {
     }
 
     /// Returns the next chunk of the body, without a timeout; `None` at the end. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.body.next().await?)
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, EngineError> {
+        Ok(self.body.next_chunk().await?)
     }
 
     pub(crate) async fn read_body(self, bytes_max: usize) -> Result<Bytes, EngineError> {
@@ -77,8 +77,8 @@ impl Response {
             BodyError::TooLong(bytes_max) => EngineError::TooLong(bytes_max),
             BodyError::IdleTimeout(limit) => EngineError::Timeout(limit),
         })?;
-        if let Some(lease) = self.lease {
-            lease.release();
+        if let Some(lease) = self.pooled_connection {
+            lease.return_to_pool();
         }
         Ok(whole)
     }
@@ -86,7 +86,7 @@ impl Response {
 
 /// Whether a text has the form `MAJOR.MINOR`, with digits only, and is therefore safe to use in a
 /// request path.
-fn is_version(text: &str) -> bool {
+fn is_major_minor_version(text: &str) -> bool {
     let number =
         |part: &str| (1..=4).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());
     text.split_once('.')
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn only_valid_versions_are_used_in_paths() {
         for version in ["1.24", "1.41", "1.5", "2.0"] {
-            assert!(is_version(version), "{version}");
+            assert!(is_major_minor_version(version), "{version}");
         }
         for version in [
             "",
@@ -122,7 +122,7 @@ mod tests {
             "99999.1",
             "1.2.3",
         ] {
-            assert!(!is_version(version), "{version}");
+            assert!(!is_major_minor_version(version), "{version}");
         }
     }
 

@@ -13,7 +13,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use net::{
     client_cert,
     pem::{self, PemError},
-    trusted_certs::{self, NameCheck},
+    trusted_certs::{self, ServerNameCheck},
 };
 use sys::files::user_file;
 
@@ -42,7 +42,8 @@ pub(crate) async fn connect_tls(
 }
 
 fn load_client_config(directory: Option<&Path>) -> Result<ClientConfig, String> {
-    let trust = |certificates| trusted_certs::client_config(certificates, NameCheck::Alternative);
+    let trust =
+        |certificates| trusted_certs::client_config(certificates, ServerNameCheck::Alternative);
     let Some(directory) = directory else {
         let system = trusted_certs::load_system_roots().map_err(|error| error.to_string())?;
         return Ok(trust(system)?.with_no_client_auth());

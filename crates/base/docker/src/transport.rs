@@ -70,7 +70,7 @@ impl Transport {
                 head,
                 body,
                 timeout,
-                lease,
+                pooled_connection: lease,
             })
         };
         Box::pin(async move {

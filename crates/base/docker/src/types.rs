@@ -24,7 +24,7 @@ mod tests;
 mod volume;
 
 pub(crate) use self::{
-    container::IdResponse, event::parse_event, log::demultiplex_log, volume::Volumes,
+    container::IdResponse, event::parse_event, log::demultiplex_log, volume::VolumeListResponse,
 };
 pub use self::{
     container::{
@@ -36,8 +36,8 @@ pub use self::{
     exec::ExecCommand,
     host_address::{HostAddress, without_brackets},
     image::Image,
-    info::{DaemonInfo, EngineKind},
-    inspection::{ContainerDetails, EngineHealth, PortBinding},
+    info::{DaemonInfo, DaemonVariant},
+    inspection::{ContainerDetails, DockerHealthResult, PortBinding},
     last_run::{LastRun, RunTracker},
     mount::{ContainerMount, is_anonymous_volume, is_for_logs_or_sockets, is_scratch_path},
     network::{IpamPool, Network},

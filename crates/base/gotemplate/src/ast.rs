@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::literal::Number;
+use crate::literal::NumberLiteral;
 
 /// Byte range in the source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub(crate) enum Expression {
     Dot,
     Nil,
     Bool(bool),
-    Number(Number),
+    Number(NumberLiteral),
     String(Arc<str>),
     /// A field chain on the dot, such as `.A.B`; the list is never empty.
     Field(Vec<String>),

@@ -39,7 +39,7 @@ pub(crate) fn arity(name: &str) -> Option<(usize, bool)> {
 }
 
 /// Calls a function other than `and` and `or`. The number of arguments must match its arity.
-pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, BuiltinError> {
+pub(crate) fn call_builtin(name: &str, arguments: &[Value]) -> Result<Value, BuiltinError> {
     let (first, others) = arguments.split_first().unwrap_or((&Value::Nil, &[]));
     let second = others.first().unwrap_or(&Value::Nil);
     Ok(match name {
@@ -58,7 +58,7 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, BuiltinErro
         "urlquery" => escape_arguments(arguments, escape::escape_url_query)?,
         "index" => builtin_index(first, others)?,
         "len" => builtin_len(first)?,
-        "not" => (!first.is_true()).into(),
+        "not" => (!first.is_truthy()).into(),
         "print" => capture_output(|output| printf::print(arguments, output))?,
         "println" => capture_output(|output| printf::println(arguments, output))?,
         "printf" => {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     fn call(name: &str, arguments: &[Value]) -> Result<String, BuiltinError> {
-        super::call(name, arguments).map(|value| value.to_string())
+        call_builtin(name, arguments).map(|value| value.to_string())
     }
 
     #[test]

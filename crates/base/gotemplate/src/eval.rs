@@ -7,7 +7,7 @@ use crate::builtins::{self, BuiltinError};
 use crate::error::ExecLimit;
 use crate::exec::{ExecResult, Executor};
 use crate::function::ParameterType;
-use crate::literal::Number;
+use crate::literal::NumberLiteral;
 use crate::value::Value;
 
 /// Arguments of a function, method or field: operands, and the value of the pipeline's previous
@@ -158,9 +158,9 @@ impl<'t> Executor<'t, '_> {
         }
         arguments.extend(given.last.cloned());
         let called = match receiver {
-            Value::Object(object) => object.call(name, &arguments),
-            Value::Time(time) => time.call(name, &arguments),
-            Value::Duration(duration) => duration.call(name, &arguments),
+            Value::Object(object) => object.call_method(name, &arguments),
+            Value::Time(time) => time.call_method(name, &arguments),
+            Value::Duration(duration) => duration.call_method(name, &arguments),
             Value::Named(named) if name == "String" && arguments.is_empty() => {
                 Some(Ok(named.name.into()))
             }
@@ -230,7 +230,7 @@ impl<'t> Executor<'t, '_> {
         }
         let result = match custom {
             Some(function) => (function.closure)(&arguments).map_err(BuiltinError::Message),
-            None => builtins::call(name, &arguments),
+            None => builtins::call_builtin(name, &arguments),
         };
         match result {
             Ok(value) => self.count_result_against_limits(value, given.span),
@@ -252,7 +252,7 @@ impl<'t> Executor<'t, '_> {
         let mut value = Value::Nil;
         for operand in given.operands {
             value = self.eval_argument(dot, operand, ParameterType::Any)?;
-            if value.is_true() == short_circuits_on {
+            if value.is_truthy() == short_circuits_on {
                 return Ok(value);
             }
         }
@@ -273,7 +273,11 @@ impl<'t> Executor<'t, '_> {
             arguments.push(self.eval_argument(dot, operand, parameter(position))?);
         }
         if let Some(last) = given.last {
-            arguments.push(self.check_type(last.clone(), parameter(given.operands.len()), span)?);
+            arguments.push(self.check_argument_type(
+                last.clone(),
+                parameter(given.operands.len()),
+                span,
+            )?);
         }
         Ok(arguments)
     }
@@ -308,7 +312,7 @@ impl<'t> Executor<'t, '_> {
             (Expression::Bool(_) | Expression::String(_) | Expression::Number(_), _) => None,
             _ => {
                 let value = self.eval_operand(dot, operand, CallArguments::empty(span))?;
-                return self.check_type(value, parameter, span);
+                return self.check_argument_type(value, parameter, span);
             }
         };
         value.ok_or_else(|| {
@@ -325,13 +329,13 @@ impl<'t> Executor<'t, '_> {
 
     /// Checks that `value` has the parameter's type. The length of a string counts against the step
     /// limit, since the function will read it.
-    fn check_type(
+    fn check_argument_type(
         &mut self,
         value: Value,
         parameter: ParameterType,
         span: Span,
     ) -> ExecResult<Value> {
-        self.count_step(span, text_bytes(&value))?;
+        self.count_step(span, string_byte_len(&value))?;
         if parameter.accepts(&value) {
             return Ok(value);
         }
@@ -349,7 +353,7 @@ impl<'t> Executor<'t, '_> {
     /// Charges a call's resulting text against the step and size limits, so that no loop can
     /// produce unlimited text.
     fn count_result_against_limits(&mut self, value: Value, span: Span) -> ExecResult<Value> {
-        let bytes = text_bytes(&value);
+        let bytes = string_byte_len(&value);
         if bytes > OUTPUT_BYTES_MAX {
             return Err(self.limit_error(span, ExecLimit::Output));
         }
@@ -358,12 +362,12 @@ impl<'t> Executor<'t, '_> {
     }
 }
 
-fn text_bytes(value: &Value) -> usize {
+fn string_byte_len(value: &Value) -> usize {
     value.as_str().map_or(0, str::len)
 }
 
 /// Converts a numeric literal to its default type, where no particular type is required.
-fn literal_to_default_type(number: Number) -> Value {
+fn literal_to_default_type(number: NumberLiteral) -> Value {
     match number.integer {
         Some(integer) if !number.written_as_float => Value::Int(integer),
         _ => Value::Float(number.float),

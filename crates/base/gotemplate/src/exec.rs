@@ -13,7 +13,7 @@ use crate::value::Value;
 use crate::{EXEC_STEPS_MAX, NESTING_DEPTH_MAX, OUTPUT_BYTES_MAX, Template};
 
 /// Number of bytes of text that count as one step towards the execution limit.
-const BYTES_PER_STEP: usize = 16;
+const TEXT_BYTES_PER_STEP: usize = 16;
 
 pub(crate) type ExecResult<T> = Result<T, ExecError>;
 
@@ -27,7 +27,7 @@ pub(crate) fn execute(
     let mut executor = Executor {
         template,
         functions,
-        executing: &template.name,
+        current_template: &template.name,
         variables: vec![("$", data.clone())],
         output: BoundedOutput::new(OUTPUT_BYTES_MAX),
         steps: 0,
@@ -43,7 +43,7 @@ pub(crate) struct Executor<'t, 'f> {
     template: &'t Template,
     pub(crate) functions: &'f Functions<'f>,
     /// Name of the template being executed, for error messages.
-    executing: &'t str,
+    current_template: &'t str,
     /// Variables in scope, including their dollar sign, innermost last.
     variables: Vec<(&'t str, Value)>,
     output: BoundedOutput,
@@ -81,7 +81,7 @@ impl<'t> Executor<'t, '_> {
         let start = span.start as usize;
         let line_start = source[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let (line, column) = (line_of(source, span.start), start - line_start);
-        let (name, executing) = (&self.template.name, self.executing);
+        let (name, executing) = (&self.template.name, self.current_template);
         let context = shorten_for_error(self.source_text(span));
         format!("{name}:{line}:{column}: executing {executing:?} at <{context}>")
     }
@@ -90,10 +90,10 @@ impl<'t> Executor<'t, '_> {
         &self.template.source[span.start as usize..span.end as usize]
     }
 
-    /// Counts one execution step, plus one for every [`BYTES_PER_STEP`] of the `bytes` of text that
-    /// it handles. Fails if the step limit is exceeded.
+    /// Counts one execution step, plus one for every [`TEXT_BYTES_PER_STEP`] of the `bytes` of text
+    /// that it handles. Fails if the step limit is exceeded.
     pub(crate) fn count_step(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
-        self.steps += 1 + (bytes / BYTES_PER_STEP) as u64;
+        self.steps += 1 + (bytes / TEXT_BYTES_PER_STEP) as u64;
         if self.steps > EXEC_STEPS_MAX {
             Err(self.limit_error(span, ExecLimit::Steps))
         } else {
@@ -132,7 +132,7 @@ impl<'t> Executor<'t, '_> {
     ) -> ExecResult<()> {
         for name in &pipeline.variables {
             if pipeline.assigns {
-                self.assign(name, value.clone(), pipeline.span)?;
+                self.assign_variable(name, value.clone(), pipeline.span)?;
             } else {
                 self.variables.push((name, value.clone()));
             }
@@ -140,7 +140,7 @@ impl<'t> Executor<'t, '_> {
         Ok(())
     }
 
-    fn assign(&mut self, name: &str, value: Value, span: Span) -> ExecResult<()> {
+    fn assign_variable(&mut self, name: &str, value: Value, span: Span) -> ExecResult<()> {
         match self
             .variables
             .iter_mut()
@@ -215,7 +215,7 @@ impl<'t> Executor<'t, '_> {
         for branch in &condition.branches {
             span = branch.pipeline.span;
             let value = self.eval_pipeline(dot, &branch.pipeline)?;
-            if value.is_true() {
+            if value.is_truthy() {
                 let dot = if branch.sets_dot { value } else { dot.clone() };
                 chosen = (&branch.body, dot);
                 break;
@@ -292,7 +292,7 @@ impl<'t> Executor<'t, '_> {
             [first, second, ..] => [key.map(|key| (first, key)), Some((second, element.clone()))],
         };
         for (name, value) in bindings.into_iter().flatten() {
-            self.assign(name, value, pipeline.span)?;
+            self.assign_variable(name, value, pipeline.span)?;
         }
         let flow = self.run_nested(pipeline.span, |executor| {
             executor.exec_list(element, &range.body)
@@ -312,10 +312,10 @@ impl<'t> Executor<'t, '_> {
         };
         self.count_step(call.span, 0)?;
         let variables = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
-        let caller = std::mem::replace(&mut self.executing, name);
+        let caller = std::mem::replace(&mut self.current_template, name);
         let flow = self.run_nested(call.span, |executor| executor.exec_list(&dot, list));
         self.variables = variables;
-        self.executing = caller;
+        self.current_template = caller;
         flow.map(|_| ())
     }
 }

@@ -27,7 +27,7 @@ impl FormatSpec {
         }
     }
 
-    pub(crate) fn write(&self, value: &Value, output: &mut BoundedOutput) {
+    pub(crate) fn write_value(&self, value: &Value, output: &mut BoundedOutput) {
         if output.overflowed() {
             return;
         }
@@ -41,10 +41,10 @@ impl FormatSpec {
             return;
         }
         match value {
-            Value::Nil if self.verb == 'v' => self.pad("<nil>", output),
+            Value::Nil if self.verb == 'v' => self.write_padded("<nil>", output),
             Value::Nil => self.write_bad_verb(value, output),
             Value::Bool(truth) if matches!(self.verb, 't' | 'v') => {
-                self.pad(if *truth { "true" } else { "false" }, output);
+                self.write_padded(if *truth { "true" } else { "false" }, output);
             }
             Value::Bool(_) => self.write_bad_verb(value, output),
             Value::Int(number) | Value::Int64(number) => self.write_integer(*number, value, output),
@@ -57,13 +57,15 @@ impl FormatSpec {
                     if index > 0 {
                         output.push(' ');
                     }
-                    self.write(&key.as_str().into(), output);
+                    self.write_value(&key.as_str().into(), output);
                     output.push(':');
-                    self.write(value, output);
+                    self.write_value(value, output);
                 }
                 output.push(']');
             }
-            Value::Object(object) => self.write_string(&object.print(), value, self.verb, output),
+            Value::Object(object) => {
+                self.write_string(&object.to_go_string(), value, self.verb, output);
+            }
             Value::Time(time) => self.write_string(&time.to_string(), value, self.verb, output),
             Value::Duration(duration) => {
                 self.write_enum_value(&duration.to_string(), duration.nanoseconds(), value, output);
@@ -81,7 +83,7 @@ impl FormatSpec {
             if index > 0 {
                 output.push(' ');
             }
-            self.write(item, output);
+            self.write_value(item, output);
         }
         output.push(']');
     }
@@ -97,19 +99,19 @@ impl FormatSpec {
 
     fn write_bad_verb(&self, value: &Value, output: &mut BoundedOutput) {
         output.push_str(&format!("%!{}(", self.verb));
-        write_with_type(value, output);
+        write_type_and_value(value, output);
         output.push(')');
     }
 
-    fn pad(&self, text: &str, output: &mut BoundedOutput) {
-        self.pad_with(
+    fn write_padded(&self, text: &str, output: &mut BoundedOutput) {
+        self.write_padded_with(
             text,
             if self.zero && !self.minus { '0' } else { ' ' },
             output,
         );
     }
 
-    fn pad_with(&self, text: &str, filler: char, output: &mut BoundedOutput) {
+    fn write_padded_with(&self, text: &str, filler: char, output: &mut BoundedOutput) {
         let missing = self
             .width
             .map_or(0, |width| width.saturating_sub(text.chars().count()));
@@ -138,17 +140,20 @@ impl FormatSpec {
             'O' => (format!("{magnitude:o}"), "0o"),
             'x' => (format!("{magnitude:x}"), if self.sharp { "0x" } else { "" }),
             'X' => (format!("{magnitude:X}"), if self.sharp { "0X" } else { "" }),
-            'c' => return self.pad(char_or_replacement(number).encode_utf8(&mut [0; 4]), output),
+            'c' => {
+                return self
+                    .write_padded(char_or_replacement(number).encode_utf8(&mut [0; 4]), output);
+            }
             'q' => {
                 let character = String::from(char_or_replacement(number));
-                return self.pad(&escape::quote(&character, '\'', self.plus), output);
+                return self.write_padded(&escape::quote(&character, '\'', self.plus), output);
             }
             'U' => return self.write_code_point(number, output),
             _ => return self.write_bad_verb(value, output),
         };
         let sign = self.sign_prefix(number < 0);
         let digits_min = match (self.precision, self.width) {
-            (Some(0), _) if number == 0 => return self.pad_with("", ' ', output),
+            (Some(0), _) if number == 0 => return self.write_padded_with("", ' ', output),
             (Some(precision), _) => precision,
             (None, Some(width)) if self.zero && !self.minus => width.saturating_sub(sign.len()),
             _ => 0,
@@ -156,7 +161,7 @@ impl FormatSpec {
         let zeros = digits_min.saturating_sub(digits.len());
         // This allocation is bounded, because widths and precisions are limited.
         let text = format!("{sign}{prefix}{}{digits}", "0".repeat(zeros));
-        self.pad_with(&text, ' ', output);
+        self.write_padded_with(&text, ' ', output);
     }
 
     fn sign_prefix(&self, negative: bool) -> &'static str {
@@ -176,7 +181,7 @@ impl FormatSpec {
         if self.sharp && escape::is_printable(c) {
             text.push_str(&format!(" '{c}'"));
         }
-        self.pad_with(&text, ' ', output);
+        self.write_padded_with(&text, ' ', output);
     }
 
     fn write_float(&self, number: f64, value: &Value, output: &mut BoundedOutput) {
@@ -206,7 +211,7 @@ impl FormatSpec {
                 output.repeat('0', width.saturating_sub(sign.len() + text.len()));
                 output.push_str(&text);
             }
-            _ => self.pad_with(&format!("{sign}{text}"), ' ', output),
+            _ => self.write_padded_with(&format!("{sign}{text}"), ' ', output),
         }
     }
 
@@ -219,16 +224,16 @@ impl FormatSpec {
             None => text,
         };
         match verb {
-            'v' | 's' => self.pad(cut, output),
+            'v' | 's' => self.write_padded(cut, output),
             'q' if self.sharp
                 && !cut
                     .chars()
                     .any(|c| c == '`' || (c.is_control() && c != '\t')) =>
             {
-                self.pad(&format!("`{cut}`"), output);
+                self.write_padded(&format!("`{cut}`"), output);
             }
-            'q' => self.pad(&escape::quote(cut, '"', self.plus), output),
-            'x' | 'X' => self.pad(&self.encode_hex(text), output),
+            'q' => self.write_padded(&escape::quote(cut, '"', self.plus), output),
+            'x' | 'X' => self.write_padded(&self.encode_hex(text), output),
             _ => self.write_bad_verb(value, output),
         }
     }
@@ -261,12 +266,12 @@ impl FormatSpec {
 }
 
 /// Writes `type=value`, as Go does in its output for a bad verb and for extra arguments.
-pub(crate) fn write_with_type(value: &Value, output: &mut BoundedOutput) {
+pub(crate) fn write_type_and_value(value: &Value, output: &mut BoundedOutput) {
     if !matches!(value, Value::Nil) {
         output.push_str(&value.type_name());
         output.push('=');
     }
-    FormatSpec::for_verb('v').write(value, output);
+    FormatSpec::for_verb('v').write_value(value, output);
 }
 
 fn char_or_replacement(number: i64) -> char {

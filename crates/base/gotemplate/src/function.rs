@@ -64,7 +64,7 @@ impl<'a> Functions<'a> {
     /// of the declared type. If it returns an error, the error is reported with the call's position
     /// in the template.
     #[must_use]
-    pub fn with(
+    pub fn with_function(
         mut self,
         name: impl Into<String>,
         parameters: &[ParameterType],

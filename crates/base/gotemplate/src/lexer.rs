@@ -21,7 +21,7 @@ pub(crate) enum TokenKind {
     Declare,
     Comma,
     /// A printable character that has no meaning in the language.
-    Sign,
+    UnknownChar,
     Dot,
     /// A field such as `.Name`, including the dot.
     Field,
@@ -135,7 +135,7 @@ impl Lexer<'_> {
         Some(next)
     }
 
-    fn accept(&mut self, allowed: &str) -> bool {
+    fn accept_one_of(&mut self, allowed: &str) -> bool {
         let is_accepted = self.peek().is_some_and(|c| allowed.contains(c));
         if is_accepted {
             self.position += 1;
@@ -143,8 +143,8 @@ impl Lexer<'_> {
         is_accepted
     }
 
-    fn accept_run(&mut self, allowed: &str) {
-        while self.accept(allowed) {}
+    fn accept_while_one_of(&mut self, allowed: &str) {
+        while self.accept_one_of(allowed) {}
     }
 
     /// Reads literal text and the actions within it.
@@ -159,7 +159,7 @@ impl Lexer<'_> {
             };
             let delim = self.position + offset;
             let mut text_end = delim;
-            if has_left_trim(&self.bytes[delim + LEFT_DELIMITER.len()..]) {
+            if starts_with_trim_marker(&self.bytes[delim + LEFT_DELIMITER.len()..]) {
                 while text_end > self.start && is_space(self.bytes[text_end - 1]) {
                     text_end -= 1;
                 }
@@ -176,7 +176,7 @@ impl Lexer<'_> {
 
     fn lex_left_delimiter(&mut self) -> LexResult {
         self.position += LEFT_DELIMITER.len();
-        let marker = if has_left_trim(self.rest()) {
+        let marker = if starts_with_trim_marker(self.rest()) {
             TRIM_MARKER_BYTES
         } else {
             0
@@ -202,13 +202,13 @@ impl Lexer<'_> {
             return Err("comment ends before closing delimiter".to_owned());
         };
         self.position += RIGHT_DELIMITER.len() + if trim { TRIM_MARKER_BYTES } else { 0 };
-        self.resume_text(trim);
+        self.resume_literal_text(trim);
         Ok(())
     }
 
     /// Resumes lexing literal text after a closing delimiter. If `trim` is set, leading white space
     /// is skipped.
-    fn resume_text(&mut self, trim: bool) {
+    fn resume_literal_text(&mut self, trim: bool) {
         if trim {
             self.skip_space();
         }
@@ -216,7 +216,7 @@ impl Lexer<'_> {
     }
 
     fn skip_space(&mut self) {
-        self.accept_run(" \t\r\n");
+        self.accept_while_one_of(" \t\r\n");
     }
 
     /// Reads the inside of an action, including its closing delimiter.
@@ -232,7 +232,7 @@ impl Lexer<'_> {
                 }
                 self.position += RIGHT_DELIMITER.len();
                 self.emit(TokenKind::RightDelim);
-                self.resume_text(trim);
+                self.resume_literal_text(trim);
                 return Ok(());
             }
             self.lex_action_token()?;
@@ -280,7 +280,7 @@ impl Lexer<'_> {
                 self.emit(TokenKind::RightParen);
             }
             c if is_alphanumeric(c) => self.lex_identifier()?,
-            ' '..='~' => self.emit(TokenKind::Sign),
+            ' '..='~' => self.emit(TokenKind::UnknownChar),
             c => return Err(format!("unrecognized character in action: {c:?}")),
         }
         Ok(())
@@ -315,7 +315,7 @@ impl Lexer<'_> {
     }
 
     fn lex_field_or_variable(&mut self, kind: TokenKind) -> LexResult {
-        if self.at_terminator() {
+        if self.at_word_boundary() {
             self.emit(if kind == TokenKind::Field {
                 TokenKind::Dot
             } else {
@@ -333,7 +333,7 @@ impl Lexer<'_> {
             self.next();
         }
         match self.peek() {
-            Some(bad) if !self.at_terminator() => Err(format!("bad character {bad:?}")),
+            Some(bad) if !self.at_word_boundary() => Err(format!("bad character {bad:?}")),
             _ => Ok(()),
         }
     }
@@ -361,31 +361,31 @@ impl Lexer<'_> {
     /// Reads the characters of a number. The parser checks whether it is valid.
     fn lex_number(&mut self) -> LexResult {
         self.position = self.start;
-        self.accept("+-");
+        self.accept_one_of("+-");
         let mut digits = "0123456789_";
-        if self.accept("0") {
-            if self.accept("xX") {
+        if self.accept_one_of("0") {
+            if self.accept_one_of("xX") {
                 digits = "0123456789abcdefABCDEF_";
-            } else if self.accept("oO") {
+            } else if self.accept_one_of("oO") {
                 digits = "01234567_";
-            } else if self.accept("bB") {
+            } else if self.accept_one_of("bB") {
                 digits = "01_";
             }
         }
-        self.accept_run(digits);
-        if self.accept(".") {
-            self.accept_run(digits);
+        self.accept_while_one_of(digits);
+        if self.accept_one_of(".") {
+            self.accept_while_one_of(digits);
         }
         let exponent = match digits.len() {
             11 => "eE",
             23 => "pP",
             _ => "",
         };
-        if self.accept(exponent) {
-            self.accept("+-");
-            self.accept_run("0123456789_");
+        if self.accept_one_of(exponent) {
+            self.accept_one_of("+-");
+            self.accept_while_one_of("0123456789_");
         }
-        self.accept("i");
+        self.accept_one_of("i");
         if self.peek().is_some_and(is_alphanumeric) {
             self.next();
             let text = &self.source[self.start..self.position];
@@ -395,7 +395,7 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    fn at_terminator(&self) -> bool {
+    fn at_word_boundary(&self) -> bool {
         match self.rest().first() {
             None | Some(b' ' | b'\t' | b'\r' | b'\n' | b'.' | b',' | b'|' | b':' | b')' | b'(') => {
                 true
@@ -413,7 +413,7 @@ fn is_alphanumeric(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
-fn has_left_trim(rest: &[u8]) -> bool {
+fn starts_with_trim_marker(rest: &[u8]) -> bool {
     matches!(rest, [b'-', space, ..] if is_space(*space))
 }
 

@@ -7,7 +7,7 @@
 /// A numeric literal. As in Go, it has no type until it is used, so it stores its value both as an
 /// integer and as a float.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Number {
+pub(crate) struct NumberLiteral {
     /// The value as an integer, if it is integral and fits.
     pub(crate) integer: Option<i64>,
     pub(crate) float: f64,
@@ -16,7 +16,7 @@ pub(crate) struct Number {
     pub(crate) written_as_float: bool,
 }
 
-impl From<i64> for Number {
+impl From<i64> for NumberLiteral {
     fn from(integer: i64) -> Self {
         Self {
             integer: Some(integer),
@@ -27,7 +27,7 @@ impl From<i64> for Number {
 }
 
 /// Parses a number token.
-pub(crate) fn parse_number(text: &str) -> Result<Number, String> {
+pub(crate) fn parse_number(text: &str) -> Result<NumberLiteral, String> {
     if text.ends_with('i') {
         return Err(format!("imaginary numbers are not supported: {text:?}"));
     }
@@ -71,7 +71,7 @@ pub fn split_radix(lower: &str) -> (&str, u32) {
     }
 }
 
-fn parse_float(text: &str, negative: bool, plain: &str) -> Result<Number, String> {
+fn parse_float(text: &str, negative: bool, plain: &str) -> Result<NumberLiteral, String> {
     let magnitude: f64 = plain
         .parse()
         .map_err(|_| format!("illegal number syntax: {text:?}"))?;
@@ -82,7 +82,7 @@ fn parse_float(text: &str, negative: bool, plain: &str) -> Result<Number, String
     // Check the range first, because the cast to `i64` would silently saturate at 2^63.
     let integral = float.trunc() == float && float.abs() < 9_223_372_036_854_775_808.0;
     let integer = integral.then_some(float as i64);
-    Ok(Number {
+    Ok(NumberLiteral {
         integer,
         float,
         written_as_float: true,
@@ -101,7 +101,7 @@ fn underscores_separate_digits(lower: &str) -> bool {
 }
 
 /// Parses a character constant with its quotes. Its value is its code point.
-pub(crate) fn parse_char_constant(text: &str) -> Result<Number, String> {
+pub(crate) fn parse_char_constant(text: &str) -> Result<NumberLiteral, String> {
     let malformed = || format!("malformed character constant: {text}");
     let body = text
         .get(1..text.len().saturating_sub(1))

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use crate::ast::{Branch, Condition, Node, NodeList, Pipeline, Range, Span, TemplateCall};
 use crate::error::ParseError;
 use crate::lexer::{Token, TokenKind, Tokens, tokenize};
-use crate::{NESTING_DEPTH_MAX, SOURCE_BYTES_MAX, literal};
+use crate::{NESTING_DEPTH_MAX, TEMPLATE_SOURCE_BYTES_MAX, literal};
 
 /// Maximum number of variables in scope. Each use of a variable searches them, so the limit bounds
 /// the parsing time.
@@ -22,11 +22,11 @@ pub(crate) fn parse(
     source: &str,
     functions: &[&str],
 ) -> Result<HashMap<String, NodeList>, ParseError> {
-    if source.len() > SOURCE_BYTES_MAX {
+    if source.len() > TEMPLATE_SOURCE_BYTES_MAX {
         return Err(ParseError::TooLarge {
             template: name.to_owned(),
             size_bytes: source.len(),
-            limit_bytes: SOURCE_BYTES_MAX,
+            limit_bytes: TEMPLATE_SOURCE_BYTES_MAX,
         });
     }
     let tokens = tokenize(source);
@@ -195,7 +195,7 @@ impl<'s> Parser<'s> {
             if self.parse_definition()? {
                 continue;
             }
-            match self.parse_item()? {
+            match self.parse_text_or_action()? {
                 NodeOrTerminator::Node(node) => list.push(node),
                 NodeOrTerminator::Terminator(terminator) => {
                     return Err(self.syntax_error(format!("unexpected {}", terminator.text())));
@@ -278,7 +278,7 @@ impl<'s> Parser<'s> {
         self.parse_nested(|parser| {
             let mut list = NodeList::new();
             while parser.peek_non_space().kind != TokenKind::Eof {
-                match parser.parse_item()? {
+                match parser.parse_text_or_action()? {
                     NodeOrTerminator::Node(node) => list.push(node),
                     NodeOrTerminator::Terminator(terminator) => return Ok((list, terminator)),
                 }
@@ -287,7 +287,7 @@ impl<'s> Parser<'s> {
         })
     }
 
-    fn parse_item(&mut self) -> ParseResult<NodeOrTerminator> {
+    fn parse_text_or_action(&mut self) -> ParseResult<NodeOrTerminator> {
         let token = self.next_non_space();
         match token.kind {
             TokenKind::Text => Ok(NodeOrTerminator::Node(Node::Text(Span {

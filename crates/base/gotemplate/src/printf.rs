@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::format::{FormatSpec, write_with_type};
+use crate::format::{FormatSpec, write_type_and_value};
 use crate::output::BoundedOutput;
 use crate::value::Value;
 
@@ -24,7 +24,7 @@ impl fmt::Display for Value {
 
 /// Formats `value` as `%v`.
 pub(crate) fn print_value(value: &Value, output: &mut BoundedOutput) {
-    FormatSpec::for_verb('v').write(value, output);
+    FormatSpec::for_verb('v').write_value(value, output);
 }
 
 /// `fmt.Sprint`: adds a space between two arguments if neither is a string.
@@ -57,8 +57,8 @@ pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut BoundedOutp
         format,
         position: 0,
         arguments,
-        next: 0,
-        reordered: false,
+        next_argument: 0,
+        uses_argument_indexes: false,
         good_index: true,
     };
     while let Some(percent) = format[printer.position..].find('%') {
@@ -78,10 +78,10 @@ struct PrintfState<'a> {
     position: usize,
     arguments: &'a [Value],
     /// Index of the next argument.
-    next: usize,
+    next_argument: usize,
     /// Whether any directive selected its argument by index, in which case leftover arguments are
     /// not an error.
-    reordered: bool,
+    uses_argument_indexes: bool,
     good_index: bool,
 }
 
@@ -162,9 +162,9 @@ impl PrintfState<'_> {
             output.push('%');
         } else if !self.good_index {
             output.push_str(&format!("%!{verb}(BADINDEX)"));
-        } else if let Some(argument) = self.arguments.get(self.next) {
-            self.next += 1;
-            spec.write(argument, output);
+        } else if let Some(argument) = self.arguments.get(self.next_argument) {
+            self.next_argument += 1;
+            spec.write_value(argument, output);
         } else {
             output.push_str(&format!("%!{verb}(MISSING)"));
         }
@@ -192,8 +192,8 @@ impl PrintfState<'_> {
 
     /// Takes a width or precision from the arguments.
     fn take_width_argument(&mut self) -> Option<i64> {
-        let argument = self.arguments.get(self.next)?;
-        self.next += 1;
+        let argument = self.arguments.get(self.next_argument)?;
+        self.next_argument += 1;
         argument
             .as_int()
             .filter(|number| number.unsigned_abs() <= WIDTH_OR_PRECISION_MAX as u64)
@@ -204,7 +204,7 @@ impl PrintfState<'_> {
         if self.peek() != Some(b'[') {
             return false;
         }
-        self.reordered = true;
+        self.uses_argument_indexes = true;
         let Some(length) = self.format[self.position..].find(']') else {
             self.position += 1;
             self.good_index = false;
@@ -213,22 +213,24 @@ impl PrintfState<'_> {
         let number = self.format[self.position + 1..self.position + length].parse::<usize>();
         self.position += length + 1;
         match number {
-            Ok(number) if (1..=self.arguments.len()).contains(&number) => self.next = number - 1,
+            Ok(number) if (1..=self.arguments.len()).contains(&number) => {
+                self.next_argument = number - 1;
+            }
             _ => self.good_index = false,
         }
         true
     }
 
     fn write_extra_arguments(&self, output: &mut BoundedOutput) {
-        if self.reordered || self.next >= self.arguments.len() {
+        if self.uses_argument_indexes || self.next_argument >= self.arguments.len() {
             return;
         }
         output.push_str("%!(EXTRA ");
-        for (index, argument) in self.arguments[self.next..].iter().enumerate() {
+        for (index, argument) in self.arguments[self.next_argument..].iter().enumerate() {
             if index > 0 {
                 output.push_str(", ");
             }
-            write_with_type(argument, output);
+            write_type_and_value(argument, output);
         }
         output.push(')');
     }

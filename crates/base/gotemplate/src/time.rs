@@ -65,12 +65,12 @@ impl Time {
         MONTH_NAMES[self.civil_datetime().month() as usize - 1]
     }
 
-    pub(crate) fn weekday(self) -> i64 {
+    pub(crate) fn weekday_from_sunday(self) -> i64 {
         i64::from(self.civil_datetime().weekday().to_sunday_zero_offset())
     }
 
     pub(crate) fn weekday_name(self) -> &'static str {
-        WEEKDAY_NAMES[self.weekday() as usize]
+        WEEKDAY_NAMES[self.weekday_from_sunday() as usize]
     }
 }
 
@@ -92,7 +92,7 @@ impl Duration {
     /// Returns the duration as a fractional number of units, where `unit` is in nanoseconds. As in
     /// Go, whole units and the remainder are converted separately, so that long durations lose no
     /// precision.
-    pub(crate) fn in_units(self, unit: i64) -> f64 {
+    pub(crate) fn as_fractional_units(self, unit: i64) -> f64 {
         (self.0 / unit) as f64 + (self.0 % unit) as f64 / unit as f64
     }
 

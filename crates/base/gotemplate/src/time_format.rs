@@ -84,7 +84,7 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
     let mut rest = layout;
     while let Some(first) = rest.chars().next() {
         if let Some((formatted, after)) =
-            format_element(time, rest).or_else(|| format_fraction(time, rest))
+            format_layout_element(time, rest).or_else(|| format_fractional_seconds(time, rest))
         {
             text.push_str(&formatted);
             rest = after;
@@ -97,7 +97,7 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
 }
 
 /// Returns the text for the element at the start of `layout`, and the layout after it.
-fn format_element(time: Time, layout: &str) -> Option<(String, &str)> {
+fn format_layout_element(time: Time, layout: &str) -> Option<(String, &str)> {
     let (name, show) = LAYOUT_ELEMENTS
         .iter()
         .find(|(name, _)| layout.starts_with(name))?;
@@ -109,10 +109,10 @@ fn format_element(time: Time, layout: &str) -> Option<(String, &str)> {
     Some((show(time), after))
 }
 
-/// Like [`format_element`], but for fractional seconds such as `.000` or `,999`. The run of zeros
-/// or nines must not be followed by another digit. With nines, trailing zeros are dropped from the
-/// output.
-fn format_fraction(time: Time, layout: &str) -> Option<(String, &str)> {
+/// Like [`format_layout_element`], but for fractional seconds such as `.000` or `,999`. The run of
+/// zeros or nines must not be followed by another digit. With nines, trailing zeros are dropped
+/// from the output.
+fn format_fractional_seconds(time: Time, layout: &str) -> Option<(String, &str)> {
     let digits = layout.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
     let after = digits.trim_start_matches(digit);

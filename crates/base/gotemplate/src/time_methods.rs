@@ -11,26 +11,31 @@ const GO_ZERO_TIME_UNIX_SECONDS: i128 = -62_135_596_800;
 
 impl Time {
     /// Calls a method of `time.Time`; `None` if it does not exist.
-    pub(crate) fn call(self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
+    pub(crate) fn call_method(
+        self,
+        method: &str,
+        arguments: &[Value],
+    ) -> Option<Result<Value, String>> {
         if let Some(value) = self.call_without_arguments(method) {
             return Some(expect_no_arguments(method, arguments).map(|()| value));
         }
         let order = || {
-            single_argument(method, arguments, as_time)
+            convert_single_argument(method, arguments, as_time)
                 .map(|other| self.timestamp.cmp(&other.timestamp))
         };
         let result = match method {
-            "Add" => single_argument(method, arguments, as_duration).and_then(|by| self.add(by)),
+            "Add" => convert_single_argument(method, arguments, as_duration)
+                .and_then(|by| self.add_duration(by)),
             "AddDate" => self.add_date(arguments),
             "After" => order().map(|order| order.is_gt().into()),
             "Before" => order().map(|order| order.is_lt().into()),
             "Compare" => order().map(|order| Value::Int(order as i64)),
             "Equal" => order().map(|order| order.is_eq().into()),
-            "Format" => single_argument(method, arguments, |value| {
+            "Format" => convert_single_argument(method, arguments, |value| {
                 value.as_str().map(ToOwned::to_owned).ok_or("string")
             })
             .map(|layout| time_format::format(self, &layout).into()),
-            "Sub" => single_argument(method, arguments, as_time).map(|other| {
+            "Sub" => convert_single_argument(method, arguments, as_time).map(|other| {
                 Value::Duration(Duration::from_nanos_saturating(
                     self.timestamp.as_nanosecond() - other.timestamp.as_nanosecond(),
                 ))
@@ -60,10 +65,14 @@ impl Time {
             "Second" => int(civil.second().into()),
             "Nanosecond" => int(civil.subsec_nanosecond().into()),
             "YearDay" => int(civil.date().day_of_year().into()),
-            "Weekday" => named("time.Weekday", self.weekday(), self.weekday_name()),
-            "Unix" => Some(Value::Int64(floor_to_unit(nanosecond, NANOS_PER_SECOND))),
-            "UnixMilli" => Some(Value::Int64(floor_to_unit(nanosecond, 1_000_000))),
-            "UnixMicro" => Some(Value::Int64(floor_to_unit(nanosecond, 1_000))),
+            "Weekday" => named(
+                "time.Weekday",
+                self.weekday_from_sunday(),
+                self.weekday_name(),
+            ),
+            "Unix" => Some(Value::Int64(whole_units_in(nanosecond, NANOS_PER_SECOND))),
+            "UnixMilli" => Some(Value::Int64(whole_units_in(nanosecond, 1_000_000))),
+            "UnixMicro" => Some(Value::Int64(whole_units_in(nanosecond, 1_000))),
             // Go's result is undefined if the time does not fit into an `i64` of nanoseconds. Here
             // it saturates.
             "UnixNano" => Some(Value::Int64(Duration::from_nanos_saturating(nanosecond).0)),
@@ -76,7 +85,7 @@ impl Time {
         }
     }
 
-    fn add(self, by: Duration) -> Result<Value, String> {
+    fn add_duration(self, by: Duration) -> Result<Value, String> {
         let timestamp = self
             .timestamp
             .checked_add(SignedDuration::from_nanos(by.0))
@@ -122,11 +131,15 @@ impl Time {
 
 impl Duration {
     /// Calls a method of `time.Duration`; `None` if it does not exist.
-    pub(crate) fn call(self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
+    pub(crate) fn call_method(
+        self,
+        method: &str,
+        arguments: &[Value],
+    ) -> Option<Result<Value, String>> {
         let value = match method {
-            "Hours" => Value::Float(self.in_units(3600 * NANOS_PER_SECOND)),
-            "Minutes" => Value::Float(self.in_units(60 * NANOS_PER_SECOND)),
-            "Seconds" => Value::Float(self.in_units(NANOS_PER_SECOND)),
+            "Hours" => Value::Float(self.as_fractional_units(3600 * NANOS_PER_SECOND)),
+            "Minutes" => Value::Float(self.as_fractional_units(60 * NANOS_PER_SECOND)),
+            "Seconds" => Value::Float(self.as_fractional_units(NANOS_PER_SECOND)),
             "Milliseconds" => Value::Int64(self.0 / 1_000_000),
             "Microseconds" => Value::Int64(self.0 / 1_000),
             "Nanoseconds" => Value::Int64(self.0),
@@ -134,15 +147,17 @@ impl Duration {
             "String" => self.to_string().into(),
             "Round" => {
                 return Some(
-                    single_argument(method, arguments, as_duration)
+                    convert_single_argument(method, arguments, as_duration)
                         .map(|to| Value::Duration(self.round(to))),
                 );
             }
             "Truncate" => {
-                return Some(single_argument(method, arguments, as_duration).map(|to| {
-                    let rest = if to.0 > 0 { self.0 % to.0 } else { 0 };
-                    Value::Duration(Self(self.0 - rest))
-                }));
+                return Some(
+                    convert_single_argument(method, arguments, as_duration).map(|to| {
+                        let rest = if to.0 > 0 { self.0 % to.0 } else { 0 };
+                        Value::Duration(Self(self.0 - rest))
+                    }),
+                );
             }
             _ => return None,
         };
@@ -150,7 +165,7 @@ impl Duration {
     }
 }
 
-fn floor_to_unit(nanosecond: i128, unit: i64) -> i64 {
+fn whole_units_in(nanosecond: i128, unit: i64) -> i64 {
     Duration::from_nanos_saturating(nanosecond.div_euclid(unit.into())).0
 }
 
@@ -164,7 +179,7 @@ fn expect_no_arguments(method: &str, arguments: &[Value]) -> Result<(), String> 
 
 /// Returns the only argument of `method`, converted by `read`. If the conversion fails, `read`
 /// returns the name of the expected type for the error message.
-fn single_argument<T>(
+fn convert_single_argument<T>(
     method: &str,
     arguments: &[Value],
     read: impl Fn(&Value) -> Result<T, &'static str>,
@@ -214,7 +229,11 @@ mod tests {
     }
 
     fn call(value: Time, method: &str, arguments: &[Value]) -> String {
-        value.call(method, arguments).unwrap().unwrap().to_string()
+        value
+            .call_method(method, arguments)
+            .unwrap()
+            .unwrap()
+            .to_string()
     }
 
     #[test]
@@ -258,12 +277,17 @@ mod tests {
         assert_eq!(second, "2026-01-31 00:00:01 +0000 UTC");
         let month = call(early, "AddDate", &[0, 1, 0].map(Value::Int));
         assert_eq!(month, "2026-03-03 00:00:00 +0000 UTC");
-        assert!(early.call("Add", &[Value::Int(i64::MAX)]).unwrap().is_ok());
+        assert!(
+            early
+                .call_method("Add", &[Value::Int(i64::MAX)])
+                .unwrap()
+                .is_ok()
+        );
         let years = [9_000, 0, 0].map(Value::Int);
-        assert!(early.call("AddDate", &years).unwrap().is_err());
-        assert!(early.call("Sub", &["x".into()]).unwrap().is_err());
-        assert!(early.call("Unix", &["x".into()]).unwrap().is_err());
-        assert!(early.call("Nope", &[]).is_none());
+        assert!(early.call_method("AddDate", &years).unwrap().is_err());
+        assert!(early.call_method("Sub", &["x".into()]).unwrap().is_err());
+        assert!(early.call_method("Unix", &["x".into()]).unwrap().is_err());
+        assert!(early.call_method("Nope", &[]).is_none());
     }
 
     #[test]
@@ -273,12 +297,12 @@ mod tests {
         let positive = Duration(2_500_000_000);
         assert_eq!(positive.round(Duration(NANOS_PER_SECOND)).to_string(), "3s");
         let call = |method: &str| {
-            half.call(method, &[Value::Int(NANOS_PER_SECOND)])
+            half.call_method(method, &[Value::Int(NANOS_PER_SECOND)])
                 .unwrap()
                 .unwrap()
         };
         assert_eq!(call("Truncate").to_string(), "-1s");
-        let seconds = half.call("Seconds", &[]).unwrap().unwrap();
+        let seconds = half.call_method("Seconds", &[]).unwrap().unwrap();
         assert_eq!(seconds.to_string(), "-1.5");
     }
 }

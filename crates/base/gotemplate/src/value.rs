@@ -72,8 +72,8 @@ pub struct NamedInt {
 ///
 /// [`Record`] is an object with fields alone.
 pub trait Object: Any + fmt::Debug + Send + Sync {
-    /// Returns Go's name of the type. Errors quote it, and [`ParameterType::Object`](crate::ParameterType)
-    /// compares it.
+    /// Returns Go's name of the type. Errors quote it, and
+    /// [`ParameterType::Object`](crate::ParameterType) compares it.
     fn type_name(&self) -> &str;
 
     /// Returns the value of a field, or `None` if it does not exist.
@@ -84,10 +84,10 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
     /// # Errors
     /// The method failed or rejected its arguments. The executor adds the position in the template
     /// to the message.
-    fn call(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>>;
+    fn call_method(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>>;
 
     /// Returns the object as Go prints it: the fields in braces, `{a b 1}`.
-    fn print(&self) -> String;
+    fn to_go_string(&self) -> String;
 }
 
 /// An object that has ordered fields and no methods.
@@ -125,11 +125,11 @@ impl Object for Record {
             .map(|(_, value)| value.clone())
     }
 
-    fn call(&self, _method: &str, _arguments: &[Value]) -> Option<Result<Value, String>> {
+    fn call_method(&self, _method: &str, _arguments: &[Value]) -> Option<Result<Value, String>> {
         None
     }
 
-    fn print(&self) -> String {
+    fn to_go_string(&self) -> String {
         let fields: Vec<_> = self
             .fields
             .iter()
@@ -215,7 +215,7 @@ impl Value {
     }
 
     /// Returns the truth value by Go's rule: zero and empty values are false.
-    pub fn is_true(&self) -> bool {
+    pub fn is_truthy(&self) -> bool {
         match self {
             Self::Nil => false,
             Self::Bool(truth) => *truth,
@@ -279,7 +279,7 @@ mod tests {
             Value::list([]),
             Value::map::<String>([], missing),
         ] {
-            assert!(!value.is_true(), "{value:?}");
+            assert!(!value.is_truthy(), "{value:?}");
         }
         for value in [
             true.into(),
@@ -287,7 +287,7 @@ mod tests {
             "0".into(),
             Value::list([Value::Nil]),
         ] {
-            assert!(value.is_true(), "{value:?}");
+            assert!(value.is_truthy(), "{value:?}");
         }
     }
 

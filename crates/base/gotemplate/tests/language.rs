@@ -16,8 +16,8 @@ struct Rendered<'a>(&'a str, Result<String, String>);
 /// Executes `source` with a small record.
 fn render(source: &str) -> Rendered<'_> {
     let functions = Functions::new()
-        .with("fail", &[], |_| Err("no luck".to_owned()))
-        .with("nothing", &[], |_| Ok(Value::Nil));
+        .with_function("fail", &[], |_| Err("no luck".to_owned()))
+        .with_function("nothing", &[], |_| Ok(Value::Nil));
     let untyped = Map {
         entries: [("a".to_owned(), Value::Int(1))].into(),
         missing: Value::Nil,
@@ -163,7 +163,7 @@ fn errors_contain_the_position() {
 
 #[test]
 fn custom_functions_override_built_in_ones() {
-    let functions = Functions::new().with("len", &[], |_| Ok("mine".into()));
+    let functions = Functions::new().with_function("len", &[], |_| Ok("mine".into()));
     let template = Template::parse("t", "{{ len }}", &functions.names()).unwrap();
     assert_eq!(template.execute(&Value::Nil, &functions).unwrap(), "mine");
 
@@ -228,7 +228,7 @@ fn source_is_bounded() {
     let branches = "{{ else if false }}".repeat(10_000);
     render(&["{{ if false }}", &branches, "{{ else }}x{{ end }}"].concat()).gives("x");
     render(&"{{ $x := 1 }}".repeat(1_001)).fails("more than 1000 variables in scope");
-    let large = " ".repeat(gotemplate::SOURCE_BYTES_MAX + 1);
+    let large = " ".repeat(gotemplate::TEMPLATE_SOURCE_BYTES_MAX + 1);
     let error = Template::parse("t", &large, &[]).unwrap_err();
     assert!(matches!(error, ParseError::TooLarge { .. }), "{error}");
 }

@@ -27,12 +27,12 @@ pub use self::queue::{QueuedStderr, flush};
 
 /// Installs standard error as the log output of the process. Only the first call has an effect.
 pub fn start(level: Level, format: LogFormat) {
-    start_with(level, format, || QueuedStderr);
+    start_with_output(level, format, || QueuedStderr);
 }
 
 /// Like [`start`], but logs to `output`, which receives one line per write. Panics are logged there
 /// too. Only the first call has an effect.
-pub fn start_with(
+pub fn start_with_output(
     level: Level,
     format: LogFormat,
     output: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
@@ -53,7 +53,7 @@ pub fn start_with(
 }
 
 /// Writes an already formatted line from another process to the log.
-pub fn write_line(line: &str) {
+pub fn write_preformatted_line(line: &str) {
     // A failure to write the log cannot itself be logged.
     let _ = std::io::Write::write_all(&mut QueuedStderr, line.as_bytes());
 }
@@ -121,9 +121,9 @@ where
         };
         let time = Timestamp::from(SystemTime::now());
         let line = if self.json {
-            json_line(&time.to_string(), level, &fields)
+            format_json_line(&time.to_string(), level, &fields)
         } else {
-            text_line(&time.to_string(), level, &fields)
+            format_logfmt_line(&time.to_string(), level, &fields)
         };
         writer.write_str(&line)
     }
@@ -131,7 +131,7 @@ where
 
 /// Formats a logfmt line, with the time in milliseconds. Code that logs another timestamp should
 /// format it with [`format_timestamp_millis`] too.
-fn text_line(time: &str, level: &str, fields: &EventFields) -> String {
+fn format_logfmt_line(time: &str, level: &str, fields: &EventFields) -> String {
     let time = format_timestamp_millis(time);
     let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);
     for (name, value) in &fields.rest {
@@ -147,7 +147,7 @@ fn text_line(time: &str, level: &str, fields: &EventFields) -> String {
     line
 }
 
-fn json_line(time: &str, level: &str, fields: &EventFields) -> String {
+fn format_json_line(time: &str, level: &str, fields: &EventFields) -> String {
     let rest = fields.rest.iter();
     let rest = rest.map(|(name, value)| (*name, value.as_str()));
     let mut line = String::new();
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn text_is_logfmt() {
         assert_eq!(
-            text_line("2026-01-01T00:00:00.123456789Z", "info", &fields()),
+            format_logfmt_line("2026-01-01T00:00:00.123456789Z", "info", &fields()),
             "time=\"2026-01-01T00:00:00.123Z\" level=info msg=\"joined \\\"x\\\"\" \
              peer=10.0.0.1:7946 why=\"no answer\"\n"
         );
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn json_has_one_object_per_line() {
-        let line = json_line("2026-01-01T00:00:00Z", "warning", &fields());
+        let line = format_json_line("2026-01-01T00:00:00Z", "warning", &fields());
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["level"], "warning");
         assert_eq!(value["msg"], "joined \"x\"");

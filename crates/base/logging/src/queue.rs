@@ -13,7 +13,7 @@ use sys::{lock, process::process_stats::DROPPED_LOG_LINES};
 use tracing::warn;
 
 /// Maximum total size of the queued log lines, in bytes. That is about 1,500 lines.
-const QUEUED_BYTES_MAX: usize = 256 << 10;
+const LOG_QUEUE_BYTES_MAX: usize = 256 << 10;
 /// Maximum time to wait for queued lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -25,7 +25,7 @@ static QUEUE_CHANGED: Condvar = Condvar::new();
 static HAS_WRITER_THREAD: LazyLock<bool> = LazyLock::new(|| {
     thread::Builder::new()
         .name("log".to_owned())
-        .spawn(write_lines)
+        .spawn(run_log_writer_thread)
         .is_ok()
 });
 
@@ -45,7 +45,7 @@ impl Write for QueuedStderr {
             return io::stderr().write(line);
         }
         let mut queue = lock(&LOG_QUEUE);
-        if queue.bytes < QUEUED_BYTES_MAX {
+        if queue.bytes < LOG_QUEUE_BYTES_MAX {
             queue.bytes += line.len();
             queue.lines.push(line.to_vec());
             QUEUE_CHANGED.notify_all();
@@ -68,7 +68,7 @@ pub fn flush() {
     );
 }
 
-fn write_lines() {
+fn run_log_writer_thread() {
     let mut reported = 0;
     loop {
         let queue = QUEUE_CHANGED.wait_while(lock(&LOG_QUEUE), |queue| queue.lines.is_empty());
@@ -79,7 +79,7 @@ fn write_lines() {
             lock(&LOG_QUEUE).bytes -= line.len();
         }
         let dropped = DROPPED_LOG_LINES.load(Ordering::Relaxed);
-        if dropped > reported && lock(&LOG_QUEUE).bytes < QUEUED_BYTES_MAX / 2 {
+        if dropped > reported && lock(&LOG_QUEUE).bytes < LOG_QUEUE_BYTES_MAX / 2 {
             warn!(
                 lines = dropped - reported,
                 "dropped log lines: the reader of standard error was too slow"

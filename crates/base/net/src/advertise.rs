@@ -13,11 +13,11 @@
 
 use std::{fmt, net::IpAddr};
 
-use super::interfaces::{Interface, Reachability, reachability};
+use super::interfaces::{Interface, InterfaceReachability, reachability};
 
 /// The rule by which the advertised address was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SelectionRule {
+pub enum AddressSelectionRule {
     /// The address was set explicitly, with `SIDECAR_ADVERTISE_IP`.
     Configured,
     /// Gossip is bound to the address (`SIDECAR_GOSSIP_BIND_IP`).
@@ -29,10 +29,10 @@ pub enum SelectionRule {
     /// The address belongs to the first suitable network interface.
     Interface,
     /// No address is suitable, so the loopback address is used until one appears.
-    Nothing,
+    LoopbackFallback,
 }
 
-impl fmt::Display for SelectionRule {
+impl fmt::Display for AddressSelectionRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Configured => "SIDECAR_ADVERTISE_IP",
@@ -40,7 +40,7 @@ impl fmt::Display for SelectionRule {
             Self::Seed => "this host's entry in the seed list",
             Self::Route => "the route to the seeds",
             Self::Interface => "the first network interface",
-            Self::Nothing => "default, as no network interface has an address",
+            Self::LoopbackFallback => "default, as no network interface has an address",
         })
     }
 }
@@ -50,7 +50,7 @@ impl fmt::Display for SelectionRule {
 pub struct AdvertisedAddress {
     pub ip: IpAddr,
     /// The rule that chose the address.
-    pub rule: SelectionRule,
+    pub rule: AddressSelectionRule,
 }
 
 /// A seed's address, and the source address of packets to it.
@@ -84,12 +84,12 @@ pub fn choose_address(
     let routed = routed
         .filter_map(|route| route.source.filter(fits))
         .collect();
-    pick(named, SelectionRule::Seed)
-        .or_else(|| pick(routed, SelectionRule::Route))
+    pick(named, AddressSelectionRule::Seed)
+        .or_else(|| pick(routed, AddressSelectionRule::Route))
         .or_else(|| {
             pick(
                 best_interface_addresses(interfaces, fits),
-                SelectionRule::Interface,
+                AddressSelectionRule::Interface,
             )
         })
 }
@@ -106,10 +106,10 @@ fn best_interface_addresses(
     interfaces: &[Interface],
     fits: impl Fn(&IpAddr) -> bool,
 ) -> Vec<IpAddr> {
-    let mut ranked: Vec<((Reachability, AddressClass), IpAddr)> = Vec::new();
+    let mut ranked: Vec<((InterfaceReachability, AddressClass), IpAddr)> = Vec::new();
     for interface in interfaces.iter().filter(|interface| interface.is_up) {
         let reach = reachability(interface, interfaces);
-        if reach == Reachability::HostOnly {
+        if reach == InterfaceReachability::HostOnly {
             continue;
         }
         for ip in interface.addresses.iter().copied().filter(&fits) {

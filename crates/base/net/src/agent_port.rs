@@ -11,7 +11,7 @@ use problem::Problem;
 use super::port_owner::{self, PortOwner};
 
 /// The standard DNS port. Most resolvers cannot be configured to use another.
-const DNS_PORT: u16 = 53;
+const STANDARD_DNS_PORT: u16 = 53;
 /// How many ports above an occupied one are searched for a free port to suggest.
 const FREE_PORT_SEARCH_RANGE: u16 = 20;
 
@@ -43,12 +43,14 @@ impl AgentPort {
 
     /// Builds the problem report for the `error` from binding `address`. If the port is in use,
     /// blocks while it searches this host's processes for the owner.
-    pub fn bind_problem(self, address: SocketAddr, error: &io::Error) -> Problem {
+    pub fn bind_failure_problem(self, address: SocketAddr, error: &io::Error) -> Problem {
         let [part, name, of_number, of_address] = self.names_for_error_messages();
         let what = format!("{name} port {address} cannot be opened");
         let problem = Problem::failed(part, what).because(error);
         match error.kind() {
-            io::ErrorKind::AddrInUse => self.in_use_problem(address, self.find_owner(address)),
+            io::ErrorKind::AddrInUse => {
+                self.port_in_use_problem(address, self.find_port_owner(address))
+            }
             io::ErrorKind::AddrNotAvailable => problem.fix(format!(
                 "set {of_address} to an address that `ip address` shows"
             )),
@@ -60,24 +62,24 @@ impl AgentPort {
 
     /// Returns the program that keeps the agent from opening `address`. Blocks while it searches
     /// the processes of this host.
-    pub fn find_owner(self, address: SocketAddr) -> Option<PortOwner> {
+    pub fn find_port_owner(self, address: SocketAddr) -> Option<PortOwner> {
         let mut protocols = self.protocols().iter();
         protocols.find_map(|protocol| port_owner::find_owner(*protocol, address))
     }
 
     /// Builds the problem report for a port that another process has bound.
-    pub fn in_use_problem(self, address: SocketAddr, owner: Option<PortOwner>) -> Problem {
+    pub fn port_in_use_problem(self, address: SocketAddr, owner: Option<PortOwner>) -> Problem {
         let [part, name, of_number, of_address] = self.names_for_error_messages();
         let owner = owner.map(|owner| owner.to_string());
         let owner = owner.as_deref();
         let owner = owner.unwrap_or("another program, of another user or container");
         let problem = Problem::failed(part, format!("{name} port {address} is in use"))
             .because(format!("{owner} holds it"));
-        if self == Self::Dns && address.port() == DNS_PORT {
+        if self == Self::Dns && address.port() == STANDARD_DNS_PORT {
             return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
         }
         let setting = self
-            .free_port_after(address)
+            .suggest_free_port(address)
             .map(|free| match of_number == of_address {
                 true => format!("{of_number}={free}"),
                 false => format!("{of_number}={}", free.port()),
@@ -110,7 +112,7 @@ impl AgentPort {
     /// Finds a free port to suggest instead of the occupied `address`. The next higher port is
     /// skipped: the default ports of xDS and the API are adjacent, so the agent may need that port
     /// itself.
-    fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
+    fn suggest_free_port(self, address: SocketAddr) -> Option<SocketAddr> {
         let ports = (2..FREE_PORT_SEARCH_RANGE).filter_map(|step| address.port().checked_add(step));
         let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));
         addresses.find(|address| self.try_bind(*address).is_ok())
@@ -126,7 +128,7 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
         let problem =
-            AgentPort::Api.bind_problem(address, &TcpListener::bind(address).unwrap_err());
+            AgentPort::Api.bind_failure_problem(address, &TcpListener::bind(address).unwrap_err());
         assert_eq!(problem.what, format!("API port {address} is in use"));
         let owner = format!("(pid {})", std::process::id());
         assert!(cfg!(not(target_os = "linux")) || problem.cause.contains(&owner));
@@ -145,8 +147,8 @@ mod tests {
     #[test]
     fn foreign_address_names_the_variable_of_the_address() {
         let address = "192.0.2.1:7946".parse().unwrap();
-        let problem =
-            AgentPort::Gossip.bind_problem(address, &io::ErrorKind::AddrNotAvailable.into());
+        let problem = AgentPort::Gossip
+            .bind_failure_problem(address, &io::ErrorKind::AddrNotAvailable.into());
         assert!(problem.remedy.starts_with("set SIDECAR_GOSSIP_BIND_IP"));
     }
 }

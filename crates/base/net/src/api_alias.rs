@@ -15,7 +15,7 @@ use std::{
 };
 
 /// The API's loopback aliases are in 127.168.0.0/16.
-const ALIAS_NETWORK_OCTETS: [u8; 2] = [127, 168];
+const API_ALIAS_IPV4_PREFIX: [u8; 2] = [127, 168];
 
 /// An additional loopback address for the agent's API. Proxies connect to this alias, so that the
 /// API can tell proxied clients from local processes.
@@ -29,7 +29,7 @@ pub struct ApiAlias {
 
 /// Returns whether `ip` is in the range of the API's loopback aliases.
 pub fn is_api_alias(ip: IpAddr) -> bool {
-    matches!(ip.to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&ALIAS_NETWORK_OCTETS))
+    matches!(ip.to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&API_ALIAS_IPV4_PREFIX))
 }
 
 impl ApiAlias {
@@ -37,7 +37,12 @@ impl ApiAlias {
     /// several agents on one host.
     pub const fn new(bound: SocketAddr, gossip_port: u16) -> Self {
         let [high, low] = gossip_port.to_be_bytes();
-        let ip = Ipv4Addr::new(ALIAS_NETWORK_OCTETS[0], ALIAS_NETWORK_OCTETS[1], high, low);
+        let ip = Ipv4Addr::new(
+            API_ALIAS_IPV4_PREFIX[0],
+            API_ALIAS_IPV4_PREFIX[1],
+            high,
+            low,
+        );
         let address = SocketAddr::new(IpAddr::V4(ip), bound.port());
         Self { bound, address }
     }
@@ -46,12 +51,12 @@ impl ApiAlias {
     /// would reach the API. The predicate reads the host's addresses lazily: at most once, and only
     /// when given an address with the API's port. `advertised` always counts as an address of this
     /// host.
-    pub fn api_matcher(self, advertised: Option<IpAddr>) -> impl Fn(SocketAddr) -> bool {
+    pub fn reaches_api_predicate(self, advertised: Option<IpAddr>) -> impl Fn(SocketAddr) -> bool {
         let own = LazyCell::new(own_addresses);
-        move |to| self.is_api(to, |ip| advertised == Some(ip) || own.contains(&ip))
+        move |to| self.is_api_destination(to, |ip| advertised == Some(ip) || own.contains(&ip))
     }
 
-    fn is_api(self, to: SocketAddr, is_own: impl Fn(IpAddr) -> bool) -> bool {
+    fn is_api_destination(self, to: SocketAddr, is_own: impl Fn(IpAddr) -> bool) -> bool {
         let (bound, ip) = (self.bound.ip().to_canonical(), to.ip().to_canonical());
         if to.port() != self.bound.port() {
             return false;
@@ -99,7 +104,7 @@ mod tests {
             ("10.0.0.1:7777", "127.0.0.1:7777", false),
         ] {
             let entrance = ApiAlias::new(bound.parse().unwrap(), 7946);
-            let is_api = entrance.is_api(to.parse().unwrap(), is_own);
+            let is_api = entrance.is_api_destination(to.parse().unwrap(), is_own);
             assert_eq!(is_api, expected, "{bound} {to}");
             assert_eq!(entrance.address.to_string(), "127.168.31.10:7777");
         }

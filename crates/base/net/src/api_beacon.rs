@@ -10,14 +10,14 @@ use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 /// Prefix of the abstract socket's name. The API's address follows it.
 const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
 /// Maximum number of bytes to read from `/proc/net/unix`.
-const SOCKET_TABLE_BYTES_MAX: u64 = 16 << 20;
-/// Maximum number of agent addresses that [`published_addresses`] returns.
+const PROC_NET_UNIX_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of agent addresses that [`published_api_addresses`] returns.
 const DISCOVERED_AGENTS_MAX: usize = 16;
 
 /// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if
 /// the system refuses abstract sockets.
 #[cfg(target_os = "linux")]
-pub fn publish(bound: SocketAddr) -> Option<UnixDatagram> {
+pub fn publish_api_address(bound: SocketAddr) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt as _, unix::net};
     let name = net::SocketAddr::from_abstract_name(format!("{SOCKET_NAME_PREFIX}{bound}")).ok()?;
     UnixDatagram::bind_addr(&name).ok()
@@ -25,18 +25,18 @@ pub fn publish(bound: SocketAddr) -> Option<UnixDatagram> {
 
 /// Returns `None`: only Linux has abstract sockets.
 #[cfg(not(target_os = "linux"))]
-pub fn publish(_bound: SocketAddr) -> Option<UnixDatagram> {
+pub fn publish_api_address(_bound: SocketAddr) -> Option<UnixDatagram> {
     None
 }
 
 /// Returns the bound API addresses of all agents in this network namespace, sorted; empty if
 /// `/proc/net/unix` cannot be read.
-pub fn published_addresses() -> Vec<SocketAddr> {
+pub fn published_api_addresses() -> Vec<SocketAddr> {
     use std::io::Read as _;
     let mut table = Vec::new();
     if let Ok(file) = std::fs::File::open("/proc/net/unix") {
         // Ignore read errors: with a truncated table, some agents are merely not found.
-        let _ = file.take(SOCKET_TABLE_BYTES_MAX).read_to_end(&mut table);
+        let _ = file.take(PROC_NET_UNIX_BYTES_MAX).read_to_end(&mut table);
     }
     parse_api_addresses(&String::from_utf8_lossy(&table))
 }
@@ -69,10 +69,10 @@ mod tests {
     fn address_is_published_until_the_beacon_is_dropped() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let bound = listener.local_addr().unwrap();
-        let beacon = publish(bound).unwrap();
-        assert!(published_addresses().contains(&bound));
+        let beacon = publish_api_address(bound).unwrap();
+        assert!(published_api_addresses().contains(&bound));
         drop(beacon);
-        assert!(!published_addresses().contains(&bound));
+        assert!(!published_api_addresses().contains(&bound));
     }
 
     #[test]

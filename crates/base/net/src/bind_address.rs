@@ -24,13 +24,13 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Adds the services' bind address `wanted` to this host if possible, and returns the address on
 /// which the data plane should listen. If that has to be a fallback address, also returns a
 /// problem, which names the data plane as `plane`.
-pub fn prepare_for_data_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+pub fn prepare_bind_address(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     let place = match ensure_assigned(wanted) {
         Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
         Ok(true) => {
             #[cfg(target_os = "linux")]
-            record_added_address(wanted);
+            write_added_address_marker(wanted);
             format!("{wanted}, which was added to lo")
         }
         Ok(false) => wanted.to_string(),
@@ -41,12 +41,12 @@ pub fn prepare_for_data_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Pr
 
 /// Watches the bind address `bind`, and adds it to the loopback interface again whenever it
 /// disappears, as in a network restart. If that is not possible, reports the address as missing.
-/// Also reports `startup_problem`, from [`prepare_for_data_plane`]. Never returns.
+/// Also reports `startup_problem`, from [`prepare_bind_address`]. Never returns.
 ///
 /// The address is restored even if this agent did not add it, because an earlier agent may have. It
 /// is not restored if it was ever seen on an interface other than loopback, because it may then
 /// have moved to another host.
-pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
+pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = Reporter::default();
     loop {
@@ -68,10 +68,10 @@ fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
         return None;
     }
     if !may_restore {
-        return Some(missing_address_problem(bind).because(ADDRESS_REMOVED_MESSAGE));
+        return Some(missing_bind_address_problem(bind).because(ADDRESS_REMOVED_MESSAGE));
     }
-    if let Err(reason) = add(bind) {
-        return Some(missing_address_problem(bind).because(format!(
+    if let Err(reason) = add_to_loopback(bind) {
+        return Some(missing_bind_address_problem(bind).because(format!(
             "{ADDRESS_REMOVED_MESSAGE}; adding it again failed: {reason}"
         )));
     }
@@ -89,7 +89,7 @@ pub fn is_on_loopback(address: IpAddr) -> bool {
 /// runtime directory. The file and the address both last until the next boot. Uninstalling the
 /// package removes the recorded addresses, but not those that an operator added.
 #[cfg(target_os = "linux")]
-fn record_added_address(address: IpAddr) {
+fn write_added_address_marker(address: IpAddr) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
         // Ignore a failed write. Without the marker file, uninstalling merely leaves the address in
         // place until the next boot.
@@ -102,7 +102,7 @@ fn record_added_address(address: IpAddr) {
 
 /// Returns an address at which clients can reach a socket bound to `ip`: `ip` itself, or for a
 /// wildcard normally the host's `advertised` address.
-pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
+pub fn reachable_ip_for_bound(ip: IpAddr, advertised: IpAddr) -> IpAddr {
     if !ip.is_unspecified() {
         return ip;
     }
@@ -122,14 +122,14 @@ pub fn ensure_assigned(wanted: IpAddr) -> Result<bool, Problem> {
     if host_has_address(wanted) {
         return Ok(false);
     }
-    add(wanted).map_err(|reason| add_failed_problem(wanted, &reason))?;
+    add_to_loopback(wanted).map_err(|reason| cannot_add_address_problem(wanted, &reason))?;
     Ok(true)
 }
 
 /// Builds the problem report for a bind address that could not be added to an interface.
-pub fn add_failed_problem(wanted: IpAddr, reason: &str) -> Problem {
+pub fn cannot_add_address_problem(wanted: IpAddr, reason: &str) -> Problem {
     let used = loopback_of_same_family(wanted);
-    missing_address_problem(wanted)
+    missing_bind_address_problem(wanted)
         .because(format!(
             "it cannot be added, so services are at {used}: {reason}"
         ))
@@ -137,12 +137,12 @@ pub fn add_failed_problem(wanted: IpAddr, reason: &str) -> Problem {
 }
 
 /// Builds the problem report for a bind address that no interface has.
-pub fn missing_address_problem(wanted: IpAddr) -> Problem {
+pub fn missing_bind_address_problem(wanted: IpAddr) -> Problem {
     Problem::failed(
         "bind-ip",
         format!("no interface has the bind address {wanted}"),
     )
-    .with_command(format!("sudo {}", command_to_add(wanted)))
+    .with_command(format!("sudo {}", shell_command_to_add_address(wanted)))
 }
 
 /// Whether this host already has the address. Unlike [`ensure_assigned`], this never adds it.
@@ -152,11 +152,11 @@ pub fn host_has_address(wanted: IpAddr) -> bool {
 
 /// Whether this host has the address, or this process could add it.
 pub fn is_present_or_addable(wanted: IpAddr) -> bool {
-    host_has_address(wanted) || check_can_add().is_ok()
+    host_has_address(wanted) || check_can_add_address().is_ok()
 }
 
 /// Returns the shell command with which a privileged user can add the address to this host.
-fn command_to_add(wanted: IpAddr) -> String {
+fn shell_command_to_add_address(wanted: IpAddr) -> String {
     let (family, prefix_bits) = if wanted.is_ipv4() {
         ("inet", 32)
     } else {
@@ -174,7 +174,7 @@ fn command_to_add(wanted: IpAddr) -> String {
 ///
 /// # Errors
 /// Returns the reason if it is not allowed to.
-pub fn check_can_add() -> Result<(), String> {
+pub fn check_can_add_address() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
         let tried = crate::linux::rtnetlink::check_address_privilege();
@@ -228,7 +228,7 @@ fn is_assigned(wanted: IpAddr) -> bool {
 }
 
 #[cfg(target_os = "linux")]
-fn add(wanted: IpAddr) -> Result<(), String> {
+fn add_to_loopback(wanted: IpAddr) -> Result<(), String> {
     crate::linux::rtnetlink::add_to_loopback(wanted).map_err(|error| error.to_string())?;
     if can_bind(wanted) {
         Ok(())
@@ -238,7 +238,7 @@ fn add(wanted: IpAddr) -> Result<(), String> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn add(_wanted: IpAddr) -> Result<(), String> {
+fn add_to_loopback(_wanted: IpAddr) -> Result<(), String> {
     Err("this system's interfaces can only be changed by its administrator".to_owned())
 }
 
@@ -258,7 +258,11 @@ mod tests {
         ] {
             let [ip, advertised, expected] =
                 [ip, advertised, expected].map(|text| text.parse::<IpAddr>().unwrap());
-            assert_eq!(reachable_ip(ip, advertised), expected, "{ip} {advertised}");
+            assert_eq!(
+                reachable_ip_for_bound(ip, advertised),
+                expected,
+                "{ip} {advertised}"
+            );
         }
     }
 
@@ -276,7 +280,7 @@ mod tests {
         assert!(!is_on_loopback(removed));
         assert_eq!(
             restore_if_missing(removed, false).unwrap().what,
-            missing_address_problem(removed).what
+            missing_bind_address_problem(removed).what
         );
         assert!(!host_has_address(removed));
         assert_eq!(restore_if_missing(Ipv4Addr::LOCALHOST.into(), false), None);
@@ -294,10 +298,13 @@ mod tests {
         let v6 = "fd00::168".parse().unwrap();
         assert_eq!(loopback_of_same_family(v4).to_string(), "127.0.0.1");
         assert_eq!(loopback_of_same_family(v6).to_string(), "::1");
-        let command = command_to_add(v4);
+        let command = shell_command_to_add_address(v4);
         if cfg!(target_os = "linux") {
             assert_eq!(command, "ip address add 192.168.168.168/32 dev lo");
-            assert_eq!(command_to_add(v6), "ip address add fd00::168/128 dev lo");
+            assert_eq!(
+                shell_command_to_add_address(v6),
+                "ip address add fd00::168/128 dev lo"
+            );
         } else {
             assert_eq!(command, "ifconfig lo0 inet 192.168.168.168/32 alias");
         }

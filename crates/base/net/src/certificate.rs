@@ -41,7 +41,7 @@ impl Certificate {
     }
 
     /// Whether this is an X.509 version 1 certificate, which has no extensions.
-    pub(super) fn is_v1(&self) -> bool {
+    pub(super) fn is_x509_v1(&self) -> bool {
         self.0.tbs_certificate().version() == Version::V1
     }
 
@@ -66,7 +66,7 @@ impl Certificate {
             // Check the raw DER for a sequence that starts with `cA = true`. Decoding it is not an
             // option, because `x509_cert` rejects some extensions with a large path length.
             Some(extension) => matches!(extension.extn_value.as_bytes(), [_, _, 1, 1, 0xff, ..]),
-            None if self.is_v1() => self.issuer() == self.subject(),
+            None if self.is_x509_v1() => self.issuer() == self.subject(),
             None => may_sign == Ok(Some(true)),
         };
         is_marked && matches!(may_sign, Ok(None | Some(true))) && self.allows_server_auth()
@@ -97,7 +97,7 @@ impl Certificate {
     ///
     /// # Errors
     /// If the certificate is expired or not yet valid at `now`.
-    pub(super) fn check_validity(&self, now: UnixTime) -> Result<(), CertificateError> {
+    pub(super) fn check_validity_period(&self, now: UnixTime) -> Result<(), CertificateError> {
         let period = self.0.tbs_certificate().validity();
         if now.as_secs() < period.not_before.to_unix_duration().as_secs() {
             Err(CertificateError::NotValidYet)

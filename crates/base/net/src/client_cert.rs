@@ -63,10 +63,10 @@ fn require_matching_key(certified: &CertifiedKey) -> Result<(), ClientCertError>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trusted_certs::{NameCheck, client_config, tests::vector};
+    use crate::trusted_certs::{ServerNameCheck, client_config, tests::vector};
 
     fn config(certificate: CertificateDer<'static>, key: &str) -> Result<bool, ClientCertError> {
-        let builder = client_config(vec![vector("root")], NameCheck::Alternative).unwrap();
+        let builder = client_config(vec![vector("root")], ServerNameCheck::Alternative).unwrap();
         let key = PrivateKeyDer::try_from(vector(key).to_vec()).unwrap();
         let config = with_client_cert(builder, vec![certificate], key)?;
         Ok(config.client_auth_cert_resolver.has_certs())

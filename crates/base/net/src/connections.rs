@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 pub use crate::linux::sock_diag::socket_cgroup_id;
 
 #[cfg(target_os = "linux")]
-pub use self::tables::ports_of_process;
+pub use self::tables::connection_ports_of_process;
 
 /// Always returns `None`: only Linux has cgroups.
 #[cfg(not(target_os = "linux"))]
@@ -34,13 +34,13 @@ pub struct InstancePort {
     /// Address at which this host reaches the port.
     pub address: SocketAddr,
     /// Whether all connections to the port come from the proxy, in this host's network namespace.
-    pub is_relayed: bool,
+    pub is_reached_only_via_proxy: bool,
 }
 
 /// Lists the open connections of a fixed set of ports; meant to be polled repeatedly.
 #[derive(Debug)]
 pub struct ConnectionObserver(
-    #[cfg(target_os = "linux")] Vec<Option<tables::SocketFilter>>,
+    #[cfg(target_os = "linux")] Vec<Option<tables::ConnectionSocketFilter>>,
     #[cfg(not(target_os = "linux"))] usize,
 );
 
@@ -48,7 +48,7 @@ impl ConnectionObserver {
     /// Finds the socket table to read for each port. Blocks, as it scans all processes.
     pub fn new(ports: &[InstancePort]) -> Self {
         #[cfg(target_os = "linux")]
-        return Self(tables::socket_filters(ports));
+        return Self(tables::socket_filters_for_ports(ports));
         #[cfg(not(target_os = "linux"))]
         return Self(ports.len());
     }

@@ -30,7 +30,7 @@ use super::{
     half_open,
     namespace::tcp_socket,
     resolver::{ResolveError, Resolver},
-    trusted_certs::{self, NameCheck},
+    trusted_certs::{self, ServerNameCheck},
 };
 use sys::{process::descriptors::is_resource_exhaustion, text::truncate_to_millis};
 
@@ -101,12 +101,12 @@ pub enum DialError {
 
 /// The deadline passed before the operation finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no answer within {:?}: still {doing}", truncate_to_millis(*.limit))]
+#[error("no answer within {:?}: still {operation}", truncate_to_millis(*.limit))]
 pub struct TimedOut {
     /// The total time that was allowed.
     pub limit: Duration,
     /// The operation that was in progress.
-    pub doing: &'static str,
+    pub operation: &'static str,
 }
 
 /// A deadline shared by all steps of an operation, such as resolving, connecting and reading.
@@ -130,7 +130,7 @@ impl Deadline {
     ///
     /// # Errors
     /// When the deadline passes; the error names the operation in progress.
-    pub async fn within<T>(
+    pub async fn run_until_deadline<T>(
         self,
         doing: &'static str,
         future: impl Future<Output = T>,
@@ -143,7 +143,7 @@ impl Deadline {
     fn timeout_error(self, doing: &'static str) -> TimedOut {
         TimedOut {
             limit: self.limit,
-            doing,
+            operation: doing,
         }
     }
 }
@@ -243,7 +243,7 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
 /// Tries the addresses in order, and returns the first connection that succeeds. Stops at once if
 /// this host runs out of file descriptors or memory. Otherwise an error from a later address could
 /// hide that local cause, and wrongly blame the peer.
-async fn connect_any<T, F: Future<Output = io::Result<T>>>(
+async fn connect_to_first_accepting<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     deadline: Deadline,
     connect: impl Fn(SocketAddr) -> F,
@@ -280,7 +280,7 @@ impl Dialer {
     /// Makes the dialer connect from inside the network namespace that `find` returns for an
     /// address, if any.
     #[must_use]
-    pub fn with_namespaces(
+    pub fn with_namespace_lookup(
         self,
         find: impl Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync + 'static,
     ) -> Self {
@@ -299,7 +299,11 @@ impl Dialer {
         resolver: Resolver,
         certificates: Vec<CertificateDer<'static>>,
     ) -> Result<Self, String> {
-        Self::with_trust(resolver, certificates, NameCheck::AlternativeOrCommon)
+        Self::with_trusted_certificates(
+            resolver,
+            certificates,
+            ServerNameCheck::AlternativeOrCommon,
+        )
     }
 
     /// Like [`Dialer::new`], but accepts only a server with exactly this certificate, regardless of
@@ -311,13 +315,13 @@ impl Dialer {
         resolver: Resolver,
         certificate: CertificateDer<'static>,
     ) -> Result<Self, String> {
-        Self::with_trust(resolver, vec![certificate], NameCheck::Pinned)
+        Self::with_trusted_certificates(resolver, vec![certificate], ServerNameCheck::Pinned)
     }
 
-    fn with_trust(
+    fn with_trusted_certificates(
         resolver: Resolver,
         certificates: Vec<CertificateDer<'static>>,
-        names: NameCheck,
+        names: ServerNameCheck,
     ) -> Result<Self, String> {
         let config = trusted_certs::client_config(certificates, names)?.with_no_client_auth();
         let tls = Arc::new(OnceCell::new_with(Some(config)));
@@ -341,7 +345,7 @@ impl Dialer {
             let (socket, address) = tcp_socket(address, self.namespace_for(address))?;
             socket.connect(address).await
         };
-        connect_any(&endpoints, deadline, connect).await
+        connect_to_first_accepting(&endpoints, deadline, connect).await
     }
 
     /// Like [`Dialer::connect`], but only probes the port, so the server application sees no
@@ -349,7 +353,7 @@ impl Dialer {
     ///
     /// # Errors
     /// As [`Dialer::connect`].
-    pub async fn probe(
+    pub async fn probe_half_open(
         &self,
         address: &Address,
         deadline: Deadline,
@@ -359,7 +363,7 @@ impl Dialer {
             let tested = half_open::probe_in_namespace(address, self.namespace_for(address)).await;
             tested.map(|()| address)
         };
-        connect_any(&endpoints, deadline, test).await
+        connect_to_first_accepting(&endpoints, deadline, test).await
     }
 
     fn namespace_for(&self, address: SocketAddr) -> Option<NetworkNamespace> {
@@ -374,7 +378,9 @@ impl Dialer {
         let lookup = self
             .resolver
             .lookup_socket_addresses(host_or_loopback(&address.host), address.port);
-        Ok(deadline.within("resolving its host", lookup).await??)
+        Ok(deadline
+            .run_until_deadline("resolving its host", lookup)
+            .await??)
     }
 
     /// Starts TLS on a connection. The certificate must be valid for the host's name.
@@ -397,7 +403,9 @@ impl Dialer {
         let name =
             ServerName::try_from(host.to_owned()).map_err(|error| fail(error.to_string()))?;
         let loading = "reading the system's root certificates";
-        let config = deadline.within(loading, self.tls_config()).await?;
+        let config = deadline
+            .run_until_deadline(loading, self.tls_config())
+            .await?;
         let mut config = config.map_err(|cause| DialError::TlsSetup {
             host: host.to_owned(),
             cause,
@@ -408,7 +416,7 @@ impl Dialer {
         }];
         let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream);
         deadline
-            .within("negotiating TLS", handshake)
+            .run_until_deadline("negotiating TLS", handshake)
             .await?
             .map_err(|error| fail(error.to_string()))
     }
@@ -417,7 +425,8 @@ impl Dialer {
         let load = || async {
             let certificates =
                 sys::task::run_blocking_work(trusted_certs::load_system_roots).await?;
-            let config = trusted_certs::client_config(certificates, NameCheck::AlternativeOrCommon);
+            let config =
+                trusted_certs::client_config(certificates, ServerNameCheck::AlternativeOrCommon);
             Ok(config.map_err(io::Error::other)?.with_no_client_auth())
         };
         self.tls.get_or_try_init(load).await.cloned()
@@ -429,7 +438,7 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use sys::process::descriptors::is_caused_by_exhaustion;
+    use sys::process::descriptors::is_caused_by_resource_exhaustion;
 
     #[tokio::test]
     async fn shortage_is_reported_although_another_address_refuses() {
@@ -441,10 +450,10 @@ mod tests {
                 _ => Errno::CONNREFUSED.into(),
             })
         };
-        let error = connect_any(&addresses, deadline, connect)
+        let error = connect_to_first_accepting(&addresses, deadline, connect)
             .await
             .unwrap_err();
-        assert!(is_caused_by_exhaustion(&error), "{error}");
+        assert!(is_caused_by_resource_exhaustion(&error), "{error}");
     }
 
     #[test]

@@ -13,23 +13,25 @@ use std::{
 };
 
 use crate::{
-    port_owner::{SCANNED_PROCESSES_MAX, process_ids_in},
+    port_owner::{SCANNED_PROCESSES_MAX, process_ids_in_procfs},
     socket_table::{STATE_LISTEN, STATE_UNCONNECTED, SocketEntry},
 };
 
 /// Where the host's `/proc` is mounted when the agent runs in a container.
-pub const HOST_PROC: &str = "/host/proc";
+pub const HOST_PROCFS_MOUNT: &str = "/host/proc";
 /// Maximum number of lines to read from one socket table, such as `/proc/PID/net/tcp`.
 const SOCKET_TABLE_LINES_MAX: usize = 4096;
 /// Size of the buffer for reading `sockstat`, `sockstat6` or `snmp` from `/proc/PID/net`. The
 /// largest of these files has about 1,500 bytes.
-const COUNTERS_BYTES_MAX: usize = 4096;
+const PROC_NET_STATS_FILE_BYTES_MAX: usize = 4096;
 
 static PROC_ROOT: LazyLock<&str> =
-    LazyLock::new(|| match Path::new(HOST_PROC).join("self").exists() {
-        true => HOST_PROC,
-        false => "/proc",
-    });
+    LazyLock::new(
+        || match Path::new(HOST_PROCFS_MOUNT).join("self").exists() {
+            true => HOST_PROCFS_MOUNT,
+            false => "/proc",
+        },
+    );
 
 /// The PID of a process in a container. It may belong to another PID namespace than the agent's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,20 +56,20 @@ pub struct BoundSockets {
 
 /// Returns the PID of a process in the container with this full or short ID. `root` is the path at
 /// which procfs is mounted. Tries the `likely` PID first, and then searches all processes.
-pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
+pub fn find_container_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
     let is_inside = |process: &u32| is_in_container(root, *process, id);
     likely.filter(is_inside).or_else(|| {
-        process_ids_in(Path::new(root))
+        process_ids_in_procfs(Path::new(root))
             .take(SCANNED_PROCESSES_MAX)
             .find(is_inside)
     })
 }
 
 /// Returns the arguments of each process of the host that runs the program with this name.
-pub fn command_lines(program: &str) -> Vec<Vec<String>> {
+pub fn command_lines_of_program(program: &str) -> Vec<Vec<String>> {
     let read =
         |process: u32, file| fs::read_to_string(format!("{}/{process}/{file}", *PROC_ROOT)).ok();
-    process_ids_in(Path::new(*PROC_ROOT))
+    process_ids_in_procfs(Path::new(*PROC_ROOT))
         .take(SCANNED_PROCESSES_MAX)
         .filter(|process| read(*process, "comm").is_some_and(|name| name.trim_end() == program))
         .filter_map(|process| {
@@ -89,28 +91,33 @@ fn is_in_container(root: &str, process: u32, id: &str) -> bool {
 }
 
 impl ContainerProcess {
-    /// Finds a process of the container `id`, trying `likely` first; see [`find_process`].
+    /// Finds a process of the container `id`, trying `likely` first; see
+    /// [`find_container_process`].
     pub fn find(id: &str, likely: Option<Self>) -> Option<Self> {
-        find_process(&PROC_ROOT, id, likely.map(|likely| likely.0)).map(Self)
+        find_container_process(&PROC_ROOT, id, likely.map(|likely| likely.0)).map(Self)
     }
 
     /// Reads the socket counters of the process's network namespace; `None` if it has exited.
     pub fn socket_counts(self) -> Option<SocketCounts> {
-        let ipv4 = self.read_counters_file("sockstat")?;
+        let ipv4 = self.read_proc_net_stats_file("sockstat")?;
         // The file is missing if the kernel has no IPv6 support.
-        let ipv6 = self.read_counters_file("sockstat6").unwrap_or_default();
+        let ipv6 = self
+            .read_proc_net_stats_file("sockstat6")
+            .unwrap_or_default();
         Some(SocketCounts::parse(
             &ipv4,
             &ipv6,
-            &self.read_counters_file("snmp")?,
+            &self.read_proc_net_stats_file("snmp")?,
         ))
     }
 
     /// Lists the listening TCP and unconnected UDP sockets; `None` if the process no longer belongs
     /// to the container `id`.
-    pub fn sockets(self, id: &str) -> Option<BoundSockets> {
+    pub fn bound_sockets(self, id: &str) -> Option<BoundSockets> {
         let mut sockets = BoundSockets::default();
-        let ipv6 = self.read_counters_file("sockstat6").unwrap_or_default();
+        let ipv6 = self
+            .read_proc_net_stats_file("sockstat6")
+            .unwrap_or_default();
         for (addresses, table, state, ipv6_line_prefix) in [
             (&mut sockets.tcp, "tcp", STATE_LISTEN, "TCP6:"),
             (&mut sockets.udp, "udp", STATE_UNCONNECTED, "UDP6:"),
@@ -130,15 +137,15 @@ impl ContainerProcess {
         is_in_container(&PROC_ROOT, self.0, id).then_some(sockets)
     }
 
-    fn open(self, name: &str) -> io::Result<File> {
+    fn open_proc_net_file(self, name: &str) -> io::Result<File> {
         File::open(format!("{}/{}/net/{name}", *PROC_ROOT, self.0))
     }
 
     /// Reads the statistics file `/proc/PID/net/NAME`, such as `sockstat`. The kernel returns the
     /// whole file in a single read.
-    fn read_counters_file(self, name: &str) -> Option<String> {
-        let mut buffer = [0; COUNTERS_BYTES_MAX];
-        let length = self.open(name).ok()?.read(&mut buffer).ok()?;
+    fn read_proc_net_stats_file(self, name: &str) -> Option<String> {
+        let mut buffer = [0; PROC_NET_STATS_FILE_BYTES_MAX];
+        let length = self.open_proc_net_file(name).ok()?.read(&mut buffer).ok()?;
         str::from_utf8(&buffer[..length]).ok().map(str::to_owned)
     }
 
@@ -146,7 +153,7 @@ impl ContainerProcess {
     /// (such as `tcp6`).
     fn local_addresses_in_state(self, name: &str, state: u8) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = Vec::new();
-        for line in BufReader::new(self.open(name)?)
+        for line in BufReader::new(self.open_proc_net_file(name)?)
             .lines()
             .skip(1)
             .take(SOCKET_TABLE_LINES_MAX)
@@ -168,7 +175,7 @@ impl SocketCounts {
     fn parse(ipv4: &str, ipv6: &str, snmp: &str) -> Self {
         // `CurrEstab`, the ninth TCP value in `/proc/PID/net/snmp` (RFC 1213), counts the
         // established connections of both IPv4 and IPv6.
-        let established = counter_value(snmp, "Tcp:", 9);
+        let established = parse_counter_column(snmp, "Tcp:", 9);
         Self {
             tcp: sockets_in_use(ipv4, "TCP:") + sockets_in_use(ipv6, "TCP6:") - established,
             udp: sockets_in_use(ipv4, "UDP:") + sockets_in_use(ipv6, "UDP6:"),
@@ -179,12 +186,12 @@ impl SocketCounts {
 /// Returns the socket count from the line of `counters` that starts with `line_prefix`, such as
 /// `TCP: inuse 3`.
 fn sockets_in_use(counters: &str, line_prefix: &str) -> i64 {
-    counter_value(counters, line_prefix, 2)
+    parse_counter_column(counters, line_prefix, 2)
 }
 
 /// Returns the number in `column` of the last line that starts with `line_prefix`; 0 if there is
 /// none.
-fn counter_value(counters: &str, line_prefix: &str, column: usize) -> i64 {
+fn parse_counter_column(counters: &str, line_prefix: &str, column: usize) -> i64 {
     let line = counters.lines().rfind(|line| line.starts_with(line_prefix));
     line.and_then(|line| line.split(' ').nth(column)?.parse().ok())
         .unwrap_or(0)
@@ -214,11 +221,11 @@ mod tests {
         let [server, client] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         client.connect(server.local_addr().unwrap()).unwrap();
         let process = ContainerProcess(std::process::id());
-        let sockets = process.sockets("").unwrap();
+        let sockets = process.bound_sockets("").unwrap();
         assert!(sockets.tcp.contains(&listener.local_addr().unwrap()));
         assert!(!sockets.tcp.contains(&stream.local_addr().unwrap()));
         assert!(sockets.udp.contains(&server.local_addr().unwrap()));
         assert!(!sockets.udp.contains(&client.local_addr().unwrap()));
-        assert_eq!(process.sockets("another-container"), None);
+        assert_eq!(process.bound_sockets("another-container"), None);
     }
 }

@@ -10,17 +10,17 @@ use std::{
 use catalog::Protocol;
 
 #[cfg(target_os = "linux")]
-use crate::linux::sock_diag::{has_datagram_socket, has_inbound_connection};
+use crate::linux::sock_diag::{has_tcp_connection_between_ports, is_udp_address_bound};
 use crate::{
     half_open,
-    interfaces::{Reachability, interfaces, reachability, source_address_for},
+    interfaces::{InterfaceReachability, interfaces, reachability, source_address_for},
 };
 
 /// Returns whether a program listens at an address of this host.
 pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
     match protocol {
         Protocol::Tcp => half_open::probe(address).await.is_ok(),
-        Protocol::Udp => has_datagram_socket(address),
+        Protocol::Udp => is_udp_address_bound(address),
     }
 }
 
@@ -32,7 +32,7 @@ pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
 /// If `connect` fails.
 pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
     let stream = half_open::connect(public, None).await?;
-    Ok(has_inbound_connection(
+    Ok(has_tcp_connection_between_ports(
         stream.local_addr()?.port(),
         public.port(),
     ))
@@ -40,11 +40,11 @@ pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
 
 /// Returns whether this host reaches the address `container` through one of its own container
 /// bridges. Returns `false` if the agent itself runs in a container on that bridge.
-pub fn is_on_own_bridge(container: IpAddr) -> bool {
+pub fn is_reached_via_host_bridge(container: IpAddr) -> bool {
     let all = interfaces();
     let mut bridges = all
         .iter()
-        .filter(|one| reachability(one, &all) == Reachability::HostOnly);
+        .filter(|one| reachability(one, &all) == InterfaceReachability::HostOnly);
     source_address_for(container)
         .is_some_and(|source| bridges.any(|bridge| bridge.addresses.contains(&source)))
 }

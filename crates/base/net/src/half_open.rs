@@ -55,7 +55,10 @@ pub(crate) async fn connect(
 
 /// Returns those of `addresses` at which a socket listens. All are tested at once, for at most
 /// `limit`.
-pub async fn probe_all(addresses: &[SocketAddr], limit: Duration) -> Vec<SocketAddr> {
+pub async fn listening_addresses_among(
+    addresses: &[SocketAddr],
+    limit: Duration,
+) -> Vec<SocketAddr> {
     let mut tests = JoinSet::new();
     for address in addresses.iter().copied() {
         tests.spawn(async move {

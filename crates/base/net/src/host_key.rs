@@ -47,7 +47,7 @@ const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x
 
 /// Derives from a gossip key the HMAC key for [`GossipKeyProof`]s. Only the derived key leaves the
 /// agent's process.
-pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
+pub fn derive_proof_key(gossip_key: &[u8]) -> TunnelKey {
     let mut seed = [0; 32];
     let secret = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(gossip_key);
     let filled = secret
@@ -59,10 +59,10 @@ pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
 
 /// Returns the fingerprint of a public key. Also used to identify a secret without revealing it.
 pub fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
-    Fingerprint(truncate_hash(digest(&SHA256, bytes).as_ref()))
+    Fingerprint(first_half_of_sha256(digest(&SHA256, bytes).as_ref()))
 }
 
-fn truncate_hash(hash: &[u8]) -> [u8; 16] {
+fn first_half_of_sha256(hash: &[u8]) -> [u8; 16] {
     *hash.first_chunk().expect("invariant: SHA-256 has 32 bytes")
 }
 
@@ -118,7 +118,7 @@ impl GossipKeyProof {
     pub fn new(key: &TunnelKey, host: Fingerprint) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
         let tag = hmac::sign(&key, &[KEY_PROOF_HMAC_LABEL, &host.0].concat());
-        Self(truncate_hash(tag.as_ref()))
+        Self(first_half_of_sha256(tag.as_ref()))
     }
 }
 
@@ -148,7 +148,7 @@ pub fn client_config(
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(AnyKeyVerifier::with_hints(Vec::new()))
+        .with_custom_certificate_verifier(AnyKeyVerifier::with_root_hints(Vec::new()))
         .with_client_cert_resolver(own);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.resumption = Resumption::disabled();
@@ -169,7 +169,7 @@ pub fn server_config(
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
-        .with_client_cert_verifier(AnyKeyVerifier::with_hints(hints))
+        .with_client_cert_verifier(AnyKeyVerifier::with_root_hints(hints))
         .with_cert_resolver(own);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     // Disable session resumption, so that each connection authenticates again.
@@ -185,7 +185,7 @@ struct AnyKeyVerifier {
 }
 
 impl AnyKeyVerifier {
-    fn with_hints(hints: Vec<DistinguishedName>) -> Arc<Self> {
+    fn with_root_hints(hints: Vec<DistinguishedName>) -> Arc<Self> {
         let provider = crypto_provider();
         Arc::new(Self { provider, hints })
     }
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn pass_holds_only_for_its_host_and_its_key() {
-        let [key, other_key] = [b"one", b"two"].map(|key| derive_key(key));
+        let [key, other_key] = [b"one", b"two"].map(|key| derive_proof_key(key));
         let [host, other_host] = [1, 2].map(|fill| Fingerprint([fill; 16]));
         let proofs = [GossipKeyProof::new(&key, host)];
         assert!(has_valid_proof(host, &proofs, &key));
@@ -275,7 +275,7 @@ mod tests {
     /// Python's `hmac` and OpenSSL.
     #[test]
     fn derived_values_are_stable() {
-        let key = derive_key(b"0123456789abcdef");
+        let key = derive_proof_key(b"0123456789abcdef");
         assert_eq!(key.0[..8], [166, 102, 163, 97, 232, 100, 142, 245]);
         let fingerprint = KeyPair::new(&TunnelKey([7; 32])).fingerprint;
         assert_eq!(fingerprint.to_string(), "324be2dea8bc44461b0233e51fa48902");

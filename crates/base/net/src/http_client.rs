@@ -34,7 +34,7 @@ use tokio::{
 use tokio_util::io::InspectReader;
 
 use self::target::HttpUrl;
-pub use self::target::{redact_reason, without_credentials};
+pub use self::target::{redact_reason_if_url_has_secret, without_credentials};
 use super::{
     connector::{AlpnProtocol, Deadline, DialError, Dialer, TimedOut},
     http_connection::{Body, HttpConnection},
@@ -43,16 +43,16 @@ use super::{
 /// Maximum number of redirects that a request follows.
 pub const REDIRECTS_MAX: usize = 10;
 /// Maximum number of bytes of a response body that are read. The connection is closed after that.
-pub const BODY_BYTES_MAX: usize = 64 * 1024;
+pub const RESPONSE_BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of bytes from the start of a response body that are kept for use in messages.
 pub const BODY_PREVIEW_BYTES_MAX: usize = 1024;
 /// Limits on a response head: its size in bytes, and its number of header fields. Cookies and
 /// security policies can take tens of kilobytes. The connection's buffer grows this large only when
 /// needed.
-const HEAD_BYTES_MAX: usize = 256 * 1024;
-const HEAD_FIELDS_MAX: usize = 2000;
+const RESPONSE_HEAD_BYTES_MAX: usize = 256 * 1024;
+const RESPONSE_HEADERS_MAX: usize = 2000;
 /// Maximum number of cookies taken from a response.
-const COOKIES_MAX: usize = 32;
+const RESPONSE_COOKIES_MAX: usize = 32;
 /// How long to keep reading the body after the status has arrived. This lets a server finish its
 /// response, while an endless body cannot hold up the result.
 const BODY_PREVIEW_TIMEOUT: Duration = Duration::from_millis(200);
@@ -60,12 +60,12 @@ const BODY_PREVIEW_TIMEOUT: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// Returns the reason if it cannot.
-pub fn check_url(url: &str) -> Result<(), HttpError> {
+pub fn validate_url(url: &str) -> Result<(), HttpError> {
     HttpUrl::parse(url).map(|_| ())
 }
 
 /// Returns the host and port of a URL; `None` if it cannot be requested.
-pub fn url_address(url: &str) -> Option<crate::connector::Address> {
+pub fn url_host_and_port(url: &str) -> Option<crate::connector::Address> {
     HttpUrl::parse(url).ok().map(|url| url.address)
 }
 
@@ -85,8 +85,8 @@ pub struct Response {
     pub status: u16,
     /// The body's beginning, at most [`BODY_PREVIEW_BYTES_MAX`]; shorter when the body is slow.
     pub body_preview: Bytes,
-    /// The `Set-Cookie` values of the final response, at most [`COOKIES_MAX`]. Cookies set by
-    /// redirect responses are not included.
+    /// The `Set-Cookie` values of the final response, at most [`RESPONSE_COOKIES_MAX`]. Cookies set
+    /// by redirect responses are not included.
     pub cookies: Vec<String>,
 }
 
@@ -138,7 +138,7 @@ pub enum HttpError {
     },
     /// More than [`REDIRECTS_MAX`] redirects.
     #[error("{url} redirects more than {REDIRECTS_MAX} times, most recently to {last}")]
-    Redirects {
+    TooManyRedirects {
         /// The URL of the first request.
         url: String,
         /// Target of the last redirect.
@@ -150,7 +150,7 @@ pub enum HttpError {
     #[error(
         "{url} redirects to a URL that cannot be requested; it may repeat header fields, so it is not shown"
     )]
-    Redirected {
+    FailedAfterRedirect {
         /// The URL of the first request.
         url: String,
         /// The error of the redirected request.
@@ -173,8 +173,8 @@ pub enum HttpError {
 pub struct StreamingResponse {
     /// The HTTP status code, which may be an error status.
     pub status: u16,
-    /// The `Set-Cookie` values of the final response, at most [`COOKIES_MAX`]. Cookies set by
-    /// redirect responses are not included.
+    /// The `Set-Cookie` values of the final response, at most [`RESPONSE_COOKIES_MAX`]. Cookies set
+    /// by redirect responses are not included.
     cookies: Vec<String>,
     url: String,
     body: Body,
@@ -185,9 +185,9 @@ impl StreamingResponse {
     ///
     /// # Errors
     /// If the connection breaks.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         self.body
-            .next()
+            .next_chunk()
             .await
             .map_err(|error| HttpError::InvalidResponse {
                 url: self.url.clone(),
@@ -202,7 +202,10 @@ impl StreamingResponse {
     pub async fn read_body(self, bytes_max: usize, deadline: Deadline) -> Result<Bytes, HttpError> {
         let url = self.url;
         let reading = self.body.read_to_end(bytes_max, None);
-        let document = match deadline.within("reading the answer", reading).await {
+        let document = match deadline
+            .run_until_deadline("reading the answer", reading)
+            .await
+        {
             Ok(document) => document,
             Err(late) => {
                 return Err(HttpError::Timeout {
@@ -254,7 +257,7 @@ impl HttpClient {
             headers,
             ..RequestParts::default()
         };
-        self.send(url, content, limit).await
+        self.send_and_read_preview(url, content, limit).await
     }
 
     /// Like [`HttpClient::get`], but sends a JSON document by POST, with a `Cookie` header unless
@@ -275,7 +278,7 @@ impl HttpClient {
             cookie: cookie.to_owned(),
             ..RequestParts::default()
         };
-        self.send(url, content, limit).await
+        self.send_and_read_preview(url, content, limit).await
     }
 
     /// Requests `url` like [`HttpClient::get`], but returns as soon as the response headers have
@@ -283,7 +286,11 @@ impl HttpClient {
     ///
     /// # Errors
     /// If there is no HTTP response. An error status is returned as a normal response.
-    pub async fn open(&self, url: &str, limit: Duration) -> Result<StreamingResponse, HttpError> {
+    pub async fn get_streaming(
+        &self,
+        url: &str,
+        limit: Duration,
+    ) -> Result<StreamingResponse, HttpError> {
         let deadline = Deadline::after(limit);
         self.follow_redirects(url, RequestParts::default(), deadline)
             .await
@@ -330,7 +337,7 @@ impl HttpClient {
             json: json.map(Bytes::from),
             ..RequestParts::default()
         };
-        match self.exchange(&target, &content, deadline).await? {
+        match self.connect_and_send(&target, &content, deadline).await? {
             ExchangeOutcome::Done(response) => Ok(response),
             ExchangeOutcome::Redirect { to, .. } => Err(HttpError::InvalidResponse {
                 url: target.to_string(),
@@ -339,7 +346,7 @@ impl HttpClient {
         }
     }
 
-    async fn send(
+    async fn send_and_read_preview(
         &self,
         url: &str,
         content: RequestParts,
@@ -368,7 +375,7 @@ impl HttpClient {
         response
             .await
             .map_err(|error| match is_redirected && has_headers {
-                true => HttpError::Redirected {
+                true => HttpError::FailedAfterRedirect {
                     url: without_credentials(url),
                     cause: Box::new(error),
                 },
@@ -385,7 +392,7 @@ impl HttpClient {
     ) -> Result<StreamingResponse, HttpError> {
         let mut target = HttpUrl::parse(url)?;
         for _ in 0..=REDIRECTS_MAX {
-            match self.exchange(&target, &content, deadline).await? {
+            match self.connect_and_send(&target, &content, deadline).await? {
                 ExchangeOutcome::Done(response) => return Ok(response),
                 ExchangeOutcome::Redirect { to, keeps_body } => {
                     *is_redirected = true;
@@ -398,7 +405,7 @@ impl HttpClient {
                 }
             }
         }
-        Err(HttpError::Redirects {
+        Err(HttpError::TooManyRedirects {
             url: without_credentials(url),
             last: target.to_string(),
         })
@@ -406,7 +413,7 @@ impl HttpClient {
 
     /// Opens a connection and sends one request, without following redirects. The future is boxed,
     /// because otherwise each calling crate would compile its own copy of this code.
-    fn exchange<'a>(
+    fn connect_and_send<'a>(
         &'a self,
         target: &'a HttpUrl,
         content: &'a RequestParts,
@@ -473,12 +480,12 @@ where
     };
     let request = build_request(target, content)?;
     let mut settings = http1::Builder::new();
-    settings.max_buf_size(HEAD_BYTES_MAX);
-    settings.max_headers(HEAD_FIELDS_MAX);
-    let connection = HttpConnection::open_with(&settings, stream).await;
+    settings.max_buf_size(RESPONSE_HEAD_BYTES_MAX);
+    settings.max_headers(RESPONSE_HEADERS_MAX);
+    let connection = HttpConnection::open_with_settings(&settings, stream).await;
     let mut connection = connection.map_err(fail)?;
     let (head, body) = deadline
-        .within("waiting for the answer", connection.send(request))
+        .run_until_deadline("waiting for the answer", connection.send(request))
         .await
         .map_err(|late| dial_error(target, late.into()))?
         .map_err(fail)?;
@@ -492,7 +499,7 @@ where
     let status = head.status.as_u16();
     let cookies = head.headers.get_all(SET_COOKIE).iter();
     let cookies = cookies.filter_map(|cookie| cookie.to_str().ok().map(str::to_owned));
-    let cookies = cookies.take(COOKIES_MAX).collect();
+    let cookies = cookies.take(RESPONSE_COOKIES_MAX).collect();
     Ok(ExchangeOutcome::Done(StreamingResponse {
         status,
         cookies,
@@ -559,8 +566,8 @@ fn redirect_location(head: &Parts) -> Option<String> {
 async fn read_body_preview(mut body: Body, body_deadline: Instant) -> Bytes {
     let mut start = BytesMut::new();
     let mut seen = 0;
-    while seen < BODY_BYTES_MAX
-        && let Ok(Ok(Some(data))) = timeout_at(body_deadline, body.next()).await
+    while seen < RESPONSE_BODY_BYTES_MAX
+        && let Ok(Ok(Some(data))) = timeout_at(body_deadline, body.next_chunk()).await
     {
         seen += data.len();
         let capacity = BODY_PREVIEW_BYTES_MAX - start.len();

@@ -63,14 +63,14 @@ impl HttpConnection {
     pub async fn open(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<Self, hyper::Error> {
-        Self::open_with(&http1::Builder::new(), stream).await
+        Self::open_with_settings(&http1::Builder::new(), stream).await
     }
 
     /// Like [`HttpConnection::open`], with custom hyper settings.
     ///
     /// # Errors
     /// If the connection breaks.
-    pub async fn open_with(
+    pub async fn open_with_settings(
         settings: &http1::Builder,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<Self, hyper::Error> {
@@ -124,7 +124,7 @@ impl Body {
     ///
     /// # Errors
     /// When the connection breaks.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, hyper::Error> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, hyper::Error> {
         while let Some(frame) = self.incoming.frame().await {
             if let Ok(data) = frame?.into_data() {
                 return Ok(Some(data));
@@ -146,9 +146,9 @@ impl Body {
         let mut whole = BytesMut::new();
         loop {
             let piece = match idle_timeout {
-                None => self.next().await,
+                None => self.next_chunk().await,
                 Some(limit) => {
-                    let piece = timeout(limit, self.next()).await;
+                    let piece = timeout(limit, self.next_chunk()).await;
                     piece.map_err(|_| BodyError::IdleTimeout(limit))?
                 }
             };

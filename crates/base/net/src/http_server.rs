@@ -17,10 +17,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Configuration of the HTTP versions that a server accepts, and of their limits.
-pub type Protocols = Builder<TokioExecutor>;
+pub type HttpVersionsConfig = Builder<TokioExecutor>;
 
 /// Returns a configuration that accepts HTTP/1.1 and HTTP/2, with hyper's default limits.
-pub fn default_protocols() -> Protocols {
+pub fn http1_and_http2_config() -> HttpVersionsConfig {
     let mut protocols = Builder::new(TokioExecutor::new());
     protocols.http2().timer(TokioTimer::new());
     protocols
@@ -31,7 +31,7 @@ pub fn default_protocols() -> Protocols {
 pub fn serve(
     mut listener: TcpListener,
     router: Router,
-    protocols: Protocols,
+    protocols: HttpVersionsConfig,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -54,7 +54,7 @@ pub fn serve(
 async fn serve_connection(
     stream: TcpStream,
     router: Router,
-    protocols: Protocols,
+    protocols: HttpVersionsConfig,
     shutdown: CancellationToken,
 ) {
     // This fails only if the connection is already closed.
@@ -92,7 +92,7 @@ mod tests {
         let server = tokio::spawn(serve(
             listener,
             router,
-            default_protocols(),
+            http1_and_http2_config(),
             shutdown.clone(),
         ));
         let mut client = TcpStream::connect(address).await.unwrap();

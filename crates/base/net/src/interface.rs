@@ -44,7 +44,7 @@ pub enum NextHop {
 
 impl NextHop {
     /// Index of the interface by which packets leave.
-    pub fn interface(self) -> Option<u32> {
+    pub fn interface_index(self) -> Option<u32> {
         match self {
             Self::Direct(index) | Self::Routed(index) => Some(index),
             Self::Own | Self::Unknown => None,

@@ -19,7 +19,7 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
 
 /// Likelihood that other hosts reach the addresses of an interface, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reachability {
+pub enum InterfaceReachability {
     /// A physical network card, or a virtual interface that serves as the host's uplink.
     Network,
     /// An overlay, dummy or loopback interface. Its addresses mostly belong to pods or cluster
@@ -31,14 +31,14 @@ pub enum Reachability {
 }
 
 /// Kinds of virtual interfaces that overlay networks for containers use.
-const OVERLAY_KINDS: [&str; 8] = [
+const OVERLAY_INTERFACE_KINDS: [&str; 8] = [
     "dummy", "geneve", "gre", "gretap", "ip6tnl", "ipip", "sit", "vxlan",
 ];
 /// Kinds of bridge ports that are uplinks to the host's own network. The empty kind is a physical
 /// network card.
-const UPLINK_KINDS: [&str; 4] = ["", "bond", "team", "vlan"];
+const UPLINK_INTERFACE_KINDS: [&str; 4] = ["", "bond", "team", "vlan"];
 /// Name prefixes of the host-only interfaces of VirtualBox and VMware, which report no kind.
-const HOST_ONLY_PREFIXES: [&str; 2] = ["vboxnet", "vmnet"];
+const HOST_ONLY_INTERFACE_PREFIXES: [&str; 2] = ["vboxnet", "vmnet"];
 /// Interface kinds that come in pairs and connect two network namespaces.
 const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 
@@ -47,19 +47,21 @@ const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 ///
 /// A bridge that has a network card, bond or VLAN as a port (such as `br0` or `vmbr0`) counts as
 /// the host's uplink, not as a container bridge.
-pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
-    let has_uplink =
-        || member_interfaces(interface, all).any(|port| UPLINK_KINDS.contains(&port.kind.as_str()));
+pub fn reachability(interface: &Interface, all: &[Interface]) -> InterfaceReachability {
+    let has_uplink = || {
+        member_interfaces(interface, all)
+            .any(|port| UPLINK_INTERFACE_KINDS.contains(&port.kind.as_str()))
+    };
     let name = &interface.name;
-    let is_host_only = HOST_ONLY_PREFIXES
+    let is_host_only = HOST_ONLY_INTERFACE_PREFIXES
         .iter()
         .any(|prefix| name.starts_with(prefix));
     if is_host_only || (interface.kind == "bridge" && !has_uplink()) {
-        Reachability::HostOnly
-    } else if interface.is_loopback || OVERLAY_KINDS.contains(&interface.kind.as_str()) {
-        Reachability::Overlay
+        InterfaceReachability::HostOnly
+    } else if interface.is_loopback || OVERLAY_INTERFACE_KINDS.contains(&interface.kind.as_str()) {
+        InterfaceReachability::Overlay
     } else {
-        Reachability::Network
+        InterfaceReachability::Network
     }
 }
 
@@ -95,7 +97,7 @@ pub fn member_interfaces<'a>(
 pub fn interfaces() -> Vec<Interface> {
     rtnetlink::interfaces().unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot list interfaces; using the default route's address");
-        default_route_interface()
+        placeholder_interface_list()
     })
 }
 
@@ -103,10 +105,10 @@ pub fn interfaces() -> Vec<Interface> {
 /// can only be listed on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn interfaces() -> Vec<Interface> {
-    default_route_interface()
+    placeholder_interface_list()
 }
 
-fn default_route_interface() -> Vec<Interface> {
+fn placeholder_interface_list() -> Vec<Interface> {
     // Look up the route to an arbitrary external address, which selects the default route.
     // 192.0.2.1 is reserved for documentation.
     let address = source_address_for(Ipv4Addr::new(192, 0, 2, 1).into());
@@ -175,15 +177,15 @@ mod tests {
             interface(13, "vboxnet0", "", None),
         ];
         for (name, expected) in [
-            ("eno1", Reachability::Network),
-            ("br0", Reachability::Network),
-            ("docker0", Reachability::HostOnly),
-            ("virbr0", Reachability::HostOnly),
-            ("vmbr7", Reachability::Network),
-            ("flannel.1", Reachability::Overlay),
-            ("wg0", Reachability::Network),
-            ("eth0", Reachability::Network),
-            ("vboxnet0", Reachability::HostOnly),
+            ("eno1", InterfaceReachability::Network),
+            ("br0", InterfaceReachability::Network),
+            ("docker0", InterfaceReachability::HostOnly),
+            ("virbr0", InterfaceReachability::HostOnly),
+            ("vmbr7", InterfaceReachability::Network),
+            ("flannel.1", InterfaceReachability::Overlay),
+            ("wg0", InterfaceReachability::Network),
+            ("eth0", InterfaceReachability::Network),
+            ("vboxnet0", InterfaceReachability::HostOnly),
         ] {
             let interface = all.iter().find(|interface| interface.name == name).unwrap();
             assert_eq!(reachability(interface, &all), expected, "{name}");

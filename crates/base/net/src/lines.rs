@@ -9,7 +9,7 @@ pub struct LineBuffer {
     /// Length of the part of the buffer that is known to contain no line feed.
     scanned: usize,
     /// Whether the rest of an overlong line is being dropped.
-    skipping: bool,
+    is_dropping_long_line: bool,
     bytes_max: usize,
 }
 
@@ -27,7 +27,7 @@ impl LineBuffer {
         Self {
             buffer: BytesMut::new(),
             scanned: 0,
-            skipping: false,
+            is_dropping_long_line: false,
             bytes_max,
         }
     }
@@ -46,18 +46,18 @@ impl LineBuffer {
             else {
                 self.scanned = self.buffer.len();
                 let too_long = self.scanned > self.bytes_max;
-                if too_long || self.skipping {
+                if too_long || self.is_dropping_long_line {
                     self.buffer.clear();
                     self.scanned = 0;
                 }
-                let first = too_long && !self.skipping;
-                self.skipping |= too_long;
+                let first = too_long && !self.is_dropping_long_line;
+                self.is_dropping_long_line |= too_long;
                 return first.then_some(Line::TooLong);
             };
             let line = self.buffer.split_to(self.scanned + at);
             self.buffer.advance(1);
             self.scanned = 0;
-            if std::mem::take(&mut self.skipping) {
+            if std::mem::take(&mut self.is_dropping_long_line) {
                 continue;
             }
             return Some(if line.len() > self.bytes_max {

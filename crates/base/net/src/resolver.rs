@@ -28,7 +28,7 @@ use futures_util::future::BoxFuture;
 use hickory_proto::rr::{Name, RData, RecordType, rdata::SRV};
 use tokio::{sync::watch, time::Instant};
 
-pub use self::tracker::NameTracker;
+pub use self::tracker::DnsNameTracker;
 use self::{
     hosts::Hosts,
     query::{QueryAnswer, QueryError, query},
@@ -65,13 +65,13 @@ struct SharedResolverState {
     resolv_conf: PathBuf,
     hosts: PathBuf,
     port: u16,
-    system: Mutex<Option<Arc<SystemConfig>>>,
+    system: Mutex<Option<Arc<ResolverConfigAndCache>>>,
 }
 
 /// The parsed `/etc/resolv.conf` and `/etc/hosts`, with the DNS answers cached under that
 /// configuration.
 #[derive(Debug)]
-struct SystemConfig {
+struct ResolverConfigAndCache {
     fingerprints: [Option<FileFingerprint>; 2],
     settings: ResolvConf,
     hosts: Hosts,
@@ -88,7 +88,7 @@ struct ResolvedAddresses {
 }
 
 impl ResolvedAddresses {
-    fn complete(listed: Vec<IpAddr>) -> Self {
+    fn from_complete_list(listed: Vec<IpAddr>) -> Self {
         Self {
             ips: listed,
             is_partial: false,
@@ -129,18 +129,18 @@ impl Resolver {
         }
     }
 
-    /// Answers the names in [`LocalHost::static_addresses`] without asking DNS. A health check then
-    /// tests the address that clients get, and passes while DNS is down.
+    /// Answers the names in [`LocalHost::overriding_static_addresses`] without asking DNS. A health
+    /// check then tests the address that clients get, and passes while DNS is down.
     #[must_use]
     pub fn with_static_addresses(mut self, host_rx: watch::Receiver<LocalHost>) -> Self {
         self.host_rx = Some(host_rx);
         self
     }
 
-    fn static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
+    fn overriding_static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
-        if host.own_names.contains(&name) {
+        if host.own_dns_names.contains(&name) {
             // The name refers to this host. Return both its static address and this host's own
             // address: the server may listen on either, and clients are given the one that it
             // listens on.
@@ -157,22 +157,22 @@ impl Resolver {
     /// # Errors
     /// If no name server answers, or the name has no address.
     pub async fn lookup(&self, name: &str) -> Result<Vec<IpAddr>, ResolveError> {
-        Ok(self.addresses(name).await?.ips)
+        Ok(self.resolve_addresses(name).await?.ips)
     }
 
-    async fn addresses(&self, name: &str) -> Result<ResolvedAddresses, ResolveError> {
+    async fn resolve_addresses(&self, name: &str) -> Result<ResolvedAddresses, ResolveError> {
         let bare = name
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(name);
         if let Ok(address) = bare.parse() {
-            return Ok(ResolvedAddresses::complete(vec![address]));
+            return Ok(ResolvedAddresses::from_complete_list(vec![address]));
         }
         let system = self.inner.system_config();
         let known = self
-            .static_addresses(name)
-            .or_else(|| system.lookup_local(name))
-            .map(ResolvedAddresses::complete)
+            .overriding_static_addresses(name)
+            .or_else(|| system.lookup_without_dns(name))
+            .map(ResolvedAddresses::from_complete_list)
             .or_else(|| system.cached_addresses(name));
         let mut addresses = match known {
             Some(addresses) => addresses,
@@ -248,7 +248,7 @@ fn is_srv_name(name: &str) -> bool {
 
 impl SharedResolverState {
     /// Returns the system's resolver configuration, rereading its files if they have changed.
-    fn system_config(&self) -> Arc<SystemConfig> {
+    fn system_config(&self) -> Arc<ResolverConfigAndCache> {
         let fingerprints =
             [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
         let mut system = sys::lock(&self.system);
@@ -270,7 +270,7 @@ impl SharedResolverState {
         }
         // Treat a missing file as empty, so that the defaults apply, as in libc.
         let [resolv_conf, hosts] = files.map(Result::unwrap_or_default);
-        let fresh = Arc::new(SystemConfig {
+        let fresh = Arc::new(ResolverConfigAndCache {
             fingerprints,
             settings: ResolvConf::parse(&resolv_conf, self.port),
             hosts: Hosts::parse(&hosts),
@@ -283,9 +283,9 @@ impl SharedResolverState {
     }
 }
 
-impl SystemConfig {
+impl ResolverConfigAndCache {
     /// The addresses of a name in `/etc/hosts`, or of `localhost`.
-    fn lookup_local(&self, name: &str) -> Option<Vec<IpAddr>> {
+    fn lookup_without_dns(&self, name: &str) -> Option<Vec<IpAddr>> {
         if let Some(addresses) = self.hosts.addresses(name) {
             return Some(addresses.to_vec());
         }
@@ -372,14 +372,14 @@ async fn query_addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnsw
     }
     let mut v6 = std::pin::pin!(query(settings, name, RecordType::AAAA));
     tokio::select! {
-        first = &mut v4 => merge_family_answers(first, v6).await,
-        first = &mut v6 => merge_family_answers(first, v4).await,
+        first = &mut v4 => merge_ipv4_and_ipv6_answers(first, v6).await,
+        first = &mut v6 => merge_ipv4_and_ipv6_answers(first, v4).await,
     }
 }
 
 /// Merges the answers of an A and an AAAA query. If the answer that arrived `first` has addresses,
 /// waits only briefly for the `second`.
-async fn merge_family_answers(
+async fn merge_ipv4_and_ipv6_answers(
     first: Result<QueryAnswer, QueryError>,
     second: impl Future<Output = Result<QueryAnswer, QueryError>>,
 ) -> Result<QueryAnswer, QueryError> {

@@ -34,11 +34,11 @@ use rustls::{
 use rustls_native_certs::{CertificateResult, ErrorKind, load_certs_from_paths};
 
 use crate::certificate::Certificate;
-use sys::process::descriptors::is_caused_by_exhaustion;
+use sys::process::descriptors::is_caused_by_resource_exhaustion;
 
 /// Which names in a certificate are matched against the server's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NameCheck {
+pub enum ServerNameCheck {
     /// Only the subject alternative names, as in Go programs.
     Alternative,
     /// The subject alternative names, or the common name if there are none, as in curl.
@@ -59,7 +59,7 @@ struct CertPaths {
 impl CertPaths {
     /// Reads the locations from `SSL_CERT_FILE` and `SSL_CERT_DIR`. An empty variable counts as
     /// unset.
-    fn from_variables(variable: impl Fn(&str) -> Option<OsString>) -> Self {
+    fn from_env_variables(variable: impl Fn(&str) -> Option<OsString>) -> Self {
         let set = |name| variable(name).filter(|value| !value.is_empty());
         let directories = set("SSL_CERT_DIR").unwrap_or_default();
         let directories = env::split_paths(&directories);
@@ -82,7 +82,7 @@ impl CertPaths {
         }
     }
 
-    fn load_into(&self, loaded: &mut CertificateResult) {
+    fn append_certificates_to(&self, loaded: &mut CertificateResult) {
         let file = load_certs_from_paths(self.file.as_deref(), None);
         let directories = self.directories.iter();
         let directories = directories.map(|path| load_certs_from_paths(None, Some(path)));
@@ -100,7 +100,7 @@ impl CertPaths {
 /// If no certificate is found, if the variables are set but point to no certificate, or if file
 /// descriptors have run out.
 pub fn load_system_roots() -> io::Result<Vec<CertificateDer<'static>>> {
-    let named = CertPaths::from_variables(|name| env::var_os(name));
+    let named = CertPaths::from_env_variables(|name| env::var_os(name));
     load_roots(&named, CertPaths::system_defaults())
 }
 
@@ -110,7 +110,7 @@ fn load_roots(
 ) -> io::Result<Vec<CertificateDer<'static>>> {
     let is_named = named.file.is_some() || !named.directories.is_empty();
     let mut loaded = CertificateResult::default();
-    named.load_into(&mut loaded);
+    named.append_certificates_to(&mut loaded);
     if !is_named || !loaded.certs.is_empty() {
         if named.file.is_some() {
             default.file = None;
@@ -118,11 +118,12 @@ fn load_roots(
         if !named.directories.is_empty() {
             default.directories.clear();
         }
-        default.load_into(&mut loaded);
+        default.append_certificates_to(&mut loaded);
     }
     // Fail if file descriptors ran out while loading. Continuing would leave some certificates
     // missing for the life of this process.
-    let is_exhaustion = |error: &rustls_native_certs::Error| is_caused_by_exhaustion(error);
+    let is_exhaustion =
+        |error: &rustls_native_certs::Error| is_caused_by_resource_exhaustion(error);
     if let Some(at) = loaded.errors.iter().position(is_exhaustion) {
         return Err(io::Error::other(loaded.errors.swap_remove(at)));
     }
@@ -151,7 +152,7 @@ fn load_roots(
 /// When none of them is valid, or TLS cannot be set up.
 pub fn client_config(
     certificates: Vec<CertificateDer<'static>>,
-    names: NameCheck,
+    names: ServerNameCheck,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let verifier = Arc::new(TrustedCertVerifier::new(certificates, names)?);
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -169,11 +170,14 @@ struct TrustedCertVerifier {
     /// CA.
     webpki: Option<Arc<WebPkiServerVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
-    names: NameCheck,
+    names: ServerNameCheck,
 }
 
 impl TrustedCertVerifier {
-    fn new(certificates: Vec<CertificateDer<'static>>, names: NameCheck) -> Result<Self, String> {
+    fn new(
+        certificates: Vec<CertificateDer<'static>>,
+        names: ServerNameCheck,
+    ) -> Result<Self, String> {
         let parsed: Vec<_> = certificates
             .iter()
             .map(|der| Certificate::parse(der))
@@ -203,7 +207,7 @@ impl TrustedCertVerifier {
 
     /// Whether the certificate is trusted without asking rustls: it is in the trust store, or is a
     /// version 1 certificate issued by a trusted CA.
-    fn is_trusted(
+    fn is_trusted_without_webpki(
         &self,
         der: &CertificateDer<'_>,
         certificate: &Certificate,
@@ -211,12 +215,12 @@ impl TrustedCertVerifier {
     ) -> bool {
         let is_issuer = |issuer: &Certificate| {
             issuer.is_ca()
-                && issuer.check_validity(now).is_ok()
+                && issuer.check_validity_period(now).is_ok()
                 && certificate.is_issued_by(issuer, self.algorithms.all)
         };
         let mut trusted = self.certificates.iter();
         self.certificates.contains(der)
-            || certificate.is_v1()
+            || certificate.is_x509_v1()
                 && trusted.any(|der| Certificate::parse(der).as_ref().is_some_and(is_issuer))
     }
 
@@ -251,7 +255,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.names == NameCheck::Pinned {
+        if self.names == ServerNameCheck::Pinned {
             // The handshake still proves that the server has the certificate's private key.
             return match self.certificates.contains(end_entity) {
                 true => Ok(ServerCertVerified::assertion()),
@@ -260,9 +264,10 @@ impl ServerCertVerifier for TrustedCertVerifier {
         }
         let certificate = Certificate::parse(end_entity);
         let trusted = certificate.as_ref();
-        let trusted = trusted.filter(|certificate| self.is_trusted(end_entity, certificate, now));
+        let trusted = trusted
+            .filter(|certificate| self.is_trusted_without_webpki(end_entity, certificate, now));
         let verified = if let Some(certificate) = trusted {
-            certificate.check_validity(now)?;
+            certificate.check_validity_period(now)?;
             if !certificate.allows_server_auth() {
                 return Err(CertificateError::InvalidPurpose.into());
             }
@@ -275,7 +280,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         match verified {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if self.names == NameCheck::AlternativeOrCommon
+            )) if self.names == ServerNameCheck::AlternativeOrCommon
                 && certificate
                     .as_ref()
                     .is_some_and(|certificate| certificate.has_common_name(server_name))
@@ -293,7 +298,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(certificate) = Certificate::parse(cert).filter(Certificate::is_v1) else {
+        let Some(certificate) = Certificate::parse(cert).filter(Certificate::is_x509_v1) else {
             return verify_tls12_signature(message, cert, dss, &self.algorithms);
         };
         let mut schemes = self.algorithms.mapping.iter();
@@ -313,7 +318,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let certificate = Certificate::parse(cert).filter(Certificate::is_v1);
+        let certificate = Certificate::parse(cert).filter(Certificate::is_x509_v1);
         match certificate.and_then(|certificate| certificate.public_key()) {
             Some(key) => verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms),
             None => verify_tls13_signature(message, cert, dss, &self.algorithms),
@@ -331,7 +336,7 @@ fn verify_name(
     certificate: &Certificate,
     server_name: &ServerName<'_>,
 ) -> Result<ServerCertVerified, Error> {
-    if certificate.is_v1() {
+    if certificate.is_x509_v1() {
         return Err(CertificateError::NotValidForNameContext {
             expected: server_name.to_owned(),
             presented: Vec::new(),

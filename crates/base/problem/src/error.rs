@@ -81,11 +81,11 @@ impl Error {
 
     /// Creates an error about the command line.
     pub fn usage(text: impl Into<String>) -> Self {
-        Self::msg(text).with_exit(Exit::Usage)
+        Self::msg(text).with_exit_code(Exit::Usage)
     }
 
     #[must_use]
-    pub fn with_exit(self, exit: Exit) -> Self {
+    pub fn with_exit_code(self, exit: Exit) -> Self {
         Self { exit, ..self }
     }
 

@@ -76,7 +76,8 @@ pub struct Problem {
     pub cause: String,
     /// What the operator should do to fix the problem.
     pub remedy: String,
-    /// The remedy as a complete line for a shell, or as `NAME=value` for a setting of the agent; empty if there is none.
+    /// The remedy as a complete line for a shell, or as `NAME=value` for a setting of the agent;
+    /// empty if there is none.
     pub command: String,
     /// Stable identifier for the kind of problem, such as `tcp-port-in-use`; absent for most
     /// problems.
@@ -152,7 +153,7 @@ impl Problem {
     /// health check. Unauthorised readers see only `headline`, which must therefore quote neither
     /// the arguments nor the output.
     #[must_use]
-    pub fn with_redacted_headline(mut self, headline: &str) -> Self {
+    pub fn mark_confidential(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());
         self
     }

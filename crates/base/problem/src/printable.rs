@@ -17,7 +17,7 @@ pub fn escape_and_truncate(text: &str, chars_max: usize) -> String {
             escaped.push('…');
             break;
         }
-        if char.is_control() || is_format_char(char) {
+        if char.is_control() || is_unicode_format_char(char) {
             escaped.extend(char.escape_default());
         } else {
             escaped.push(char);
@@ -27,7 +27,7 @@ pub fn escape_and_truncate(text: &str, chars_max: usize) -> String {
 }
 
 /// Whether a character hides or reorders others (Unicode's format characters).
-pub fn is_format_char(char: char) -> bool {
+pub fn is_unicode_format_char(char: char) -> bool {
     matches!(
         char,
         '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'

@@ -14,7 +14,7 @@ use tracing::{debug, info, warn};
 use crate::Problem;
 
 /// Maximum number of problems stored per reporter, and returned by [`current_problems`].
-const PROBLEMS_MAX: usize = 1000;
+const REPORTED_PROBLEMS_MAX: usize = 1000;
 /// Maximum number of log lines about one problem while it lasts.
 const LOG_LINES_PER_PROBLEM_MAX: usize = 4;
 
@@ -29,7 +29,11 @@ pub fn current_problems() -> Vec<Problem> {
         let severity = std::cmp::Reverse(problem.severity);
         (severity, &problem.part, &problem.subject)
     });
-    problems.into_iter().take(PROBLEMS_MAX).cloned().collect()
+    problems
+        .into_iter()
+        .take(REPORTED_PROBLEMS_MAX)
+        .cloned()
+        .collect()
 }
 
 fn lock_registry() -> MutexGuard<'static, BTreeMap<u64, Vec<Problem>>> {
@@ -62,7 +66,7 @@ impl Default for Reporter {
 impl Reporter {
     /// Makes this reporter log only at `debug` level from now on. Use this for problems that the
     /// reader of this process's log cannot fix.
-    pub fn make_quiet(&mut self) {
+    pub fn log_at_debug_level(&mut self) {
         self.is_quiet = true;
     }
 
@@ -70,7 +74,7 @@ impl Reporter {
     /// changes, and when it is resolved. A changed cause is not logged, as causes may alternate
     /// between retries.
     pub fn set(&mut self, problems: impl IntoIterator<Item = Problem>) {
-        let mut problems: Vec<Problem> = problems.into_iter().take(PROBLEMS_MAX).collect();
+        let mut problems: Vec<Problem> = problems.into_iter().take(REPORTED_PROBLEMS_MAX).collect();
         problems.dedup();
         if problems.is_empty() && self.logged.is_empty() {
             return;
@@ -102,7 +106,7 @@ impl Reporter {
 
     /// Replaces this reporter's problem without logging it, for conditions that usually resolve
     /// themselves. Do not mix this with [`Self::set`] on one reporter.
-    pub fn set_unlogged(&mut self, problem: Option<Problem>) {
+    pub fn set_without_logging(&mut self, problem: Option<Problem>) {
         lock_registry().insert(self.key, Vec::from_iter(problem));
     }
 

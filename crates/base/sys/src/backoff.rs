@@ -7,11 +7,11 @@ use tokio::time::Instant;
 
 /// The delay returns to its initial value if no attempt fails for this long after the last delay
 /// has ended. A backoff with a longer maximum delay waits for that maximum instead.
-const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
+const STABLE_TIME_BEFORE_RESET: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only
-/// [`Backoff::start_next_delay`] and [`Backoff::pending_deadline`] read the clock, so pure code can
-/// use the rest.
+/// [`Backoff::schedule_next_attempt`] and [`Backoff::next_attempt_time`] read the clock, so pure
+/// code can use the rest.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -45,8 +45,8 @@ impl Backoff {
     }
 
     /// Starts the next delay and returns its deadline.
-    pub fn start_next_delay(&mut self) -> Instant {
-        let stable_time = BACKOFF_RESET_AFTER.max(self.max);
+    pub fn schedule_next_attempt(&mut self) -> Instant {
+        let stable_time = STABLE_TIME_BEFORE_RESET.max(self.max);
         if self.due.is_some_and(|due| due.elapsed() > stable_time) {
             self.reset();
         }
@@ -54,9 +54,9 @@ impl Backoff {
         *self.due.insert(due)
     }
 
-    /// Returns the deadline set by [`Backoff::start_next_delay`]; `None` if the next attempt is
-    /// already due.
-    pub fn pending_deadline(&self) -> Option<Instant> {
+    /// Returns the deadline set by [`Backoff::schedule_next_attempt`]; `None` if the next attempt
+    /// is already due.
+    pub fn next_attempt_time(&self) -> Option<Instant> {
         self.due.filter(|due| *due > Instant::now())
     }
 
@@ -95,10 +95,10 @@ mod tests {
         let mut backoff = Backoff::new(SECOND, 5 * SECOND);
         for (quiet, delay) in [(0, 1), (0, 2), (10, 4), (11, 1)] {
             tokio::time::advance(quiet * SECOND).await;
-            assert_eq!(backoff.pending_deadline(), None);
-            let due = backoff.start_next_delay();
+            assert_eq!(backoff.next_attempt_time(), None);
+            let due = backoff.schedule_next_attempt();
             assert_eq!(due - Instant::now(), delay * SECOND);
-            assert_eq!(backoff.pending_deadline(), Some(due));
+            assert_eq!(backoff.next_attempt_time(), Some(due));
             tokio::time::advance(delay * SECOND).await;
         }
     }

@@ -50,7 +50,7 @@ pub fn fixture_lines(list: &str) -> BTreeSet<String> {
 ///
 /// # Panics
 /// If there are none.
-pub fn gossip_messages(kind: &str) -> Vec<String> {
+pub fn recorded_gossip_messages(kind: &str) -> Vec<String> {
     let lines = fixture_lines("gossip");
     let texts = (lines.iter()).filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let texts = Vec::from_iter(texts.map(str::to_owned));

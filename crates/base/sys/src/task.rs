@@ -21,7 +21,7 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
 }
 
 /// Like [`JoinSet::spawn`].
-pub fn spawn_in<T: Send + 'static>(
+pub fn spawn_in_join_set<T: Send + 'static>(
     set: &mut JoinSet<T>,
     task: impl Future<Output = T> + Send + 'static,
 ) -> AbortHandle {
@@ -60,7 +60,7 @@ pub async fn run_blocking_work<T: Send + 'static>(work: impl FnOnce() -> T + Sen
 }
 
 /// Sleeps until `deadline`, or for ever if it is `None`.
-pub async fn sleep_until_some(deadline: Option<Instant>) {
+pub async fn sleep_until_or_forever(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,

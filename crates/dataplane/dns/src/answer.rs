@@ -11,7 +11,7 @@ use hickory_proto::{
 use super::{
     question::Question,
     record::EncodedRecord,
-    zone::{Zone, ZoneLookup, ZoneNode},
+    zone::{NameRecords, Zone, ZoneLookup},
 };
 
 /// Maximum length of a UDP response, in bytes. The limit avoids IP fragmentation, because fragments
@@ -27,7 +27,7 @@ const EDNS_RECORD_BYTES: u16 = 11;
 /// Byte offset of the queried name in every DNS message: right after the header.
 const QUESTION_NAME_OFFSET: usize = 12;
 /// Highest offset that a compression pointer can have.
-const COMPRESSION_OFFSET_MAX: usize = 0x3fff;
+const COMPRESSION_POINTER_OFFSET_MAX: usize = 0x3fff;
 
 /// How a query reached the server, which limits the size of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(super) enum QueryOutcome {
 
 /// Summary of an answer, for the query counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AnsweredQuery {
+pub(super) struct AnswerSummary {
     /// Record type of the question, if it could be parsed.
     pub(super) kind: Option<RecordType>,
     pub(super) outcome: QueryOutcome,
@@ -71,7 +71,7 @@ pub(super) fn answer_query(
     zone: &Zone,
     rotation: usize,
     out: &mut Vec<u8>,
-) -> Option<AnsweredQuery> {
+) -> Option<AnswerSummary> {
     let question = Question::parse(message)?;
     out.clear();
     let written = write_response(&question, transport, zone, rotation, out);
@@ -84,7 +84,7 @@ fn write_response(
     zone: &Zone,
     rotation: usize,
     out: &mut Vec<u8>,
-) -> Result<AnsweredQuery, ProtoError> {
+) -> Result<AnswerSummary, ProtoError> {
     let edns = question.edns.as_ref();
     let longest = match (transport, edns) {
         (QueryTransport::Stream, _) => u16::MAX,
@@ -114,7 +114,7 @@ fn write_response(
                 let name = query.name.to_lowercase();
                 writer.write_lookup_result(zone, &zone.find(&name), query.query_type, rotation)?
             } else {
-                writer.set_refused()
+                writer.refuse_query()
             };
         }
     }
@@ -134,7 +134,7 @@ fn write_response(
         ..
     } = writer;
     head.replace(&mut encoder, Header { metadata, counts })?;
-    Ok(AnsweredQuery {
+    Ok(AnswerSummary {
         kind: question.query.as_ref().map(|(query, _)| query.query_type),
         outcome,
         truncated: metadata.truncation,
@@ -150,7 +150,7 @@ struct ResponseWriter<'a> {
 }
 
 impl ResponseWriter<'_> {
-    fn set_refused(&mut self) -> QueryOutcome {
+    fn refuse_query(&mut self) -> QueryOutcome {
         self.head.response_code = ResponseCode::Refused;
         QueryOutcome::Refused
     }
@@ -168,11 +168,11 @@ impl ResponseWriter<'_> {
             {
                 (*apex, node)
             }
-            _ => return Ok(self.set_refused()),
+            _ => return Ok(self.refuse_query()),
         };
         self.head.authoritative = true;
         if let Some(node) = node {
-            self.write_node_records(zone, node, kind, rotation)?;
+            self.write_records_of_name(zone, node, kind, rotation)?;
             if self.counts.answers > 0 || self.head.truncation {
                 return Ok(QueryOutcome::Answered);
             }
@@ -189,10 +189,10 @@ impl ResponseWriter<'_> {
         Ok(QueryOutcome::NoName)
     }
 
-    fn write_node_records(
+    fn write_records_of_name(
         &mut self,
         zone: &Zone,
-        node: &ZoneNode<'_>,
+        node: &NameRecords<'_>,
         kind: RecordType,
         rotation: usize,
     ) -> Result<(), ProtoError> {
@@ -203,16 +203,18 @@ impl ResponseWriter<'_> {
                 let record = EncodedRecord::new(zone.ttl(), RData::HINFO(info));
                 self.write_answers([&record], rotation)
             }
-            (RecordType::SOA, ZoneNode::Apex) => self.write_answers([&zone.soa], rotation),
-            (RecordType::NS, ZoneNode::Apex) => self.write_answers([&zone.ns], rotation),
-            (RecordType::A, ZoneNode::Addresses(ips)) => self.write_answers(&ips.v4, rotation),
-            (RecordType::AAAA, ZoneNode::Addresses(ips)) => self.write_answers(&ips.v6, rotation),
-            (RecordType::A | RecordType::AAAA, ZoneNode::Address(target))
+            (RecordType::SOA, NameRecords::Apex) => self.write_answers([&zone.soa], rotation),
+            (RecordType::NS, NameRecords::Apex) => self.write_answers([&zone.ns], rotation),
+            (RecordType::A, NameRecords::Addresses(ips)) => self.write_answers(&ips.v4, rotation),
+            (RecordType::AAAA, NameRecords::Addresses(ips)) => {
+                self.write_answers(&ips.v6, rotation)
+            }
+            (RecordType::A | RecordType::AAAA, NameRecords::Address(target))
                 if target.ip.is_ipv4() == (kind == RecordType::A) =>
             {
                 self.write_answers([&target.address], rotation)
             }
-            (RecordType::SRV, ZoneNode::Endpoints(endpoints, port)) => {
+            (RecordType::SRV, NameRecords::Endpoints(endpoints, port)) => {
                 let wanted = endpoints.iter().filter(|endpoint| {
                     port.is_none_or(|port| endpoint.service_ports.contains(&port))
                 });
@@ -247,7 +249,7 @@ impl ResponseWriter<'_> {
     /// query them separately.
     fn write_srv_target_addresses<'a>(
         &mut self,
-        endpoints: impl Iterator<Item = &'a super::service::ServiceEndpoint>,
+        endpoints: impl Iterator<Item = &'a super::service::EndpointRecords>,
         mut at: usize,
     ) -> Result<(), ProtoError> {
         let mut last = None;
@@ -261,7 +263,9 @@ impl ResponseWriter<'_> {
             if last.replace(endpoint.ip) == Some(endpoint.ip) {
                 continue;
             }
-            if target > COMPRESSION_OFFSET_MAX || !self.write_record(target, &endpoint.address)? {
+            if target > COMPRESSION_POINTER_OFFSET_MAX
+                || !self.write_record(target, &endpoint.address)?
+            {
                 break;
             }
             self.counts.additionals += 1;
@@ -276,7 +280,8 @@ impl ResponseWriter<'_> {
         if self.encoder.offset() + 2 + bytes.len() > self.max_len {
             return Ok(false);
         }
-        let pointer = u16::try_from(owner & COMPRESSION_OFFSET_MAX).unwrap_or_default() | 0xc000;
+        let pointer =
+            u16::try_from(owner & COMPRESSION_POINTER_OFFSET_MAX).unwrap_or_default() | 0xc000;
         self.encoder.emit_u16(pointer)?;
         self.encoder.emit_vec(bytes)?;
         Ok(true)

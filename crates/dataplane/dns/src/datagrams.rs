@@ -26,7 +26,7 @@ use super::{
 /// (GRO). Only the used part takes memory.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
-const ERROR_BACKOFF: Duration = Duration::from_millis(100);
+const SOCKET_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Answers questions until the task is dropped.
 pub(super) async fn serve(
@@ -69,7 +69,7 @@ pub(super) async fn serve(
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(_) => tokio::time::sleep(ERROR_BACKOFF).await,
+            Err(_) => tokio::time::sleep(SOCKET_ERROR_BACKOFF).await,
         }
     }
 }
@@ -106,7 +106,7 @@ impl UdpServer {
             let length = self.out.len();
             if !self
                 .rate_limiter
-                .allows(source, packet.len(), length, second)
+                .try_charge_response(source, packet.len(), length, second)
             {
                 let again = answer_query(
                     packet,

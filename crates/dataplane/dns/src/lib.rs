@@ -37,7 +37,7 @@ use tracing::info;
 
 use net::agent_port::AgentPort;
 use problem::Problem;
-use routes::{Routes, View};
+use routes::{Routes, RoutingView};
 pub use status::{DnsStatus, SharedDnsStatus};
 use zone::Zone;
 pub use zone::ZoneSettings;
@@ -49,7 +49,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub fn run(
     address: SocketAddr,
     settings: ZoneSettings,
-    views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     status: &Arc<SharedDnsStatus>,
     shutdown: &CancellationToken,
 ) {
@@ -62,14 +62,14 @@ pub fn run(
     });
     if let Err(error) = served {
         let problem = Problem::failed("dns", "the DNS server has failed").because(error);
-        status.set_listening(Err(problem.fix("restart the agent")));
+        status.set_listen_result(Err(problem.fix("restart the agent")));
     }
 }
 
 async fn serve(
     address: SocketAddr,
     settings: ZoneSettings,
-    mut views_rx: watch::Receiver<Arc<View>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     status: &Arc<SharedDnsStatus>,
 ) -> io::Result<()> {
     let (datagrams, streams) = bind_with_retry(address, status).await;
@@ -80,10 +80,10 @@ async fn serve(
     }
     let (zones_tx, zones_rx) = watch::channel(Arc::new(Zone::new(settings)));
     tokio::select! {
-        // Poll `publish_zones` first, so that the zone is filled before the first query is
-        // answered.
+        // Poll `rebuild_zone_on_changes` first, so that the zone is filled before the first query
+        // is answered.
         biased;
-        () = publish_zones(views_rx, &zones_tx, status) => Ok(()),
+        () = rebuild_zone_on_changes(views_rx, &zones_tx, status) => Ok(()),
         ended = async {
             tokio::select! {
                 ended = datagrams::serve(datagrams, zones_rx.clone(), status.clone()) => ended,
@@ -95,8 +95,8 @@ async fn serve(
 
 /// Rebuilds the zone whenever routes or UDP ports may have changed. Returns when the agent stops
 /// publishing routing updates.
-async fn publish_zones(
-    mut views_rx: watch::Receiver<Arc<View>>,
+async fn rebuild_zone_on_changes(
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     zones_tx: &watch::Sender<Arc<Zone>>,
     status: &SharedDnsStatus,
 ) {
@@ -108,7 +108,7 @@ async fn publish_zones(
             |(seen, before): &(u64, Arc<Routes>)| *seen == changes && Arc::ptr_eq(before, routes);
         if !seen.as_ref().is_some_and(is_same) {
             let zone = Arc::new(zones_tx.borrow().rebuild(routes, &view.catalog));
-            status.set_zone(&zone);
+            status.update_zone_summary(&zone);
             zones_tx.send_replace(zone);
             seen = Some((changes, routes.clone()));
         }
@@ -133,7 +133,7 @@ async fn bind_with_retry(
         let error = match bound.await {
             Ok(sockets) => {
                 info!(%address, "serving DNS");
-                status.set_listening(Ok(address));
+                status.set_listen_result(Ok(address));
                 return sockets;
             }
             Err(error) => error,
@@ -141,7 +141,7 @@ async fn bind_with_retry(
         // Finding the process that holds the port requires a scan of all processes, so do it only
         // when the kind of error changes.
         if explained.replace(error.kind()) != Some(error.kind()) {
-            status.set_listening(Err(AgentPort::Dns.bind_problem(address, &error)));
+            status.set_listen_result(Err(AgentPort::Dns.bind_failure_problem(address, &error)));
         }
         tokio::time::sleep(BIND_RETRY_DELAY).await;
     }

@@ -39,7 +39,7 @@ pub struct ServiceLabels<'a> {
 /// Assigns a DNS label to each service. If several services map to the same label, the oldest
 /// service gets it. `oldest_instance_time` returns the creation time of a service's oldest
 /// instance, and is called only for such conflicts.
-pub fn assign_labels<'a>(
+pub fn assign_dns_labels<'a>(
     services: impl IntoIterator<Item = &'a str>,
     oldest_instance_time: impl Fn(&str) -> Timestamp,
 ) -> ServiceLabels<'a> {
@@ -114,12 +114,12 @@ mod tests {
             Timestamp::from_unix_nanos(seconds)
         };
         for order in [["web_1", "web.1", "web-1"], ["web-1", "web_1", "web.1"]] {
-            let named = assign_labels(order, created);
+            let named = assign_dns_labels(order, created);
             // If two services are equally old, the first by name gets the label.
             assert_eq!(named.by_label, [("web-1".to_owned(), "web.1")].into());
             assert_eq!(named.nameless.len(), 2, "{named:?}");
         }
-        let named = assign_labels(["db", "/"], created);
+        let named = assign_dns_labels(["db", "/"], created);
         assert_eq!(named.by_label.len(), 1);
         assert!(
             named.nameless[0].starts_with("/ has no DNS name"),

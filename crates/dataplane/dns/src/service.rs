@@ -12,7 +12,7 @@ use super::record::{AddressRecords, EncodedRecord};
 
 /// The data from which the DNS records of a service are built.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct ServiceRecordData {
+pub(super) struct ServiceRecordInputs {
     /// Whether the service owns a ServicePort.
     pub(super) owns_port: bool,
     pub(super) tcp: Vec<InstanceAddress>,
@@ -36,14 +36,14 @@ pub(super) struct ServiceRecords {
     /// A and AAAA records of the service's instances.
     pub(super) addresses: AddressRecords,
     /// The service's TCP endpoints; `udp` holds its UDP endpoints.
-    pub(super) tcp: Vec<ServiceEndpoint>,
-    pub(super) udp: Vec<ServiceEndpoint>,
-    inputs: ServiceRecordData,
+    pub(super) tcp: Vec<EndpointRecords>,
+    pub(super) udp: Vec<EndpointRecords>,
+    inputs: ServiceRecordInputs,
 }
 
 /// One IP address and port at which an instance listens, with its DNS records.
 #[derive(Debug)]
-pub(super) struct ServiceEndpoint {
+pub(super) struct EndpointRecords {
     /// The ServicePorts that map to this endpoint.
     pub(super) service_ports: BTreeSet<u16>,
     pub(super) ip: IpAddr,
@@ -61,7 +61,7 @@ impl ServiceRecords {
         label: &str,
         instances: &Name,
         ttl: u32,
-        inputs: ServiceRecordData,
+        inputs: ServiceRecordInputs,
         before: Option<&Arc<Self>>,
     ) -> Arc<Self> {
         if let Some(before) = before.filter(|records| records.inputs == inputs) {
@@ -72,8 +72,8 @@ impl ServiceRecords {
             // `xn--` to be valid Punycode.
             .prepend_label(label.as_bytes())
             .expect("invariant: a label fits below a short name");
-        let tcp = service_endpoints(&name, ttl, &inputs.tcp);
-        let udp = service_endpoints(&name, ttl, &inputs.udp);
+        let tcp = build_endpoint_records(&name, ttl, &inputs.tcp);
+        let udp = build_endpoint_records(&name, ttl, &inputs.udp);
         let ips: BTreeSet<IpAddr> = tcp.iter().chain(&udp).map(|endpoint| endpoint.ip).collect();
         Arc::new(Self {
             owns_port: inputs.owns_port,
@@ -84,14 +84,18 @@ impl ServiceRecords {
         })
     }
 
-    /// Finds an endpoint whose IP address is encoded as `label`; see [`address_label`].
-    pub(super) fn find_by_address_label(&self, label: &[u8]) -> Option<&ServiceEndpoint> {
+    /// Finds an endpoint whose IP address is encoded as `label`; see [`ip_to_dns_label`].
+    pub(super) fn find_by_address_label(&self, label: &[u8]) -> Option<&EndpointRecords> {
         let mut endpoints = self.tcp.iter().chain(&self.udp);
-        endpoints.find(|endpoint| address_label(endpoint.ip).as_bytes() == label)
+        endpoints.find(|endpoint| ip_to_dns_label(endpoint.ip).as_bytes() == label)
     }
 }
 
-fn service_endpoints(name: &Name, ttl: u32, addresses: &[InstanceAddress]) -> Vec<ServiceEndpoint> {
+fn build_endpoint_records(
+    name: &Name,
+    ttl: u32,
+    addresses: &[InstanceAddress],
+) -> Vec<EndpointRecords> {
     let mut by_address: BTreeMap<SocketAddr, (u8, BTreeSet<u16>)> = BTreeMap::new();
     for instance in addresses {
         let (weight, ports) = by_address.entry(instance.address).or_default();
@@ -102,10 +106,10 @@ fn service_endpoints(name: &Name, ttl: u32, addresses: &[InstanceAddress]) -> Ve
         .into_iter()
         .map(|(address, (weight, service_ports))| {
             let target = name
-                .prepend_label(address_label(address.ip()).as_bytes())
+                .prepend_label(ip_to_dns_label(address.ip()).as_bytes())
                 .expect("invariant: an address fits below a service's name");
             let srv = SRV::new(0, weight.into(), address.port(), target);
-            ServiceEndpoint {
+            EndpointRecords {
                 service_ports,
                 ip: address.ip(),
                 srv: EncodedRecord::new(ttl, RData::SRV(srv)),
@@ -116,7 +120,7 @@ fn service_endpoints(name: &Name, ttl: u32, addresses: &[InstanceAddress]) -> Ve
 }
 
 /// An address as a label that is also a valid host name: `10-0-0-1`, `2001-db8-0-0-0-0-0-1`.
-fn address_label(ip: IpAddr) -> String {
+fn ip_to_dns_label(ip: IpAddr) -> String {
     match ip {
         IpAddr::V4(ip) => ip.octets().map(|part| part.to_string()).join("-"),
         IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join("-"),

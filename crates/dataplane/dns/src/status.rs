@@ -14,7 +14,7 @@ use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{answer::AnsweredQuery, zone::Zone};
+use super::{answer::AnswerSummary, zone::Zone};
 
 /// Maximum number of services without a DNS name that the status lists.
 const UNNAMED_SERVICES_LISTED_MAX: usize = 1024;
@@ -89,14 +89,14 @@ impl SharedDnsStatus {
         }
     }
 
-    pub(super) fn set_listening(&self, at: Result<SocketAddr, Problem>) {
+    pub(super) fn set_listen_result(&self, at: Result<SocketAddr, Problem>) {
         let mut state = self.lock();
         state.listening = at.as_ref().ok().copied();
         state.trouble = at.as_ref().err().map(Problem::to_string);
         sys::lock(&self.reporter).set(at.err());
     }
 
-    pub(super) fn set_zone(&self, zone: &Zone) {
+    pub(super) fn update_zone_summary(&self, zone: &Zone) {
         let mut state = self.lock();
         state.services = zone.service_count();
         state.nameless = zone
@@ -107,7 +107,7 @@ impl SharedDnsStatus {
             .collect();
     }
 
-    pub(super) fn count_answer(&self, answer: &AnsweredQuery) {
+    pub(super) fn count_answer(&self, answer: &AnswerSummary) {
         let mut kinds = COUNTED_RECORD_TYPES.iter();
         let kind = kinds.position(|kind| Some(*kind) == answer.kind);
         let counts = &self.queries[kind.unwrap_or(COUNTED_RECORD_TYPES.len())];

@@ -19,14 +19,14 @@ use sys::process::descriptors;
 
 /// Maximum number of concurrent connections, further capped at a sixteenth of the file descriptor
 /// limit. Additional clients wait.
-const CONNECTIONS_MAX: usize = 128;
+const TCP_CONNECTIONS_MAX: usize = 128;
 /// Maximum length of a query over TCP, in bytes. Real clients send about a tenth of that.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Timeout for receiving a whole question, and for sending an answer.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed accept, so that running out of file descriptors does not become a busy
 /// loop.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Accepts TCP connections and answers their queries until the task is dropped.
 pub(super) async fn serve(
@@ -34,7 +34,7 @@ pub(super) async fn serve(
     zones_rx: watch::Receiver<Arc<Zone>>,
     status: Arc<SharedDnsStatus>,
 ) {
-    let connections_max = CONNECTIONS_MAX
+    let connections_max = TCP_CONNECTIONS_MAX
         .min(descriptors::open_files_limit() / 16)
         .max(1);
     let mut connections = JoinSet::new();
@@ -44,11 +44,11 @@ pub(super) async fn serve(
             connections.join_next().await;
         }
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
             continue;
         };
         let (zones_rx, status) = (zones_rx.clone(), status.clone());
-        sys::task::spawn_in(&mut connections, async move {
+        sys::task::spawn_in_join_set(&mut connections, async move {
             // A client that disconnects or is too slow needs no report.
             let _ = serve_connection(stream, &zones_rx, &status).await;
         });

@@ -70,7 +70,7 @@ fn next(zone: &Zone, services: &[Service]) -> Zone {
 
     for service in services {
         state
-            .apply(service.clone(), RecordAuthor::Own, now())
+            .merge_record(service.clone(), RecordAuthor::Own, now())
             .unwrap();
     }
     zone.rebuild(&Routes::from_snapshot(state.snapshot()), state.snapshot())
@@ -225,7 +225,9 @@ fn contacts(facts: ZoneSettings, access: PortAccess, is_peer_private: bool) -> [
         record.hostname = hostname.into();
         let ports = record.ports.iter_mut().flatten();
         ports.for_each(|port| port.access = access);
-        state.apply(record, RecordAuthor::Own, now()).unwrap();
+        state
+            .merge_record(record, RecordAuthor::Own, now())
+            .unwrap();
     }
     let peer = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),

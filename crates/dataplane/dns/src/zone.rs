@@ -28,9 +28,9 @@ use hickory_proto::rr::{
 };
 
 use super::{
-    names::assign_labels,
+    names::assign_dns_labels,
     record::{AddressRecords, EncodedRecord},
-    service::{InstanceAddress, ServiceEndpoint, ServiceRecordData, ServiceRecords},
+    service::{EndpointRecords, InstanceAddress, ServiceRecordInputs, ServiceRecords},
 };
 use routes::{Endpoint, Route, Routes, udp_endpoints};
 
@@ -82,26 +82,26 @@ pub(super) enum ZoneLookup<'a> {
     InZone {
         apex: usize,
         /// Node of the name; `None` if the name does not exist.
-        node: Option<ZoneNode<'a>>,
+        node: Option<NameRecords<'a>>,
     },
 }
 
 /// Records of an existing name.
 #[derive(Debug)]
-pub(super) enum ZoneNode<'a> {
+pub(super) enum NameRecords<'a> {
     /// The zone's own name, which has the SOA and NS records.
     Apex,
     /// An empty non-terminal: only longer names exist below it.
     EmptyNonTerminal,
     Addresses(&'a AddressRecords),
     /// The name of a single instance address, which SRV records point to.
-    Address(&'a ServiceEndpoint),
+    Address(&'a EndpointRecords),
     /// The SRV endpoints of a service, optionally restricted to one ServicePort.
-    Endpoints(&'a [ServiceEndpoint], Option<u16>),
+    Endpoints(&'a [EndpointRecords], Option<u16>),
 }
 
 /// Whether an instance would have records if it were healthy.
-fn has_dns_ports(instance: &catalog::Service) -> bool {
+fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
     let mut ports = instance.port_list().iter();
     ports.any(|port| match port.protocol() {
         Some(Protocol::Tcp) => port.service_port != 0,
@@ -163,7 +163,7 @@ impl Zone {
     #[must_use]
     pub(super) fn rebuild(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
         let datagrams = udp_endpoints(snapshot, &routes.excluded, self.settings.one_machine);
-        let mut inputs_by_service: BTreeMap<&str, ServiceRecordData> = BTreeMap::new();
+        let mut inputs_by_service: BTreeMap<&str, ServiceRecordInputs> = BTreeMap::new();
         let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
             let is_public = || endpoint.is_public((protocol, port), snapshot);
             !route.is_private || (!self.settings.is_private && is_public())
@@ -175,7 +175,7 @@ impl Zone {
             let inputs = inputs_by_service.entry(&route.service).or_default();
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);
-                let mut contact = self.instance_address(port, endpoint, is_direct)?;
+                let mut contact = self.client_facing_address(port, endpoint, is_direct)?;
                 // The instance runs on this host. Answer with the address that this host announces
                 // to the cluster instead of the local one, since the DNS client may be outside this
                 // host's NAT.
@@ -196,7 +196,7 @@ impl Zone {
             let relayed =
                 relayed.filter(|endpoint| !is_direct(Protocol::Udp, *port, route, endpoint));
             inputs.udp.extend(
-                relayed.filter_map(|endpoint| self.instance_address(*port, endpoint, false)),
+                relayed.filter_map(|endpoint| self.client_facing_address(*port, endpoint, false)),
             );
         }
         for (service, endpoints) in &datagrams {
@@ -206,7 +206,9 @@ impl Zone {
                 !self.settings.is_private && !host.is_some_and(|host| host.is_private)
             });
             inputs.udp.extend(
-                direct.filter_map(|(port, endpoint)| self.instance_address(*port, endpoint, true)),
+                direct.filter_map(|(port, endpoint)| {
+                    self.client_facing_address(*port, endpoint, true)
+                }),
             );
         }
         let existing = || snapshot.services().filter(|record| !record.is_tombstone());
@@ -217,10 +219,11 @@ impl Zone {
         };
         // A service without healthy instances keeps its DNS label, just as it keeps its
         // ServicePorts.
-        let unhealthy = existing().filter(|service| !service.is_alive() && has_dns_ports(service));
+        let unhealthy =
+            existing().filter(|service| !service.is_alive() && has_ports_listed_in_dns(service));
         let unhealthy = unhealthy.map(|service| service.name.as_str());
         let names: BTreeSet<&str> = inputs_by_service.keys().copied().chain(unhealthy).collect();
-        let names = assign_labels(names, oldest);
+        let names = assign_dns_labels(names, oldest);
         let instances = parse_name("instances.service.sidecar.");
         let ttl = self.settings.ttl;
         let services = names.by_label.into_iter().filter_map(|(label, service)| {
@@ -244,7 +247,7 @@ impl Zone {
     /// Returns the address that DNS gives to clients for an endpoint. That is the endpoint's own
     /// address if `is_direct` is set, and otherwise the proxy's address. Returns `None` if the
     /// proxy is needed but this host has no data plane.
-    fn instance_address(
+    fn client_facing_address(
         &self,
         service_port: u16,
         endpoint: &Endpoint,
@@ -280,14 +283,18 @@ impl Zone {
             count += 1;
         }
         let (apex, node) = match &labels[..count] {
-            [b"local", b"sidecar"] => (15, Some(ZoneNode::Apex)),
+            [b"local", b"sidecar"] => (15, Some(NameRecords::Apex)),
             [b"local", b"sidecar", rest @ ..] => (15, self.find_in_service_domain(rest)),
-            [b"sidecar"] => (9, Some(ZoneNode::Apex)),
+            [b"sidecar"] => (9, Some(NameRecords::Apex)),
             [b"sidecar", b"service", rest @ ..] => (9, self.find_in_service_domain(rest)),
-            [b"sidecar", b"services"] => {
-                (9, Some(ZoneNode::Addresses(&self.services_address_records)))
-            }
-            [b"sidecar", b"ns"] => (9, Some(ZoneNode::Addresses(&self.server_address_records))),
+            [b"sidecar", b"services"] => (
+                9,
+                Some(NameRecords::Addresses(&self.services_address_records)),
+            ),
+            [b"sidecar", b"ns"] => (
+                9,
+                Some(NameRecords::Addresses(&self.server_address_records)),
+            ),
             [b"sidecar", ..] => (9, None),
             _ => return ZoneLookup::OutsideZone,
         };
@@ -296,17 +303,17 @@ impl Zone {
 
     /// Looks up a name under `service.sidecar`. `labels` are the name's remaining labels, from
     /// right to left.
-    fn find_in_service_domain(&self, labels: &[&[u8]]) -> Option<ZoneNode<'_>> {
+    fn find_in_service_domain(&self, labels: &[&[u8]]) -> Option<NameRecords<'_>> {
         match labels {
-            [] | [b"_tcp" | b"_udp"] => Some(ZoneNode::EmptyNonTerminal),
+            [] | [b"_tcp" | b"_udp"] => Some(NameRecords::EmptyNonTerminal),
             [b"instances", name] => {
                 let service = self.find_service(name)?;
                 let has_instances = !(service.tcp.is_empty() && service.udp.is_empty());
-                has_instances.then_some(ZoneNode::Addresses(&service.addresses))
+                has_instances.then_some(NameRecords::Addresses(&service.addresses))
             }
             [b"instances", name, address] => {
                 let endpoint = self.find_service(name)?.find_by_address_label(address)?;
-                Some(ZoneNode::Address(endpoint))
+                Some(NameRecords::Address(endpoint))
             }
             [protocol @ (b"_tcp" | b"_udp"), name, port @ ..] => {
                 let service = self.find_service(name.strip_prefix(b"_")?)?;
@@ -319,17 +326,17 @@ impl Zone {
                     [port] => Some(parse_port_label(port)?),
                     _ => return None,
                 };
-                let leads = |endpoint: &ServiceEndpoint| {
+                let leads = |endpoint: &EndpointRecords| {
                     port.is_none_or(|port| endpoint.service_ports.contains(&port))
                 };
                 let is_there = endpoints.iter().any(leads);
-                is_there.then_some(ZoneNode::Endpoints(endpoints, port))
+                is_there.then_some(NameRecords::Endpoints(endpoints, port))
             }
             [name] => match self.find_service(name) {
                 Some(service) if service.owns_port => {
-                    Some(ZoneNode::Addresses(&self.services_address_records))
+                    Some(NameRecords::Addresses(&self.services_address_records))
                 }
-                _ => (*name == b"instances").then_some(ZoneNode::EmptyNonTerminal),
+                _ => (*name == b"instances").then_some(NameRecords::EmptyNonTerminal),
             },
             _ => None,
         }

@@ -29,7 +29,7 @@ pub enum DataPlaneKind {
 
 /// Ports that the built-in proxy serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BuiltinPorts {
+pub enum BuiltinProxyPorts {
     /// All ports.
     All,
     /// Only ports that other data planes cannot serve: UDP ports, private ports, and those that
@@ -40,7 +40,7 @@ pub enum BuiltinPorts {
     None,
 }
 
-impl BuiltinPorts {
+impl BuiltinProxyPorts {
     /// Returns the subset of `routes` that the built-in proxy serves.
     pub fn select_routes(self, routes: &Routes) -> Routes {
         match self {
@@ -122,11 +122,11 @@ impl DataPlaneKind {
     }
 
     /// Returns which ports the built-in proxy serves when the host runs this kind of data plane.
-    pub fn builtin_ports(self) -> BuiltinPorts {
+    pub fn builtin_ports(self) -> BuiltinProxyPorts {
         match self {
-            Self::Builtin | Self::Kernel => BuiltinPorts::All,
-            Self::Haproxy | Self::Envoy => BuiltinPorts::Fallback,
-            Self::None => BuiltinPorts::None,
+            Self::Builtin | Self::Kernel => BuiltinProxyPorts::All,
+            Self::Haproxy | Self::Envoy => BuiltinProxyPorts::Fallback,
+            Self::None => BuiltinProxyPorts::None,
         }
     }
 
@@ -135,7 +135,7 @@ impl DataPlaneKind {
         match self {
             Self::Kernel => start_kernel(setup),
             Self::Haproxy => start_haproxy(setup),
-            Self::Envoy => start_envoy(setup),
+            Self::Envoy => register_envoy_counters(setup),
             Self::Builtin | Self::None => {}
         }
     }
@@ -174,7 +174,7 @@ fn start_haproxy(setup: DataPlaneSetup<'_>) {
 
 /// Registers only Envoy's counters. The xDS server is started elsewhere, as it runs with every kind
 /// of data plane.
-fn start_envoy(setup: DataPlaneSetup<'_>) {
+fn register_envoy_counters(setup: DataPlaneSetup<'_>) {
     let counters = Arc::new(setup.envoy_admin);
     setup
         .planes

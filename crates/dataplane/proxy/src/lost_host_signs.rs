@@ -15,7 +15,7 @@ pub(crate) fn is_host_unreachable(error: &io::Error) -> bool {
 }
 
 /// Returns whether the host of an address neither accepts nor refuses a connection within `limit`.
-pub async fn is_host_silent(address: SocketAddr, limit: Duration) -> bool {
+pub async fn probe_host_is_unresponsive(address: SocketAddr, limit: Duration) -> bool {
     match timeout(limit, TcpStream::connect(address)).await {
         Ok(Ok(_)) => false,
         Ok(Err(error)) => is_host_unreachable(&error),

@@ -6,12 +6,12 @@ use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use net::linux::{
     netlink::NetlinkError,
-    sock_diag::{self, SocketSelection},
+    sock_diag::{self, SocketQueryFilter},
 };
 use tokio::net::TcpStream;
 
 /// Interval at which a connection's ACK state is checked for a lost peer.
-const ACK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const PEER_LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A peer may count as lost after this time without an ACK. Most interruptions of a network are
 /// over by then.
 const TIME_WITHOUT_ACK_MAX: Duration = Duration::from_secs(10);
@@ -28,18 +28,18 @@ const IN_FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const INET_DIAG_INFO: u16 = 2;
 /// Selects TCP sockets in `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, with the `INET_DIAG_INFO`
 /// attribute.
-const OPEN_TCP_SOCKETS_FILTER: SocketSelection = (6, 1 << (INET_DIAG_INFO - 1), 1 << 1 | 1 << 8);
+const OPEN_TCP_SOCKETS_FILTER: SocketQueryFilter = (6, 1 << (INET_DIAG_INFO - 1), 1 << 1 | 1 << 8);
 
 /// Completes when the peer of `stream` stops acknowledging data. The socket must be in this
 /// process's network namespace.
 pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
     loop {
-        match read_acks(stream) {
+        match read_ack_state(stream) {
             Ok(Some(seen)) if seen.is_peer_lost() => return,
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "cannot read the state of a connection"),
         }
-        tokio::time::sleep(ACK_CHECK_INTERVAL).await;
+        tokio::time::sleep(PEER_LOSS_CHECK_INTERVAL).await;
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
 /// `true` in the second case.
 pub(crate) async fn are_acks_overdue(stream: &TcpStream) -> bool {
     loop {
-        match read_acks(stream) {
+        match read_ack_state(stream) {
             Ok(Some(seen)) if seen.retransmissions > 0 => return true,
             Ok(Some(seen)) if seen.in_flight > 0 => {
                 tokio::time::sleep(IN_FLIGHT_CHECK_INTERVAL).await;
@@ -62,7 +62,7 @@ pub(crate) async fn are_acks_overdue(stream: &TcpStream) -> bool {
 ///
 /// # Errors
 /// When the sock_diag query fails.
-pub fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
+pub fn peers_that_stopped_acking() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     let mut lost = BTreeSet::new();
     sock_diag::list_sockets(OPEN_TCP_SOCKETS_FILTER, &[], |message| {
         if TcpAckState::parse(message).is_some_and(TcpAckState::is_peer_lost) {
@@ -72,10 +72,10 @@ pub fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     Ok(lost)
 }
 
-fn read_acks(stream: &TcpStream) -> io::Result<Option<TcpAckState>> {
+fn read_ack_state(stream: &TcpStream) -> io::Result<Option<TcpAckState>> {
     let mut seen = None;
     let take = |message: &[u8]| seen = TcpAckState::parse(message);
-    sock_diag::query_connection(OPEN_TCP_SOCKETS_FILTER, stream, take)?;
+    sock_diag::query_socket_of_stream(OPEN_TCP_SOCKETS_FILTER, stream, take)?;
     Ok(seen)
 }
 
@@ -128,11 +128,16 @@ mod tests {
             socket.bind_device(interface).unwrap();
             let mut client = socket.connect(peer).await.unwrap();
             client.write_all(b"x").await.unwrap();
-            let seen = read_acks(&client).unwrap().expect("the connection is open");
+            let seen = read_ack_state(&client)
+                .unwrap()
+                .expect("the connection is open");
             assert!(seen.since_last_ack < TIME_WITHOUT_ACK_MAX, "{seen:?}");
             client.shutdown().await.unwrap();
-            assert!(read_acks(&client).unwrap().is_some(), "half of it is open");
-            assert!(!lost_peers().unwrap().contains(&peer));
+            assert!(
+                read_ack_state(&client).unwrap().is_some(),
+                "half of it is open"
+            );
+            assert!(!peers_that_stopped_acking().unwrap().contains(&peer));
         }
     }
 

@@ -113,8 +113,10 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
 pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
     let mut state = CatalogState::new("here", "test");
     for service in services {
-        state.member_up(&service.hostname, ExpiryPolicy::Membership, now());
-        state.apply(service, RecordAuthor::Own, now()).unwrap();
+        state.mark_member_up(&service.hostname, ExpiryPolicy::Membership, now());
+        state
+            .merge_record(service, RecordAuthor::Own, now())
+            .unwrap();
     }
     state.snapshot().clone()
 }

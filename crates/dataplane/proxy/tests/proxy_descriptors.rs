@@ -8,7 +8,7 @@ use proxy::{
     builtin::{self, ListenState},
     plane::PlaneRunner,
 };
-use routes::{Endpoint, Route, Routes, View};
+use routes::{Endpoint, Route, Routes, RoutingView};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -34,7 +34,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     let free = free.unwrap();
     let (_, views_rx) = watch::channel(view(endpoint, free.port()));
     let shutdown = CancellationToken::new();
-    let mut options = builtin::BuiltinOptions::default();
+    let mut options = builtin::BuiltinProxyOptions::default();
     options.limits.status_interval = Duration::from_millis(10);
     let plane = builtin::BuiltinPlane::new(&options, free.ip(), None);
     let mut status_rx = plane.status();
@@ -79,7 +79,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     timeout(STEP_TIMEOUT, plane).await.unwrap().unwrap();
 }
 
-fn view(address: SocketAddr, port: u16) -> Arc<View> {
+fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
     let endpoint = Endpoint {
         hostname: "host".into(),
         id: "1".into(),
@@ -95,7 +95,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<View> {
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    View::from_routes(Routes {
+    RoutingView::from_routes(Routes {
         by_port,
         ..Routes::default()
     })

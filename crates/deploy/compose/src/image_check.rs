@@ -9,33 +9,33 @@ use problem::{Error, Problem, Severity};
 use crate::{
     console::Console,
     data::{
-        hazards::{NewDataPath, changed_data_path},
-        local::{current_mount_records, may_have_data},
+        hazards::{ChangedDataPathTarget, changed_data_path},
+        local::{current_mount_records, is_subject_to_data_checks},
     },
-    engine::{image, volumes::has_files_in},
+    engine::{image, volumes::mount_source_has_files_at},
     options::DeployOptions,
     plan::Plan,
-    project::{FileState, MountRecord, Project, container::path_variables},
+    project::{FileState, MountRecord, Project, container::parse_data_path_variables},
     rules::{FailedCheck, data::image_data_path_error},
 };
 
 /// The variables such as `PGDATA` that the next container of a service gets from its image.
-async fn image_variables(
+async fn image_data_path_variables(
     docker: &DockerClient,
     project: &Project,
     name: &str,
 ) -> Vec<(String, String)> {
-    let Ok(image) = docker.image(&project.image_name(name)).await else {
+    let Ok(image) = docker.inspect_image(&project.image_name(name)).await else {
         return Vec::new();
     };
-    let mut variables = path_variables(image.environment());
+    let mut variables = parse_data_path_variables(image.environment());
     variables.retain(|(variable, _)| !project.services[name].environment.contains_key(variable));
     variables
 }
 
 /// The variables such as `PGDATA` of a service's next container, from its image and the Compose
 /// file.
-pub async fn data_variables(
+pub async fn data_path_variables(
     docker: &DockerClient,
     project: &Project,
     name: &str,
@@ -43,26 +43,24 @@ pub async fn data_variables(
     let environment = project.services[name].environment.iter();
     let entries =
         environment.filter_map(|(variable, value)| Some(format!("{variable}={}", value.as_str()?)));
-    let mut variables = path_variables(&Vec::from_iter(entries));
-    variables.extend(image_variables(docker, project, name).await);
+    let mut variables = parse_data_path_variables(&Vec::from_iter(entries));
+    variables.extend(image_data_path_variables(docker, project, name).await);
     variables
 }
 
 /// Fails if the new image of a service that `is_deployed` selects would look for its data at
 /// another path. With `--force`, this only prints a warning.
-pub async fn enforce_data_paths(
+pub async fn require_images_keep_data_paths(
     docker: &DockerClient,
     plan: &Plan<'_>,
     is_deployed: impl Fn(&str) -> bool,
     options: &DeployOptions,
     console: Console,
 ) -> Result<(), Error> {
-    for name in plan
-        .local
-        .iter()
-        .filter(|name| is_deployed(name) && may_have_data(plan, name) && !plan.cluster.is_guest)
-    {
-        match check_data_path(docker, plan, name)
+    for name in plan.local.iter().filter(|name| {
+        is_deployed(name) && is_subject_to_data_checks(plan, name) && !plan.cluster.is_guest
+    }) {
+        match check_image_keeps_data_path(docker, plan, name)
             .await
             .map(|check| check.into_problem(options))
         {
@@ -73,12 +71,12 @@ pub async fn enforce_data_paths(
     Ok(())
 }
 
-async fn check_data_path(
+async fn check_image_keeps_data_path(
     docker: &DockerClient,
     plan: &Plan<'_>,
     name: &str,
 ) -> Option<FailedCheck> {
-    let Some(container) = plan.last_container(name) else {
+    let Some(container) = plan.current_or_removed_container(name) else {
         return unverified_data_path_warning(docker, plan, name).await;
     };
     if container.path_variables.is_empty() {
@@ -86,14 +84,15 @@ async fn check_data_path(
     }
     let project = plan.project;
     let service = &project.services[name];
-    let has_files = async |path: &str| has_files_at(docker, plan, &container.records, path).await;
+    let has_files =
+        async |path: &str| mounts_have_files_at(docker, plan, &container.records, path).await;
     // Only look at mounts whose source stays the same. The other data checks cover a change of
     // source.
     let keeps_data = |record: &&MountRecord| {
         project.scan.contents_of(Some(&record.source)).files == FileState::Data
             && project.next_mount_source(name, record).as_ref() == Some(&record.source)
     };
-    for (variable, new) in image_variables(docker, project, name).await {
+    for (variable, new) in image_data_path_variables(docker, project, name).await {
         let Some((_, old)) = container
             .path_variables
             .iter()
@@ -108,10 +107,10 @@ async fn check_data_path(
                 // If the new data directory already has files, the user has probably migrated the
                 // data, as with `pg_upgrade`. That does not hold if the new directory is a parent
                 // of the old one.
-                Some(NewDataPath::Sibling(path)) => {
+                Some(ChangedDataPathTarget::Sibling(path)) => {
                     !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
                 }
-                Some(NewDataPath::OutsideOfMount) => false,
+                Some(ChangedDataPathTarget::OutsideOfMount) => false,
             };
         if has_files(old).await {
             let mut check = image_data_path_error(name, &variable, old, &new, plan.fix_wording());
@@ -143,14 +142,14 @@ async fn unverified_data_path_warning(
     let filled = records.iter().find(|record| {
         plan.project.scan.contents_of(Some(&record.source)).files == FileState::Data
     })?;
-    let mut variables = data_variables(docker, plan.project, name).await;
+    let mut variables = data_path_variables(docker, plan.project, name).await;
     // Keep only `PGDATA` and the variables that point into a data mount. Any other value may be an
     // unrelated path, or a secret that begins with a slash.
     variables.retain(|(variable, path)| {
         variable == "PGDATA" || records.iter().any(|record| record.contains(path))
     });
     for (_, path) in &variables {
-        if has_files_at(docker, plan, &records, path).await {
+        if mounts_have_files_at(docker, plan, &records, path).await {
             return None;
         }
     }
@@ -170,7 +169,7 @@ async fn unverified_data_path_warning(
 
 /// Whether a container with these mounts would find files at `path`. An unreadable mount is assumed
 /// to have files.
-async fn has_files_at(
+async fn mounts_have_files_at(
     docker: &DockerClient,
     plan: &Plan<'_>,
     mounts: &[MountRecord],
@@ -192,5 +191,5 @@ async fn has_files_at(
         return false;
     }
     image::ensure_stand_in_image(docker).await.is_err()
-        || has_files_in(docker, &innermost.source, rest).await != Ok(false)
+        || mount_source_has_files_at(docker, &innermost.source, rest).await != Ok(false)
 }

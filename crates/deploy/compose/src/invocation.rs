@@ -105,7 +105,7 @@ impl Invocation {
 
     /// Returns the Compose profiles to use. A run without services or profiles reuses the previous
     /// ones.
-    pub(super) fn profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
+    pub(super) fn effective_profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
         let is_repeated = self.repeats_previous_placement() && self.options.profiles.is_empty();
         match previous.filter(|_| is_repeated) {
             Some(previous) => previous.profiles.clone().unwrap_or_default(),

@@ -4,23 +4,23 @@ use std::{collections::BTreeSet, fmt};
 
 use api_types::Mode;
 use catalog::ProxyMode;
-use discovery::docker::project::{CALLED_DIRECTLY_LABEL, INGRESS_LABEL};
+use discovery::docker::project::{CALLED_DIRECTLY_LABEL, PUBLISHED_BY_STAND_IN_LABEL};
 use problem::{Problem, printable};
 use sys::text::format_list;
 
 use crate::{
     data::{
-        homes::new_homes,
-        local::{changes_data_source, empty_mount, has_files},
+        homes::services_gaining_home_here,
+        local::{changes_data_source, find_empty_data_mount, has_files_in_data_mounts},
     },
-    deploy::{Changes, Release, release::format_service_names},
+    deploy::{DeployChanges, Release, release::format_service_names},
     engine::image,
     override_file::{
-        renewal::{keeps_older_image, outdated_stand_ins},
+        renewal::{any_stand_in_keeps_older_image, outdated_stand_ins},
         unmanaged,
     },
     plan::{Plan, StaleSettingsIssue, differences},
-    project::{mount::Persistence, sections::unescape_dollars},
+    project::{mount::DataPersistence, sections::unescape_dollars},
 };
 
 enum Note {
@@ -48,7 +48,11 @@ impl fmt::Display for Note {
 /// prefix to use in hints.
 pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut notes = vec![String::new()];
-    for name in plan.local.iter().filter(|name| plan.is_active(name)) {
+    for name in plan
+        .local
+        .iter()
+        .filter(|name| plan.is_part_of_running_project(name))
+    {
         notes.extend(notes_on_local_service(plan, name, compose));
     }
     for name in plan
@@ -71,12 +75,12 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         ));
     }
     notes.extend(notes_on_profiles(plan));
-    notes.extend(notes_on_unshared_source_mounts(
+    notes.extend(notes_on_data_inside_code_mounts(
         plan,
         &(&plan.local | &plan.tools),
     ));
-    notes.extend(differences::multi_host_notes(plan));
-    if keeps_older_image(plan) {
+    notes.extend(differences::multi_host_caveats(plan));
+    if any_stand_in_keeps_older_image(plan) {
         notes.push(format!(
             "Sidecar's helper containers need the image {}. If `docker system prune -a` removes \
              it, run this command again.",
@@ -105,7 +109,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         }
         if service.has_proxy_settings()
             && stand_in.image_ports.is_empty()
-            && plan.project.ports(name).is_empty()
+            && plan.project.declared_and_implied_ports(name).is_empty()
         {
             notes.push(format!(
                 "A reverse proxy on this host cannot detect the port of {name} yet. Run this \
@@ -128,11 +132,11 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         ));
     }
     let notes = notes.iter().map(|note| printable::escape_message(note));
-    notes.chain(recurring_notes(plan)).collect()
+    notes.chain(placement_independent_notes(plan)).collect()
 }
 
 /// Returns the notes that can arise even when the placement is unchanged.
-pub fn recurring_notes(plan: &Plan<'_>) -> Vec<String> {
+pub fn placement_independent_notes(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local
         .iter()
@@ -141,7 +145,7 @@ pub fn recurring_notes(plan: &Plan<'_>) -> Vec<String> {
         .chain(notes_on_new_settings(plan))
         .chain(note_on_outdated_stand_ins(plan))
         .map(Note::Info)
-        .chain(notes_on_homes(plan))
+        .chain(notes_on_data_homes(plan))
         .chain(notes_on_recreation(plan));
     notes
         .map(|note| printable::escape_message(&note.to_string()))
@@ -150,17 +154,17 @@ pub fn recurring_notes(plan: &Plan<'_>) -> Vec<String> {
 
 /// The notes for `sidecar up`: only those that are still true once it has deployed to all hosts.
 #[derive(Debug, Default)]
-pub struct UpNotes {
+pub struct UpCommandNotes {
     /// Warnings that the user may need to act on.
     pub warnings: Vec<Problem>,
     pub routine: Vec<String>,
 }
 
 /// Collects the notes for `sidecar up`. `is_deployed` selects the services that the user named.
-pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
+pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCommandNotes {
     let (mut warnings, mut routine) = (Vec::new(), Vec::new());
     for name in &plan.local {
-        let notes = if keeps_client_address(plan, name) {
+        let notes = if forwards_client_ip_in_header(plan, name) {
             &mut routine
         } else {
             &mut warnings
@@ -168,7 +172,7 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
         notes.extend(note_on_ingress(plan, name).filter(|_| gains_ingress(plan, name)));
         routine.extend(note_on_direct_label(plan, name));
         warnings.extend(note_on_trusted_proxy(plan, name));
-        warnings.extend(note_on_empty_home(plan, name).map(Note::into_text));
+        warnings.extend(note_on_missing_data_at_home(plan, name).map(Note::into_text));
     }
     warnings.extend(note_on_outdated_stand_ins(plan));
     for (name, issue) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
@@ -194,8 +198,8 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
         notes.push(note_on_stale_settings(name, issue));
     }
     if plan.placement.services != plan.previous.services {
-        routine.extend(notes_on_unshared_source_mounts(plan, &plan.local));
-        warnings.extend(differences::multi_host_notes(plan));
+        routine.extend(notes_on_data_inside_code_mounts(plan, &plan.local));
+        warnings.extend(differences::multi_host_caveats(plan));
         routine.extend(
             plan.placement
                 .stand_ins
@@ -204,7 +208,7 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
         );
     }
     let warning = |note| Problem::warning("compose", note);
-    UpNotes {
+    UpCommandNotes {
         warnings: warnings.into_iter().map(warning).collect(),
         routine,
     }
@@ -223,20 +227,23 @@ fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
 }
 
 fn note_on_trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
-    differences::trusted_proxy_note(plan, name).filter(|_| plan.retained_container(name).is_none())
+    differences::trusted_proxy_hostname_note(plan, name)
+        .filter(|_| plan.container_kept_by_plan(name).is_none())
 }
 
 fn note_on_hidden_service(plan: &Plan<'_>, name: &str) -> Option<String> {
-    plan.project.services[name].is_hidden().then(|| {
-        format!("{name} has the label SidecarDiscover=false, so other hosts cannot reach it.")
-    })
+    plan.project.services[name]
+        .is_hidden_from_discovery()
+        .then(|| {
+            format!("{name} has the label SidecarDiscover=false, so other hosts cannot reach it.")
+        })
 }
 
-fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
-    plan.data_home(name)
+fn note_on_missing_data_at_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
+    plan.home_if_stateful(name)
         .filter(|home| home.host == plan.cluster.hostname)?;
-    let mount = empty_mount(plan, name)?.display_name();
-    let effect = if has_files(plan, name) {
+    let mount = find_empty_data_mount(plan, name)?.display_name();
+    let effect = if has_files_in_data_mounts(plan, name) {
         ""
     } else {
         " The service starts empty; restore a backup if you need the data."
@@ -336,7 +343,7 @@ fn note_on_recreation(
                  old one is not deleted."
         )));
     }
-    if plan.persistence(name) == Persistence::Stateful {
+    if plan.container_data_persistence(name) == DataPersistence::Stateful {
         let reason = reason.as_deref().unwrap_or("its configuration changed");
         return Some(Note::Warning(format!(
             "Compose recreates {name}, which is stateful: {reason}. Its volumes are kept."
@@ -369,15 +376,15 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         if plan.remote_tools.contains_key(name) {
             return Some(format!(
                 "Run {name} on a host that runs {}.",
-                plan.suggested_host_text(name)
+                plan.describe_host_to_use(name)
             ));
         }
-        if plan.tools.contains(name) && plan.has_unshared_volume(name) {
+        if plan.tools.contains(name) && plan.has_volume_unused_locally(name) {
             return Some(format!(
                 "{name} has separate volumes on each host, so always run it on the same one."
             ));
         }
-        let successor = plan.superseding_service(name)?;
+        let successor = plan.service_that_took_hostname(name)?;
         Some(format!(
             "{successor} now answers to a hostname of {name}. Run this command again once a host \
              runs {name}."
@@ -396,13 +403,13 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-fn notes_on_unshared_source_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
+fn notes_on_data_inside_code_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
     let (services, mut notes) = (&plan.project.services, Vec::new());
     for name in users {
         for (other, owner) in services {
-            if let Some(mount) = owner.data_mount_in_source_tree_of(&services[*name])
+            if let Some(mount) = owner.data_mount_inside_code_mount_of(&services[*name])
                 && !plan.local.contains(other.as_str())
-                && plan.is_active(other)
+                && plan.is_part_of_running_project(other)
             {
                 notes.push(format!(
                     "{name} does not share {} with {other}. If it uses those files, run both on \
@@ -415,15 +422,15 @@ fn notes_on_unshared_source_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> V
     notes
 }
 
-fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
+fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<Note> {
     let (cluster, mut notes) = (plan.cluster, Vec::new());
     let names = plan.service_names();
-    for (name, home) in names.filter_map(|name| Some((name, plan.data_home(name)?))) {
+    for (name, home) in names.filter_map(|name| Some((name, plan.home_if_stateful(name)?))) {
         if home.host != cluster.hostname {
             continue;
         }
         if plan.local.contains(name.as_str()) {
-            notes.extend(note_on_empty_home(plan, name));
+            notes.extend(note_on_missing_data_at_home(plan, name));
         } else {
             notes.push(Note::Info(format!(
                 "The data of {name} is still registered on this host (its home), so clients \
@@ -437,7 +444,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     // report of that move already names them.
     if let Some(older) = &cluster.older_agents
         && has_data
-        && new_homes(plan).is_empty()
+        && services_gaining_home_here(plan).is_empty()
     {
         notes.push(Note::Warning(format!("{older}.")));
     }
@@ -462,7 +469,7 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
             "{name} is a job, and may run on another host at the same time: {reason}."
         ));
     }
-    // The note on a new ingress comes from `recurring_notes`.
+    // The note on a new ingress comes from `placement_independent_notes`.
     if !gains_ingress(plan, name) {
         notes.extend(note_on_ingress(plan, name));
     }
@@ -478,7 +485,7 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
              data. If that is intended, give it the label SidecarData=false."
         ));
     } else if let Some(host) = plan
-        .data_host(name)
+        .remote_host_with_data(name)
         .filter(|_| !plan.previous.services.contains(name))
     {
         notes.push(format!(
@@ -490,9 +497,9 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
 
 /// Returns warnings about the limits of this deploy: services removed from the Compose file keep
 /// running, and requests to containers of plain Compose may fail.
-pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
+pub fn deploy_warnings(release: &Release<'_>, changes: &DeployChanges) -> Vec<Problem> {
     let mut warnings = Vec::new();
-    let orphans = Vec::from_iter(release.orphans().cloned());
+    let orphans = Vec::from_iter(release.orphan_containers().cloned());
     if !orphans.is_empty() && !changes.options.remove_orphans {
         let what = format!(
             "found orphan containers for services that are no longer in the Compose file: {}",
@@ -522,7 +529,7 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
 /// Explains the drawbacks of the label `SidecarDirect` in the first deploy in which a service has
 /// it. Returns `None` on a guest, where the label has no drawbacks.
 fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
-    (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
+    (plan.is_direct(name) && !plan.container_has_direct_label(name) && !plan.cluster.is_guest).then(|| {
         format!(
             "With the label {CALLED_DIRECTLY_LABEL}, containers connect only to the {name} on their own host. \
              These connections fail while it is down or being replaced, and `sidecar top` does \
@@ -533,7 +540,7 @@ fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
 
 /// Whether a service is proxied as HTTP. If so, the `X-Forwarded-For` header gives it the client's
 /// IP address, which the ingress container would otherwise hide.
-fn keeps_client_address(plan: &Plan<'_>, name: &str) -> bool {
+fn forwards_client_ip_in_header(plan: &Plan<'_>, name: &str) -> bool {
     match plan.project.services[name].label("ProxyMode") {
         Some(mode) => ProxyMode::parse(mode) != Some(ProxyMode::Tcp),
         None => plan.placement.http.contains(name),
@@ -545,16 +552,16 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     if !plan.has_ingress(name) {
         return plan.asks_for_ingress(name).then(|| {
             format!(
-                "The label {INGRESS_LABEL} of {name} has no effect: it needs `ports` and at least one \
+                "The label {PUBLISHED_BY_STAND_IN_LABEL} of {name} has no effect: it needs `ports` and at least one \
                  replica, and does not work under `sidecar connect`."
             )
         });
     }
     let remedy = match plan.project.services[name].label("ProxyMode") {
         Some(_) => "ProxyMode=http".to_owned(),
-        None => plan.fix_wording().http_setting(name),
+        None => plan.fix_wording().http_setting_hint(name),
     };
-    let address = if keeps_client_address(plan, name) {
+    let address = if forwards_client_ip_in_header(plan, name) {
         "The client's IP address is the last one in X-Forwarded-For; with TLS and other \
          protocols, it is lost"
             .to_owned()
@@ -575,7 +582,10 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
 /// lose, also when the service moves to another host. If plain Compose created the current
 /// container, the values may have come from a shell, so every change causes the warning.
 pub fn lost_settings_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
+    let (service, container) = (
+        &plan.project.services[name],
+        plan.newest_non_stand_in_container(name)?,
+    );
     let mut lost = Vec::new();
     for (variable, value) in &service.environment {
         let value = unescape_dollars(value.as_str().unwrap_or_default());

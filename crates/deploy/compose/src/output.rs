@@ -94,12 +94,12 @@ pub fn format_note(text: &str) -> String {
 /// protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StopFirst {
+pub struct StopFirstNotice {
     pub service: String,
     pub reason: String,
 }
 
-impl StopFirst {
+impl StopFirstNotice {
     /// Groups the services by reason, and returns each reason with one sentence for all its
     /// services.
     pub fn summarize_by_reason<'a>(
@@ -165,12 +165,12 @@ mod tests {
             ("cache", "it is stateful"),
             ("db", "it is stateful"),
         ]
-        .map(|(service, reason)| StopFirst {
+        .map(|(service, reason)| StopFirstNotice {
             service: service.into(),
             reason: reason.into(),
         });
         let texts = Vec::from_iter(
-            StopFirst::summarize_by_reason(&stops)
+            StopFirstNotice::summarize_by_reason(&stops)
                 .into_iter()
                 .map(|(_, text)| text),
         );

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use discovery::{
-    docker::project::{CALLED_DIRECTLY_LABEL, INGRESS_LABEL},
+    docker::project::{CALLED_DIRECTLY_LABEL, PUBLISHED_BY_STAND_IN_LABEL},
     parse_bool,
 };
 use problem::{Error, Problem};
@@ -16,7 +16,7 @@ use crate::{
     data::{hazard_errors, hazards},
     plan::{Plan, links::external_links},
     project::LocalContainer,
-    rules::{CheckCode, DataCopyMode, FailedCheck, HostDataFacts, data},
+    rules::{CheckCode, DataMoveMode, FailedCheck, HostDataFacts, data},
 };
 
 const PROBLEM_CATEGORY: &str = "compose";
@@ -25,27 +25,27 @@ const NO_CHECK_SUBJECTS: [&str; 0] = [];
 /// Runs all preflight checks. `containers` excludes those that are removed before any service
 /// starts.
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
-    let mut failed_checks = Vec::from_iter(check_agent(plan));
+    let mut failed_checks = Vec::from_iter(check_agent_has_key_and_is_ready(plan));
     failed_checks.extend(check_rootless_docker(plan));
-    failed_checks.extend(check_name_conflict(plan));
-    failed_checks.extend(check_project_visible(plan));
+    failed_checks.extend(check_project_name_conflict(plan));
+    failed_checks.extend(check_guest_sees_project(plan));
     for name in plan.service_names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
         let copying = if is_moving {
-            DataCopyMode::Planned
+            DataMoveMode::Planned
         } else {
-            DataCopyMode::No
+            DataMoveMode::No
         };
-        let facts = data_facts(plan, name, containers);
+        let facts = service_data_facts(plan, name, containers);
         failed_checks.extend(
             data::decide_data_placement(name, &[facts], copying, plan.fix_wording()).failed_checks,
         );
     }
-    failed_checks.extend(check_colocation(plan));
+    failed_checks.extend(check_sharing_services_colocated(plan));
     failed_checks
 }
 
-pub(crate) fn data_facts<'a>(
+pub(crate) fn service_data_facts<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
@@ -54,8 +54,8 @@ pub(crate) fn data_facts<'a>(
     HostDataFacts {
         display_name: &plan.cluster.hostname,
         member: &plan.cluster.hostname,
-        data: hazards::data_state(plan, name),
-        home: plan.data_home(name).map(|home| &*home.host),
+        data: hazards::local_data_state(plan, name),
+        home: plan.home_if_stateful(name).map(|home| &*home.host),
 
         is_placed: plan.previous.services.contains(name),
         is_target: plan.local.contains(name),
@@ -65,7 +65,7 @@ pub(crate) fn data_facts<'a>(
     }
 }
 
-fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_agent_has_key_and_is_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PROBLEM_CATEGORY, "the agent has no gossip key")
@@ -92,7 +92,7 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
 /// Fails if another project in the cluster has the same name, judging by its different services.
 /// Once this host has deployed the project, the check is skipped, so that the user can change the
 /// services in the Compose file.
-fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_project_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
         return None;
@@ -145,7 +145,7 @@ fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
 
 /// Fails on a guest if the cluster runs none of the project's services. The usual cause is that the
 /// project name comes from a directory that is named differently on the hosts.
-fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
+fn check_guest_sees_project(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, mut names) = (plan.project, plan.service_names());
     if !plan.cluster.is_guest || names.any(|name| plan.runs_elsewhere(name)) {
         return None;
@@ -179,16 +179,15 @@ fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
 
 /// Fails if services share a mount or namespace that cannot span hosts, but only some of those
 /// services run on this host.
-fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
+fn check_sharing_services_colocated(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let project = plan.project;
-    let away = project
-        .services
-        .keys()
-        .filter(|name| !plan.local.contains(name.as_str()) && plan.is_active(name));
+    let away = project.services.keys().filter(|name| {
+        !plan.local.contains(name.as_str()) && plan.is_part_of_running_project(name)
+    });
     let mut shared = BTreeMap::<String, [BTreeSet<&str>; 2]>::new();
     for other in away {
         for name in &plan.local {
-            for shared_resource in project.shared_resources(name, other) {
+            for shared_resource in project.shared_mounts_and_namespaces(name, other) {
                 let [local, remote] = shared.entry(shared_resource).or_default();
                 local.insert(name);
                 remote.insert(other);
@@ -206,7 +205,7 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let alternative_fix = if shared_resource.starts_with('`') {
             String::new()
         } else {
-            let hint = plan.fix_wording().how_to_mark_all_disposable();
+            let hint = plan.fix_wording().how_to_mark_sharers_disposable();
             format!(
                 "; if they only read it, mount it with :ro; if each host may have its own copy, \
                  {hint}"
@@ -228,7 +227,7 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
 /// Fails if `SidecarIngress` or `SidecarDirect` has an invalid value or cannot take effect.
 pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     for name in &plan.local {
-        for label in [INGRESS_LABEL, CALLED_DIRECTLY_LABEL] {
+        for label in [PUBLISHED_BY_STAND_IN_LABEL, CALLED_DIRECTLY_LABEL] {
             if let Some(cause) = label_error(plan, name, label) {
                 let what =
                     format!("cannot apply the label {label} of {name}, so nothing was changed");
@@ -248,8 +247,10 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
     let value = value.filter(|value| !value.is_empty())?;
     match parse_bool(value) {
         None => Some(format!("expected true or false, got {value:?}")),
-        Some(true) if label == INGRESS_LABEL && plan.publishes_ports_on_member(name) => {
-            plan.ingress_blocker(name)
+        Some(true)
+            if label == PUBLISHED_BY_STAND_IN_LABEL && plan.publishes_ports_on_member(name) =>
+        {
+            plan.reason_against_ingress(name)
         }
         Some(_) => None,
     }
@@ -288,13 +289,15 @@ pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
     // a service's ports, so a service counts as outgoing-only if both the Compose file and its
     // existing container show no port.
     let may_be_called = |name: &str| {
-        !project.ports(name).is_empty()
+        !project.declared_and_implied_ports(name).is_empty()
             || plan
                 .newest_container(name)
                 .is_none_or(|own| !own.has_labels || !own.exposed.is_empty())
     };
     let name = plan.local.iter().find(|name| {
-        !project.is_job(name) && !project.services[**name].is_hidden() && may_be_called(name)
+        !project.is_job(name)
+            && !project.services[**name].is_hidden_from_discovery()
+            && may_be_called(name)
     })?;
     let problem = Problem::failed(
         "compose",

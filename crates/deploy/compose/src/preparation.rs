@@ -6,7 +6,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use api_types::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
+use api_types::{
+    DockerDaemonIdentity, HomeChangeResponse, ProjectDataInventories, StandInDirectory,
+};
 use catalog::HomeReason;
 use docker::DockerClient;
 use problem::{Error, Problem};
@@ -14,12 +16,14 @@ use sys::files::draft::DraftFile;
 
 use super::invocation::Invocation;
 use crate::{
-    compose_cli::{Compose, ComposeFiles, OverrideFile, Variables, output_cache::file_fingerprint},
+    compose_cli::{
+        ComposeCli, ComposeFiles, ComposeVariables, OverrideFile, output_cache::file_fingerprint,
+    },
     console::Console,
     data::{
-        data_warnings::find_warnings,
-        homes::{new_homes, record_forced_copies},
-        local::record_mounts,
+        data_warnings::find_data_warnings,
+        homes::{record_forced_duplicate_services, services_gaining_home_here},
+        local::record_mounts_in_placement,
     },
     deploy::DockerEngine,
     engine::{self, PlacementStore, store, volumes},
@@ -39,29 +43,32 @@ use crate::{
 /// Requests to this host's agent about the cluster. Services are identified by their cluster-wide
 /// names.
 #[allow(async_fn_in_trait, reason = "a command runs in one task")]
-pub trait Cluster {
-    async fn daemon_identity(&self) -> Result<EngineIdentity, Error>;
+pub trait ClusterClient {
+    async fn docker_daemon_identity(&self) -> Result<DockerDaemonIdentity, Error>;
     /// Fetches the cluster's state. With `probes_homes`, the agent also checks whether the hosts
     /// that hold the services' data still respond.
-    async fn cluster_facts(
+    async fn fetch_cluster_facts(
         &self,
         probes_homes: bool,
     ) -> Result<(ClusterFacts, StandInDirectory), Error>;
-    async fn inventories(&self, project: &str) -> Result<Inventories, Error>;
-    async fn choose_home(
+    async fn fetch_service_inventories(
+        &self,
+        project: &str,
+    ) -> Result<ProjectDataInventories, Error>;
+    async fn set_data_home(
         &self,
         service: &str,
         host: &str,
         reason: HomeReason,
         force: bool,
-    ) -> Result<HomeChange, Error>;
+    ) -> Result<HomeChangeResponse, Error>;
 }
 
 /// The user's project, and the location of its override file.
 #[derive(Debug)]
 pub struct ProjectSource {
     pub docker: DockerClient,
-    pub compose: Compose,
+    pub compose: ComposeCli,
     pub files: ComposeFiles,
     pub project: Project,
     pub target: OverrideFile,
@@ -102,7 +109,7 @@ impl ProjectSource {
             invocation
                 .compose_cache
                 .borrow_mut()
-                .add_stored(&here.record.compose_answers);
+                .load_persisted_entries(&here.record.compose_answers);
         }
         let flagged_name = invocation.project_name.as_deref();
         let is_selected = |sent: &Manifest| {
@@ -130,7 +137,7 @@ impl ProjectSource {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
         let env_files = or_uploaded(&invocation.env_files, &uploaded.env_files);
-        let mut compose = Compose::find(
+        let mut compose = ComposeCli::find_installed(
             name,
             &env_files,
             &environment,
@@ -139,7 +146,7 @@ impl ProjectSource {
         .await?;
         compose.inputs = invocation.stage().map(|_| config_fingerprints(uploaded));
         let variables = compose
-            .query_variables(Path::new("."), &Variables::FILE_SELECTOR_VARIABLES)
+            .query_variables(Path::new("."), &ComposeVariables::FILE_SELECTOR_VARIABLES)
             .await;
         let files =
             ComposeFiles::find(&or_uploaded(&invocation.files, &uploaded.files), &variables)?;
@@ -176,7 +183,7 @@ impl ProjectSource {
         };
         let variables = compose.query_variables(&directory, &wanted).await;
         if let Some(sent) = &sent {
-            project.add_labels(sent, |name| variables.get(name));
+            project.add_labels_from_upload(sent, |name| variables.get(name));
         }
         project.confidential_values = confidential
             .iter()
@@ -207,13 +214,13 @@ impl ProjectSource {
     }
 
     /// The Compose command prefix that reads the override file, for hints to the user.
-    pub fn command_line(&self) -> String {
+    pub fn compose_command_prefix(&self) -> String {
         let flagged = if self.files.needs_file_flag(&self.target) {
             self.files.user_files_followed_by(&self.target.path)
         } else {
             Vec::new()
         };
-        self.compose.command_line(&flagged)
+        self.compose.command_prefix_for_display(&flagged)
     }
 }
 
@@ -222,7 +229,7 @@ impl PlanInputs {
     pub async fn gather(
         mut source: ProjectSource,
         invocation: &Invocation,
-        agent: &impl Cluster,
+        agent: &impl ClusterClient,
         console: Console,
     ) -> Result<Self, Error> {
         let ProjectSource {
@@ -237,7 +244,7 @@ impl PlanInputs {
         // Report Docker errors last. Invalid arguments and a missing agent have their own exit
         // codes, which must be returned even when Docker is down.
         let ask_engine = async {
-            let containers = engine::containers(docker, &project.name).await?;
+            let containers = engine::list_project_containers(docker, &project.name).await?;
             Ok((
                 containers,
                 PlacementStore::open(docker, &project.name).await?,
@@ -258,10 +265,10 @@ impl PlanInputs {
         let http = invocation.http_services(project, last)?;
         // The effect of `--force` depends on whether the host with a service's data still responds,
         // so probe those hosts.
-        let (mut cluster, directory) = agent.cluster_facts(invocation.options.force).await?;
+        let (mut cluster, directory) = agent.fetch_cluster_facts(invocation.options.force).await?;
         let (containers, store) = engine?;
         // A Docker socket proxy may reject this request.
-        cluster.engine = docker.info().await.unwrap_or_default().kind();
+        cluster.engine = docker.daemon_info().await.unwrap_or_default().kind();
         let has_instance = |name: &str| {
             let mut instances = cluster.instances_of(project.qualified_name(name));
             instances.any(|instance| !instance.is_removed())
@@ -270,16 +277,19 @@ impl PlanInputs {
             service.profiles.is_empty()
                 && !services.contains(name)
                 && !project.is_job(name)
-                && project.may_exit(name)
+                && project.may_run_to_completion(name)
                 && !has_instance(name)
         });
         if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
-            cluster.inventories = agent.inventories(&project.name).await?;
+            cluster.inventories = agent.fetch_service_inventories(&project.name).await?;
         }
-        engine::inspect_external_networks(docker, project).await;
-        let directory = engine::stand_in_directory_host_path(docker, &directory).await?;
-        console.warn(volumes::scan_project(docker, project, &services, last, &containers).await?);
-        let profiles = invocation.profiles(last);
+        engine::fill_in_external_network_details(docker, project).await;
+        let directory = engine::resolve_stand_in_dir_on_host(docker, &directory).await?;
+        console.warn(
+            volumes::scan_project_mounts_for_data(docker, project, &services, last, &containers)
+                .await?,
+        );
+        let profiles = invocation.effective_profiles(last);
         compose.profiles.clone_from(&profiles);
         let active = compose.active_services(project, files, &profiles).await;
         let kept_tools =
@@ -301,7 +311,7 @@ impl PlanInputs {
 
     /// Fails if the agent does not support deploys. A guest has no instances, so it needs no such
     /// support.
-    pub fn require_deploy_support(&self) -> Result<(), Error> {
+    pub fn require_agent_supports_deploys(&self) -> Result<(), Error> {
         if self.cluster.has_locks || self.cluster.is_guest {
             return Ok(());
         }
@@ -327,20 +337,20 @@ impl PlanInputs {
             report.failed_checks.retain(|FailedCheck { id, .. }| {
                 id.code != CheckCode::Separation
                     || options.force
-                    || plan.previous.has_overridden(id)
+                    || plan.previous.is_check_overridden(id)
             });
-            enforce_checks(&mut plan, report.failed_checks, options, console)?;
+            require_checks_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
         } else {
             console.warn(plan.previous.changed_files_warning(&plan.placement.files));
             console.warn(report.warnings);
-            enforce_checks(&mut plan, report.failed_checks, options, console)?;
+            require_checks_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
             console.warn(
-                find_warnings(&plan)
+                find_data_warnings(&plan)
                     .into_iter()
                     .map(|warning| warning.problem),
             );
         }
-        record_mounts(&mut plan);
+        record_mounts_in_placement(&mut plan);
         mark_stand_ins_for_recreation(&mut plan, invocation.options.renew_stand_ins);
         Ok(plan)
     }
@@ -363,7 +373,7 @@ impl PlanInputs {
             containers,
             stage,
         );
-        plan.unfinished_copies = unfinished_copies(&plan, self.source.sent.as_ref());
+        plan.unfinished_copies = services_with_unfinished_copies(&plan, self.source.sent.as_ref());
         preflight::check_links(&plan)?;
         preflight::check_labels(&plan)?;
         plan.placement.directory = files.absolute_directory().to_str().map(str::to_owned);
@@ -376,7 +386,8 @@ impl PlanInputs {
         plan.placement.profiles = Some(self.profiles.clone());
         let is_tool = |name: &&String| plan.tools.contains(name.as_str());
         plan.placement.kept_tools = self.kept_tools.iter().filter(is_tool).cloned().collect();
-        let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, containers);
+        let is_passed =
+            unmanaged::user_passes_override_file(target, files, &plan.previous, containers);
         plan.placement.is_passed = is_passed && files.needs_file_flag(target);
         plan.placement.was_listed = files.is_in_compose_file_variable(target)
             || (plan.previous.was_listed && !containers.is_empty());
@@ -386,7 +397,7 @@ impl PlanInputs {
         }
         let mut planned = containers.clone();
         let strays = planned.extract_if(.., |container| {
-            unmanaged::is_stray_container(&plan, container)
+            unmanaged::is_unplanned_stateful_container(&plan, container)
         });
         let mut warnings: Vec<_> = strays
             .map(|stray| unmanaged::stray_container_warning(&plan, &stray))
@@ -410,24 +421,24 @@ impl PlanInputs {
         plan: &mut Plan<'_>,
     ) -> Result<(DraftFile, Project), Error> {
         let kept = override_file::render(plan, &self.directory);
-        let checked = self.write_and_validate_draft(&kept).await?;
+        let checked = self.write_and_validate_override(&kept).await?;
         if !self.containers.is_empty() {
             let hashes = self.source.compose.config_hashes(&checked.1).await;
             plan_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
             self.console.warn_if_failed(hashes.map(drop));
         }
-        StandInAddresses::assign(plan).check_exhaustion()?;
+        StandInAddresses::assign(plan).require_enough_free_addresses()?;
         let text = override_file::render(plan, &self.directory);
         if text == kept {
             return Ok(checked);
         }
         // Delete the first draft file now, because the second one is written to the same path.
         drop(checked);
-        self.write_and_validate_draft(&text).await
+        self.write_and_validate_override(&text).await
     }
 
     /// Writes the override file under a temporary name, and validates it with Compose.
-    async fn write_and_validate_draft(&self, text: &str) -> Result<(DraftFile, Project), Error> {
+    async fn write_and_validate_override(&self, text: &str) -> Result<(DraftFile, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
         let draft = source.target.write_draft(text, files)?;
         let validated = source
@@ -437,11 +448,11 @@ impl PlanInputs {
         Ok((draft, validated))
     }
 
-    /// Whether this plan is already in effect, so that [`PlanInputs::commit`] would change nothing.
-    /// `plan` comes from the preflight checks, and `installed` is the text of the current override
-    /// file.
+    /// Whether this plan is already in effect, so that [`PlanInputs::commit_plan`] would change
+    /// nothing. `plan` comes from the preflight checks, and `installed` is the text of the current
+    /// override file.
     pub fn is_plan_already_applied(&self, mut plan: Plan<'_>, installed: &str) -> bool {
-        record_mounts(&mut plan);
+        record_mounts_in_placement(&mut plan);
         // Ignore the fields that depend on where the Compose files are, since the preflight checks
         // read them from a scratch directory.
         let (next, previous) = (&mut plan.placement, &plan.previous);
@@ -456,29 +467,29 @@ impl PlanInputs {
             .iter()
             .any(|sent| !sent.record.copies.is_empty());
         override_file::render(&plan, &self.directory) == installed
-            && self.store.is_up_to_date(&plan)
-            && new_homes(&plan).is_empty()
+            && self.store.has_stored_placement_of(&plan)
+            && services_gaining_home_here(&plan).is_empty()
             && !has_copies
     }
 
     /// Records the plan in the cluster, the override file and Docker. Returns the services whose
     /// home (the host recorded as holding their data) is now this host.
-    pub async fn commit(
+    pub async fn commit_plan(
         &self,
         plan: &Plan<'_>,
         draft: DraftFile,
-        agent: &impl Cluster,
-    ) -> Result<Vec<HomeChange>, Error> {
+        agent: &impl ClusterClient,
+    ) -> Result<Vec<HomeChangeResponse>, Error> {
         // Record the services' new homes before writing the override file. Once the file lists a
         // service, a retry after a failure would count as a repeated deploy, and a repeated deploy
         // never changes a home.
         let mut moved = Vec::new();
-        for (name, reason) in new_homes(plan) {
+        for (name, reason) in services_gaining_home_here(plan) {
             let (service, host) = (plan.project.qualified_name(name), &self.cluster.hostname);
-            moved.push(agent.choose_home(&service, host, reason, false).await?);
+            moved.push(agent.set_data_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
-            sent.mark_data_copies_in_use(&plan.placement.services)?;
+            sent.mark_moved_data_as_in_use(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
         for (container, policy) in plan.restart_policies_to_restore() {
@@ -513,9 +524,12 @@ fn config_fingerprints(manifest: &Manifest) -> Vec<String> {
 
 /// Fails if `docker` and the agent use different Docker daemons. Passes if the agent does not
 /// report its daemon.
-pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) -> Result<(), Error> {
-    if let Ok(EngineIdentity { identity }) = agent.daemon_identity().await {
-        engine::require_daemon_identity(docker, &identity).await?;
+pub async fn require_same_daemon(
+    docker: &DockerClient,
+    agent: &impl ClusterClient,
+) -> Result<(), Error> {
+    if let Ok(DockerDaemonIdentity { identity }) = agent.docker_daemon_identity().await {
+        engine::require_docker_daemon_matches(docker, &identity).await?;
     }
     Ok(())
 }
@@ -523,17 +537,17 @@ pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) ->
 /// Prints the failed checks that the user did not override in an earlier deploy. If there are any,
 /// returns an error, except when `--force` overrides them now. Records the overridden checks in the
 /// placement.
-fn enforce_checks(
+fn require_checks_passed_or_forced(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,
     options: &DeployOptions,
     console: Console,
 ) -> Result<(), Error> {
-    let is_new = |check: &&FailedCheck| !plan.previous.has_overridden(&check.id);
+    let is_new = |check: &&FailedCheck| !plan.previous.is_check_overridden(&check.id);
     let new = Vec::from_iter(failed_checks.iter().filter(is_new));
     // A data check that passed in the preflight checks of `sidecar up` can fail here, if the
     // cluster has changed since then.
-    let would_leave_data = !new.iter().all(|check| check.may_override(options));
+    let would_leave_data = !new.iter().all(|check| check.can_be_forced(options));
     let is_forced = options.force && !would_leave_data;
     // `sidecar up` has already printed the checks that it overrides.
     for &check in new.iter().filter(|_| !is_forced || plan.stage.is_none()) {
@@ -550,15 +564,18 @@ fn enforce_checks(
         ));
     }
     for check in failed_checks {
-        plan.placement.override_check(check.id);
+        plan.placement.record_check_overridden(check.id);
     }
-    record_forced_copies(plan);
+    record_forced_duplicate_services(plan);
     Ok(())
 }
 
 /// The services for which a move left an unfinished copy on this host. Once a service has run on a
 /// copy, the copy counts as real data.
-fn unfinished_copies<'a>(plan: &Plan<'_>, sent: Option<&'a ProjectDirectory>) -> Vec<&'a str> {
+fn services_with_unfinished_copies<'a>(
+    plan: &Plan<'_>,
+    sent: Option<&'a ProjectDirectory>,
+) -> Vec<&'a str> {
     let has_run = |name: &str| {
         plan.previous.services.contains(name)
             || plan.containers_of(name).any(|own| !own.is_stand_in)

@@ -160,7 +160,7 @@ fn ports_come_from_declarations_and_addresses_but_not_from_passwords() {
     }));
     let ports = Vec::from_iter(
         project
-            .ports("db")
+            .declared_and_implied_ports("db")
             .into_iter()
             .map(net::linux::stand_in::format_port),
     );
@@ -241,7 +241,7 @@ fn source_directory_does_not_share_the_data_below_it() {
     let mounts = |path: &str| json!({ "volumes": [{ "type": "bind", "source": directory.path().join(path) }] });
     for (path, is_refused) in [("", false), ("data", true)] {
         let mut project = project(json!({ "web": mounts(path), "db": mounts("data/db") }));
-        project.mark_source_mounts(directory.path());
+        project.mark_source_code_mounts(directory.path());
         for chosen in ["web", "db"] {
             let failed_checks = failed_checks(&project, chosen, &cluster(&[]), &[]);
             assert_eq!(
@@ -434,7 +434,7 @@ fn differences_from_one_host_are_named() {
     ] {
         let (project, cluster) = (project(json!({ "web": {}, "other": other })), cluster(&[]));
         let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let notes = crate::plan::differences::multi_host_notes(&plan).concat();
+        let notes = crate::plan::differences::multi_host_caveats(&plan).concat();
         assert!(notes.contains(expected), "{notes}");
         assert_eq!(notes.is_empty(), expected.is_empty(), "{notes}");
     }
@@ -471,7 +471,7 @@ fn stand_ins_take_no_fixed_address() {
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert!(
         addresses::StandInAddresses::assign(&plan)
-            .check_exhaustion()
+            .require_enough_free_addresses()
             .is_err()
     );
 }
@@ -526,12 +526,12 @@ fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
         assert!(
             Placement::from_override_file(&released)
                 .unwrap()
-                .has_overridden(&check),
+                .is_check_overridden(&check),
             "{sentence}"
         );
         let mut placement = Placement::default();
-        assert!(!placement.has_overridden(&check));
-        placement.override_check(check);
+        assert!(!placement.is_check_overridden(&check));
+        placement.record_check_overridden(check);
         let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
         assert!(
             placement
@@ -555,8 +555,8 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
         code: CheckCode::EmptyCopy,
         subjects: vec!["db".into(), host.into()],
     };
-    assert!(placement.has_overridden(&on("there")));
-    assert!(!placement.has_overridden(&on("elsewhere")));
+    assert!(placement.is_check_overridden(&on("there")));
+    assert!(!placement.is_check_overridden(&on("elsewhere")));
 }
 
 /// Compose recreates a container whose settings change, so the same command must produce the same

@@ -16,21 +16,22 @@ use api_types::PreDeployBehaviour;
 
 /// Longest time that a container is assumed to need for starting up. An exit after a longer run is
 /// not a failed start.
-const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
+const CONTAINER_STARTUP_TIME_MAX: Duration = Duration::from_secs(40);
 /// A container counts as running longer than it did before its last exit only once its uptime
 /// exceeds the earlier duration by 25% plus this margin.
-const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
+const OUTLAST_EARLIER_RUN_MARGIN: Duration = Duration::from_secs(2);
 /// The minimum time for which a container with a port must run before it exits to count as having
 /// served its clients.
-const USEFUL_UPTIME_MIN: Duration = Duration::from_secs(5);
+const SERVING_UPTIME_MIN: Duration = Duration::from_secs(5);
 /// A container's run counts as unusually short only if its run before the deploy was more than this
 /// many times as long. The factor is large because batch durations vary.
-const SHORT_UPTIME_WARNING_RATIO: u32 = 4;
+const UNUSUALLY_SHORT_RUN_FACTOR: u32 = 4;
 
 /// How a service ran on a host before a deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Baseline {
+#[schemars(rename = "Baseline")]
+pub struct PreDeployBaseline {
     /// How the service behaved: `absent`, `steady`, `failing`, or `recycling` (it regularly exits
     /// with code 0 and is restarted). Empty if unknown.
     pub behaviour: PreDeployBehaviour,
@@ -49,7 +50,7 @@ pub enum ExitVerdict {
     Crash,
 }
 
-impl Baseline {
+impl PreDeployBaseline {
     /// Decides whether a container's exit is expected, suspicious or a crash, given how its service
     /// ran before the deploy. The initial watch of a new container, the later checks and `sidecar
     /// status` all use this rule.
@@ -62,12 +63,12 @@ impl Baseline {
         }
         // The duration is unknown only if Docker has discarded the start event. That takes a while,
         // so assume a long run.
-        let ran_for = run.duration.unwrap_or(BOOT_TIME_MAX);
-        let barely_served = has_port && ran_for < USEFUL_UPTIME_MIN;
-        let is_usual = ran_for * SHORT_UPTIME_WARNING_RATIO >= self.run_time();
+        let ran_for = run.duration.unwrap_or(CONTAINER_STARTUP_TIME_MAX);
+        let barely_served = has_port && ran_for < SERVING_UPTIME_MIN;
+        let is_usual = ran_for * UNUSUALLY_SHORT_RUN_FACTOR >= self.usual_run_duration();
         match self.behaviour {
             PreDeployBehaviour::Steady if has_port && self.is_replaced => ExitVerdict::Crash,
-            _ if ran_for > BOOT_TIME_MAX => ExitVerdict::Expected,
+            _ if ran_for > CONTAINER_STARTUP_TIME_MAX => ExitVerdict::Expected,
             PreDeployBehaviour::Recycling if is_usual && !barely_served => ExitVerdict::Expected,
             PreDeployBehaviour::Recycling if !is_usual && barely_served && self.is_replaced => {
                 ExitVerdict::Crash
@@ -116,20 +117,20 @@ impl Baseline {
             }
             // The container has not yet run long enough to reach its usual exit.
             None if self.behaviour == PreDeployBehaviour::Recycling
-                && !has_outlasted_earlier_run(container.uptime, self.run_time()) =>
+                && !has_outlasted_earlier_run(container.uptime, self.usual_run_duration()) =>
             {
-                recycling(self.run_time())
+                recycling(self.usual_run_duration())
             }
             _ => PreDeployBehaviour::Steady.into(),
         }
     }
 
-    fn run_time(&self) -> Duration {
+    fn usual_run_duration(&self) -> Duration {
         Duration::from_secs(self.run_seconds.min(u32::MAX.into()))
     }
 }
 
-impl From<PreDeployBehaviour> for Baseline {
+impl From<PreDeployBehaviour> for PreDeployBaseline {
     fn from(behaviour: PreDeployBehaviour) -> Self {
         Self {
             behaviour,
@@ -143,11 +144,11 @@ impl From<PreDeployBehaviour> for Baseline {
 pub(super) fn is_in_restart_loop(container: &DeployedContainer) -> bool {
     container.state == RunState::Restarting
         || container.restart.is_some_and(|restart| {
-            restart.ran_for() <= BOOT_TIME_MAX
+            restart.ran_for() <= CONTAINER_STARTUP_TIME_MAX
                 && !has_outlasted_earlier_run(container.uptime, restart.ran_for())
         })
 }
 
 fn has_outlasted_earlier_run(uptime: Duration, earlier_run: Duration) -> bool {
-    uptime > earlier_run * 5 / 4 + RUN_TIME_MARGIN
+    uptime > earlier_run * 5 / 4 + OUTLAST_EARLIER_RUN_MARGIN
 }

@@ -7,13 +7,13 @@ use super::{
     baseline::{ExitVerdict, is_in_restart_loop},
     containers::{DeployedContainer, RestartInfo, RunState},
     record::{DeployRecord, ServiceDeployRecord, containers_of_service},
-    types::{CallCount, ContainerStatus, Difference, ServiceStatus},
+    types::{CallCount, ContainerStatus, ServiceStatus, StateDifference},
 };
 use api_types::{DeployProgress, DifferenceKind};
 
 impl DeployRecord {
     /// Compares the record with the project's containers. The caller fills in the call counts.
-    pub fn compare(
+    pub fn compare_with_containers(
         &self,
         host: &str,
         containers: &[DeployedContainer],
@@ -41,8 +41,10 @@ impl DeployRecord {
                 was_serving: service.was_serving,
                 baseline: service.baseline.clone(),
                 containers: own.iter().map(describe).collect(),
-                difference: service.difference(&own, is_deploying),
-                warning: own.iter().find_map(|own| service.container_warning(own)),
+                difference: service.difference_from_desired_state(&own, is_deploying),
+                warning: own
+                    .iter()
+                    .find_map(|own| service.suspicious_restart_warning(own)),
                 calls: service.error_limit.map(|error_limit| CallCount {
                     error_limit,
                     ..CallCount::default()
@@ -54,11 +56,11 @@ impl DeployRecord {
 }
 
 impl ServiceDeployRecord {
-    fn difference(
+    fn difference_from_desired_state(
         &self,
         containers: &[&DeployedContainer],
         is_deploying: bool,
-    ) -> Option<Difference> {
+    ) -> Option<StateDifference> {
         let (old, mut new): (Vec<&DeployedContainer>, Vec<_>) =
             containers.iter().partition(|own| self.is_outdated(own));
         // During a deploy, accept a service that may finish as done even without `has_finished`,
@@ -96,10 +98,10 @@ impl ServiceDeployRecord {
                 ),
             ),
         };
-        Some(Difference {
+        Some(StateDifference {
             kind,
             text,
-            ..Difference::default()
+            ..StateDifference::default()
         })
     }
 
@@ -107,7 +109,7 @@ impl ServiceDeployRecord {
         &self,
         container: &DeployedContainer,
         is_done: bool,
-    ) -> Option<Difference> {
+    ) -> Option<StateDifference> {
         let (kind, fault) = match container.state {
             RunState::Stopped(Some(0)) if is_done => return None,
             RunState::Stopped(Some(code)) => (
@@ -132,7 +134,7 @@ impl ServiceDeployRecord {
         Some(container_difference(container, kind, &fault))
     }
 
-    fn container_warning(&self, container: &DeployedContainer) -> Option<Difference> {
+    fn suspicious_restart_warning(&self, container: &DeployedContainer) -> Option<StateDifference> {
         let is_suspicious = self.classify_restart(container) == ExitVerdict::Suspicious;
         (is_suspicious && !self.is_outdated(container)).then(|| restart_loop_difference(container))
     }
@@ -152,7 +154,7 @@ impl ServiceDeployRecord {
     /// Whether a container is failing at the moment when the next deploy begins. Restarts after
     /// exit code 0 count as failures only if the deploy that this record describes has not
     /// succeeded.
-    pub(super) fn is_failing(&self, container: &DeployedContainer) -> bool {
+    pub(super) fn is_failing_at_deploy_start(&self, container: &DeployedContainer) -> bool {
         if container.is_stopped() {
             return container.has_crashed();
         }
@@ -171,8 +173,8 @@ fn container_difference(
     container: &DeployedContainer,
     kind: DifferenceKind,
     fault: &str,
-) -> Difference {
-    Difference {
+) -> StateDifference {
+    StateDifference {
         kind,
         container: Some(container.id.clone()),
         restarts: container.restart.map_or(0, |restart| restart.count),
@@ -180,7 +182,7 @@ fn container_difference(
     }
 }
 
-fn restart_loop_difference(container: &DeployedContainer) -> Difference {
+fn restart_loop_difference(container: &DeployedContainer) -> StateDifference {
     let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
     let exit = describe_last_exit(&last_run);
     let seconds = restart.ran_for().as_secs_f64();

@@ -34,10 +34,10 @@ pub struct DeployedContainer {
     /// Whether the container was OOM-killed.
     pub is_out_of_memory: bool,
     /// The container's restart count and last run, if Docker has restarted it or is about to. Read
-    /// only as far back as the requested [`HistoryDepth`].
+    /// only as far back as the requested [`RestartHistoryDepth`].
     pub restart: Option<RestartInfo>,
     /// Time since the container last started; zero if that is outside the requested
-    /// [`HistoryDepth`].
+    /// [`RestartHistoryDepth`].
     pub uptime: Duration,
 }
 
@@ -64,7 +64,7 @@ pub struct RestartInfo {
 /// How far back to read the starts and restarts of containers. Reading them costs one or two Docker
 /// requests per container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HistoryDepth {
+pub enum RestartHistoryDepth {
     None,
     LastMinute,
     Complete,
@@ -98,11 +98,14 @@ impl DeployedContainer {
 pub async fn list_deployed_containers(
     client: &DockerClient,
     projects: &[&str],
-    history: HistoryDepth,
+    history: RestartHistoryDepth,
     cached_last_run: &(dyn Fn(&str) -> Option<LastRun> + Sync),
 ) -> Result<Vec<DeployedContainer>, EngineError> {
     let mut found = Vec::new();
-    for container in client.list_labelled(compose::PROJECT_LABEL).await? {
+    for container in client
+        .list_containers_with_label(compose::PROJECT_LABEL)
+        .await?
+    {
         let label = |name| container.label(name).unwrap_or_default().to_owned();
         let project = label(compose::PROJECT_LABEL);
         if compose::is_one_off(&container) || !projects.contains(&&*project) {
@@ -125,14 +128,14 @@ pub async fn list_deployed_containers(
             ..DeployedContainer::default()
         };
         let needs_details = match deployed.state {
-            _ if history == HistoryDepth::None => false,
+            _ if history == RestartHistoryDepth::None => false,
             RunState::Stopped(code) => code == Some(SIGKILL_EXIT_CODE),
             RunState::Restarting => true,
-            _ => history == HistoryDepth::Complete || container.is_up_under_a_minute(),
+            _ => history == RestartHistoryDepth::Complete || container.is_up_under_a_minute(),
         };
         if needs_details
             && !is_stand_in
-            && let Ok(described) = client.inspect_full(&container.id).await
+            && let Ok(described) = client.inspect_container(&container.id).await
         {
             if deployed.is_stopped() {
                 deployed.is_out_of_memory = described.state.is_out_of_memory == Some(true);
@@ -160,12 +163,12 @@ pub async fn projects_with_unused_network<'a>(
         return found;
     }
     // Ignore errors, since a Docker socket proxy may deny these requests.
-    for network in client.networks().await.unwrap_or_default() {
+    for network in client.list_networks().await.unwrap_or_default() {
         if let Some(project) = projects
             .iter()
             .find(|name| network.label(compose::PROJECT_LABEL) == Some(name))
             && client
-                .network(&network.name)
+                .inspect_network(&network.name)
                 .await
                 .is_ok_and(|network| !network.has_containers())
         {
@@ -182,7 +185,7 @@ fn run_state(container: &Container) -> RunState {
         RunState::Restarting
     } else if container.is_paused() {
         RunState::Paused
-    } else if container.health() == Some(Some(false)) {
+    } else if container.healthcheck_result() == Some(Some(false)) {
         RunState::Unhealthy
     } else {
         RunState::Running
@@ -196,7 +199,7 @@ async fn restart_info(
 ) -> Option<RestartInfo> {
     let count = Some(container.restart_count).filter(|count| *count > 0)?;
     // Prefer Docker's events, since `cached_last_run` may be out of date.
-    let mut last_run = client.last_run(&container.id).await;
+    let mut last_run = client.fetch_last_container_run(&container.id).await;
     if last_run.duration.is_none() {
         last_run = cached_last_run.unwrap_or(last_run);
     }

@@ -35,13 +35,15 @@ impl ExitTracker {
     ) -> Infallible {
         let mut since = None;
         loop {
-            let Err(error) = self.subscribe(&mut client, &mut since, &finished).await;
+            let Err(error) = self
+                .subscribe_and_process_events(&mut client, &mut since, &finished)
+                .await;
             tracing::debug!(%error, "cannot follow the exits of deployed containers");
             sleep(RESUBSCRIBE_DELAY).await;
         }
     }
 
-    async fn subscribe<F: Future<Output = ()>>(
+    async fn subscribe_and_process_events<F: Future<Output = ()>>(
         &self,
         client: &mut DockerClient,
         since: &mut Option<i64>,
@@ -55,7 +57,7 @@ impl ExitTracker {
             let event = events.next().await?;
             *since = event.at.map(|at| at.saturating_add(1)).max(*since);
             if let Some(id) = self.record_event(&event)
-                && let Ok(container) = client.inspect_full(id).await
+                && let Ok(container) = client.inspect_container(id).await
                 && container.config.label(ONE_OFF_LABEL) != Some("True")
                 && let Some(service) = container.config.label(project::SERVICE_NAME_LABEL)
             {

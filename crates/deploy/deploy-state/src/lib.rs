@@ -1,8 +1,8 @@
 //! What a host should run of each Compose project, and the comparison with what it runs.
 //!
 //! A deploy sends [`DeployEvent`]s to the agent, whose [`DeployStore`] keeps a [`DeployRecord`] in
-//! `deploys.json`. [`DeployRecord::compare`] returns the [`ServiceStatus`]es that `up`, `deploy`,
-//! `status`, the web UI and the metrics all use.
+//! `deploys.json`. [`DeployRecord::compare_with_containers`] returns the [`ServiceStatus`]es that
+//! `up`, `deploy`, `status`, the web UI and the metrics all use.
 //!
 //! `containers`, `exits` and `store` talk to Docker or the disk. The other modules are pure.
 
@@ -17,8 +17,8 @@ mod tests;
 mod types;
 
 pub use self::{
-    baseline::{Baseline, ExitVerdict},
+    baseline::{ExitVerdict, PreDeployBaseline},
     record::DeployRecord,
-    store::{DOCKER_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore},
+    store::{DOCKER_STATUS_QUERY_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore},
     types::*,
 };

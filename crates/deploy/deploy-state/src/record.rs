@@ -8,7 +8,7 @@ use catalog::{Status, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    baseline::Baseline,
+    baseline::PreDeployBaseline,
     types::{DeployEvent, DesiredDeployState, DesiredServiceState, ProjectHosts, ProjectRevision},
 };
 use api_types::{DeployProgress, PreDeployBehaviour};
@@ -49,7 +49,7 @@ pub(super) struct ServiceDeployRecord {
     pub(super) existing: BTreeSet<String>,
     pub(super) progress: DeployProgress,
     pub(super) was_serving: bool,
-    pub(super) baseline: Baseline,
+    pub(super) baseline: PreDeployBaseline,
     /// Whether no deploy of the service has succeeded since `baseline` was recorded.
     pub(super) is_unproven: bool,
     /// The images with which the service passed its checks. Any other image was started by plain
@@ -93,7 +93,7 @@ impl ServiceDeployRecord {
         desired: &DesiredServiceState,
         revision: &ProjectRevision,
         containers: &[&DeployedContainer],
-    ) -> Baseline {
+    ) -> PreDeployBaseline {
         let is_replaced = !desired.outdated.is_empty();
         // If this deploy retries a failed one, keep the old baseline. Otherwise the failure would
         // count as the service's normal behaviour.
@@ -104,7 +104,10 @@ impl ServiceDeployRecord {
         containers.sort_by_key(|container| container.is_stopped());
         containers.truncate(desired.replicas);
         let observed = match containers.first() {
-            _ if containers.iter().any(|own| self.is_failing(own)) => {
+            _ if containers
+                .iter()
+                .any(|own| self.is_failing_at_deploy_start(own)) =>
+            {
                 PreDeployBehaviour::Failing.into()
             }
             Some(first) => {
@@ -114,7 +117,7 @@ impl ServiceDeployRecord {
             }
             None => PreDeployBehaviour::Absent.into(),
         };
-        Baseline {
+        PreDeployBaseline {
             is_replaced,
             ..observed
         }
@@ -162,7 +165,7 @@ impl DeployRecord {
     pub fn apply(&mut self, event: DeployEvent, containers: &[DeployedContainer], now: Timestamp) {
         match event {
             DeployEvent::Began(desired) => {
-                self.begin(desired, containers);
+                self.begin_deploy(desired, containers);
                 self.at = now;
             }
             DeployEvent::Passed {
@@ -213,14 +216,14 @@ impl DeployRecord {
 
     /// Records that a service has exited with code 0 on its own. Returns whether the record
     /// changed.
-    pub fn mark_finished(&mut self, qualified: &str) -> bool {
+    pub fn mark_service_finished(&mut self, qualified: &str) -> bool {
         let mut services = self.services.values_mut();
         let service =
             services.find(|service| service.goal.qualified == qualified && service.goal.may_finish);
         service.is_some_and(|service| !std::mem::replace(&mut service.has_finished, true))
     }
 
-    fn begin(&mut self, desired: DesiredDeployState, containers: &[DeployedContainer]) {
+    fn begin_deploy(&mut self, desired: DesiredDeployState, containers: &[DeployedContainer]) {
         if let Some(revision) = desired.revision {
             self.revision = revision;
         }

@@ -10,10 +10,10 @@ use crate::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus};
 use api_types::Instance;
 use discovery::docker::images::{self, ServiceImage};
 use docker::DockerClient;
-use routes::View;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
     task::run_blocking_work,
 };
 use tokio::{
@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    containers::{self, DeployedContainer, HistoryDepth},
+    containers::{self, DeployedContainer, RestartHistoryDepth},
     exits::ExitTracker,
 };
 
@@ -30,14 +30,14 @@ const DEPLOYS_FILE: StateFile = StateFile {
     name: "deploys.json",
     version: 1,
     bytes_max: 16 << 20,
-    kind: RetentionPolicy::MustBeFresh,
+    kind: OldCopyPolicy::MustBeFresh,
     consequence_if_lost: "the revision and the services of each project are unknown until its next deploy",
 };
 /// Maximum number of recorded projects. Beyond it, the oldest record is dropped.
-const PROJECTS_MAX: usize = 128;
+const RECORDED_PROJECTS_MAX: usize = 128;
 /// Timeout for the Docker requests behind a status query. It is short because another member or a
 /// metrics scrape is waiting for the result.
-pub const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const DOCKER_STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for Docker requests during a deploy, when the daemon may be busy.
 pub const DOCKER_TIMEOUT_DURING_DEPLOY: Duration = Duration::from_secs(10);
 
@@ -51,7 +51,7 @@ struct DeploysFile {
 /// This host's deploy records. Methods return `None` if the Docker daemon does not respond.
 #[derive(Debug)]
 pub struct DeployStore {
-    views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     docker: Option<DockerClient>,
     directory: StateDirectory,
     records: Mutex<DeploysFile>,
@@ -62,7 +62,7 @@ pub struct DeployStore {
 
 impl DeployStore {
     pub async fn load(
-        views_rx: watch::Receiver<Arc<View>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         docker: Option<DockerClient>,
         directory: StateDirectory,
     ) -> Self {
@@ -81,7 +81,7 @@ impl DeployStore {
     /// Watches container exits, starting once this host has a deploy record, and records which
     /// services have finished their work. That fact must be stored, because after a reboot Docker
     /// cannot tell a finished service from one that was stopped.
-    pub async fn follow_exits(&self) {
+    pub async fn watch_container_exits(&self) {
         let Some(client) = self.docker.clone() else {
             return;
         };
@@ -95,21 +95,21 @@ impl DeployStore {
     async fn record_finished_service(&self, service: String) {
         let mut records = self.records.lock().await;
         let mut deploys = records.deploys.iter_mut();
-        if deploys.any(|record| record.mark_finished(&service)) {
+        if deploys.any(|record| record.mark_service_finished(&service)) {
             self.directory.save_json(DEPLOYS_FILE, &*records).await;
         }
     }
 
     /// Applies deploy events to a project's record. Returns whether the result was saved to disk.
-    pub async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
+    pub async fn apply_events(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
         // Only `Began` needs the restart history, to compute the baselines.
         let history = match events.first() {
-            Some(DeployEvent::Began(_)) => HistoryDepth::Complete,
-            _ => HistoryDepth::None,
+            Some(DeployEvent::Began(_)) => RestartHistoryDepth::Complete,
+            _ => RestartHistoryDepth::None,
         };
         let containers = timeout(
             DOCKER_TIMEOUT_DURING_DEPLOY,
-            self.containers(&[project], history),
+            self.list_containers_with_status(&[project], history),
         )
         .await
         .ok()??;
@@ -127,7 +127,7 @@ impl DeployStore {
             record.apply(event, &containers, SystemTime::now().into());
         }
         records.deploys.insert(0, record);
-        records.deploys.truncate(PROJECTS_MAX);
+        records.deploys.truncate(RECORDED_PROJECTS_MAX);
         self.changed.notify_one();
         Some(self.directory.save_json(DEPLOYS_FILE, &*records).await)
     }
@@ -155,7 +155,7 @@ impl DeployStore {
         match self.docker.clone().filter(|_| !records.is_empty()) {
             Some(client) => timeout(
                 time_limit,
-                Box::pin(self.compare_records(&client, &records)),
+                Box::pin(self.compare_records_with_containers(&client, &records)),
             )
             .await
             .ok()?,
@@ -163,7 +163,7 @@ impl DeployStore {
         }
     }
 
-    async fn compare_records(
+    async fn compare_records_with_containers(
         &self,
         client: &DockerClient,
         records: &[DeployRecord],
@@ -171,7 +171,9 @@ impl DeployStore {
         let host = self.views_rx.borrow().catalog.hostname.clone();
         let mut projects = Vec::from_iter(records.iter().map(|record| &*record.project));
         let deploying = Vec::from_iter(projects.iter().copied().map(is_deploying));
-        let mut containers = self.containers(&projects, HistoryDepth::LastMinute).await?;
+        let mut containers = self
+            .list_containers_with_status(&projects, RestartHistoryDepth::LastMinute)
+            .await?;
         projects.retain(|name| {
             containers
                 .iter()
@@ -185,7 +187,7 @@ impl DeployStore {
             let is_taken_down =
                 record.had_containers && own.is_empty() && !emptied.contains(&*record.project);
             if is_deploying || !is_taken_down {
-                statuses.extend(record.compare(&host, &own, is_deploying));
+                statuses.extend(record.compare_with_containers(&host, &own, is_deploying));
             }
         }
         Some(statuses)
@@ -199,10 +201,13 @@ impl DeployStore {
         let has_project =
             own.is_some_and(|own| own.live_records().any(|record| record.tags.is_in_project()));
         match self.docker.clone().filter(|_| has_project) {
-            Some(client) => timeout(DOCKER_TIMEOUT, Box::pin(images::running_images(&client)))
-                .await
-                .ok()?
-                .ok(),
+            Some(client) => timeout(
+                DOCKER_STATUS_QUERY_TIMEOUT,
+                Box::pin(images::running_images(&client)),
+            )
+            .await
+            .ok()?
+            .ok(),
             None => Some(Vec::new()),
         }
     }
@@ -212,10 +217,10 @@ impl DeployStore {
         self.records.lock().await.deploys.clone()
     }
 
-    async fn containers(
+    async fn list_containers_with_status(
         &self,
         projects: &[&str],
-        history: HistoryDepth,
+        history: RestartHistoryDepth,
     ) -> Option<Vec<DeployedContainer>> {
         let Some(client) = self.docker.clone() else {
             return Some(Vec::new());

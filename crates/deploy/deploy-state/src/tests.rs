@@ -56,7 +56,7 @@ fn deployed() -> DeployRecord {
 
 fn difference(record: &DeployRecord, containers: &[DeployedContainer]) -> String {
     record
-        .compare("n1", containers, false)
+        .compare_with_containers("n1", containers, false)
         .remove(0)
         .difference
         .unwrap_or_default()
@@ -75,7 +75,7 @@ fn stopped_worker_differs_unless_it_finished_by_itself() {
         ),
         ""
     );
-    assert!(record.mark_finished("shop/worker"));
+    assert!(record.mark_service_finished("shop/worker"));
     assert_eq!(
         difference(&record, &stopped) + &difference(&record, &[]),
         ""
@@ -159,7 +159,7 @@ fn exit_with_zero_is_judged_by_how_the_service_ran_before() {
         (Failing, 0, 2, [Crash, Crash, Suspicious]),
     ] {
         let judge = |(is_replaced, has_port), exit_code| {
-            let baseline = Baseline {
+            let baseline = PreDeployBaseline {
                 behaviour: behaviour.clone(),
                 run_seconds,
                 is_replaced,
@@ -193,7 +193,9 @@ fn behaviour_before(
 ) -> PreDeployBehaviour {
     let containers = [container];
     record.apply(event, &containers, Timestamp::EPOCH);
-    let status = record.compare("n1", &containers, true).remove(0);
+    let status = record
+        .compare_with_containers("n1", &containers, true)
+        .remove(0);
     status.baseline.behaviour
 }
 
@@ -244,7 +246,7 @@ fn new_exits_with_zero_cause_a_warning_until_a_steady_run_or_the_next_deploy() {
     behaviour_before(&mut record, began("two", &["old"]), steady);
     record.apply(SUCCEEDED, &[], Timestamp::EPOCH);
     let warns = |record: &DeployRecord, uptime| {
-        let status = &record.compare("n1", &[restarted(0, 2, uptime)], false)[0];
+        let status = &record.compare_with_containers("n1", &[restarted(0, 2, uptime)], false)[0];
         assert!(status.difference.is_none());
         status.warning.is_some()
     };
@@ -277,7 +279,7 @@ fn recycling_service_is_remembered_until_a_container_outlasts_its_runs() {
 #[test]
 fn finished_service_stays_so_although_a_listing_shows_it_running() {
     let mut record = deployed();
-    assert!(record.mark_finished("shop/worker"));
+    assert!(record.mark_service_finished("shop/worker"));
     let passed = DeployEvent::Passed {
         services: vec!["worker".into()],
         error_limit: None,
@@ -297,12 +299,12 @@ fn restored_container_keeps_its_revision_through_two_failed_deploys() {
             is_restored: true,
             ..container(restored, RunState::Running)
         }];
-        let status = &record.compare("n1", &running, false)[0];
+        let status = &record.compare_with_containers("n1", &running, false)[0];
         assert_eq!(status.containers[0].describe_revision(), "one (old)");
-        assert!(status.persistent_difference().is_some());
+        assert!(status.unexpected_difference().is_some());
         assert!(
-            record.compare("n1", &running, true)[0]
-                .persistent_difference()
+            record.compare_with_containers("n1", &running, true)[0]
+                .unexpected_difference()
                 .is_none()
         );
     }
@@ -316,6 +318,6 @@ fn image_from_plain_compose_has_no_revision() {
         image: "other".into(),
         ..container("b", RunState::Running)
     }];
-    let status = &deployed().compare("n1", &replaced, false)[0];
+    let status = &deployed().compare_with_containers("n1", &replaced, false)[0];
     assert!(status.difference.is_none() && !status.containers[0].revision.is_known());
 }

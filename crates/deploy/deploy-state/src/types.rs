@@ -8,7 +8,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::baseline::Baseline;
+use super::baseline::PreDeployBaseline;
 use api_types::{DeployProgress, DifferenceKind};
 
 /// Suffix of the commit hash if the checkout has uncommitted changes.
@@ -30,7 +30,7 @@ impl ProjectRevision {
     }
 
     /// Returns the commit, unless the checkout had uncommitted changes.
-    pub fn clean_commit(&self) -> Option<&str> {
+    pub fn commit_unless_dirty(&self) -> Option<&str> {
         self.commit
             .as_deref()
             .filter(|commit| !commit.ends_with(DIRTY_SUFFIX))
@@ -147,14 +147,14 @@ pub struct ServiceStatus {
     pub is_deploying: bool,
     /// Whether the service was working when the last deploy began.
     pub was_serving: bool,
-    pub baseline: Baseline,
+    pub baseline: PreDeployBaseline,
     pub containers: Vec<ContainerStatus>,
     /// How the service differs from its desired state; null if it runs as it should.
-    pub difference: Option<Difference>,
+    pub difference: Option<StateDifference>,
     /// A suspicious change in behaviour that does not fail a deploy, or null. It is set if a
     /// container now exits with code 0 and is restarted, although the service did not do so before
     /// the deploy.
-    pub warning: Option<Difference>,
+    pub warning: Option<StateDifference>,
     /// The calls to the service's new containers in the last minute; null if they are not
     /// evaluated.
     pub calls: Option<CallCount>,
@@ -175,16 +175,16 @@ impl ServiceStatus {
     /// Returns how the service differs from its desired state. Returns `None` if it does not
     /// differ, or if a running deploy has yet to reach the service, so that a difference is
     /// expected.
-    pub fn persistent_difference(&self) -> Option<&Difference> {
+    pub fn unexpected_difference(&self) -> Option<&StateDifference> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
 
     /// Returns the problem to show for this service. If `difference` is set, this is
-    /// [`Self::persistent_difference`]. Otherwise it is `warning`.
-    pub fn reported_difference(&self) -> Option<&Difference> {
+    /// [`Self::unexpected_difference`]. Otherwise it is `warning`.
+    pub fn reported_difference(&self) -> Option<&StateDifference> {
         match self.difference {
-            Some(_) => self.persistent_difference(),
+            Some(_) => self.unexpected_difference(),
             None => self.warning.as_ref(),
         }
     }
@@ -237,7 +237,8 @@ impl ContainerStatus {
 /// The reason why a service does not run as it should.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Difference {
+#[schemars(rename = "Difference")]
+pub struct StateDifference {
     /// The kind of difference: `outdated`, `stopped`, `restarting` or `unhealthy`.
     pub kind: DifferenceKind,
     /// The ID of the new container that has failed, if there is one.

@@ -9,8 +9,8 @@ use problem::Problem;
 use crate::{
     plan::Host,
     project::{
-        Checkout, ComposeReferences, NameSource, Settings, references::PROJECT_NAME_VARIABLE,
-        settings::normalize_project_name,
+        Checkout, ComposeReferences, ProjectNameSource, SidecarYamlSettings,
+        references::PROJECT_NAME_VARIABLE, settings::normalize_project_name,
     },
 };
 
@@ -67,7 +67,8 @@ pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Pr
             format!("its services are {}", Vec::from_iter(deployed).join(", ")),
             "list one of these services".to_owned(),
         )
-    } else if references.name_source == NameSource::Directory && has_resources && !is_managed {
+    } else if references.name_source == ProjectNameSource::Directory && has_resources && !is_managed
+    {
         (
             "sidecar did not deploy it, and only the directory's name matches".to_owned(),
             format!("set `name: {project}`"),
@@ -87,13 +88,13 @@ pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Pr
 /// Returns a warning if, in a host's project directory, `docker compose` without `-p` would act on
 /// a different project. sidecar's override file sets the right project name, but Compose may not
 /// read that file, and a name in `.env` takes precedence over it.
-pub fn host_project_name_warning(
+pub fn plain_compose_project_warning(
     root: &Path,
     manifest: &Manifest,
     reads_override: bool,
 ) -> Option<Problem> {
     let find = |files: &[String]| {
-        let mut settings = Settings::default();
+        let mut settings = SidecarYamlSettings::default();
         settings.files = files.to_vec();
         ComposeReferences::find(root, &settings, &|_| true).ok()
     };
@@ -101,7 +102,7 @@ pub fn host_project_name_warning(
     let project = &manifest.project;
     let cause = match plain.name_source {
         _ if plain.name == *project => return None,
-        NameSource::EnvFile => format!("its .env sets {PROJECT_NAME_VARIABLE}"),
+        ProjectNameSource::EnvFile => format!("its .env sets {PROJECT_NAME_VARIABLE}"),
         _ if reads_override => return None,
         _ => "Compose does not read sidecar's override file by itself".to_owned(),
     };
@@ -131,7 +132,7 @@ mod tests {
                 project: project.into(),
                 ..Manifest::default()
             };
-            host_project_name_warning(root.path(), &manifest, reads_override).is_some()
+            plain_compose_project_warning(root.path(), &manifest, reads_override).is_some()
         };
         fs::write(root.path().join("compose.yaml"), "name: shop").unwrap();
         assert!(warns("staging", false));

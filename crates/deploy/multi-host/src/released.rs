@@ -14,9 +14,10 @@ use sys::{
 
 use crate::{
     messages::{
-        DiskUsage, HostDescription, HostReport, PendingHostWork, Request, SessionOptions, Teardown,
+        DiskUsage, HostDescription, HostReport, PendingHostWork, Request, SessionOptions,
+        TeardownPlan,
     },
-    project::Settings,
+    project::SidecarYamlSettings,
     transport::{
         Frame,
         frames::{HELLO_PREFIX, PROTOCOL_VERSION},
@@ -26,7 +27,7 @@ use crate::{
 #[test]
 fn every_key_of_sidecar_yaml_keeps_its_meaning() {
     for (release, text) in release_fixtures::fixture_files("sidecar.yaml") {
-        let settings = Settings::parse(&release, &text);
+        let settings = SidecarYamlSettings::parse(&release, &text);
         assert_eq!(settings.errors, []);
         assert_eq!(settings.name.as_deref(), Some("shop"));
         assert_eq!(settings.files, ["compose.yaml"]);
@@ -78,9 +79,13 @@ fn recorded_pending_change_applies_and_rolls_back() {
             [""; 0],
             "{release}"
         );
-        directory.apply_phase(DeployPhase::Start, None).unwrap();
+        directory
+            .update_mounted_files_for_phase(DeployPhase::Start, None)
+            .unwrap();
         assert_eq!(read("start"), "exit 3\n");
-        directory.apply_phase(DeployPhase::Rollback, None).unwrap();
+        directory
+            .update_mounted_files_for_phase(DeployPhase::Rollback, None)
+            .unwrap();
         assert_eq!(read("start"), old_file);
     }
 }
@@ -118,7 +123,7 @@ fn assert_response_round_trips(request: &Request, response: String) {
         | Request::CreateProbe(_)
         | Request::LastLines(_) => assert_messages_round_trip::<String>,
         Request::RevertMove(_) => assert_messages_round_trip::<Vec<String>>,
-        Request::PlanTeardown { .. } => assert_messages_round_trip::<Teardown>,
+        Request::PlanTeardown { .. } => assert_messages_round_trip::<TeardownPlan>,
         Request::Identify(_) => assert_messages_round_trip::<Vec<Option<String>>>,
         Request::Compare => assert_messages_round_trip::<Vec<ServiceStatus>>,
         _ => assert_messages_round_trip::<()>,

@@ -18,7 +18,7 @@ fn recorded(kind: &str) -> Vec<Bytes> {
         true => Bytes::from(text),
         false => HEXLOWER.decode(text.as_bytes()).unwrap().into(),
     };
-    release_fixtures::gossip_messages(kind)
+    release_fixtures::recorded_gossip_messages(kind)
         .into_iter()
         .map(payload)
         .collect()

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catalog::json;
 use futures_util::future::BoxFuture;
 use memberlist::Member;
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Debug)]
 pub struct CatalogDelegate {
     /// The published catalog.
-    pub view_rx: watch::Receiver<Arc<View>>,
+    pub view_rx: watch::Receiver<Arc<RoutingView>>,
     /// Detects that this process was stopped or suspended for too long.
     pub suspend_detector: Arc<SuspendDetector>,
     /// Responds to queries from other agents.
@@ -53,11 +53,11 @@ impl memberlist::Delegate for CatalogDelegate {
         }
     }
 
-    fn reply(&self, theirs: &Bytes, join: bool) -> Bytes {
+    fn reply_state(&self, theirs: &Bytes, join: bool) -> Bytes {
         if let Some(position) = FeedPosition::from_request(theirs) {
             return self.feed.reply(position).unwrap_or_default();
         }
-        if !anti_entropy::Message::has_magic(theirs) {
+        if !anti_entropy::Message::starts_with_magic_byte(theirs) {
             return self.local_state(join);
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
@@ -73,7 +73,7 @@ impl memberlist::Delegate for CatalogDelegate {
         matches!(message, Ok((_, anti_entropy::Message::Reach { .. })))
     }
 
-    fn long_poll(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
+    fn long_poll_wait(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
         self.feed.hold_long_poll(theirs)
     }
 

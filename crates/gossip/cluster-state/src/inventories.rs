@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use discovery::docker::{
     EngineEndpoint,
-    inventory::{self, Inventories, Inventory},
+    inventory::{self, ProjectDataInventories, ProjectDataInventory},
 };
 use memberlist::Handle;
 use net::resolver::Resolver;
-use routes::View;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::timeout};
 
@@ -18,7 +18,7 @@ use crate::{
     peer_query::{self, QueryTopic},
 };
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const INVENTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks another agent for its inventory of a project.
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub struct InventoryQuery {
 
 impl peer_query::PeerQuery for InventoryQuery {
     const TOPIC: QueryTopic = QueryTopic::Inventory;
-    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
-    type Response = Option<Inventory>;
+    const TIMEOUT: Duration = INVENTORY_QUERY_TIMEOUT;
+    type Response = Option<ProjectDataInventory>;
 }
 
 /// Reads project inventories from the Docker daemons of this host and its peers.
@@ -39,7 +39,7 @@ pub struct InventoryReader {
     /// Gossip handle, used to query peers.
     pub gossip: Handle,
     /// Provides this host's name and the list of dead hosts.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// This host's discovery sources. If Docker is not among them, its inventory is empty.
     pub sources_rx: watch::Receiver<discovery::DiscoveryStatus>,
     /// Endpoint of the local Docker daemon.
@@ -50,12 +50,12 @@ pub struct InventoryReader {
 
 impl InventoryReader {
     /// Responds to another agent's query with the local inventory.
-    pub async fn respond(&self, query: InventoryQuery) -> Option<Inventory> {
+    pub async fn respond(&self, query: InventoryQuery) -> Option<ProjectDataInventory> {
         self.local_inventory(&query.inventory).await
     }
 
     /// Collects the inventory of `project` from all agents, including this one.
-    pub async fn collect_from_all_hosts(&self, project: &str) -> Inventories {
+    pub async fn collect_from_all_hosts(&self, project: &str) -> ProjectDataInventories {
         let catalog = self.views_rx.borrow().catalog.clone();
         let mut members = self.gossip.members();
         members.retain(|member| {
@@ -64,7 +64,7 @@ impl InventoryReader {
         let query = InventoryQuery {
             inventory: project.to_owned(),
         };
-        let mut inventories = Inventories::default();
+        let mut inventories = ProjectDataInventories::default();
         inventories.add_response(
             catalog.hostname.to_string(),
             self.local_inventory(project).await,
@@ -97,28 +97,32 @@ impl InventoryReader {
             .contains_key(&discovery::SourceName::Docker)
     }
 
-    async fn local_inventory(&self, project: &str) -> Option<Inventory> {
+    async fn local_inventory(&self, project: &str) -> Option<ProjectDataInventory> {
         if !self.watches_docker() {
-            return Some(Inventory::default());
+            return Some(ProjectDataInventory::default());
         }
-        let taking = Box::pin(inventory::take_inventory(
+        let taking = Box::pin(inventory::take_project_data_inventory(
             &self.endpoint,
             &self.resolver,
             project,
         ));
-        timeout(RESPONSE_TIMEOUT, taking).await.ok()?.ok()
+        timeout(INVENTORY_QUERY_TIMEOUT, taking).await.ok()?.ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
+    use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_round_trip::<InventoryQuery>(gossip_messages("inventory-question"));
-        assert_messages_round_trip::<Option<Inventory>>(gossip_messages("inventory-answer"));
+        assert_messages_round_trip::<InventoryQuery>(recorded_gossip_messages(
+            "inventory-question",
+        ));
+        assert_messages_round_trip::<Option<ProjectDataInventory>>(recorded_gossip_messages(
+            "inventory-answer",
+        ));
     }
 }

@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use catalog::Snapshot;
 use futures_util::{StreamExt as _, stream};
-use memberlist::{Handle, JoinError, JoinErrorKind, Member};
+use memberlist::{Handle, Member, PeerRequestError, PeerRequestErrorKind};
 use serde::{Serialize, de::DeserializeOwned};
 use sys::lock;
 use tokio::time::timeout;
@@ -135,7 +135,7 @@ pub async fn query_members<Q: PeerQuery>(
     from: &str,
     members: Vec<Member>,
     query: &Q,
-) -> Vec<(Member, Result<Q::Response, JoinError>)> {
+) -> Vec<(Member, Result<Q::Response, PeerRequestError>)> {
     let body = &query.encode();
     let responses = stream::iter(members).map(|member| async move {
         let result = if MemberMeta::parse(&member.meta).supports(Q::TOPIC.required_feature()) {
@@ -147,7 +147,7 @@ pub async fn query_members<Q: PeerQuery>(
                 body.clone(),
                 Q::TIMEOUT,
             );
-            response.await.and_then(decode)
+            response.await.and_then(decode_response)
         } else {
             Err(unsupported_query_error())
         };
@@ -171,9 +171,9 @@ pub async fn query_address<Q: PeerQuery>(
     from: &str,
     address: SocketAddr,
     query: &Q,
-) -> Result<Q::Response, JoinError> {
+) -> Result<Q::Response, PeerRequestError> {
     let response = send_query(gossip, from, address, Q::TOPIC, query.encode(), Q::TIMEOUT);
-    decode(response.await?)
+    decode_response(response.await?)
 }
 
 /// Sends an encoded query and returns the encoded response.
@@ -184,7 +184,7 @@ async fn send_query(
     topic: QueryTopic,
     body: Bytes,
     time_limit: Duration,
-) -> Result<Bytes, JoinError> {
+) -> Result<Bytes, PeerRequestError> {
     let response = async {
         let message = match topic.transport() {
             QueryTransport::Secret => return gossip.query_encrypted(address, body).await,
@@ -215,25 +215,25 @@ async fn send_query(
         .map_err(|_| timeout_error())?
 }
 
-fn decode<T: DeserializeOwned>(response: Bytes) -> Result<T, JoinError> {
+fn decode_response<T: DeserializeOwned>(response: Bytes) -> Result<T, PeerRequestError> {
     // The parser's message is dropped: it may quote a secret.
     serde_json::from_slice(&response).map_err(|_| malformed_response_error())
 }
 
 /// Returns the error for a member that runs other software, or a version without this query.
-pub fn unsupported_query_error() -> JoinError {
-    JoinError::new(
-        JoinErrorKind::Unsupported,
+pub fn unsupported_query_error() -> PeerRequestError {
+    PeerRequestError::new(
+        PeerRequestErrorKind::Unsupported,
         "its version does not support this request",
     )
 }
 
-pub(crate) fn malformed_response_error() -> JoinError {
-    JoinError::new(JoinErrorKind::Malformed, "malformed response")
+pub(crate) fn malformed_response_error() -> PeerRequestError {
+    PeerRequestError::new(PeerRequestErrorKind::Malformed, "malformed response")
 }
 
-pub(crate) fn timeout_error() -> JoinError {
-    JoinError::new(JoinErrorKind::Timeout, "no answer in time")
+pub(crate) fn timeout_error() -> PeerRequestError {
+    PeerRequestError::new(PeerRequestErrorKind::Timeout, "no answer in time")
 }
 
 /// Turns an encoded query into an encoded response.
@@ -330,7 +330,7 @@ mod tests {
             ("traffic-question", "Traffic"),
             ("departed-question", "Departures"),
         ] {
-            for query in sys::release_fixtures::gossip_messages(kind) {
+            for query in sys::release_fixtures::recorded_gossip_messages(kind) {
                 assert_eq!(response(query).unwrap(), topic);
             }
         }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use catalog::{LocalHost, Snapshot};
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
@@ -25,14 +25,14 @@ use tracing::{debug, warn};
 pub const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for discovery and the first health checks after the join: a Docker daemon that is down,
 /// or a container that takes a minute to start, must not keep a host from routing.
-const FIRST_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_HEALTH_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum wait for other agents that restart at the same time as this one. It equals memberlist's
 /// shortest suspicion timeout.
 const PEER_RESTART_WAIT_MIN: Duration = Duration::from_secs(5);
 pub(crate) const PEER_RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Time allowed for the remaining records to arrive after a peer has started a state exchange.
-const EXCHANGE_GRACE_PERIOD: Duration = Duration::from_millis(300);
+const STATE_EXCHANGE_FINISH_GRACE: Duration = Duration::from_millis(300);
 
 /// Readiness condition that is pending until the first join was attempted.
 pub(crate) const JOIN_CONDITION: &str = "join";
@@ -40,28 +40,32 @@ pub(crate) const JOIN_CONDITION: &str = "join";
 pub(crate) const RESTARTING_PEERS_CONDITION: &str = "restarting peers";
 /// Readiness condition that is pending until the members were asked for a newer homes table (which
 /// host holds each service's data).
-const DATA_HOMES_CONDITION: &str = "homes of data";
+const HOMES_SYNC_CONDITION: &str = "homes of data";
 /// Readiness condition that is pending until the ports that stopped containers publish are known.
 pub(crate) const PUBLISHED_PORTS_CONDITION: &str = "published ports";
 
 /// Returns the readiness condition to report while this host has not yet synced the homes table
 /// (which host holds each service's data) with the members. Without that sync, the host could route
 /// callers to outdated data.
-pub(crate) fn pending_homes_condition(
+pub(crate) fn pending_homes_sync_condition(
     host: &LocalHost,
     catalog: &Snapshot,
 ) -> Option<&'static str> {
-    let has_data = || catalog.services().any(|record| record.tags.needs_home());
-    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(DATA_HOMES_CONDITION)
+    let has_data = || {
+        catalog
+            .services()
+            .any(|record| record.tags.is_routed_only_at_home())
+    };
+    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES_SYNC_CONDITION)
 }
 
 /// Waits until the first join was attempted and restarting peers have had time to return. Returns
 /// `false` if the writer exits first.
-pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
-    let is_joined = |view: &Arc<View>| {
+pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> bool {
+    let is_joined = |view: &Arc<RoutingView>| {
         !view.pending_steps.iter().any(|part| {
             [
-                View::PENDING_STEP_START,
+                RoutingView::PENDING_STEP_START,
                 JOIN_CONDITION,
                 RESTARTING_PEERS_CONDITION,
             ]
@@ -104,13 +108,13 @@ impl RestartingPeersWait {
             // exchange. If they arrived during the join, the join has already waited for all of
             // them.
             let rest = if self.was_joined {
-                EXCHANGE_GRACE_PERIOD
+                STATE_EXCHANGE_FINISH_GRACE
             } else {
                 Duration::ZERO
             };
             self.until = self.until.min(now + rest);
         } else if members > self.members {
-            self.until = (now + FIRST_CHECKS_TIMEOUT)
+            self.until = (now + FIRST_HEALTH_CHECKS_TIMEOUT)
                 .clamp(self.until, self.started + PEER_RESTART_WAIT_MAX);
         }
         (self.members, self.was_joined) = (members, joined);
@@ -142,7 +146,7 @@ impl ReadinessGate {
     /// conditions that are still pending.
     pub(crate) fn update(&mut self, progress: &StartupProgress, now: Instant) -> Vec<&'static str> {
         if self.checks_until.is_none() && progress.joined {
-            self.checks_until = Some(now + FIRST_CHECKS_TIMEOUT);
+            self.checks_until = Some(now + FIRST_HEALTH_CHECKS_TIMEOUT);
         }
         let mut pending = progress.pending.clone();
         // Wait for health checks only at startup. Once routing has started, an instance with an
@@ -178,7 +182,7 @@ pub const ADMISSION_CONDITION: &str = "admission to the cluster";
 /// applied the newest routes, [`View::PENDING_STEP_CATALOG_SYNC`] if the catalog is stale, and
 /// [`ADMISSION_CONDITION`] if this host is excluded from its cluster.
 pub async fn publish_pending_conditions(
-    mut view_rx: watch::Receiver<Arc<View>>,
+    mut view_rx: watch::Receiver<Arc<RoutingView>>,
     mut following_rx: watch::Receiver<bool>,
     mut is_current_rx: watch::Receiver<bool>,
     mut is_excluded_rx: watch::Receiver<bool>,
@@ -192,7 +196,7 @@ pub async fn publish_pending_conditions(
             pending.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            pending.push(View::PENDING_STEP_CATALOG_SYNC);
+            pending.push(RoutingView::PENDING_STEP_CATALOG_SYNC);
         }
         if *is_excluded_rx.borrow_and_update() {
             pending.push(ADMISSION_CONDITION);
@@ -264,7 +268,7 @@ mod tests {
 
     #[tokio::test]
     async fn proxy_is_awaited_last_and_whenever_it_lags() {
-        let view = View::empty("a", "lab");
+        let view = RoutingView::empty("a", "lab");
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
@@ -277,7 +281,7 @@ mod tests {
         ));
         let awaits = |part| move |pending: &Vec<&str>| *pending == [part];
         ready_rx.wait_for(awaits("start")).await.unwrap();
-        view_tx.send_replace(Arc::new(View {
+        view_tx.send_replace(Arc::new(RoutingView {
             is_routing: true,
             pending_steps: Vec::new(),
             ..view

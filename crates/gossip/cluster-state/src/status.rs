@@ -27,7 +27,7 @@ pub struct ClusterStatus {
     /// hosts.
     pub unreachable_instances: Vec<UnreachableInstance>,
     /// Peers that respond over TCP but not over UDP.
-    pub udp_closed: Vec<ClosedPath>,
+    pub udp_closed: Vec<BlockedUdpPath>,
     /// Members that other hosts reach and this one does not.
     pub unreachable_peers: Vec<UnreachablePeer>,
 }
@@ -45,7 +45,8 @@ pub struct UnreachablePeer {
 
 /// A peer with which this host cannot exchange gossip over UDP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ClosedPath {
+#[schemars(rename = "ClosedPath")]
+pub struct BlockedUdpPath {
     /// Name of the peer.
     pub peer: String,
     /// The peer's gossip address.

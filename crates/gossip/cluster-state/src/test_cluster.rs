@@ -12,24 +12,24 @@ use std::{
 use bytes::Bytes;
 use catalog::{Now, Port, Service, Status, Timestamp};
 use discovery::SourceName;
-use memberlist::{Event, Member, NodeState, Versions};
+use memberlist::{Event, Member, NodeState, ProtocolVersions};
 use rand::{Rng, seq::SliceRandom as _};
 
 use crate::{
     drains::Drain,
     member_meta::MemberMeta,
     replica::Replica,
-    route_ack::{AckResult, AppliedRoutes},
+    route_ack::{AppliedRoutes, RouteAckResult},
     state_machine::{Action, ClusterCounters, ClusterMachine},
     sync::anti_entropy,
-    writer::claims_file::StoredClaims,
+    writer::claims_file::StoredPortClaims,
 };
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 
 /// Step of the virtual time. A message takes one step.
 pub(super) const TIME_STEP: Duration = Duration::from_millis(100);
 /// Interval of the exchanges that each host starts.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
+const STATE_EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Why a host is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,11 +56,11 @@ pub(super) struct Host {
     members: BTreeSet<usize>,
     exchanges: usize,
     /// Results of this host's confirmation queries.
-    pub(super) applied: Vec<(u64, AckResult)>,
+    pub(super) applied: Vec<(u64, RouteAckResult)>,
     /// The drains to store, as last requested.
     pub(super) stored_drains: Option<Vec<Drain>>,
     /// The stored port claims, as of the host's last restart.
-    local_claims: StoredClaims,
+    local_claims: StoredPortClaims,
     /// Whether the host's routes follow its catalog.
     pub(super) applies_routes: bool,
     routed: u64,
@@ -77,7 +77,7 @@ pub(super) struct TestCluster {
 }
 
 /// Gossip address of the member with this number.
-pub(super) fn address(number: usize) -> SocketAddr {
+pub(super) fn gossip_address(number: usize) -> SocketAddr {
     format!("10.0.0.{number}:7946").parse().unwrap()
 }
 
@@ -85,11 +85,11 @@ pub(super) fn address(number: usize) -> SocketAddr {
 pub(super) fn member(name: &str, number: usize, meta: impl Into<Bytes>) -> Member {
     Member {
         name: name.to_owned(),
-        addr: address(number),
+        addr: gossip_address(number),
         meta: meta.into(),
         incarnation: 1,
         state: NodeState::Alive,
-        versions: Versions::SUPPORTED,
+        versions: ProtocolVersions::SUPPORTED,
         silent_since: None,
     }
 }
@@ -101,8 +101,8 @@ pub(super) fn agent_member(name: &str, number: usize) -> Member {
 }
 
 /// Update for a local instance whose status is the result of its check.
-pub(super) fn checked_update(service: Service) -> LocalUpdate {
-    LocalUpdate::Present {
+pub(super) fn health_checked_update(service: Service) -> LocalInstanceUpdate {
+    LocalInstanceUpdate::Present {
         service,
         checked: true,
         can_serve: false,
@@ -158,11 +158,11 @@ impl TestCluster {
             exchanges: 0,
             applied: Vec::new(),
             stored_drains: None,
-            local_claims: StoredClaims::new(),
+            local_claims: StoredPortClaims::new(),
             applies_routes: true,
             routed: 0,
         });
-        self.announce(number, "s");
+        self.announce_healthy_service(number, "s");
         number
     }
 
@@ -171,14 +171,14 @@ impl TestCluster {
     pub(super) fn restart(&mut self, number: usize, keeps_files: bool) {
         let now = self.now(number);
         let host = &mut self.hosts[number];
-        for (claim, local_state) in host.core.take_changed_claims() {
+        for (claim, local_state) in host.core.take_changed_port_claims() {
             host.local_claims.remove(&claim);
             host.local_claims
                 .extend(local_state.map(|local_state| (claim, local_state)));
         }
         host.local_claims.retain(|_, _| keeps_files);
         let replica = Replica::new(&host.name, "c", [SourceName::Static], now);
-        let replica = replica.with_local_claims(host.local_claims.clone());
+        let replica = replica.with_stored_port_claims(host.local_claims.clone());
         host.core = ClusterMachine::new(replica, host.counters.clone(), number as u64);
         host.core.start_wait_for_restarting_peers(now);
         host.members.clear();
@@ -230,18 +230,21 @@ impl TestCluster {
     }
 
     /// Adds a healthy service to this host.
-    pub(super) fn announce(&mut self, host: usize, id: &str) {
+    pub(super) fn announce_healthy_service(&mut self, host: usize, id: &str) {
         let name = self.hosts[host].name.clone();
-        self.apply_local_update(host, checked_update(service(&name, id, 0, Status::Alive)));
+        self.apply_local_update(
+            host,
+            health_checked_update(service(&name, id, 0, Status::Alive)),
+        );
     }
 
     /// Removes a service from this host.
     pub(super) fn stop_service(&mut self, host: usize, id: &str) {
-        self.apply_local_update(host, LocalUpdate::Gone { id: id.to_owned() });
+        self.apply_local_update(host, LocalInstanceUpdate::Gone { id: id.to_owned() });
     }
 
     /// Passes an update of discovery to a host.
-    pub(super) fn apply_local_update(&mut self, host: usize, update: LocalUpdate) {
+    pub(super) fn apply_local_update(&mut self, host: usize, update: LocalInstanceUpdate) {
         let now = self.now(host);
         self.hosts[host].core.handle_local_update(update, now);
         self.execute_actions(host);
@@ -288,13 +291,13 @@ impl TestCluster {
         }
     }
 
-    /// Stops a host until [`TestCluster::wake`].
-    pub(super) fn sleep(&mut self, host: usize, how: PauseKind) {
+    /// Stops a host until [`TestCluster::resume_host`].
+    pub(super) fn pause_host(&mut self, host: usize, how: PauseKind) {
         self.hosts[host].asleep = Some(how);
     }
 
     /// Resumes a host, and announces it to the others.
-    pub(super) fn wake(&mut self, host: usize) {
+    pub(super) fn resume_host(&mut self, host: usize) {
         self.hosts[host].asleep = None;
         for peer in self.hosts[host].members.clone() {
             self.introduce_hosts(host, peer);
@@ -354,9 +357,9 @@ impl TestCluster {
                 }
                 Action::Exchange(with) => {
                     // Members that run other software have no address here.
-                    let to = (0..self.hosts.len()).find(|host| address(host + 1) == with);
+                    let to = (0..self.hosts.len()).find(|host| gossip_address(host + 1) == with);
                     if let Some(to) = to {
-                        self.exchange(from, to);
+                        self.exchange_states(from, to);
                     }
                 }
                 Action::CatchUp(with) => {
@@ -373,7 +376,7 @@ impl TestCluster {
                         }
                     };
                     if let Some(to) = to {
-                        self.exchange(from, to);
+                        self.exchange_states(from, to);
                     }
                 }
                 Action::AckQueryDone {
@@ -393,7 +396,7 @@ impl TestCluster {
         members.find(|host| self.hosts[*host].name == name)
     }
 
-    fn exchange(&mut self, from: usize, to: usize) {
+    fn exchange_states(&mut self, from: usize, to: usize) {
         if self.hosts[to].asleep.is_some() || self.hosts[from].cut_off || self.hosts[to].cut_off {
             return;
         }
@@ -412,7 +415,7 @@ impl TestCluster {
     }
 
     /// Advances time.
-    pub(super) fn run(&mut self, time: Duration) {
+    pub(super) fn advance_time(&mut self, time: Duration) {
         let end = self.at + time;
         while self.at < end {
             self.at += TIME_STEP;
@@ -460,13 +463,14 @@ impl TestCluster {
             self.execute_actions(number);
         }
         let offset = Duration::from_secs(7) * u32::try_from(number).expect("few hosts");
-        let due = (at + offset).as_millis() % EXCHANGE_INTERVAL.as_millis() < TIME_STEP.as_millis();
+        let due =
+            (at + offset).as_millis() % STATE_EXCHANGE_INTERVAL.as_millis() < TIME_STEP.as_millis();
         let host = &mut self.hosts[number];
         if due && !host.members.is_empty() {
             host.exchanges += 1;
             let with = host.members.iter().nth(host.exchanges % host.members.len());
             let with = *with.expect("less than there are");
-            self.exchange(number, with);
+            self.exchange_states(number, with);
         }
     }
 

@@ -8,7 +8,7 @@ use catalog::{DepartedHost, Homes, LocalHost, Service, SilenceStage, Snapshot, j
 use memberlist::Member;
 use serde_json::value::RawValue;
 
-use crate::messages::{GracePeriodHostEntry, GuestInvitationInfo, MemberEntry, Update};
+use crate::messages::{ClusterUpdate, GracePeriodHostEntry, GuestInvitationInfo, MemberEntry};
 
 /// Tracks the state last sent to a guest. The data is shared with the agent and with other guests'
 /// encoders.
@@ -43,23 +43,23 @@ impl DeltaEncoder {
         catalog: &Arc<Snapshot>,
         members: &Arc<Vec<Member>>,
         host: &LocalHost,
-    ) -> Update {
+    ) -> ClusterUpdate {
         let expelled = &host.tunnel_trust.expelled;
-        let mut update = Update {
+        let mut update = ClusterUpdate {
             welcome: (!self.has_begun).then(|| self.welcome.clone()),
             expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
-            ..Update::default()
+            ..ClusterUpdate::default()
         };
         self.has_begun = true;
         self.expelled_count = expelled.len();
         if self.homes != host.homes {
             // Only services of Compose projects have a data home (a host that holds their data).
-            let is_allowed = |service: &str| self.welcome.only.allows_name(service, true);
-            update.homes = Some(host.homes.filtered(is_allowed));
+            let is_allowed = |service: &str| self.welcome.only.allows_service(service, true);
+            update.homes = Some(host.homes.filtered_by_service(is_allowed));
             self.homes = host.homes.clone();
         }
         if !Arc::ptr_eq(&self.members, members) {
-            add_members(&mut update, &self.members, members);
+            add_member_changes(&mut update, &self.members, members);
             self.members = members.clone();
         }
         if !self.catalog.departed.ptr_eq(&catalog.departed) {
@@ -71,7 +71,7 @@ impl DeltaEncoder {
             update.silent = Some(self.hosts_in_grace_period(catalog));
         }
         if !Arc::ptr_eq(&self.catalog, catalog) {
-            self.add_records(&mut update, catalog);
+            self.add_record_changes(&mut update, catalog);
             self.catalog = catalog.clone();
         }
         update
@@ -88,12 +88,12 @@ impl DeltaEncoder {
             .project()
             .is_some_and(|project| !self.welcome.only.includes_name(project))
         {
-            visible.tags.hide_project_services();
+            visible.tags.clear_project_services();
         }
         visible
     }
 
-    fn add_records(&self, update: &mut Update, catalog: &Snapshot) {
+    fn add_record_changes(&self, update: &mut ClusterUpdate, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
             // Filter the old and the new record separately, because a static instance may keep its
             // ID while its service name changes.
@@ -149,7 +149,7 @@ impl DeltaEncoder {
     }
 }
 
-fn add_members(update: &mut Update, before: &[Member], after: &[Member]) {
+fn add_member_changes(update: &mut ClusterUpdate, before: &[Member], after: &[Member]) {
     let mut former = BTreeMap::from_iter(before.iter().map(|member| (&*member.name, member)));
     for member in after {
         let known = former.remove(&*member.name);

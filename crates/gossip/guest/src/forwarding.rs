@@ -4,26 +4,26 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use catalog::{GuestScope, Protocol, ProxyMode, Timestamp};
-use routes::{Endpoint, PortKey, Route, Routes, View};
+use routes::{Endpoint, PortKey, Route, Routes, RoutingView};
 
 use crate::{
-    ports::{LocalPorts, PortForward, PortKind, PortState, PortsByService},
-    serving::{GuestOutputs, GuestPublisher, GuestStatus},
+    ports::{LocalPortAssignment, PortForward, PortKind, PortState, PortsByService},
+    serving::{GuestOutputChannels, GuestPublisher, GuestStatus},
 };
 
 /// A service, as the agent of this host knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberService {
+pub struct ForwardableService {
     /// The service's name.
     pub name: String,
     /// The service's ports: its ServicePorts, and those reached by service name within a Compose
     /// project.
-    pub ports: Vec<MemberPort>,
+    pub ports: Vec<ForwardablePort>,
 }
 
-/// A port of a [`MemberService`].
+/// A port of a [`ForwardableService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberPort {
+pub struct ForwardablePort {
     /// The port's protocol and number.
     pub key: PortKey,
     /// Whether the port is reached by service name within a Compose project, rather than as a
@@ -35,20 +35,20 @@ pub struct MemberPort {
     pub address: Option<SocketAddr>,
 }
 
-impl GuestOutputs {
+impl GuestOutputChannels {
     /// Assigns local ports to `forwards` on the member `hostname`, and publishes their routes.
     pub fn publish_forwards(
         &self,
         hostname: &str,
         forwards: &[PortForward],
-        services: &[MemberService],
+        services: &[ForwardableService],
     ) {
         let (offers, offered) = ports_and_routes(hostname, services);
-        let LocalPorts {
+        let LocalPortAssignment {
             mut ports,
             mut routes,
             ..
-        } = LocalPorts::assign(forwards, &GuestScope::default(), &offers, &offered);
+        } = LocalPortAssignment::assign(forwards, &GuestScope::default(), &offers, &offered);
         for port in ports
             .iter_mut()
             .filter(|port| port.state == PortState::Served)
@@ -67,7 +67,8 @@ impl GuestOutputs {
         remove_self_forwarding_routes(&mut routes);
         let number = self.proxy_views_tx.borrow().routes.number + 1;
         routes.number = number;
-        self.proxy_views_tx.send_replace(View::from_routes(routes));
+        self.proxy_views_tx
+            .send_replace(RoutingView::from_routes(routes));
         let status = GuestStatus {
             member: Some(hostname.to_owned()),
             until: Timestamp::EPOCH,
@@ -81,10 +82,10 @@ impl GuestOutputs {
 /// Returns the ports of the `services`, and routes to their addresses.
 fn ports_and_routes<'a>(
     hostname: &str,
-    services: &'a [MemberService],
+    services: &'a [ForwardableService],
 ) -> (PortsByService<'a>, Routes) {
     let (mut offers, mut routes) = (PortsByService::new(), Routes::default());
-    for MemberService { name, ports } in services {
+    for ForwardableService { name, ports } in services {
         let kinds = offers.entry(name).or_default();
         for port in ports {
             let kind = match port.is_named {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use routes::Routes;
 
 use crate::{
-    messages::{GuestReport, Update},
+    messages::{ClusterUpdate, GuestReport},
     mirror::ClusterMirror,
 };
 
@@ -17,7 +17,7 @@ pub fn run(input: &[u8]) {
         if let Ok(report) = serde_json::from_slice::<GuestReport>(line) {
             assert!(serde_json::from_slice::<GuestReport>(&sys::json::encode(&report)).is_ok());
         }
-        let Ok(update) = serde_json::from_slice::<Update>(line) else {
+        let Ok(update) = serde_json::from_slice::<ClusterUpdate>(line) else {
             continue;
         };
         mirror = mirror.or_else(|| update.welcome.clone().map(ClusterMirror::new));

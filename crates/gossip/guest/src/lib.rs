@@ -33,10 +33,10 @@ mod subscriber;
 mod tests;
 
 pub use self::{
-    forwarding::{MemberPort, MemberService},
+    forwarding::{ForwardablePort, ForwardableService},
     ports::{GuestPort, PortForward, PortState},
     search::MemberSearch,
     server::GuestServer,
-    serving::{GuestOutputs, GuestPublisher, GuestStatus, StatusReader},
-    subscriber::Subscriber,
+    serving::{GuestOutputChannels, GuestPublisher, GuestStatus, GuestStatusReader},
+    subscriber::CatalogSubscriber,
 };

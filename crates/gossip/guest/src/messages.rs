@@ -1,28 +1,29 @@
 //! Messages on a guest's connection, after the handshake. Keys may be added, but never changed.
 //!
-//! The member sends [`Update`] whenever something changes, and in reply to each [`GuestReport`]. An
-//! idle guest sends an empty report every few seconds, so each side notices when the other is gone.
+//! The member sends [`ClusterUpdate`] whenever something changes, and in reply to each
+//! [`GuestReport`]. An idle guest sends an empty report every few seconds, so each side notices
+//! when the other is gone.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use catalog::{DepartedHost, Fingerprint, GuestScope, Homes, Timestamp};
-use keys::trust::Rejection;
+use keys::trust::TrustRejection;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use traffic::GuestCalls;
+use traffic::GuestServiceCalls;
 
 /// Time between two reports of an idle guest. A report and its reply take about 270 bytes with
 /// their packets.
-pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(4);
+pub(crate) const GUEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for transferring an update, which may contain all service records.
-pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const FULL_UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of services in a report.
 pub(crate) const REPORTED_SERVICES_MAX: usize = 256;
 
 /// Changes since the member's last message. The first message contains the whole state.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Update {
+pub(crate) struct ClusterUpdate {
     /// The guest's invitation; only in the first message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) welcome: Option<GuestInvitationInfo>,
@@ -54,7 +55,7 @@ pub(crate) struct Update {
     pub(crate) homes: Option<Homes>,
     /// If set, the member is closing the connection for this reason.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) refusal: Option<Rejection>,
+    pub(crate) refusal: Option<TrustRejection>,
 }
 
 /// The guest's invitation, as stored in the cluster.
@@ -93,10 +94,10 @@ pub(crate) struct GuestReport {
     /// The guest's calls since it last reported any, and its open connections; `None` in a plain
     /// heartbeat.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) calls: Option<Vec<GuestCalls>>,
+    pub(crate) calls: Option<Vec<GuestServiceCalls>>,
 }
 
-impl Update {
+impl ClusterUpdate {
     /// Whether the update contains no changes.
     pub(crate) fn is_empty(&self) -> bool {
         let Self {

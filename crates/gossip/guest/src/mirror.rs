@@ -13,10 +13,10 @@ use catalog::{
     SilentHost, Snapshot, TunnelHost, json,
 };
 use cluster_state::member_meta;
-use memberlist::{Member, NodeState, Versions};
+use memberlist::{Member, NodeState, ProtocolVersions};
 use serde_json::value::RawValue;
 
-use crate::messages::{GracePeriodHostEntry, GuestInvitationInfo, Update};
+use crate::messages::{ClusterUpdate, GracePeriodHostEntry, GuestInvitationInfo};
 
 /// A guest's copy of the cluster state. It persists across connections.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl ClusterMirror {
         }
     }
 
-    pub(crate) fn apply(&mut self, update: Update) {
+    pub(crate) fn apply(&mut self, update: ClusterUpdate) {
         let mut earlier = BTreeMap::new();
         if let Some(welcome) = update.welcome {
             self.welcome = welcome;
@@ -63,7 +63,7 @@ impl ClusterMirror {
                 meta: entry.meta.into(),
                 incarnation: 0,
                 state: NodeState::Alive,
-                versions: Versions::SUPPORTED,
+                versions: ProtocolVersions::SUPPORTED,
                 silent_since: None,
             };
             self.members.insert(entry.name, member);
@@ -166,7 +166,11 @@ impl ClusterMirror {
             };
             Arc::make_mut(&mut snapshot.silent).insert(entry.name.as_str().into(), Arc::new(host));
         }
-        (snapshot.version, snapshot.changes, snapshot.topology) = (version, version, version);
+        (
+            snapshot.version,
+            snapshot.changes,
+            snapshot.topology_version,
+        ) = (version, version, version);
         snapshot
     }
 }

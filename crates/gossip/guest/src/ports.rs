@@ -146,7 +146,7 @@ impl GuestPort {
         let elsewhere = || {
             connect(&format!(
                 "{}:",
-                suggest_port(self.local_port.unwrap_or(port))
+                suggest_alternative_port(self.local_port.unwrap_or(port))
             ))
         };
         Some(match self.state {
@@ -175,7 +175,7 @@ impl GuestPort {
 }
 
 /// Returns a local port to suggest in place of one that cannot be opened.
-fn suggest_port(port: u16) -> u16 {
+fn suggest_alternative_port(port: u16) -> u16 {
     match port {
         ..UNPRIVILEGED_PORT_MIN => port + 8000,
         _ => port.checked_add(10_000).unwrap_or_else(|| port - 10_000),
@@ -221,7 +221,7 @@ pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
 
 /// A guest's assignment of local ports to services, with the resulting routes for its proxy.
 #[derive(Debug)]
-pub(crate) struct LocalPorts<'a> {
+pub(crate) struct LocalPortAssignment<'a> {
     /// The cluster's routes, by service port.
     offered: &'a Routes,
     pub(crate) ports: Vec<GuestPort>,
@@ -232,7 +232,7 @@ pub(crate) struct LocalPorts<'a> {
     holders: HashMap<PortKey, (String, Option<u16>)>,
 }
 
-impl<'a> LocalPorts<'a> {
+impl<'a> LocalPortAssignment<'a> {
     /// Assigns local ports to `forwards`. Without any forwards, each service port gets the same
     /// number locally.
     pub(crate) fn assign(
@@ -292,7 +292,7 @@ impl<'a> LocalPorts<'a> {
             || all().filter(|((_, number), _)| forward.port.is_none_or(|port| port == *number));
         let numbers: BTreeSet<u16> = all().map(|((_, number), _)| *number).collect();
         let (state, detail) = match (meant().count(), offered) {
-            _ if !only.allows_name(&forward.service, true) => (
+            _ if !only.allows_service(&forward.service, true) => (
                 PortState::Forbidden,
                 append_name_suggestions(&only.to_string(), &forward.service, offers),
             ),
@@ -356,12 +356,13 @@ impl<'a> LocalPorts<'a> {
         if let Some(local_port) = local_port {
             let route = self.route(service, key, kind);
             port.state = match &route {
-                Some(route) if !route.is_vacant() => PortState::Served,
+                Some(route) if !route.has_no_endpoints() => PortState::Served,
                 _ => PortState::Down,
             };
             // Drop a `tcp` route without instances, so that the port refuses connections, as it
             // does on a member.
-            let route = route.filter(|route| !route.is_vacant() || route.mode != ProxyMode::Tcp);
+            let route =
+                route.filter(|route| !route.has_no_endpoints() || route.mode != ProxyMode::Tcp);
             self.claim_local_port((key.0, local_port), &mut port, route);
         }
         if !self.ports.contains(&port) {

@@ -12,8 +12,8 @@ use catalog::Fingerprint;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use keys::{
     guest_connection::{ConnectError, GuestClient},
-    peer_connection::{GuestPurpose, PeerConnection},
-    trust::Rejection,
+    peer_connection::{GuestConnectPurpose, PeerConnection},
+    trust::TrustRejection,
 };
 use net::connector::{Address, Deadline, Dialer};
 use problem::{Problem, Reporter};
@@ -22,17 +22,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::mirror::ClusterMirror;
 
 /// Timeout for connecting, and again for the handshake and hello messages.
-const CONNECT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
+const CONNECT_OR_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two rounds of connection attempts. A round starts without waiting for the previous
 /// one: after a network outage, a new attempt succeeds sooner than an old attempt's retransmitted
 /// SYN.
 const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of addresses tried in each round. Their attempts start [`DELAY_BETWEEN_ATTEMPTS`] apart.
-const ATTEMPTS_PER_ROUND: usize = 4;
-const DELAY_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(100);
+/// Number of addresses tried in each round. Their attempts start [`CONNECT_STAGGER_DELAY`] apart.
+const ADDRESSES_PER_CONNECT_ROUND: usize = 4;
+const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are probed for a direct connection at a time.
 const CONCURRENT_PROBES_MAX: usize = 16;
-const PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
+const DIRECT_PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A connection that a member has accepted.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl MemberSearch {
     fn connect_attempt(
         &self,
         address: Address,
-        purpose: GuestPurpose,
+        purpose: GuestConnectPurpose,
         delay: Duration,
         expelled: BTreeSet<Fingerprint>,
     ) -> BoxFuture<'static, (Address, Result<GuestConnection, ConnectError>)> {
@@ -89,12 +89,15 @@ impl MemberSearch {
             let connecting = async {
                 let began = Instant::now();
                 let tcp = dialer
-                    .connect(&address, Deadline::after(CONNECT_STEP_TIMEOUT))
+                    .connect(&address, Deadline::after(CONNECT_OR_HANDSHAKE_TIMEOUT))
                     .await;
                 let tcp = tcp.map_err(io::Error::other)?;
                 let (address, source) = (tcp.peer_addr()?, tcp.local_addr()?.ip());
-                let greeted =
-                    timeout(CONNECT_STEP_TIMEOUT, guest.connect(tcp, purpose, &expelled)).await;
+                let greeted = timeout(
+                    CONNECT_OR_HANDSHAKE_TIMEOUT,
+                    guest.connect(tcp, purpose, &expelled),
+                )
+                .await;
                 let (transport, member) = greeted.map_err(io::Error::from)??;
                 Ok(GuestConnection {
                     transport,
@@ -114,10 +117,10 @@ impl MemberSearch {
     ///
     /// # Errors
     /// If the invitation has ended.
-    pub(crate) async fn find(
+    pub(crate) async fn connect_to_any_member(
         &mut self,
         mirror: Option<&ClusterMirror>,
-    ) -> Result<GuestConnection, Rejection> {
+    ) -> Result<GuestConnection, TrustRejection> {
         let expelled = mirror
             .map(|mirror| mirror.expelled.clone())
             .unwrap_or_default();
@@ -132,7 +135,7 @@ impl MemberSearch {
                 () = sleep_until(self.next_round) => {
                     self.next_round = Instant::now() + CONNECT_ROUND_INTERVAL;
                     for (position, address) in (0..).zip(self.next_round_addresses(&mut candidates)) {
-                        attempts.push(self.connect_attempt(address, GuestPurpose::Follow, DELAY_BETWEEN_ATTEMPTS * position, expelled.clone()));
+                        attempts.push(self.connect_attempt(address, GuestConnectPurpose::Follow, CONNECT_STAGGER_DELAY * position, expelled.clone()));
                     }
                     continue;
                 }
@@ -157,13 +160,13 @@ impl MemberSearch {
                 continue;
             }
             let is_unknown = |error: &ConnectError| {
-                matches!(error, ConnectError::Refused(Rejection::UnknownGuest))
+                matches!(error, ConnectError::Refused(TrustRejection::UnknownGuest))
             };
             // Give up if no seed knows this guest, but only before the first connection. Later, the
             // machine may be in another network, where the seeds' addresses belong to unrelated
             // hosts.
             if mirror.is_none() && errors.values().all(is_unknown) {
-                return Err(Rejection::Forgotten);
+                return Err(TrustRejection::Forgotten);
             }
             reporter.set([no_member_problem(&errors)]);
         }
@@ -186,7 +189,9 @@ impl MemberSearch {
     /// the next few `candidates` in round-robin order.
     fn next_round_addresses(&self, candidates: &mut VecDeque<Address>) -> Vec<Address> {
         let mut round = Vec::from_iter(self.last.clone());
-        let count = candidates.len().min(ATTEMPTS_PER_ROUND - round.len());
+        let count = candidates
+            .len()
+            .min(ADDRESSES_PER_CONNECT_ROUND - round.len());
         round.extend(candidates.iter().take(count).cloned());
         candidates.rotate_left(count);
         round
@@ -203,7 +208,7 @@ fn address_of(socket: SocketAddr) -> Address {
 fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
         // The three causes named below look the same: the connection is closed without a response.
-        ConnectError::Failed(error) if is_closed(error) => {
+        ConnectError::Failed(error) if is_closed_by_peer(error) => {
             format!(
                 "{address} closed the connection: its agent is down, is older than 0.4.0, \
                  or does not list this machine in SIDECAR_GOSSIP_ALLOW"
@@ -213,7 +218,7 @@ fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
     });
     let was_reached = errors
         .values()
-        .any(|error| matches!(error, ConnectError::Failed(error) if is_closed(error)));
+        .any(|error| matches!(error, ConnectError::Failed(error) if is_closed_by_peer(error)));
     let remedy = if was_reached {
         "on the host that closed the connection, start or upgrade the agent, or add this \
          machine's address to SIDECAR_GOSSIP_ALLOW"
@@ -226,7 +231,7 @@ fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
         .fix(remedy)
 }
 
-fn is_closed(error: &io::Error) -> bool {
+fn is_closed_by_peer(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
@@ -244,15 +249,20 @@ enum ProbeResult {
 /// Probes that test which of the hosts with instances the guest can reach directly. The results
 /// last for one connection to a member.
 #[derive(Debug, Default)]
-pub(crate) struct HostProbes {
+pub(crate) struct DirectPathProbes {
     /// Probe results, by `host:port`.
     results: HashMap<String, ProbeResult>,
     running: ConnectAttempts,
 }
 
-impl HostProbes {
+impl DirectPathProbes {
     /// Starts the probes that are due. The connected `member` is skipped.
-    pub(crate) fn start(&mut self, search: &MemberSearch, mirror: &ClusterMirror, member: &str) {
+    pub(crate) fn start_due_probes(
+        &mut self,
+        search: &MemberSearch,
+        mirror: &ClusterMirror,
+        member: &str,
+    ) {
         let now = Instant::now();
         self.results
             .retain(|_, reach| !matches!(reach, ProbeResult::Unreachable(until) if *until <= now));
@@ -267,7 +277,7 @@ impl HostProbes {
                 let expelled = mirror.expelled.clone();
                 self.running.push(search.connect_attempt(
                     address,
-                    GuestPurpose::Probe,
+                    GuestConnectPurpose::Probe,
                     Duration::ZERO,
                     expelled,
                 ));
@@ -277,12 +287,12 @@ impl HostProbes {
 
     /// Waits for a probe to finish. Returns whether it found a host, or `None` immediately if no
     /// probe is running. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<bool> {
+    pub(crate) async fn await_next_result(&mut self) -> Option<bool> {
         let (address, outcome) = self.running.next().await?;
         let has_found = outcome.is_ok();
         let reach = match outcome {
             Ok(connection) => ProbeResult::Host(connection.member),
-            Err(_) => ProbeResult::Unreachable(Instant::now() + PROBE_RETRY_DELAY),
+            Err(_) => ProbeResult::Unreachable(Instant::now() + DIRECT_PROBE_RETRY_DELAY),
         };
         self.results.insert(address.authority(), reach);
         Some(has_found)

@@ -5,37 +5,37 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use catalog::Fingerprint;
 use keys::{
     guest_connection::IncomingGuest, peer_connection::PeerConnection, roster::Guest,
-    store::KeyStore, trust::Rejection,
+    store::KeyStore, trust::TrustRejection,
 };
 use memberlist::Handle;
-use routes::View;
+use routes::RoutingView;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
     time::{Instant, sleep_until, timeout},
 };
 use tracing::debug;
-use traffic::{GuestCalls, HostTraffic};
+use traffic::{GuestServiceCalls, HostTrafficHandle};
 
 use crate::{
     delta_encoder::DeltaEncoder,
     messages::{
-        GuestInvitationInfo, GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT,
-        Update,
+        ClusterUpdate, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestInvitationInfo,
+        GuestReport, REPORTED_SERVICES_MAX,
     },
 };
 
 /// Maximum number of guest connections on one member. Further guests connect to other members.
-const CONNECTIONS_MAX: usize = 1024;
+const GUEST_CONNECTIONS_MAX: usize = 1024;
 /// Guest connections may use at most the agent's file descriptor limit divided by this number.
 const FD_LIMIT_SHARE_DIVISOR: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a report after which a guest counts as gone. It includes [`TRANSFER_TIMEOUT`],
+/// Time without a report after which a guest counts as gone. It includes [`FULL_UPDATE_TIMEOUT`],
 /// because the guest may be busy receiving all records.
-const IDLE_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
+const IDLE_TIMEOUT: Duration = FULL_UPDATE_TIMEOUT.saturating_add(GUEST_HEARTBEAT_INTERVAL);
 /// Maximum size of a guest's heartbeat or traffic report, in bytes.
-const REPORT_BYTES_MAX: usize = 256 << 10;
+const GUEST_REPORT_BYTES_MAX: usize = 256 << 10;
 
 /// Serves guests on a member: sends them catalog updates and receives their traffic reports.
 #[derive(Debug, Clone)]
@@ -45,23 +45,23 @@ pub struct GuestServer {
     /// Gossip handle, which provides the members.
     pub gossip: Handle,
     /// The published view, which contains the catalog.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Whether this host's catalog is current.
     pub is_current_rx: watch::Receiver<bool>,
     /// Records the call counts that guests report.
-    pub traffic: HostTraffic,
+    pub traffic: HostTrafficHandle,
 }
 
 impl GuestServer {
     /// Serves each guest that arrives on `guests_rx`, until that channel is closed.
     pub async fn run(self, mut guests_rx: mpsc::Receiver<IncomingGuest>) {
-        let connections_max = CONNECTIONS_MAX
+        let connections_max = GUEST_CONNECTIONS_MAX
             .min(sys::process::descriptors::open_files_limit() / FD_LIMIT_SHARE_DIVISOR);
         let mut tasks = JoinSet::new();
         while let Some(incoming) = guests_rx.recv().await {
             while tasks.try_join_next().is_some() {}
             let (server, has_capacity) = (self.clone(), tasks.len() < connections_max);
-            sys::task::spawn_in(&mut tasks, async move {
+            sys::task::spawn_in_join_set(&mut tasks, async move {
                 let guest = incoming.fingerprint();
                 if let Err(error) = server.handle_incoming_guest(incoming, has_capacity).await {
                     debug!(guest = guest.to_short_hex(), %error, "the call of a guest has ended");
@@ -87,31 +87,30 @@ impl GuestServer {
         let rejection = Some(self.serve(&mut connection).await?);
         send(
             &mut connection,
-            &Update {
+            &ClusterUpdate {
                 refusal: rejection,
-                ..Update::default()
+                ..ClusterUpdate::default()
             },
         )
         .await
     }
 
     /// Looks up the guest, and checks that this host may still serve it.
-    fn authorize(&self, guest: Fingerprint) -> Result<Guest, Rejection> {
+    fn authorize(&self, guest: Fingerprint) -> Result<Guest, TrustRejection> {
         let guest = self.store.authorize_guest(guest)?;
         self.is_catalog_current()
             .then_some(guest)
-            .ok_or(Rejection::NotServing)
+            .ok_or(TrustRejection::NotServing)
     }
 
     /// Sends updates and receives reports until this host rejects the guest.
-    async fn serve(mut self, connection: &mut PeerConnection) -> io::Result<Rejection> {
-        let (mut trust_rx, mut members_rx) =
-            (self.store.subscribe(), self.gossip.members_changed());
+    async fn serve(mut self, connection: &mut PeerConnection) -> io::Result<TrustRejection> {
+        let (mut trust_rx, mut members_rx) = (self.store.subscribe(), self.gossip.watch_members());
         let guest = match self.authorize(connection.peer) {
             Ok(guest) => guest,
             Err(rejection) => return Ok(rejection),
         };
-        let traffic = self.traffic.for_guest(guest.name.clone());
+        let traffic = self.traffic.recorder_for_guest(guest.name.clone());
         let mut encoder = DeltaEncoder::new(GuestInvitationInfo {
             name: guest.name.clone(),
             until: guest.access.until,
@@ -135,9 +134,9 @@ impl GuestServer {
             is_reply_due = false;
             tokio::select! {
                 biased;
-                report = connection.receive_up_to::<GuestReport>(REPORT_BYTES_MAX) => {
+                report = connection.receive_up_to::<GuestReport>(GUEST_REPORT_BYTES_MAX) => {
                     if let Some(calls) = report?.calls {
-                        traffic.add(&self.filter_allowed_calls(calls, &guest));
+                        traffic.record_report(&self.retain_calls_to_allowed_services(calls, &guest));
                     }
                     (is_reply_due, heard) = (true, Instant::now());
                 }
@@ -151,7 +150,11 @@ impl GuestServer {
 
     /// Keeps only calls to services that the guest may use, so that it cannot add arbitrary names
     /// to the cluster's traffic stats.
-    fn filter_allowed_calls(&self, mut calls: Vec<GuestCalls>, guest: &Guest) -> Vec<GuestCalls> {
+    fn retain_calls_to_allowed_services(
+        &self,
+        mut calls: Vec<GuestServiceCalls>,
+        guest: &Guest,
+    ) -> Vec<GuestServiceCalls> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let allowed = catalog
             .services()
@@ -163,6 +166,6 @@ impl GuestServer {
     }
 }
 
-async fn send(connection: &mut PeerConnection, update: &Update) -> io::Result<()> {
-    timeout(TRANSFER_TIMEOUT, connection.send(update)).await?
+async fn send(connection: &mut PeerConnection, update: &ClusterUpdate) -> io::Result<()> {
+    timeout(FULL_UPDATE_TIMEOUT, connection.send(update)).await?
 }

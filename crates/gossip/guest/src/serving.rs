@@ -6,11 +6,11 @@ use std::{
     time::Instant,
 };
 
-use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelTrust};
+use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelAuthConfig};
 use keys::guest_line::GuestJoinLine;
 use memberlist::Member;
-use proxy::builtin::{ListenError, ListenState, PlaneStatus};
-use routes::{Endpoint, Route, RouteDeriver, Routes, View};
+use proxy::builtin::{BuiltinProxyStatus, ListenError, ListenState};
+use routes::{Endpoint, Route, RouteDeriver, Routes, RoutingView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sys::journal::{Journal, SharedJournal};
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::{
     mirror::ClusterMirror,
-    ports::{GuestPort, LocalPorts, PortForward, PortState, ports_by_service},
+    ports::{GuestPort, LocalPortAssignment, PortForward, PortState, ports_by_service},
 };
 
 /// Status of a guest.
@@ -49,11 +49,11 @@ pub(crate) struct GuestNetworkPaths<'a> {
 
 /// Channels for everything that a guest publishes.
 #[derive(Debug)]
-pub struct GuestOutputs {
+pub struct GuestOutputChannels {
     /// The catalog, with routes keyed by the cluster's ports.
-    pub views_tx: watch::Sender<Arc<View>>,
+    pub views_tx: watch::Sender<Arc<RoutingView>>,
     /// The catalog, with routes keyed by local ports, for the proxy.
-    pub proxy_views_tx: watch::Sender<Arc<View>>,
+    pub proxy_views_tx: watch::Sender<Arc<RoutingView>>,
     /// The members of the cluster.
     pub members_tx: watch::Sender<Arc<Vec<Member>>>,
     /// The readiness conditions that are still pending.
@@ -63,23 +63,26 @@ pub struct GuestOutputs {
     pub(crate) intended_tx: watch::Sender<VersionedGuestStatus>,
 }
 
-impl GuestOutputs {
+impl GuestOutputChannels {
     /// Creates the channels, with a journal that keeps up to `changes_max` instance changes.
     pub fn new(changes_max: usize) -> Self {
-        let no_view = || watch::Sender::new(Arc::new(View::empty("", "")));
+        let no_view = || watch::Sender::new(Arc::new(RoutingView::empty("", "")));
         Self {
             views_tx: no_view(),
             proxy_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            pending_tx: watch::Sender::new(vec![View::PENDING_STEP_CATALOG_SYNC]),
+            pending_tx: watch::Sender::new(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
     }
 
     /// Returns a reader of the status, for a proxy that publishes its own status on `plane_rx`.
-    pub fn status_reader(&self, plane_rx: watch::Receiver<Arc<PlaneStatus>>) -> StatusReader {
-        StatusReader {
+    pub fn status_reader(
+        &self,
+        plane_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
+    ) -> GuestStatusReader {
+        GuestStatusReader {
             intended_rx: self.intended_tx.subscribe(),
             plane_rx,
         }
@@ -94,7 +97,7 @@ pub(crate) type VersionedGuestStatus = Option<(u64, GuestStatus)>;
 /// publishes them.
 #[derive(Debug)]
 pub struct GuestPublisher {
-    outputs: GuestOutputs,
+    outputs: GuestOutputChannels,
     forwards: Vec<PortForward>,
     host: LocalHost,
     deriver: Option<RouteDeriver>,
@@ -105,16 +108,20 @@ impl GuestPublisher {
     /// IP address on which the guest's local ports listen.
     pub const BIND_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     /// Secondary address of the local ports, which most clients try first for `localhost`.
-    pub const SECONDARY_BIND_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+    pub const IPV6_BIND_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
     /// Creates the publisher for the guest with this join line.
-    pub fn new(line: &GuestJoinLine, forwards: Vec<PortForward>, outputs: GuestOutputs) -> Self {
+    pub fn new(
+        line: &GuestJoinLine,
+        forwards: Vec<PortForward>,
+        outputs: GuestOutputChannels,
+    ) -> Self {
         let host = LocalHost {
             bind: Some(Self::BIND_ADDRESS),
             tunnel_keys: vec![line.member_auth_key()],
-            tunnel_trust: TunnelTrust {
+            tunnel_trust: TunnelAuthConfig {
                 host_key: Some(line.key_pair_seed()),
-                ..TunnelTrust::default()
+                ..TunnelAuthConfig::default()
             },
             is_private: true,
             ..LocalHost::default()
@@ -128,7 +135,11 @@ impl GuestPublisher {
         }
     }
 
-    pub(crate) fn publish(&mut self, mirror: &ClusterMirror, link: &GuestNetworkPaths<'_>) {
+    pub(crate) fn publish_views_and_status(
+        &mut self,
+        mirror: &ClusterMirror,
+        link: &GuestNetworkPaths<'_>,
+    ) {
         self.version += 1;
         let tunnel_address_of = |host: &str| (link.direct)(host).unwrap_or(link.address);
         let catalog = Arc::new(mirror.snapshot(self.version, tunnel_address_of, Instant::now()));
@@ -147,14 +158,14 @@ impl GuestPublisher {
         let routes = deriver.derive(&catalog, &self.host);
 
         let only = &mirror.welcome.only;
-        let LocalPorts {
+        let LocalPortAssignment {
             ports,
             routes: mut local,
             ..
-        } = LocalPorts::assign(&self.forwards, only, &ports_by_service(&catalog), &routes);
-        add_relay_fallbacks(&mut local, link.address);
+        } = LocalPortAssignment::assign(&self.forwards, only, &ports_by_service(&catalog), &routes);
+        add_fallbacks_via_member(&mut local, link.address);
         local.number = self.version;
-        let view = View {
+        let view = RoutingView {
             catalog: catalog.clone(),
             routes,
             host: Arc::new(self.host.clone()),
@@ -163,7 +174,7 @@ impl GuestPublisher {
         };
         let outputs = &self.outputs;
         let routes = Arc::new(local);
-        outputs.proxy_views_tx.send_replace(Arc::new(View {
+        outputs.proxy_views_tx.send_replace(Arc::new(RoutingView {
             routes,
             ..view.clone()
         }));
@@ -172,7 +183,7 @@ impl GuestPublisher {
             .send_replace(Arc::new(mirror.members.values().cloned().collect()));
         let before = outputs.views_tx.send_replace(Arc::new(view));
         if before.is_routing {
-            self.record_changes(&before.catalog, &catalog);
+            self.journal_instance_changes(&before.catalog, &catalog);
         }
         outputs.pending_tx.send_replace(Vec::new());
         let status = GuestStatus {
@@ -186,7 +197,7 @@ impl GuestPublisher {
             .send_replace(Some((self.version, status)));
     }
 
-    fn record_changes(&self, before: &Snapshot, after: &Snapshot) {
+    fn journal_instance_changes(&self, before: &Snapshot, after: &Snapshot) {
         for difference in after.changes_since(before) {
             let Some(service) = difference.after else {
                 continue;
@@ -210,7 +221,7 @@ impl GuestPublisher {
     pub(crate) fn mark_disconnected(&self) {
         self.outputs
             .pending_tx
-            .send_replace(vec![View::PENDING_STEP_CATALOG_SYNC]);
+            .send_replace(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;
@@ -221,7 +232,7 @@ impl GuestPublisher {
 
 /// For each instance that the guest reaches directly, adds a fallback endpoint that goes through
 /// the member. The proxy uses it automatically if the direct path fails.
-fn add_relay_fallbacks(routes: &mut Routes, member: SocketAddr) {
+fn add_fallbacks_via_member(routes: &mut Routes, member: SocketAddr) {
     let add = |route: &mut Route| {
         let direct = route
             .instances()
@@ -247,12 +258,12 @@ fn add_relay_fallbacks(routes: &mut Routes, member: SocketAddr) {
 
 /// Reader of the status of a guest.
 #[derive(Debug, Clone)]
-pub struct StatusReader {
+pub struct GuestStatusReader {
     intended_rx: watch::Receiver<VersionedGuestStatus>,
-    plane_rx: watch::Receiver<Arc<PlaneStatus>>,
+    plane_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
 }
 
-impl StatusReader {
+impl GuestStatusReader {
     /// Returns the status; `None` until a member has responded.
     pub fn status(&self) -> Option<GuestStatus> {
         let (_, mut status) = self.intended_rx.borrow().clone()?;
@@ -269,7 +280,7 @@ impl StatusReader {
             } else if listener.is_twin_taken {
                 port.detail = format!(
                     "localhost:{local} is used by another program, at {}: use {}:{local}",
-                    GuestPublisher::SECONDARY_BIND_ADDRESS,
+                    GuestPublisher::IPV6_BIND_ADDRESS,
                     GuestPublisher::BIND_ADDRESS
                 );
             }

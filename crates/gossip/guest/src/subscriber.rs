@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use keys::{guest_connection::ConnectError, trust::Rejection};
+use keys::{guest_connection::ConnectError, trust::TrustRejection};
 use net::interfaces::source_address_for;
 use proxy::builtin::GuestTunnels;
 use tokio::{
@@ -14,12 +14,15 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 use tracing::{debug, info};
-use traffic::{GuestCalls, HostTraffic};
+use traffic::{GuestServiceCalls, HostTrafficHandle};
 
 use crate::{
-    messages::{GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT, Update},
+    messages::{
+        ClusterUpdate, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestReport,
+        REPORTED_SERVICES_MAX,
+    },
     mirror::ClusterMirror,
-    search::{GuestConnection, HostProbes, MemberSearch},
+    search::{DirectPathProbes, GuestConnection, MemberSearch},
     serving::{GuestNetworkPaths, GuestPublisher},
 };
 
@@ -29,11 +32,11 @@ const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// stop during sleep.
 const SUSPEND_DETECTION_THRESHOLD: Duration = Duration::from_secs(3);
 /// Timeout for the member's reply to a report. The time that connection setup took is added to it.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
+const REPORT_REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Keeps a guest's state up to date by following one member at a time.
 #[derive(Debug)]
-pub struct Subscriber {
+pub struct CatalogSubscriber {
     /// Finds a member to connect to.
     pub search: MemberSearch,
     /// Publishes routes and views from the state that the member sends.
@@ -41,9 +44,9 @@ pub struct Subscriber {
     /// The tunnels of the guest's proxy.
     pub tunnels: GuestTunnels,
     /// Traffic stats of the guest's local clients.
-    pub traffic: HostTraffic,
+    pub traffic: HostTrafficHandle,
     /// Traffic reports produced by `traffic`, to send to the member.
-    pub calls_rx: mpsc::Receiver<Vec<GuestCalls>>,
+    pub calls_rx: mpsc::Receiver<Vec<GuestServiceCalls>>,
 }
 
 /// Why a connection to a member ended.
@@ -68,25 +71,25 @@ impl From<io::Error> for DisconnectReason {
 
 /// State of the reports sent on one connection.
 #[derive(Debug)]
-struct ReportState {
+struct TrafficReportState {
     /// When the last report was sent.
     sent: Instant,
     /// Whether the member has sent a message since that report.
     is_answered: bool,
     /// The counts of open connections per service, as last reported to the member.
-    open: Vec<GuestCalls>,
+    open: Vec<GuestServiceCalls>,
 }
 
-impl ReportState {
+impl TrafficReportState {
     /// Builds the report for a traffic sample; `None` if nothing has changed.
-    fn report_for(&mut self, mut calls: Vec<GuestCalls>) -> Option<GuestReport> {
+    fn report_if_changed(&mut self, mut calls: Vec<GuestServiceCalls>) -> Option<GuestReport> {
         calls.truncate(REPORTED_SERVICES_MAX);
         if calls == self.open {
             return None;
         }
         let open = calls.iter().filter(|calls| calls.open > 0);
         self.open = open
-            .map(|calls| GuestCalls {
+            .map(|calls| GuestServiceCalls {
                 total: 0,
                 ..calls.clone()
             })
@@ -95,14 +98,14 @@ impl ReportState {
     }
 }
 
-impl Subscriber {
+impl CatalogSubscriber {
     /// Follows the cluster until the invitation ends, and returns the reason. The last routes stay
     /// in effect between two connections.
-    pub async fn run(mut self) -> Rejection {
+    pub async fn run(mut self) -> TrustRejection {
         let mut mirror = None;
         let mut must_recheck_tunnels = false;
         loop {
-            let mut connection = match self.search.find(mirror.as_ref()).await {
+            let mut connection = match self.search.connect_to_any_member(mirror.as_ref()).await {
                 Ok(connection) => connection,
                 Err(rejection) => return rejection,
             };
@@ -110,9 +113,11 @@ impl Subscriber {
             // Rechecking earlier could drop tunnels needlessly, since the guest's old address might
             // come back with its connections intact.
             if std::mem::take(&mut must_recheck_tunnels) {
-                self.tunnels.recheck_connections();
+                self.tunnels.recheck_after_network_change();
             }
-            let Err(disconnect) = self.follow_member(&mut connection, &mut mirror).await;
+            let Err(disconnect) = self
+                .receive_updates_from_member(&mut connection, &mut mirror)
+                .await;
             self.publisher.mark_disconnected();
             let member = connection.member;
             match disconnect {
@@ -128,13 +133,13 @@ impl Subscriber {
         }
     }
 
-    async fn follow_member(
+    async fn receive_updates_from_member(
         &mut self,
         connection: &mut GuestConnection,
         mirror: &mut Option<ClusterMirror>,
     ) -> Result<std::convert::Infallible, DisconnectReason> {
-        let first = timeout(TRANSFER_TIMEOUT, connection.transport.receive()).await;
-        let first = check_rejection(first.map_err(io::Error::from)??)?;
+        let first = timeout(FULL_UPDATE_TIMEOUT, connection.transport.receive()).await;
+        let first = fail_if_guest_rejected(first.map_err(io::Error::from)??)?;
         let welcome = first.welcome.clone();
         let welcome = welcome.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
         let is_first = mirror.is_none();
@@ -149,8 +154,8 @@ impl Subscriber {
             info!(member, %address, "following a member");
         }
 
-        let mut probes = HostProbes::default();
-        let mut reporting = ReportState {
+        let mut probes = DirectPathProbes::default();
+        let mut reporting = TrafficReportState {
             sent: Instant::now(),
             is_answered: true,
             open: Vec::new(),
@@ -161,31 +166,31 @@ impl Subscriber {
         loop {
             if std::mem::take(&mut has_changed) {
                 self.publish(mirror, connection, &probes);
-                probes.start(&self.search, mirror, &connection.member);
+                probes.start_due_probes(&self.search, mirror, &connection.member);
             }
             let mut report = None;
             tokio::select! {
                 biased;
                 update = connection.transport.receive() => {
-                    let update = check_rejection(update?)?;
+                    let update = fail_if_guest_rejected(update?)?;
                     reporting.is_answered = true;
                     has_changed = !update.is_empty();
                     mirror.apply(update);
                 }
-                Some(has_found) = probes.next() => has_changed = has_found,
-                Some(calls) = self.calls_rx.recv() => report = reporting.report_for(calls),
+                Some(has_found) = probes.await_next_result() => has_changed = has_found,
+                Some(calls) = self.calls_rx.recv() => report = reporting.report_if_changed(calls),
                 _ = looks.tick() => {
-                    check_connection(connection, &reporting, std::mem::replace(&mut last_check, SystemTime::now()))?;
-                    if reporting.is_answered && reporting.sent.elapsed() >= REPORT_INTERVAL {
+                    check_connection_still_usable(connection, &reporting, std::mem::replace(&mut last_check, SystemTime::now()))?;
+                    if reporting.is_answered && reporting.sent.elapsed() >= GUEST_HEARTBEAT_INTERVAL {
                         report = Some(GuestReport::default());
                         self.traffic.request_sample();
                         self.tunnels.close_long_idle_connections();
-                        probes.start(&self.search, mirror, &connection.member);
+                        probes.start_due_probes(&self.search, mirror, &connection.member);
                     }
                 }
             }
             if let Some(report) = report {
-                let sending = timeout(REPLY_TIMEOUT, connection.transport.send(&report));
+                let sending = timeout(REPORT_REPLY_TIMEOUT, connection.transport.send(&report));
                 sending.await.map_err(io::Error::from)??;
                 // The reply timeout runs from the oldest unanswered report.
                 if std::mem::take(&mut reporting.is_answered) {
@@ -199,7 +204,7 @@ impl Subscriber {
         &mut self,
         mirror: &ClusterMirror,
         connection: &GuestConnection,
-        probes: &HostProbes,
+        probes: &DirectPathProbes,
     ) {
         let link = GuestNetworkPaths {
             member: &connection.member,
@@ -207,11 +212,11 @@ impl Subscriber {
             source: connection.source,
             direct: &|host| probes.direct_address(mirror, host),
         };
-        self.publisher.publish(mirror, &link);
+        self.publisher.publish_views_and_status(mirror, &link);
     }
 }
 
-fn check_rejection(mut update: Update) -> Result<Update, DisconnectReason> {
+fn fail_if_guest_rejected(mut update: ClusterUpdate) -> Result<ClusterUpdate, DisconnectReason> {
     match update.refusal.take() {
         Some(rejection) => Err(DisconnectReason::Member(rejection.into())),
         None => Ok(update),
@@ -220,9 +225,9 @@ fn check_rejection(mut update: Update) -> Result<Update, DisconnectReason> {
 
 /// Fails if the machine has slept, its network has changed, or the member has not answered a report
 /// in time. `last_check` is the time of the previous call.
-fn check_connection(
+fn check_connection_still_usable(
     connection: &GuestConnection,
-    reporting: &ReportState,
+    reporting: &TrafficReportState,
     last_check: SystemTime,
 ) -> Result<(), DisconnectReason> {
     if last_check
@@ -234,7 +239,9 @@ fn check_connection(
     if source_address_for(connection.address.ip()) != Some(connection.source) {
         return Err(DisconnectReason::Network("the network has changed"));
     }
-    if !reporting.is_answered && reporting.sent.elapsed() >= REPLY_TIMEOUT + connection.setup_time {
+    if !reporting.is_answered
+        && reporting.sent.elapsed() >= REPORT_REPLY_TIMEOUT + connection.setup_time
+    {
         return Err(DisconnectReason::Network("the member does not answer"));
     }
     Ok(())

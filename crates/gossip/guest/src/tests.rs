@@ -8,13 +8,14 @@ use catalog::{
     Service, Status, Tags, Timestamp,
 };
 use keys::guest_line::GuestJoinLine;
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use crate::{
-    GuestOutputs, GuestPublisher, MemberPort, MemberService, PortState, StatusReader,
+    ForwardablePort, ForwardableService, GuestOutputChannels, GuestPublisher, GuestStatusReader,
+    PortState,
     delta_encoder::DeltaEncoder,
-    messages::{GuestInvitationInfo, Update},
+    messages::{ClusterUpdate, GuestInvitationInfo},
     mirror::ClusterMirror,
     serving::GuestNetworkPaths,
 };
@@ -34,7 +35,7 @@ fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
     };
     let mut traits = Tags::default();
     if name.contains('/') {
-        traits.set_project("db,payroll");
+        traits.set_project_services("db,payroll");
     }
     Service {
         id: name.to_owned(),
@@ -59,8 +60,8 @@ struct Pair {
     encoder: DeltaEncoder,
     mirror: ClusterMirror,
     serving: GuestPublisher,
-    status_reader: StatusReader,
-    plane_views_rx: watch::Receiver<Arc<View>>,
+    status_reader: GuestStatusReader,
+    plane_views_rx: watch::Receiver<Arc<RoutingView>>,
 }
 
 impl Pair {
@@ -71,7 +72,7 @@ impl Pair {
             only: GuestScope(only.iter().map(|name| (*name).to_owned()).collect()),
             cluster_name: "lab".to_owned(),
         };
-        let outputs = GuestOutputs::new(1);
+        let outputs = GuestOutputChannels::new(1);
         let status_reader = outputs.status_reader(watch::channel(Arc::default()).1);
         let plane_views_rx = outputs.proxy_views_tx.subscribe();
         let forwards = forwards
@@ -106,9 +107,9 @@ impl Pair {
         self.stamp = self.stamp.next_nanosecond();
         let (updated, now) = (self.stamp, self.now());
         self.state
-            .member_up(&record.hostname, ExpiryPolicy::Membership, now);
+            .mark_member_up(&record.hostname, ExpiryPolicy::Membership, now);
         self.state
-            .apply(Service { updated, ..record }, RecordAuthor::Own, now)
+            .merge_record(Service { updated, ..record }, RecordAuthor::Own, now)
             .unwrap();
     }
 
@@ -120,14 +121,14 @@ impl Pair {
             .next_update(&catalog, &Arc::default(), &Default::default());
         let text = serde_json::to_string(&news).unwrap();
         self.mirror
-            .apply(serde_json::from_str::<Update>(&text).unwrap());
+            .apply(serde_json::from_str::<ClusterUpdate>(&text).unwrap());
         let link = GuestNetworkPaths {
             member: "member",
             address: MEMBER.parse().unwrap(),
             source: [192, 168, 1, 20].into(),
             direct: &|host| (host == "near").then(|| DIRECT.parse().unwrap()),
         };
-        self.serving.publish(&self.mirror, &link);
+        self.serving.publish_views_and_status(&self.mirror, &link);
         text
     }
 
@@ -234,7 +235,7 @@ fn port_of_a_service_that_is_down_leads_to_no_other() {
     let mut pair = Pair::new(&[], "7000:mail 7000:shop/db");
     pair.send();
     assert_eq!(pair.route(7000).unwrap().0, "mail");
-    pair.state.member_down("near", pair.now());
+    pair.state.mark_member_down("near", pair.now());
     pair.send();
     assert_eq!(pair.route(7000), None);
 }
@@ -264,7 +265,7 @@ fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     let now = pair.now();
     pair.state
         .mark_host_silent("far", DIRECT.parse().unwrap(), now);
-    pair.state.member_down("far", now);
+    pair.state.mark_member_down("far", now);
     assert_eq!(host_in_use(&mut pair), "far");
     pair.state.unmark_host_silent("far");
     assert_eq!(host_in_use(&mut pair), "near");
@@ -272,9 +273,9 @@ fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
 
 #[test]
 fn ports_on_a_member_lead_to_its_proxy_and_never_to_themselves() {
-    let service = |name: &str, number, address: &str, is_routed| MemberService {
+    let service = |name: &str, number, address: &str, is_routed| ForwardableService {
         name: name.to_owned(),
-        ports: vec![MemberPort {
+        ports: vec![ForwardablePort {
             key: (catalog::Protocol::Tcp, number),
             is_named: name.contains('/'),
             is_routed,
@@ -286,7 +287,7 @@ fn ports_on_a_member_lead_to_its_proxy_and_never_to_themselves() {
         service("shop/db", 5432, "127.0.0.1:40000", false),
         service("web", 9080, "", false),
     ];
-    let outputs = GuestOutputs::new(1);
+    let outputs = GuestOutputChannels::new(1);
     let forwards = ["mail", "25:mail", "shop/db", "web"].map(|forward| forward.parse().unwrap());
     outputs.publish_forwards("member", &forwards, &services);
     let status = outputs

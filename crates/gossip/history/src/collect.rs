@@ -6,14 +6,14 @@ use catalog::{Service, Snapshot, Timestamp};
 use cluster_state::peer_query::{self, QueryTopic};
 use health::CheckStatuses;
 
-use memberlist::{Handle, JoinError, Member};
+use memberlist::{Handle, Member, PeerRequestError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::{Event, History, merge::HostHistory, recorder::check_failure_text};
 
 /// Maximum number of events in a response.
-pub const EVENTS_MAX: usize = 1000;
+pub const EVENTS_PER_RESPONSE_MAX: usize = 1000;
 /// Maximum number of agents that are asked.
 const QUERIED_HOSTS_MAX: usize = 256;
 /// Timeout for a peer's response.
@@ -31,7 +31,7 @@ pub struct HistoryQuery {
 impl HistoryQuery {
     fn matching_events(&self, history: &History) -> Vec<Arc<Event>> {
         let since = Timestamp::EPOCH.plus(Duration::from_secs(self.since));
-        history.events(self.service.as_deref(), since, EVENTS_MAX)
+        history.events(self.service.as_deref(), since, EVENTS_PER_RESPONSE_MAX)
     }
 }
 
@@ -70,7 +70,7 @@ pub fn respond(
             PeerHistoryResponse::History(query.matching_events(history))
         }
         PeerHistoryQuery::Failure { host, id } => {
-            PeerHistoryResponse::Failure(last_failure(history, checks_rx, &host, &id))
+            PeerHistoryResponse::Failure(last_local_check_failure(history, checks_rx, &host, &id))
         }
     }
 }
@@ -78,14 +78,14 @@ pub fn respond(
 /// Returns the details of the last failed check of a local instance. If the latest check passed, or
 /// no check has run since the agent restarted, the details come from the history instead. The
 /// history records only the first of several consecutive failures.
-fn last_failure(
+fn last_local_check_failure(
     history: &History,
     checks_rx: &watch::Receiver<CheckStatuses>,
     host: &str,
     id: &str,
 ) -> Option<String> {
     let latest = check_failure_text(&checks_rx.borrow(), id);
-    latest.or_else(|| history.last_failure(host, id))
+    latest.or_else(|| history.last_check_failure(host, id))
 }
 
 /// The histories collected from all agents.
@@ -99,14 +99,14 @@ pub struct CollectedHistories {
 
 /// Reader of the histories of all agents.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterHistory {
+pub struct ClusterHistoryReader {
     /// History of this agent.
     pub own: Arc<History>,
     /// Gossip handle, used to query peers; `None` to read only this agent's history.
     pub gossip: Option<Handle>,
 }
 
-impl ClusterHistory {
+impl ClusterHistoryReader {
     /// Queries all agents for their events.
     pub async fn collect(&self, snapshot: &Snapshot, query: &HistoryQuery) -> CollectedHistories {
         let own = HostHistory {
@@ -138,7 +138,7 @@ impl ClusterHistory {
 
     /// Fetches the details of an instance's last failed check from its host. `checks_rx` has this
     /// host's checks.
-    pub async fn last_failure(
+    pub async fn fetch_last_check_failure(
         &self,
         checks_rx: &watch::Receiver<CheckStatuses>,
         snapshot: &Snapshot,
@@ -146,7 +146,7 @@ impl ClusterHistory {
     ) -> Option<String> {
         let (host, id) = (&service.hostname, &service.id);
         if **host == *snapshot.hostname {
-            return last_failure(&self.own, checks_rx, host, id);
+            return last_local_check_failure(&self.own, checks_rx, host, id);
         }
         let member = self.gossip.as_ref()?.member(host)?;
         let (host, id) = (host.clone(), id.clone());
@@ -166,7 +166,7 @@ impl ClusterHistory {
         snapshot: &Snapshot,
         members: Vec<Member>,
         query: &PeerHistoryQuery,
-    ) -> Vec<(Member, Result<PeerHistoryResponse, JoinError>)> {
+    ) -> Vec<(Member, Result<PeerHistoryResponse, PeerRequestError>)> {
         match &self.gossip {
             Some(gossip) => {
                 peer_query::query_members(gossip, &snapshot.hostname, members, query).await
@@ -239,8 +239,12 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
-        assert_messages_round_trip::<PeerHistoryQuery>(gossip_messages("history-question"));
-        assert_messages_round_trip::<PeerHistoryResponse>(gossip_messages("history-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
+        assert_messages_round_trip::<PeerHistoryQuery>(recorded_gossip_messages(
+            "history-question",
+        ));
+        assert_messages_round_trip::<PeerHistoryResponse>(recorded_gossip_messages(
+            "history-answer",
+        ));
     }
 }

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the details of a failed check, in bytes.
-const REASON_BYTES_MAX: usize = 300;
+const CHECK_FAILURE_TEXT_BYTES_MAX: usize = 300;
 
 /// A change of an instance or a host, as one agent observed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -112,7 +112,7 @@ impl Event {
     ) -> Self {
         let delay = observed.since(service.updated);
         // For an image without a tag, Go Sidecar's version is the name of the image.
-        let version = Some(service.version()).filter(|version| *version != service.image);
+        let version = Some(service.image_version()).filter(|version| *version != service.image);
         Self {
             at: service.updated,
             host: service.hostname.clone(),
@@ -122,7 +122,7 @@ impl Event {
                 version: version.unwrap_or_default().to_owned(),
                 previous,
                 status: service.status,
-                reason: reason.map(|reason| truncate_reason(&reason)),
+                reason: reason.map(|reason| truncate_check_failure_text(&reason)),
                 address_changes,
             },
             delay_us: Some(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)),
@@ -148,9 +148,9 @@ impl Event {
     }
 }
 
-/// Truncates the details of a failed check to [`REASON_BYTES_MAX`].
-fn truncate_reason(reason: &str) -> String {
-    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
+/// Truncates the details of a failed check to [`CHECK_FAILURE_TEXT_BYTES_MAX`].
+fn truncate_check_failure_text(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(CHECK_FAILURE_TEXT_BYTES_MAX)].to_owned()
 }
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ pub(crate) mod tests {
     /// Applies the record of a new instance, and returns its change.
     pub(crate) fn apply(state: &mut catalog::CatalogState, record: Service) -> catalog::Change {
         let (wall, monotonic) = (record.updated, Instant::now());
-        match state.apply(
+        match state.merge_record(
             record,
             catalog::RecordAuthor::Peer,
             catalog::Now { wall, monotonic },
@@ -236,7 +236,13 @@ pub(crate) mod tests {
 
     #[test]
     fn long_evidence_is_truncated_between_characters() {
-        assert_eq!(truncate_reason(&"é".repeat(400)).len(), REASON_BYTES_MAX);
-        assert_eq!(truncate_reason(&format!("a{}", "é".repeat(400))).len(), 299);
+        assert_eq!(
+            truncate_check_failure_text(&"é".repeat(400)).len(),
+            CHECK_FAILURE_TEXT_BYTES_MAX
+        );
+        assert_eq!(
+            truncate_check_failure_text(&format!("a{}", "é".repeat(400))).len(),
+            299
+        );
     }
 }

@@ -3,20 +3,20 @@
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
-use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
+use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile};
 
-use crate::{Event, History, store::EVENTS_MAX};
+use crate::{Event, History, store::STORED_EVENTS_MAX};
 
 const HISTORY_FILE: StateFile = StateFile {
     name: "history.jsonl",
     version: 1,
     // Fits the maximum number of lines at their maximum length.
     bytes_max: 64 << 20,
-    kind: RetentionPolicy::Plain,
+    kind: OldCopyPolicy::Plain,
     consequence_if_lost: "the history of the agent lacks earlier events",
 };
 /// Maximum number of lines in the history file, including those of expired events.
-const LINES_MAX: usize = 2 * EVENTS_MAX;
+const FILE_LINES_MAX: usize = 2 * STORED_EVENTS_MAX;
 
 /// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may
 /// be incomplete. Blocks.
@@ -31,7 +31,7 @@ pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
 
 /// How much of the journal has been written to the file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FilePosition {
+pub(super) struct WriteProgress {
     cursor: u64,
     /// Number of events in the file.
     lines: usize,
@@ -40,11 +40,11 @@ pub(super) struct FilePosition {
 /// Appends the events recorded since `written`, or rewrites the whole file, and returns the new
 /// position. `written` is `None` at startup and after an error; the file is then rewritten, since
 /// its last line may be incomplete. Blocks.
-pub(super) fn write(
+pub(super) fn append_or_rewrite(
     directory: &StateDirectory,
     history: &History,
-    written: Option<FilePosition>,
-) -> Option<FilePosition> {
+    written: Option<WriteProgress>,
+) -> Option<WriteProgress> {
     let path = directory.path()?.join(HISTORY_FILE.name);
     let journal = history.journal();
     let (cursor, all) = (
@@ -55,18 +55,18 @@ pub(super) fn write(
         .and_then(|written| Some((written.lines, journal.entries_after(written.cursor)?.len())));
     drop(journal);
     if let Some((old, new)) = new
-        && let lines @ ..=LINES_MAX = old + new
+        && let lines @ ..=FILE_LINES_MAX = old + new
         && let Ok(mut file) = OpenOptions::new().append(true).open(path)
         && file.write_all(&encode("", &all[all.len() - new..])).is_ok()
     {
-        return Some(FilePosition { cursor, lines });
+        return Some(WriteProgress { cursor, lines });
     }
     let (header, lines) = (
         format!("{{\"version\":{}}}\n", HISTORY_FILE.version),
         all.len(),
     );
     let is_saved = directory.save(HISTORY_FILE, encode(&header, &all));
-    is_saved.then_some(FilePosition { cursor, lines })
+    is_saved.then_some(WriteProgress { cursor, lines })
 }
 
 fn encode(header: &str, events: &[Arc<Event>]) -> Vec<u8> {
@@ -95,9 +95,9 @@ mod tests {
         let directory = StateDirectory::open(path.path(), true);
         assert_eq!(load(&directory), []);
         let history = History::from_events(events(0..2), at(2));
-        let written = write(&directory, &history, None);
+        let written = append_or_rewrite(&directory, &history, None);
         history.add(events(2..3).remove(0), at(2));
-        write(&directory, &history, written);
+        append_or_rewrite(&directory, &history, written);
         assert_eq!(load(&directory), events(0..3));
         let path = path.path().join(HISTORY_FILE.name);
         let content = std::fs::read_to_string(&path).unwrap();
@@ -113,13 +113,13 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
         let history = History::from_events(events(0..2), at(2));
-        let mut written = write(&directory, &history, None);
-        written.as_mut().unwrap().lines = LINES_MAX - 1;
+        let mut written = append_or_rewrite(&directory, &history, None);
+        written.as_mut().unwrap().lines = FILE_LINES_MAX - 1;
         // The first event has expired.
         let now = at(1).plus(crate::EVENT_RETENTION);
         for (seconds, expected) in [(2, 0..3), (3, 1..4)] {
             history.add(event("a", "1", seconds, Status::Alive), now);
-            written = write(&directory, &history, written);
+            written = append_or_rewrite(&directory, &history, written);
             assert_eq!(load(&directory), events(expected));
         }
     }
@@ -129,7 +129,7 @@ mod tests {
         sys::release_fixtures::assert_state_round_trips(HISTORY_FILE, |directory| {
             let events = load(directory);
             let began = events[0].at;
-            write(directory, &History::from_events(events, began), None).unwrap();
+            append_or_rewrite(directory, &History::from_events(events, began), None).unwrap();
             directory
                 .load(HISTORY_FILE, |content| Ok(content.to_vec()))
                 .unwrap()

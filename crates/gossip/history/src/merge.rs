@@ -54,7 +54,7 @@ pub struct HostHistory {
 /// Identifies one event across the histories of different agents, so that their observations can be
 /// merged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum EventKey {
+enum EventMergeKey {
     Instance(Timestamp, String, String, u8),
     Host(String, u8, usize),
     Roster(Timestamp, String, u8),
@@ -68,10 +68,10 @@ pub fn merge(
     events_max: usize,
 ) -> Vec<ClusterEvent> {
     let losses = host_change_times(reports);
-    let mut merged: BTreeMap<EventKey, ClusterEvent> = BTreeMap::new();
+    let mut merged: BTreeMap<EventMergeKey, ClusterEvent> = BTreeMap::new();
     for report in reports {
         for event in &report.events {
-            let Some((key, delay_us)) = event_key_and_delay(event, &losses) else {
+            let Some((key, delay_us)) = merge_key_and_observation_delay(event, &losses) else {
                 continue;
             };
             let reached = delay_us.map(|delay_us| EventPropagation {
@@ -86,7 +86,10 @@ pub fn merge(
                 },
                 reached: None,
             };
-            merged.entry(key).or_insert_with(first).add(event, reached);
+            merged
+                .entry(key)
+                .or_insert_with(first)
+                .merge_observation(event, reached);
         }
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
@@ -106,7 +109,7 @@ pub fn merge(
 
 impl ClusterEvent {
     /// Merges one agent's observation into this cluster-wide event.
-    fn add(&mut self, event: &Event, reached: Option<EventPropagation>) {
+    fn merge_observation(&mut self, event: &Event, reached: Option<EventPropagation>) {
         self.event.at = self.event.at.min(event.at);
         if let EventKind::Instance {
             reason,
@@ -139,10 +142,10 @@ impl ClusterEvent {
 }
 
 /// Times of the first observation of each change of a host's state.
-type HostChangeTimes = HashMap<(String, u8), Vec<Timestamp>>;
+type HostChangeFirstSeenTimes = HashMap<(String, u8), Vec<Timestamp>>;
 
 /// Returns when each change of a host's state was first observed by any agent.
-fn host_change_times(reports: &[HostHistory]) -> HostChangeTimes {
+fn host_change_times(reports: &[HostHistory]) -> HostChangeFirstSeenTimes {
     let mut observed: HashMap<_, Vec<(Timestamp, &str)>> = HashMap::new();
     for report in reports {
         for event in &report.events {
@@ -178,7 +181,10 @@ fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestam
 /// Returns the key under which observations of this event are merged, and how long the observer
 /// took to learn of the event, in microseconds. For a change of a host's state, that delay counts
 /// from the first observation by any agent.
-fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
+fn merge_key_and_observation_delay(
+    event: &Event,
+    losses: &HostChangeFirstSeenTimes,
+) -> Option<(EventMergeKey, Option<u64>)> {
     match &event.incident {
         EventKind::Instance {
             id,
@@ -190,21 +196,25 @@ fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(Event
             // of the host, which is an event itself.
             let is_derived =
                 event.delay_us.is_none() && [status, previous].contains(&&Status::Tombstone);
-            let key =
-                EventKey::Instance(event.at, event.host.clone(), id.clone(), status.as_wire());
+            let key = EventMergeKey::Instance(
+                event.at,
+                event.host.clone(),
+                id.clone(),
+                status.to_wire_number(),
+            );
             (!is_derived).then_some((key, event.delay_us))
         }
         EventKind::Host { state } => {
             let times = losses.get(&(event.host.clone(), *state as u8))?;
             let number = times.partition_point(|first| *first <= event.at);
             let first = times.get(number.checked_sub(1)?)?;
-            let key = EventKey::Host(event.host.clone(), *state as u8, number);
+            let key = EventMergeKey::Host(event.host.clone(), *state as u8, number);
             Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
         // Events about data homes come from the homes table, so no agent's history has them.
         EventKind::Home { .. } => None,
         EventKind::Roster { action, .. } => Some((
-            EventKey::Roster(event.at, event.host.clone(), *action as u8),
+            EventMergeKey::Roster(event.at, event.host.clone(), *action as u8),
             None,
         )),
     }

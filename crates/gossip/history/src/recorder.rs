@@ -6,11 +6,11 @@ use catalog::{Change, Status, Timestamp};
 use cluster_state::state_machine::MemberChange;
 use health::{CheckResultReport, CheckStatuses};
 use memberlist::NodeState;
-use routes::{View, wait_for_routing};
+use routes::{RoutingView, wait_for_routing};
 use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, Lagged},
-    task::{run_blocking_work, sleep_until_some},
+    task::{run_blocking_work, sleep_until_or_forever},
 };
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -19,13 +19,13 @@ use tracing::info;
 use crate::{Event, History, HostState, file};
 
 /// Delay before the history file is written, so that one write covers several events.
-const WRITE_DELAY: Duration = Duration::from_secs(1);
+const FILE_WRITE_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// The task that records instance and member changes in the history, and writes them to disk.
 #[derive(Debug)]
 pub struct Recorder {
     /// The published view, whose catalog shows what changed while this agent was not running.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Changes of instances.
     pub changes: Cursor<Change>,
     /// Members that have joined or are gone.
@@ -37,11 +37,11 @@ pub struct Recorder {
 /// Returns the details of a local instance's last check, if that check failed.
 pub(super) fn check_failure_text(checks: &CheckStatuses, id: &str) -> Option<String> {
     let last = checks.by_instance.get(id)?.last.as_ref()?;
-    (!last.healthy).then(|| evidence_text(last))
+    (!last.healthy).then(|| format_check_result(last))
 }
 
 /// Formats a failed check as one line: its summary, followed by its output.
-fn evidence_text(evidence: &CheckResultReport) -> String {
+fn format_check_result(evidence: &CheckResultReport) -> String {
     let output = evidence.output.lines().map(str::trim);
     let output: Vec<&str> = output.filter(|line| !line.is_empty()).collect();
     match output.join(" ") {
@@ -74,7 +74,7 @@ impl Recorder {
         }
         let write = async |written| {
             let (directory, history) = (directory.clone(), history.clone());
-            run_blocking_work(move || file::write(&directory, &history, written)).await
+            run_blocking_work(move || file::append_or_rewrite(&directory, &history, written)).await
         };
         let (mut written, mut write_due) = (None, None);
         self.changes.skip_unread();
@@ -82,13 +82,13 @@ impl Recorder {
         let snapshot = self.views_rx.borrow().catalog.clone();
         for event in history.events_missed_while_down(&snapshot, now()) {
             history.add(event, now());
-            write_due = Some(Instant::now() + WRITE_DELAY);
+            write_due = Some(Instant::now() + FILE_WRITE_DEBOUNCE);
         }
         loop {
             let event = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                () = sleep_until_some(write_due) => {
+                () = sleep_until_or_forever(write_due) => {
                     (written, write_due) = (write(written).await, None);
                     continue;
                 }
@@ -114,7 +114,7 @@ impl Recorder {
                 }
             };
             history.add(event, now());
-            write_due.get_or_insert_with(|| Instant::now() + WRITE_DELAY);
+            write_due.get_or_insert_with(|| Instant::now() + FILE_WRITE_DEBOUNCE);
         }
         if write_due.is_some() {
             write(written).await;
@@ -156,9 +156,9 @@ mod tests {
     async fn changes_in_the_first_view_are_not_recorded() {
         let mut state = catalog::CatalogState::new("a", "lab");
         let old = apply(&mut state, record("old", now(), Status::Alive));
-        let view = View {
+        let view = RoutingView {
             is_routing: true,
-            ..View::from_snapshot(state.snapshot().clone())
+            ..RoutingView::from_snapshot(state.snapshot().clone())
         };
         let changes = SharedJournal::new(Journal::new(8));
         let members = SharedJournal::new(Journal::new(8));

@@ -13,7 +13,7 @@ use crate::{Event, EventKind};
 /// Time for which events are kept.
 pub const EVENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of events kept, about 2 MB.
-pub(crate) const EVENTS_MAX: usize = 10_000;
+pub(crate) const STORED_EVENTS_MAX: usize = 10_000;
 
 /// The events that this agent has recorded. Only the recorder task writes them.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct History(Mutex<Journal<Arc<Event>>>);
 
 impl Default for History {
     fn default() -> Self {
-        Self(Mutex::new(Journal::new(EVENTS_MAX)))
+        Self(Mutex::new(Journal::new(STORED_EVENTS_MAX)))
     }
 }
 
@@ -64,8 +64,8 @@ impl History {
     }
 
     /// Returns the details of the failed check with which an instance last became unhealthy.
-    pub(super) fn last_failure(&self, host: &str, id: &str) -> Option<String> {
-        self.find_latest(host, id, |_, reason| reason.clone())
+    pub(super) fn last_check_failure(&self, host: &str, id: &str) -> Option<String> {
+        self.find_in_latest_instance_events(host, id, |_, reason| reason.clone())
     }
 
     /// Returns events for the changes that happened while this agent was not running. An instance
@@ -82,7 +82,9 @@ impl History {
         let mut missed = Vec::new();
         for service in snapshot.services().filter(|record| record.updated > newest) {
             let recorded =
-                self.find_latest(&service.hostname, &service.id, |status, _| Some(status));
+                self.find_in_latest_instance_events(&service.hostname, &service.id, |status, _| {
+                    Some(status)
+                });
             if recorded != Some(service.status) {
                 // If the instance was last recorded as a tombstone, report it as new. Agents that
                 // kept running attribute its return to the return of its host, but this agent only
@@ -106,7 +108,7 @@ impl History {
 
     /// Searches an instance's events, newest first, and returns the first value that `pick`
     /// extracts from a status and its failure details.
-    fn find_latest<T>(
+    fn find_in_latest_instance_events<T>(
         &self,
         host: &str,
         id: &str,

@@ -16,13 +16,13 @@ use memberlist::{Handle, Member};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use sys::{
     backoff::{Backoff, jittered},
-    task::{run_blocking_work, sleep_until_some},
+    task::{run_blocking_work, sleep_until_or_forever},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use crate::{
-    exchange::{EXCHANGE_TIMEOUT, ExpectedHost, SyncScope},
+    exchange::{ExpectedHost, KEY_EXCHANGE_TIMEOUT, RosterSyncScope},
     now,
     roster::EnrolledHost,
     rotation::{self, KeyChange},
@@ -35,62 +35,66 @@ const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay between a membership change and the next key exchange, so that changes are batched. A
 /// random delay that grows with the member count is added, because otherwise all members would
 /// contact a new member at once.
-const MEMBERSHIP_CHANGE_DELAY: Duration = Duration::from_millis(200);
-const JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
+const SYNC_DELAY_AFTER_MEMBER_CHANGE: Duration = Duration::from_millis(200);
+const SYNC_JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
 /// Backoff between retries of key exchanges with unresponsive or dead members.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
+const KEY_EXCHANGE_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
 /// Average number of members that contact a given dead member per retry. Also the maximum number of
 /// dead members that one member contacts per retry.
-const DEAD_MEMBER_FANOUT: usize = 3;
+const DEAD_MEMBER_SYNC_FANOUT: usize = 3;
 /// Interval between checks for dead members while membership is stable.
 const DEAD_MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of members to which each host forwards an urgent update.
 const URGENT_UPDATE_FANOUT: usize = 8;
 /// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
 /// timeout, because the coordinating agent waits for responses between steps.
-const EXPULSION_STALL_TIMEOUT: Duration = EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
+const EXPULSION_STALL_TIMEOUT: Duration =
+    KEY_EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// Keeps this agent's keys and roster up to date. Never returns.
 pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
     tokio::join!(
         sync_with_members(&store, &gossip),
         sync_with_dead_members(&store, &gossip),
-        spread_urgent_updates(&store),
-        complete_expulsions(&store),
+        spread_urgent_key_updates(&store),
+        finish_stalled_expulsions(&store),
     );
 }
 
 async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
-    let mut members_rx = gossip.members_changed();
-    let (mut retries, mut retry) = (RETRY_BACKOFF, None);
+    let mut members_rx = gossip.watch_members();
+    let (mut retries, mut retry) = (KEY_EXCHANGE_RETRY_BACKOFF, None);
     loop {
         let is_retry = tokio::select! {
             _ = timeout(jittered(IDLE_SYNC_INTERVAL), members_rx.changed()) => false,
-            () = sleep_until_some(retry) => true,
+            () = sleep_until_or_forever(retry) => true,
             () = store.missed_exchange.notified(), if retry.is_none() => true,
         };
-        let spread = JITTER_PER_MEMBER * members_rx.borrow().len() as u32;
-        let delay = MEMBERSHIP_CHANGE_DELAY + spread.mul_f64(rand::random());
+        let spread = SYNC_JITTER_PER_MEMBER * members_rx.borrow().len() as u32;
+        let delay = SYNC_DELAY_AFTER_MEMBER_CHANGE + spread.mul_f64(rand::random());
         sleep(delay).await;
         let has_changed = members_rx.borrow_and_update().has_changed();
-        let mut chosen = members_needing_exchange(store);
+        let mut chosen = members_needing_key_exchange(store);
         if chosen.is_empty() && (has_changed || !is_retry) {
             chosen.extend(store.peers().choose(&mut rand::rng()).cloned());
         }
-        store.exchange_with_all(chosen, SyncScope::Updates).await;
-        refresh_last_seen_days(store).await;
+        store
+            .exchange_keys_with_all(chosen, RosterSyncScope::Updates)
+            .await;
+        refresh_roster_last_seen(store).await;
         retry = None;
-        if members_needing_exchange(store).is_empty() {
+        if members_needing_key_exchange(store).is_empty() {
             retries.reset();
         } else {
-            retry = Some(retries.start_next_delay());
+            retry = Some(retries.schedule_next_attempt());
         }
     }
 }
 
 /// Returns the members that need an exchange: those with a host key whose last exchange failed, or
 /// whose announced name and key are not in the roster.
-fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
+fn members_needing_key_exchange(store: &KeyStore) -> Vec<Member> {
     let (trust, mut members) = (store.trust_state(), store.peers());
     let missed = store.members_with_failed_exchanges(&members);
     members.retain(|member| {
@@ -111,7 +115,7 @@ fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
 
 /// Updates the last-seen day of the members in the roster, and saves the roster. Host entries are
 /// saved in such batches rather than on every change.
-async fn refresh_last_seen_days(store: &Arc<KeyStore>) {
+async fn refresh_roster_last_seen(store: &Arc<KeyStore>) {
     let store = store.clone();
     run_blocking_work(move || {
         let members = store.gossip().map(Handle::members).unwrap_or_default();
@@ -124,16 +128,16 @@ async fn refresh_last_seen_days(store: &Arc<KeyStore>) {
             }
             trust.roster.prune_expired(now());
         });
-        store.save_all();
+        store.save_including_host_list();
     })
     .await;
 }
 
 async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
-    let mut members_rx = gossip.members_changed();
-    let mut retries = RETRY_BACKOFF;
+    let mut members_rx = gossip.watch_members();
+    let mut retries = KEY_EXCHANGE_RETRY_BACKOFF;
     loop {
-        sleep(MEMBERSHIP_CHANGE_DELAY).await;
+        sleep(SYNC_DELAY_AFTER_MEMBER_CHANGE).await;
         let member_count = members_rx.borrow_and_update().len();
         let (trust, mut dead) = (store.trust_state(), gossip.lost_members().await);
         dead.retain(|lost| !lost.has_left && trust.roster.has_host_named(&lost.name));
@@ -144,25 +148,25 @@ async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
             let _ = timeout(DEAD_MEMBER_CHECK_INTERVAL, members_rx.changed()).await;
             continue;
         }
-        let share = (DEAD_MEMBER_FANOUT as f64 / member_count as f64).min(1.0);
+        let share = (DEAD_MEMBER_SYNC_FANOUT as f64 / member_count as f64).min(1.0);
         dead.retain(|_| rand::rng().random_bool(share));
-        let chosen = Vec::from_iter(dead.sample(&mut rand::rng(), DEAD_MEMBER_FANOUT));
+        let chosen = Vec::from_iter(dead.sample(&mut rand::rng(), DEAD_MEMBER_SYNC_FANOUT));
         let exchanges = chosen.into_iter().map(async |lost| {
             let outcome = store
-                .exchange(
+                .exchange_keys_with(
                     lost.addr,
                     ExpectedHost::Named(&lost.name),
-                    SyncScope::Updates,
+                    RosterSyncScope::Updates,
                 )
                 .await;
             if outcome.is_ok() && store.key_document() != trust.document {
                 // This host's keys have changed, so gossip with the dead member may work again.
                 // Exchange member tables now, since gossip would retry the member only much later.
-                gossip.exchange_tables(lost.addr);
+                gossip.start_exchange_with_tables(lost.addr);
             }
         });
         join_all(exchanges).await;
-        tokio::time::sleep_until(retries.start_next_delay()).await;
+        tokio::time::sleep_until(retries.schedule_next_attempt()).await;
     }
 }
 
@@ -179,7 +183,7 @@ fn is_urgent_change(before: &TrustState, after: &TrustState) -> bool {
         || known.all(|key| key != after.document.primary())
 }
 
-async fn spread_urgent_updates(store: &Arc<KeyStore>) {
+async fn spread_urgent_key_updates(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     let mut before = trust_rx.borrow_and_update().clone();
     while trust_rx.changed().await.is_ok() {
@@ -191,7 +195,9 @@ async fn spread_urgent_updates(store: &Arc<KeyStore>) {
                     .sample(&mut rand::rng(), URGENT_UPDATE_FANOUT)
                     .cloned(),
             );
-            store.exchange_with_all(chosen, SyncScope::Updates).await;
+            store
+                .exchange_keys_with_all(chosen, RosterSyncScope::Updates)
+                .await;
         }
         before = after;
     }
@@ -200,7 +206,7 @@ async fn spread_urgent_updates(store: &Arc<KeyStore>) {
 /// Rotates the gossip key if an expelled host still has it and no other agent is rotating it. That
 /// happens if the agent that coordinated the expulsion has stopped, or if the sides of a partition
 /// have expelled different hosts.
-async fn complete_expulsions(store: &Arc<KeyStore>) {
+async fn finish_stalled_expulsions(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     while trust_rx
         .wait_for(|trust| trust.has_compromised_key())

@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use sys::text::{format_list, suggest};
 
 use crate::{
-    exchange::{ExchangeOutcome, SyncScope, compat::lacks_host_key},
+    exchange::{ExchangeOutcome, RosterSyncScope, compat::lacks_host_key},
     key_document::EncryptionMode,
     now, random_bytes,
     roster::{
         EXPULSIONS_MAX, GUESTS_MAX, Guest, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster,
     },
-    rotation::{self, ChangeError, KeyChange, KeyChangeOutcome, KeyProblem},
+    rotation::{self, HostKeyProblem, KeyChange, KeyChangeError, KeyChangeOutcome},
     store::{KeyStore, NotMemberError},
 };
 
@@ -94,7 +94,7 @@ pub enum CommandError {
     UnsupportedByMembers(String),
     /// The host is expelled, but the key has not changed yet.
     #[error(transparent)]
-    Change(#[from] ChangeError),
+    Change(#[from] KeyChangeError),
 }
 
 /// Result of an expulsion.
@@ -154,8 +154,8 @@ pub async fn invite(
     store: &Arc<KeyStore>,
     InvitationRequest { id, uses, ttl }: InvitationRequest,
 ) -> Result<Invitation, CommandError> {
-    require_member(store).await?;
-    let made = store.new_host_action();
+    require_membership_and_storage(store).await?;
+    let made = store.new_action_record();
     let invitation = Invitation {
         until: made.at.plus(ttl),
         made,
@@ -165,7 +165,7 @@ pub async fn invite(
     };
     let added = invitation.clone();
     store
-        .update_async(move |trust| {
+        .update_on_blocking_thread(move |trust| {
             if count_open_invitations(&trust.roster) >= INVITATIONS_MAX {
                 return Err(CommandError::TooManyInvitations);
             }
@@ -180,7 +180,7 @@ pub async fn invite(
 
 /// Parameters for inviting a guest.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GuestRequest {
+pub struct GuestInvitationRequest {
     /// Fingerprint of the guest's key pair.
     pub fingerprint: Fingerprint,
     /// Name of the guest.
@@ -199,10 +199,10 @@ pub struct GuestRequest {
 /// If this host cannot admit others.
 pub async fn invite_guest(
     store: &Arc<KeyStore>,
-    order: GuestRequest,
+    order: GuestInvitationRequest,
 ) -> Result<Guest, CommandError> {
-    require_member(store).await?;
-    let made = store.new_host_action();
+    require_membership_and_storage(store).await?;
+    let made = store.new_action_record();
     let guest = Guest {
         name: order.name,
         access: GuestAccess {
@@ -215,7 +215,7 @@ pub async fn invite_guest(
     };
     let added = guest.clone();
     store
-        .update_async(move |trust| {
+        .update_on_blocking_thread(move |trust| {
             let guests = trust.roster.guests.values();
             if guests.filter(|guest| now() < guest.access.until).count() >= GUESTS_MAX {
                 return Err(CommandError::TooManyGuests);
@@ -233,7 +233,7 @@ async fn share_roster_with_members(store: &Arc<KeyStore>) {
     let store = store.clone();
     let announced = sys::task::spawn(async move {
         store
-            .exchange_with_all(store.peers(), SyncScope::Updates)
+            .exchange_keys_with_all(store.peers(), RosterSyncScope::Updates)
             .await;
     });
     // An unresponsive member must not delay the command's output.
@@ -250,10 +250,10 @@ fn count_open_invitations(roster: &Roster) -> usize {
         .count()
 }
 
-async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
+async fn require_membership_and_storage(store: &Arc<KeyStore>) -> Result<(), CommandError> {
     store.require_membership()?;
     let saving = store.clone();
-    let can_save = sys::task::run_blocking_work(move || saving.can_save()).await;
+    let can_save = sys::task::run_blocking_work(move || saving.is_state_dir_writable()).await;
     can_save.then_some(()).ok_or(CommandError::NotStored)
 }
 
@@ -263,7 +263,7 @@ async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
 /// # Errors
 /// If the host is unknown, or a member does not support expulsions.
 pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionReport, CommandError> {
-    require_member(store).await?;
+    require_membership_and_storage(store).await?;
     if let Some(target) = ExpelTarget::find_guest(subject, &store.trust_state().roster) {
         return expel_guest(store, target).await;
     }
@@ -272,10 +272,10 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     }
     let members = store.peers();
     let unable = members.iter().filter(|member| lacks_host_key(member));
-    fail_if_any_member(unable, CommandError::UnsupportedByMembers)?;
+    fail_naming_members_if_any(unable, CommandError::UnsupportedByMembers)?;
     let unreached = collect_member_rosters(store, subject, &members).await?;
     // Check again: the other members' rosters may have revealed that this host is itself expelled.
-    require_member(store).await?;
+    require_membership_and_storage(store).await?;
 
     let target = ExpelTarget::find(
         subject,
@@ -293,8 +293,9 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         .gossip()
         .map(memberlist::Handle::members)
         .unwrap_or_default();
-    let shares_key = |member: &&Member| member.name != target.name && target.is_key_of(member);
-    fail_if_any_member(
+    let shares_key =
+        |member: &&Member| member.name != target.name && target.matches_host_key_of(member);
+    fail_naming_members_if_any(
         all_members.iter().filter(shares_key),
         CommandError::SharedKey,
     )?;
@@ -310,7 +311,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     };
     let mut change =
         rotation::change_keys(store, KeyChange::Expel, &unreached.unresponsive).await?;
-    let away = classify_absent_hosts(&store.trust_state().roster, &mut change);
+    let away = mark_locked_out_and_list_offline(&store.trust_state().roster, &mut change);
     Ok(ExpulsionReport {
         host: target.name,
         fingerprints: target.fingerprints,
@@ -326,9 +327,9 @@ async fn expel_guest(
     store: &Arc<KeyStore>,
     target: ExpelTarget,
 ) -> Result<ExpulsionReport, CommandError> {
-    let (command, fingerprints) = (store.new_host_action(), target.fingerprints.clone());
+    let (command, fingerprints) = (store.new_action_record(), target.fingerprints.clone());
     store
-        .update_async(move |trust| {
+        .update_on_blocking_thread(move |trust| {
             for fingerprint in &fingerprints {
                 if let Some(guest) = trust.roster.guests.get_mut(fingerprint) {
                     guest.ended.get_or_insert_with(|| command.clone());
@@ -340,12 +341,13 @@ async fn expel_guest(
     let mut change = rotation::change_keys(store, KeyChange::Expel, &BTreeSet::new()).await?;
     let away = change
         .problems
-        .extract_if(.., |_, problem| *problem == KeyProblem::Offline);
+        .extract_if(.., |_, problem| *problem == HostKeyProblem::Offline);
     let away = BTreeSet::from_iter(away.map(|(name, _)| name));
     // Report only hosts that did not get the revocation and may still serve the guest. The other
     // problems do not matter when revoking a guest.
-    let may_serve =
-        |problem: &KeyProblem| matches!(problem, KeyProblem::Silent(_) | KeyProblem::NoKey);
+    let may_serve = |problem: &HostKeyProblem| {
+        matches!(problem, HostKeyProblem::Silent(_) | HostKeyProblem::NoKey)
+    };
     change.problems.retain(|_, problem| may_serve(problem));
     Ok(ExpulsionReport {
         host: target.name,
@@ -358,7 +360,7 @@ async fn expel_guest(
     })
 }
 
-fn fail_if_any_member<'a>(
+fn fail_naming_members_if_any<'a>(
     members: impl Iterator<Item = &'a Member>,
     error: fn(String) -> CommandError,
 ) -> Result<(), CommandError> {
@@ -370,7 +372,7 @@ fn fail_if_any_member<'a>(
 }
 
 /// Names of the hosts whose rosters could not be collected before an expulsion.
-struct UnreachedHosts {
+struct HostsWithoutRosterReply {
     /// Members that did not respond.
     unresponsive: BTreeSet<String>,
     /// Hosts that at least one member reports as failed or left.
@@ -383,10 +385,10 @@ async fn collect_member_rosters(
     store: &Arc<KeyStore>,
     subject: &str,
     members: &[Member],
-) -> Result<UnreachedHosts, CommandError> {
-    let mut unreached = UnreachedHosts {
+) -> Result<HostsWithoutRosterReply, CommandError> {
+    let mut unreached = HostsWithoutRosterReply {
         unresponsive: BTreeSet::new(),
-        absent: store.absent_members().await,
+        absent: store.lost_member_names().await,
     };
     let is_subject = |member: &Member| {
         let fingerprint = member_meta::host_key(&member.meta);
@@ -396,7 +398,7 @@ async fn collect_member_rosters(
     let others = members.iter().filter(|member| !is_subject(member)).cloned();
     let mut with_own_keys = Vec::new();
     for (member, outcome) in store
-        .exchange_with_all(others.collect(), SyncScope::WithHostList)
+        .exchange_keys_with_all(others.collect(), RosterSyncScope::WithHostList)
         .await
     {
         match outcome {
@@ -407,7 +409,7 @@ async fn collect_member_rosters(
             }
         }
     }
-    fail_if_any_member(with_own_keys.iter(), CommandError::UnsupportedByMembers)?;
+    fail_naming_members_if_any(with_own_keys.iter(), CommandError::UnsupportedByMembers)?;
     Ok(unreached)
 }
 
@@ -489,7 +491,7 @@ impl ExpelTarget {
         })
     }
 
-    fn is_key_of(&self, member: &Member) -> bool {
+    fn matches_host_key_of(&self, member: &Member) -> bool {
         member_meta::host_key(&member.meta).is_some_and(|key| self.fingerprints.contains(&key))
     }
 }
@@ -500,9 +502,9 @@ async fn record_expulsion(
     target: &ExpelTarget,
     members: Vec<Member>,
 ) -> Result<usize, CommandError> {
-    let id = Fingerprint(random_bytes().map_err(|_| ChangeError::NoRandomness)?);
+    let id = Fingerprint(random_bytes().map_err(|_| KeyChangeError::NoRandomness)?);
     let (made, name, fingerprints) = (
-        store.new_host_action(),
+        store.new_action_record(),
         target.name.clone(),
         target.fingerprints.clone(),
     );
@@ -511,7 +513,7 @@ async fn record_expulsion(
         .filter_map(|member| Some((member_meta::host_key(&member.meta)?, member.name)));
     let live: HashMap<Fingerprint, String> = live.collect();
     store
-        .update_async(move |trust| {
+        .update_on_blocking_thread(move |trust| {
             if trust.roster.expulsions.len() >= EXPULSIONS_MAX {
                 return Err(CommandError::TooManyExpulsions);
             }
@@ -529,13 +531,17 @@ async fn record_expulsion(
 
 /// Returns the hosts in the roster that have not confirmed the new key, and get it when they
 /// return. Offline hosts that are not in the roster stay in `report`, marked as locked out.
-fn classify_absent_hosts(roster: &Roster, report: &mut KeyChangeOutcome) -> BTreeSet<String> {
+fn mark_locked_out_and_list_offline(
+    roster: &Roster,
+    report: &mut KeyChangeOutcome,
+) -> BTreeSet<String> {
     let problems = &mut report.problems;
-    problems
-        .retain(|name, problem| *problem != KeyProblem::Offline || !roster.has_host_named(name));
+    problems.retain(|name, problem| {
+        *problem != HostKeyProblem::Offline || !roster.has_host_named(name)
+    });
     for problem in problems.values_mut() {
-        if *problem == KeyProblem::Offline {
-            *problem = KeyProblem::LockedOut;
+        if *problem == HostKeyProblem::Offline {
+            *problem = HostKeyProblem::LockedOut;
         }
     }
     let names = roster.hosts.values().map(|host| host.name.clone());

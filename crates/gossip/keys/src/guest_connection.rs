@@ -12,10 +12,10 @@ use tokio::net::TcpStream;
 use crate::{
     guest_line::GuestJoinLine,
     now,
-    peer_connection::{GuestPurpose, Hello, HostIdentity, PeerConnection},
+    peer_connection::{GuestConnectPurpose, Hello, HostIdentity, PeerConnection},
     roster::Guest,
     store::KeyStore,
-    trust::Rejection,
+    trust::TrustRejection,
 };
 
 /// The client side of a guest connection.
@@ -30,20 +30,20 @@ pub struct GuestClient {
 pub enum ConnectError {
     /// A member reports that the invitation has expired or was revoked.
     #[error(transparent)]
-    Ended(Rejection),
+    Ended(TrustRejection),
     /// The contacted host does not serve the guest. Another host may.
     #[error(transparent)]
-    Refused(Rejection),
+    Refused(TrustRejection),
     /// The connection failed or the host did not respond.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }
 
-impl From<Rejection> for ConnectError {
+impl From<TrustRejection> for ConnectError {
     /// Classifies a rejection from an authenticated member.
-    fn from(rejection: Rejection) -> Self {
+    fn from(rejection: TrustRejection) -> Self {
         match rejection {
-            Rejection::Expired(_) | Rejection::GuestExpelled(_) => Self::Ended(rejection),
+            TrustRejection::Expired(_) | TrustRejection::GuestExpelled(_) => Self::Ended(rejection),
             _ => Self::Refused(rejection),
         }
     }
@@ -69,12 +69,12 @@ impl GuestClient {
     pub async fn connect(
         &self,
         tcp: TcpStream,
-        purpose: GuestPurpose,
+        purpose: GuestConnectPurpose,
         expelled: &BTreeSet<Fingerprint>,
     ) -> Result<(PeerConnection, String), ConnectError> {
         let mut connection = self.own.connect(tcp).await?;
         if expelled.contains(&connection.peer) {
-            return Err(ConnectError::Refused(Rejection::NotServing));
+            return Err(ConnectError::Refused(TrustRejection::NotServing));
         }
         let hello = Hello {
             guest: Some(purpose),
@@ -85,7 +85,7 @@ impl GuestClient {
         // Authenticate the peer before believing its rejection: an untrusted host must not be able
         // to make the guest give up.
         if !has_valid_proof(peer.fingerprint, &peer.passes, &self.pass_key) {
-            return Err(ConnectError::Refused(Rejection::UnknownGuest));
+            return Err(ConnectError::Refused(TrustRejection::UnknownGuest));
         }
         match theirs.refusal {
             Some(rejection) => Err(rejection.into()),
@@ -98,7 +98,7 @@ impl GuestClient {
 #[derive(Debug)]
 pub struct IncomingGuest {
     pub(crate) connection: PeerConnection,
-    pub(crate) purpose: GuestPurpose,
+    pub(crate) purpose: GuestConnectPurpose,
     /// Connection permit, held so that unauthenticated clients count against the connection limits
     /// of the gossip port.
     pub(crate) _permit: ConnectionPermit,
@@ -124,7 +124,7 @@ impl IncomingGuest {
         let hello = match trust.roster.guests.get(&self.connection.peer) {
             Some(guest) => Hello {
                 refusal: match store.authorize_guest(self.connection.peer) {
-                    Ok(_) => (!is_serving).then_some(Rejection::NotServing),
+                    Ok(_) => (!is_serving).then_some(TrustRejection::NotServing),
                     Err(rejection) => Some(rejection),
                 },
                 ..own.hello(vec![GossipKeyProof::new(
@@ -133,12 +133,12 @@ impl IncomingGuest {
                 )])
             },
             None => Hello {
-                refusal: Some(Rejection::UnknownGuest),
+                refusal: Some(TrustRejection::UnknownGuest),
                 ..Hello::default()
             },
         };
         self.connection.send(&hello).await?;
-        let goes_on = hello.refusal.is_none() && self.purpose == GuestPurpose::Follow;
+        let goes_on = hello.refusal.is_none() && self.purpose == GuestConnectPurpose::Follow;
         Ok(goes_on.then_some(self.connection))
     }
 }
@@ -148,11 +148,11 @@ impl KeyStore {
     ///
     /// # Errors
     /// If the guest is unknown, expired or revoked, or this host is not a cluster member.
-    pub fn authorize_guest(&self, fingerprint: Fingerprint) -> Result<Guest, Rejection> {
+    pub fn authorize_guest(&self, fingerprint: Fingerprint) -> Result<Guest, TrustRejection> {
         // An expelled host must not serve guests. It gets no roster updates, so it would not know
         // if the guest was revoked.
         self.require_membership()
-            .map_err(|_| Rejection::NotServing)?;
+            .map_err(|_| TrustRejection::NotServing)?;
         self.trust_state()
             .authorize_guest(fingerprint, now())
             .cloned()

@@ -9,7 +9,7 @@ use std::io;
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::Key;
-use net::host_key::{KeyPair, derive_key};
+use net::host_key::{KeyPair, derive_proof_key};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -46,7 +46,7 @@ impl GuestJoinLine {
     /// # Errors
     /// If the line is damaged, or is meant for a host.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let token = JoinToken::parse_as(GUEST_LINE_FLAG, text)?;
+        let token = JoinToken::parse_with_line_flag(GUEST_LINE_FLAG, text)?;
         Ok(Self {
             secret: token.key,
             cluster_name: token.cluster_name,
@@ -64,7 +64,7 @@ impl GuestJoinLine {
             cluster_name: self.cluster_name.clone(),
             seeds: self.seeds.clone(),
         };
-        token.encode_as(GUEST_LINE_FLAG)
+        token.encode_with_line_flag(GUEST_LINE_FLAG)
     }
 
     /// Returns the seed of the guest's key pair.
@@ -84,7 +84,7 @@ impl GuestJoinLine {
     }
 
     fn derive_subkey(&self, purpose: &[u8]) -> TunnelKey {
-        derive_key(&Zeroizing::new(
+        derive_proof_key(&Zeroizing::new(
             [self.secret.secret_bytes(), purpose].concat(),
         ))
     }

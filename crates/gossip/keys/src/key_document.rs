@@ -155,9 +155,9 @@ impl KeyDocument {
     }
 
     /// Whether a key rotation is unfinished, or gossip in plain text is still accepted.
-    pub fn has_unfinished_change(&self) -> bool {
+    pub fn has_unfinished_key_change(&self) -> bool {
         self.has_next_key()
-            || self.has_old_keys()
+            || self.has_former_primary_keys()
             || self.encryption_mode != EncryptionMode::Private
     }
 
@@ -167,7 +167,7 @@ impl KeyDocument {
     }
 
     /// Whether a former primary key is still accepted.
-    pub(super) fn has_old_keys(&self) -> bool {
+    pub(super) fn has_former_primary_keys(&self) -> bool {
         !self.old.is_empty()
     }
 
@@ -214,13 +214,13 @@ impl KeyDocument {
 
     /// Returns the next revision, with all former primary keys retired.
     #[must_use]
-    pub fn without_old_keys(&self) -> Self {
-        self.without_keys(|key| self.old.contains(key))
+    pub fn without_former_primary_keys(&self) -> Self {
+        self.with_matching_keys_retired(|key| self.old.contains(key))
     }
 
     /// Returns the next revision, in which every non-primary key that matches `is_unwanted` is
     /// retired.
-    pub(super) fn without_keys(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
+    pub(super) fn with_matching_keys_retired(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
         let mut document = self.with_encryption_mode(self.encryption_mode);
         let old = document.old.extract_if(.., |key| is_unwanted(key));
         document.retired.extend(old);
@@ -332,8 +332,8 @@ pub(crate) mod tests {
         let first = KeyDocument::from_token(&token(1));
         let rotated = rotate(&first, 2);
         assert_eq!(*rotated.primary(), token(2).key);
-        let finished = rotated.without_old_keys();
-        assert!(rotated.has_unfinished_change() && !finished.has_unfinished_change());
+        let finished = rotated.without_former_primary_keys();
+        assert!(rotated.has_unfinished_key_change() && !finished.has_unfinished_key_change());
         assert!(finished.supersedes(&rotated) && rotated.supersedes(&first));
         let stored = StoredKeys {
             document: finished.clone(),
@@ -357,7 +357,7 @@ pub(crate) mod tests {
     fn last_start_token_survives_any_number_of_rotations() {
         let mut document = KeyDocument::from_token(&token(0));
         for fill in 1..=100 {
-            document = rotate(&document, fill).without_old_keys();
+            document = rotate(&document, fill).without_former_primary_keys();
         }
         let stored = StoredKeys {
             document: document.clone(),

@@ -28,7 +28,7 @@ const COPY_KEY_FILE_HINT: &str = "copy the file from another host of the cluster
 
 /// Source of gossip keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GossipKeys {
+pub enum GossipKeySource {
     /// No keys: gossip is not encrypted.
     None,
     /// Keys from the configuration, which never change.
@@ -67,7 +67,7 @@ pub fn parse_key(text: &str) -> Result<Key, KeyTextError> {
 /// If a line is not a valid key, or there is no key or too many.
 pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
     let mut keys = Vec::new();
-    for (number, line) in secret_file::content_lines(text) {
+    for (number, line) in secret_file::non_comment_lines(text) {
         let key = parse_key(line).map_err(|error| {
             let what = format!("gossip key file {path:?}, line {number} is not a key");
             let cause = format!("it is {error}, expected 16, 24 or 32 bytes in base64");
@@ -97,12 +97,12 @@ fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Pro
 /// # Errors
 /// If the file has no valid keys. Then the agent does not start, rather than run without the
 /// configured encryption.
-pub async fn load_keyring(keys: &GossipKeys) -> Result<Option<Keyring>, Problem> {
+pub async fn load_keyring(keys: &GossipKeySource) -> Result<Option<Keyring>, Problem> {
     match keys {
-        GossipKeys::None => Ok(None),
-        GossipKeys::Given(keyring) => Ok(Some(keyring.clone())),
-        GossipKeys::File(path) => load_file(path).await.map(Some),
-        GossipKeys::Token(token) => Ok(Some(Keyring::new(token.key.clone()))),
+        GossipKeySource::None => Ok(None),
+        GossipKeySource::Given(keyring) => Ok(Some(keyring.clone())),
+        GossipKeySource::File(path) => load_file(path).await.map(Some),
+        GossipKeySource::Token(token) => Ok(Some(Keyring::new(token.key.clone()))),
     }
 }
 
@@ -111,10 +111,13 @@ pub async fn load_keyring(keys: &GossipKeys) -> Result<Option<Keyring>, Problem>
 /// # Errors
 /// If the file has no valid keys.
 pub async fn load_file(path: &Path) -> Result<Keyring, Problem> {
-    parse_read_result(path, secret_file::read(path).await)
+    keyring_from_read_result(path, secret_file::read(path).await)
 }
 
-fn parse_read_result(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Keyring, Problem> {
+fn keyring_from_read_result(
+    path: &Path,
+    read: io::Result<Zeroizing<String>>,
+) -> Result<Keyring, Problem> {
     let text = read.map_err(|error| {
         let problem = unusable_file_problem(
             path,
@@ -149,7 +152,7 @@ fn install_keys_from_file(
     gossip: &Handle,
     text: io::Result<Zeroizing<String>>,
 ) -> Result<(), Problem> {
-    let keyring = parse_read_result(path, text).map_err(|mut problem| {
+    let keyring = keyring_from_read_result(path, text).map_err(|mut problem| {
         problem
             .cause
             .push_str("; the previous gossip keys stay in use");
@@ -161,7 +164,7 @@ fn install_keys_from_file(
 
 /// Installs the keys if they differ from the current ones.
 fn install_keyring(gossip: &Handle, keyring: Keyring) {
-    let old = gossip.keys();
+    let old = gossip.keys_in_use();
     if *old == *keyring.keys() {
         return;
     }

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 use crate::{
     roster::Id,
     token::InvitationSecret,
-    trust::{Peer, Rejection},
+    trust::{PeerCredentials, TrustRejection},
 };
 
 /// Name and version of the protocol, for ALPN.
@@ -30,7 +30,7 @@ const ALPN_PROTOCOL: &[u8] = b"sidecar-call/1";
 /// Maximum length of a hello message. Small, because any untrusted machine may send one.
 const HELLO_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a message from a trusted peer.
-const MESSAGE_BYTES_MAX: usize = 32 << 20;
+const TRUSTED_MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// This host's identity and TLS configuration for peer connections.
 #[derive(Clone)]
@@ -69,24 +69,24 @@ pub(crate) struct Hello {
     pub(crate) candidate: Option<SocketAddr>,
     /// The purpose of the connection. Sent only by a guest.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) guest: Option<GuestPurpose>,
+    pub(crate) guest: Option<GuestConnectPurpose>,
     /// Whether the client is detached: members cannot reach it, and so may consider it offline.
     /// Such a client connects on its own after each key change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_detached: bool,
     /// Why the server rejects the client, if it does. The connection is then closed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) refusal: Option<Rejection>,
+    pub(crate) refusal: Option<TrustRejection>,
     /// The server's encryption settings. Sent only by a server with operator-managed keys, which
     /// then closes the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) own_keys: Option<EncryptionFlags>,
+    pub(crate) own_keys: Option<GossipEncryptionFlags>,
 }
 
 /// Why a guest connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum GuestPurpose {
+pub enum GuestConnectPurpose {
     /// The guest subscribes to the catalog and its changes.
     Follow,
     /// The guest only tests whether this host is reachable. The connection closes after the
@@ -96,14 +96,14 @@ pub enum GuestPurpose {
 
 /// Whether a host enforces gossip encryption in each direction.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct EncryptionFlags {
+pub(crate) struct GossipEncryptionFlags {
     /// Whether the host rejects plain text.
     pub(crate) incoming: bool,
     /// Whether the host encrypts outgoing gossip.
     pub(crate) outgoing: bool,
 }
 
-impl EncryptionFlags {
+impl GossipEncryptionFlags {
     pub(crate) fn from_keys(keys: &KeysInUse) -> Self {
         Self {
             incoming: keys.verify_incoming,
@@ -213,7 +213,7 @@ impl PeerConnection {
     /// # Errors
     /// If the connection fails, or the message is too long or malformed.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        self.receive_up_to(MESSAGE_BYTES_MAX).await
+        self.receive_up_to(TRUSTED_MESSAGE_BYTES_MAX).await
     }
 
     /// Like [`Self::receive`], but accepts at most `bytes_max` bytes, for less trusted peers.
@@ -225,9 +225,9 @@ impl PeerConnection {
     }
 
     /// Receives the hello message, and returns it with the peer that it describes.
-    pub(crate) async fn receive_hello(&mut self) -> io::Result<(Hello, Peer)> {
+    pub(crate) async fn receive_hello(&mut self) -> io::Result<(Hello, PeerCredentials)> {
         let hello: Hello = self.receive_up_to(HELLO_BYTES_MAX).await?;
-        let peer = Peer {
+        let peer = PeerCredentials {
             fingerprint: self.peer,
             name: hello.name.clone(),
             passes: hello.passes.clone(),

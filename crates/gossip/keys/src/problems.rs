@@ -12,20 +12,20 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     key_document::{EncryptionMode, KeyDocument},
-    roster::ActionRecord,
+    roster::ActorAndTime,
     store::{
         KeyStore, host_key_file,
-        state_files::{self, KEYS_FILE},
+        state_files::{self, GOSSIP_KEYS_FILE_NAME},
     },
-    trust::{Rejection, TrustState},
+    trust::{TrustRejection, TrustState},
 };
 
 /// Time after which a step of a key change counts as interrupted. It is twice the time that the
 /// command running the change waits for responses.
-const KEY_CHANGE_STEP_TIME_MAX: Duration = Duration::from_secs(20);
+const KEY_CHANGE_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a host may have several operator-managed keys before a warning. Gives the operator time
 /// to change the key files of all hosts.
-const MANUAL_KEY_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
+const MULTIPLE_KEYS_WARNING_DELAY: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
 const KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH_KEY_CHANGE_COMMAND: &str = "sudo sidecar join-token --finish";
@@ -46,7 +46,7 @@ pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
             .fix(format!(
                 "restore SIDECAR_JOIN, or run `{INVITE_COMMAND}` on a member and paste its output into `sudo sidecar \
                  join` on this host; to run without a cluster, delete {} and restart the agent",
-                state_directory.join(KEYS_FILE).display()
+                state_directory.join(GOSSIP_KEYS_FILE_NAME).display()
             ))
     })
 }
@@ -65,18 +65,20 @@ async fn report_unfinished_key_changes(store: &KeyStore) {
     loop {
         let trust = trust_rx.borrow_and_update().clone();
         // An expulsion retires the old key automatically, so do not ask the operator to do it.
-        reporter.set(old_key_problem(&trust.document).filter(|_| !trust.has_compromised_key()));
+        reporter.set(
+            old_key_still_valid_problem(&trust.document).filter(|_| !trust.has_compromised_key()),
+        );
         let is_other = |newer: &Arc<TrustState>| {
             newer.document != trust.document
                 || newer.has_compromised_key() != trust.has_compromised_key()
         };
-        let has_stalled = timeout(KEY_CHANGE_STEP_TIME_MAX, trust_rx.wait_for(is_other))
+        let has_stalled = timeout(KEY_CHANGE_STALL_TIMEOUT, trust_rx.wait_for(is_other))
             .await
             .is_err();
         if has_stalled {
             let problem = compromised_key_problem(&trust)
-                .or_else(|| interrupted_change_problem(&trust.document));
-            reporter.set(problem.or_else(|| old_key_problem(&trust.document)));
+                .or_else(|| interrupted_key_change_problem(&trust.document));
+            reporter.set(problem.or_else(|| old_key_still_valid_problem(&trust.document)));
             // Cannot fail: the store owns the sender.
             let _ = trust_rx.wait_for(is_other).await;
         }
@@ -99,9 +101,9 @@ async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
     }
 }
 
-fn expelled_problem(command: ActionRecord, line: JoinLineSource) -> Problem {
+fn expelled_problem(command: ActorAndTime, line: JoinLineSource) -> Problem {
     Problem::failed("keys", "this host is no longer a member of its cluster")
-        .because(Rejection::Expelled(command))
+        .because(TrustRejection::Expelled(command))
         .fix(format!(
             "to admit it again, run this on a member, and {}",
             line.replacement_instructions()
@@ -119,11 +121,11 @@ fn outdated_join_line_problem() -> Problem {
 /// Reports other members that have this host's key pair, until gossip shuts down.
 pub async fn report_duplicate_host_key(own: String, gossip: Handle) {
     let mut reporter = Reporter::default();
-    let mut members_rx = gossip.members_changed();
+    let mut members_rx = gossip.watch_members();
     loop {
         let members = members_rx.borrow_and_update().clone();
         // Wait before reporting: a renamed host is briefly a member under both of its names.
-        let has_lasted = timeout(KEY_CHANGE_STEP_TIME_MAX, members_rx.changed())
+        let has_lasted = timeout(KEY_CHANGE_STALL_TIMEOUT, members_rx.changed())
             .await
             .is_err();
         let problem = duplicate_host_key_problem(&own, &members);
@@ -169,8 +171,8 @@ fn compromised_key_problem(trust: &TrustState) -> Option<Problem> {
 
 /// Returns the problem to report while a former primary key is still valid because the operator has
 /// not finished the key rotation.
-fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
-    document.has_old_keys().then(|| {
+fn old_key_still_valid_problem(document: &KeyDocument) -> Option<Problem> {
+    document.has_former_primary_keys().then(|| {
         Problem::warning("keys", "an old key is still valid")
             .because(
                 "a key rotation was not finished, so the previous join line still admits hosts",
@@ -181,7 +183,7 @@ fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
 }
 
 /// Returns the problem to report if a key change has stalled in an intermediate state.
-fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
+fn interrupted_key_change_problem(document: &KeyDocument) -> Option<Problem> {
     if document.has_next_key() {
         let problem = Problem::warning("keys", "the new key is not in use")
             .because(
@@ -208,7 +210,8 @@ fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
 /// Reports when an agent with operator-managed keys has had several keys for a long time. Never
 /// returns.
 pub async fn report_manual_key_problems(gossip: Handle) {
-    warn_if_several_keys_persist(move || gossip.keys().len(), &mut Reporter::default()).await;
+    warn_if_several_keys_persist(move || gossip.keys_in_use().len(), &mut Reporter::default())
+        .await;
 }
 
 async fn warn_if_several_keys_persist(count: impl Fn() -> usize, reporter: &mut Reporter) {
@@ -218,7 +221,7 @@ async fn warn_if_several_keys_persist(count: impl Fn() -> usize, reporter: &mut 
             last_single = Instant::now();
         }
         reporter
-            .set((last_single.elapsed() >= MANUAL_KEY_CHANGE_TIME_MAX).then(several_keys_problem));
+            .set((last_single.elapsed() >= MULTIPLE_KEYS_WARNING_DELAY).then(several_keys_problem));
         sleep(KEY_COUNT_CHECK_INTERVAL).await;
     }
 }
@@ -251,7 +254,7 @@ mod tests {
         let store = Arc::new(opened.unwrap().0);
         let adopt = |document| store.update(|trust| trust.document = document);
         tokio::spawn(report_key_problems(store.clone(), JoinLineSource::Stored));
-        let (moment, long) = (Duration::from_secs(1), 2 * KEY_CHANGE_STEP_TIME_MAX);
+        let (moment, long) = (Duration::from_secs(1), 2 * KEY_CHANGE_STALL_TIMEOUT);
         assert_eq!(remedies_after(long).await, [""; 0]);
         adopt(store.key_document().with_next_key(token(2).key).unwrap());
         assert_eq!(remedies_after(moment).await, [""; 0]);
@@ -259,7 +262,7 @@ mod tests {
         adopt(store.key_document().with_next_key_as_primary());
         assert_eq!(remedies_after(moment).await, ["finish"]);
         assert_eq!(remedies_after(long).await, ["finish"]);
-        adopt(store.key_document().without_old_keys());
+        adopt(store.key_document().without_former_primary_keys());
         assert_eq!(remedies_after(moment).await, [""; 0]);
         adopt(
             store

@@ -23,7 +23,7 @@ use net::host_key::fingerprint_of;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of hosts. Beyond it, the least recently seen hosts are evicted.
-const HOSTS_MAX: usize = 16_384;
+const ENROLLED_HOSTS_MAX: usize = 16_384;
 /// Maximum number of expulsions. They are never evicted from the roster.
 pub const EXPULSIONS_MAX: usize = 4096;
 /// Maximum number of invitations in the roster. `INVITATION_USES_MAX` is the maximum number of
@@ -68,7 +68,7 @@ pub struct EnrolledHost {
 
 /// Records which host did something, and when.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ActionRecord {
+pub struct ActorAndTime {
     /// Time of the action.
     pub at: Timestamp,
     /// Name of the host.
@@ -82,13 +82,13 @@ pub struct ActionRecord {
 pub struct Invitation {
     /// Who created the invitation, and when. Only that host accepts the invitation, so that two
     /// agents cannot both spend its last use.
-    pub made: ActionRecord,
+    pub made: ActorAndTime,
     /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
     /// Maximum number of hosts that the invitation admits.
     pub uses: u32,
     /// The hosts that the invitation has admitted so far.
-    pub admitted: BTreeSet<ActionRecord>,
+    pub admitted: BTreeSet<ActorAndTime>,
     /// Whether an expulsion has cancelled the invitation, because the expelled host may have had
     /// its join line.
     pub is_cancelled: bool,
@@ -98,7 +98,7 @@ pub struct Invitation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     /// Who ran the `expel` command, and when.
-    pub made: ActionRecord,
+    pub made: ActorAndTime,
     /// Name of the expelled host.
     pub host: String,
     /// Fingerprints of the expelled host: one per installation under that name. Empty if it never
@@ -113,13 +113,13 @@ pub struct Expulsion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
     /// Who invited the guest, and when.
-    pub made: ActionRecord,
+    pub made: ActorAndTime,
     /// Name of the guest. Several guest invitations may share a name.
     pub name: String,
     /// The guest's access rights.
     pub access: GuestAccess,
     /// The expulsion, of the guest or of its inviter, that revoked the guest.
-    pub ended: Option<ActionRecord>,
+    pub ended: Option<ActorAndTime>,
 }
 
 impl Guest {
@@ -195,7 +195,7 @@ impl Roster {
     }
 
     /// Whether an expelled host may have this gossip key.
-    pub(crate) fn is_compromised(&self, key: Id) -> bool {
+    pub(crate) fn is_gossip_key_compromised(&self, key: Id) -> bool {
         let mut all = self.expulsions.values();
         all.any(|expulsion| expulsion.compromised.contains(&key))
     }
@@ -238,7 +238,7 @@ impl Roster {
     }
 
     fn evict_excess_hosts(&mut self) {
-        while self.hosts.len() > HOSTS_MAX {
+        while self.hosts.len() > ENROLLED_HOSTS_MAX {
             let oldest = self.hosts.iter().min_by_key(|(_, entry)| entry.day);
             if let Some(oldest) = oldest.map(|(host, _)| *host) {
                 self.hosts.remove(&oldest);
@@ -286,7 +286,7 @@ impl Roster {
         // An expulsion from one roster may cancel an invitation or guest from the other. Do this
         // before merging the hosts, since a cancelled invitation must not keep a host in the
         // roster.
-        self.apply_expulsions();
+        self.revoke_access_of_expelled_hosts();
         self.merge_hosts(theirs.hosts, host_list_trust);
     }
 
@@ -353,11 +353,11 @@ impl Roster {
 
     /// Removes the expelled hosts, cancels the invitations that they created or used, and revokes
     /// their guests.
-    pub(crate) fn apply_expulsions(&mut self) {
+    pub(crate) fn revoke_access_of_expelled_hosts(&mut self) {
         let expelled = self.expelled_fingerprints();
         self.hosts.retain(|host, _| !expelled.contains(host));
         for invitation in self.invitations.values_mut() {
-            let is_expelled = |act: &ActionRecord| expelled.contains(&act.fingerprint);
+            let is_expelled = |act: &ActorAndTime| expelled.contains(&act.fingerprint);
             let is_exposed =
                 is_expelled(&invitation.made) || invitation.admitted.iter().any(is_expelled);
             invitation.is_cancelled |= is_exposed;

@@ -17,11 +17,11 @@ use std::{
 };
 
 use cluster_state::member_meta::{self, Kind};
-use memberlist::{JoinErrorKind, Key, Member};
+use memberlist::{Key, Member, PeerRequestErrorKind};
 use sys::{task::run_blocking_work, text::suggest};
 
 use crate::{
-    exchange::{ExchangeError, ExchangeOutcome, SyncScope},
+    exchange::{ExchangeError, ExchangeOutcome, RosterSyncScope},
     key_document::{EncryptionMode, KeyDocument},
     store::{KeyStore, NotMemberError},
     trust::TrustState,
@@ -35,7 +35,7 @@ const EXPULSION_KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of distribution rounds for one change. Without concurrent changes, four are
 /// enough.
-const DISTRIBUTION_ROUNDS_MAX: usize = 16;
+const KEY_DISTRIBUTION_ROUNDS_MAX: usize = 16;
 
 /// The kind of cluster-wide key change to carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,19 +53,19 @@ pub enum KeyChange {
 impl KeyChange {
     /// Returns the next key document to distribute once all hosts have the one in `trust`; `None`
     /// if the change is complete.
-    fn next_document(self, trust: &TrustState) -> Result<Option<KeyDocument>, ChangeError> {
+    fn next_document(self, trust: &TrustState) -> Result<Option<KeyDocument>, KeyChangeError> {
         let document = &trust.document;
         let protection = document.encryption_mode;
         let next = match self {
             Self::Rotate => document
                 .has_next_key()
                 .then(|| document.with_next_key_as_primary()),
-            Self::Finish if document.has_next_key() => return Err(ChangeError::NewKeyNotInUse),
+            Self::Finish if document.has_next_key() => return Err(KeyChangeError::NewKeyNotInUse),
             Self::Finish if protection == EncryptionMode::Open => {
                 Some(document.with_encryption_mode(EncryptionMode::Mixed))
             }
-            Self::Finish => document.has_unfinished_change().then(|| {
-                let document = document.without_old_keys();
+            Self::Finish => document.has_unfinished_key_change().then(|| {
+                let document = document.without_former_primary_keys();
                 document.with_encryption_mode(EncryptionMode::Private)
             }),
             Self::Expel => trust.next_expulsion_step(new_key()?),
@@ -83,7 +83,7 @@ impl KeyChange {
 
 /// Reason why a host cannot take part in a key change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KeyProblem {
+pub enum HostKeyProblem {
     /// The host has failed or left, and may return.
     Offline,
     /// The host is offline during an expulsion, and no member knows its host key. It cannot be
@@ -141,7 +141,7 @@ impl fmt::Display for ManualKeysProblem {
     }
 }
 
-impl fmt::Display for KeyProblem {
+impl fmt::Display for HostKeyProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Offline => f.write_str(
@@ -171,7 +171,7 @@ impl fmt::Display for KeyProblem {
     }
 }
 
-impl KeyProblem {
+impl HostKeyProblem {
     /// Whether this problem keeps `change` from taking its next step.
     fn blocks(&self, change: KeyChange) -> bool {
         let loses_contact_now = !matches!(
@@ -189,7 +189,7 @@ impl KeyProblem {
 }
 
 /// The hosts that cannot take part in a key change, by name.
-pub type KeyProblems = BTreeMap<String, KeyProblem>;
+pub type KeyProblems = BTreeMap<String, HostKeyProblem>;
 
 /// Result of a cluster-wide key change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -204,7 +204,7 @@ pub struct KeyChangeOutcome {
 
 /// Reason why a key change was rejected or could not be completed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
+pub enum KeyChangeError {
     /// A name given to `--without` is neither a member nor an offline host.
     #[error("--without {name:?} is not a known host; did you mean {nearest}?")]
     UnknownHost {
@@ -237,8 +237,8 @@ pub enum ChangeError {
 ///
 /// # Errors
 /// If the operating system provides no random numbers.
-pub fn new_key() -> Result<Key, ChangeError> {
-    crate::random_key().map_err(|_| ChangeError::NoRandomness)
+pub fn new_key() -> Result<Key, KeyChangeError> {
+    crate::random_key().map_err(|_| KeyChangeError::NoRandomness)
 }
 
 /// Carries out a key change, or resumes an interrupted one.
@@ -253,7 +253,7 @@ pub async fn change_keys(
     store: &Arc<KeyStore>,
     change: KeyChange,
     without: &BTreeSet<String>,
-) -> Result<KeyChangeOutcome, ChangeError> {
+) -> Result<KeyChangeOutcome, KeyChangeError> {
     store.require_membership()?;
     let run = KeyChangeRun {
         store,
@@ -262,9 +262,9 @@ pub async fn change_keys(
     };
     run.check_excluded_host_names().await?;
     let previous = store.key_document();
-    run.begin().await?;
+    run.take_first_step().await?;
     // Another round is needed whenever this or another agent changes the keys, or a member dies.
-    for _ in 0..DISTRIBUTION_ROUNDS_MAX {
+    for _ in 0..KEY_DISTRIBUTION_ROUNDS_MAX {
         let document = store.key_document();
         let mut report = run.distribute_keys(&document).await;
         let trust = store.trust_state();
@@ -279,17 +279,17 @@ pub async fn change_keys(
         // rotation.
         if report.is_done && change == KeyChange::Rotate && document.primary() == previous.primary()
         {
-            return Err(ChangeError::ConcurrentChange);
+            return Err(KeyChangeError::ConcurrentChange);
         }
         match next {
-            Some(next) if !run.has_blocker(&report.problems) => {
+            Some(next) if !run.is_blocked_by_any(&report.problems) => {
                 run.replace_keys_if_unchanged(document, next).await;
             }
-            Some(_) if run.wait_for_failure_detection(&report.problems).await => {}
+            Some(_) if run.wait_for_silent_members_to_die(&report.problems).await => {}
             _ => return Ok(report),
         }
     }
-    Err(ChangeError::ConcurrentChange)
+    Err(KeyChangeError::ConcurrentChange)
 }
 
 /// The parameters of one call to [`change_keys`].
@@ -302,7 +302,7 @@ struct KeyChangeRun<'a> {
 impl KeyChangeRun<'_> {
     /// Rejects host names in `without` that no member knows. Without this check, an operator who
     /// mistyped a name would wrongly believe that the intended host was excluded from the change.
-    async fn check_excluded_host_names(&self) -> Result<(), ChangeError> {
+    async fn check_excluded_host_names(&self) -> Result<(), KeyChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
         }
@@ -317,25 +317,25 @@ impl KeyChangeRun<'_> {
             return Ok(());
         };
         let nearest = suggest::nearest_name(name, &known).unwrap_or(&self.store.identity().name);
-        Err(ChangeError::UnknownHost {
+        Err(KeyChangeError::UnknownHost {
             name: name.clone(),
             nearest: nearest.to_owned(),
         })
     }
 
     /// Takes the first step of the key change, unless an interrupted change is being resumed.
-    async fn begin(&self) -> Result<(), ChangeError> {
+    async fn take_first_step(&self) -> Result<(), KeyChangeError> {
         let trust = self.store.trust_state();
         let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
                 if document.encryption_mode != EncryptionMode::Private {
-                    return Err(ChangeError::Unfinished);
+                    return Err(KeyChangeError::Unfinished);
                 }
                 let first = document.with_next_key(new_key()?);
-                Some(first.ok_or(ChangeError::Unfinished)?)
+                Some(first.ok_or(KeyChangeError::Unfinished)?)
             }
-            KeyChange::Finish if next.is_none() => return Err(ChangeError::NothingToFinish),
+            KeyChange::Finish if next.is_none() => return Err(KeyChangeError::NothingToFinish),
             // The first step only makes hosts accept plain text, so take it without checking for
             // blockers. Hosts with operator-managed keys can be switched to plain text only after
             // all other hosts accept plain text.
@@ -361,14 +361,14 @@ impl KeyChangeRun<'_> {
                 trust.document = new;
             }
         };
-        self.store.update_async(replace).await;
+        self.store.update_on_blocking_thread(replace).await;
     }
 
     /// Whether any host's problem blocks the change. Hosts in `without` are ignored, with one
     /// exception: the local host always blocks the change if it cannot save the keys.
-    fn has_blocker(&self, problems: &KeyProblems) -> bool {
+    fn is_blocked_by_any(&self, problems: &KeyProblems) -> bool {
         problems.iter().any(|(name, problem)| {
-            *problem == KeyProblem::NotStoredHere
+            *problem == HostKeyProblem::NotStoredHere
                 || (problem.blocks(self.change) && !self.without.contains(name))
         })
     }
@@ -378,21 +378,21 @@ impl KeyChangeRun<'_> {
     ///
     /// An unreachable host stays a member for a few seconds. Without this wait, the outcome of the
     /// change would depend on whether it started within those seconds.
-    async fn wait_for_failure_detection(&self, problems: &KeyProblems) -> bool {
+    async fn wait_for_silent_members_to_die(&self, problems: &KeyProblems) -> bool {
         let is_unblocked_with = |members: &[Member]| {
             let mut problems = problems.clone();
             for (name, problem) in &mut problems {
                 let is_member = members.iter().any(|member| member.name == *name);
-                if matches!(problem, KeyProblem::Silent(_)) && !is_member {
-                    *problem = KeyProblem::Offline;
+                if matches!(problem, HostKeyProblem::Silent(_)) && !is_member {
+                    *problem = HostKeyProblem::Offline;
                 }
             }
-            !self.has_blocker(&problems)
+            !self.is_blocked_by_any(&problems)
         };
         let Some(gossip) = self.store.gossip().filter(|_| is_unblocked_with(&[])) else {
             return false;
         };
-        let mut members_rx = gossip.members_changed();
+        let mut members_rx = gossip.watch_members();
         let deaths = members_rx.wait_for(|members| is_unblocked_with(members));
         matches!(
             tokio::time::timeout(FAILURE_DETECTION_TIMEOUT, deaths).await,
@@ -409,9 +409,11 @@ impl KeyChangeRun<'_> {
             members.retain(|member| !self.without.contains(&member.name));
         }
         let mut report = KeyChangeOutcome::default();
-        let mut offline_hosts = store.absent_members().await;
-        let outcomes = store.exchange_with_all(members, SyncScope::Updates).await;
-        let mut supplied = store.synced_followers();
+        let mut offline_hosts = store.lost_member_names().await;
+        let outcomes = store
+            .exchange_keys_with_all(members, RosterSyncScope::Updates)
+            .await;
+        let mut supplied = store.hosts_that_fetched_current_key();
         for (_, outcome) in &outcomes {
             if let Ok(ExchangeOutcome::Synced(holding)) = outcome {
                 supplied.extend(holding.supplied.iter().cloned());
@@ -423,7 +425,7 @@ impl KeyChangeRun<'_> {
                 Err(_) if supplied.contains(&member.name) => None,
                 Err(error) => Some(key_problem_from_error(&member, error)),
             };
-            report.record_host(member.name, problem);
+            report.record_host_result(member.name, problem);
         }
         let saving = store.clone();
         let survives_restart = run_blocking_work(move || saving.keys_survive_restart()).await;
@@ -434,11 +436,11 @@ impl KeyChangeRun<'_> {
             .difference(&(&present | &supplied))
             .filter(|name| **name != own)
         {
-            report.record_host(name.clone(), Some(KeyProblem::Offline));
+            report.record_host_result(name.clone(), Some(HostKeyProblem::Offline));
         }
-        report.record_host(
+        report.record_host_result(
             own,
-            (!survives_restart).then_some(KeyProblem::NotStoredHere),
+            (!survives_restart).then_some(HostKeyProblem::NotStoredHere),
         );
         report
     }
@@ -450,12 +452,12 @@ impl KeyChangeRun<'_> {
         outcome: ExchangeOutcome,
         document: &KeyDocument,
         offline_hosts: &mut BTreeSet<String>,
-    ) -> Option<KeyProblem> {
+    ) -> Option<HostKeyProblem> {
         let own = match outcome {
             ExchangeOutcome::ManualKeys(own) => own,
             ExchangeOutcome::Synced(holding) => {
                 offline_hosts.extend(holding.absent);
-                return (!holding.survives_restart).then_some(KeyProblem::NotStored);
+                return (!holding.survives_restart).then_some(HostKeyProblem::NotStored);
             }
         };
         let is_private = own.verify_incoming || own.verify_outgoing;
@@ -470,12 +472,12 @@ impl KeyChangeRun<'_> {
             KeyChange::Finish if !own.verify_outgoing => ManualKeysProblem::SendsPlainText,
             _ => return None,
         };
-        Some(KeyProblem::ManualKeys(problem))
+        Some(HostKeyProblem::ManualKeys(problem))
     }
 }
 
 impl KeyChangeOutcome {
-    fn record_host(&mut self, host: String, problem: Option<KeyProblem>) {
+    fn record_host_result(&mut self, host: String, problem: Option<HostKeyProblem>) {
         match problem {
             Some(problem) => self.problems.extend([(host, problem)]),
             None => self.confirmed.extend([host]),
@@ -483,17 +485,21 @@ impl KeyChangeOutcome {
     }
 }
 
-fn key_problem_from_error(member: &Member, error: ExchangeError) -> KeyProblem {
-    match (member_meta::kind(&member.meta), error) {
-        (Kind::Ours, ExchangeError::Compat(error)) if error.kind == JoinErrorKind::Unsupported => {
-            KeyProblem::OutdatedVersion
+fn key_problem_from_error(member: &Member, error: ExchangeError) -> HostKeyProblem {
+    match (member_meta::software_kind(&member.meta), error) {
+        (Kind::Ours, ExchangeError::Compat(error))
+            if error.kind == PeerRequestErrorKind::Unsupported =>
+        {
+            HostKeyProblem::OutdatedVersion
         }
         (Kind::Ours, ExchangeError::Compat(error)) if error.suggests_key_mismatch() => {
-            KeyProblem::NoKey
+            HostKeyProblem::NoKey
         }
-        (Kind::Ours, ExchangeError::Untrusted(_) | ExchangeError::Refused(_)) => KeyProblem::NoKey,
-        (Kind::Ours, error) => KeyProblem::Silent(error.to_string()),
-        (kind, _) => KeyProblem::Foreign(kind),
+        (Kind::Ours, ExchangeError::Untrusted(_) | ExchangeError::Refused(_)) => {
+            HostKeyProblem::NoKey
+        }
+        (Kind::Ours, error) => HostKeyProblem::Silent(error.to_string()),
+        (kind, _) => HostKeyProblem::Foreign(kind),
     }
 }
 

@@ -30,13 +30,13 @@ pub const TOKEN_PREFIX: &str = "sidecar1-";
 const FLAG_PLAINTEXT_GOSSIP: u8 = 1;
 /// Token flag for `SIDECAR_PRIVATE`: all traffic uses tunnels. Older versions reject a token with
 /// this flag, and so never send that traffic in plain text.
-const FLAG_PRIVATE: u8 = 2;
+const FLAG_TUNNEL_ALL_TRAFFIC: u8 = 2;
 /// Token flags that tell a host's join line from a guest's. Older versions reject a guest's line.
 const HOST_LINE_FLAG: u8 = 0;
 pub(crate) const GUEST_LINE_FLAG: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
-const TOKEN_CHARS_MIN: usize = 24;
+const TOKEN_BODY_CHARS_MIN: usize = 24;
 /// Maximum number of lines of a wrapped token.
 const WRAPPED_TOKEN_LINES_MAX: usize = 64;
 
@@ -126,7 +126,7 @@ pub fn contains_token(text: &str) -> bool {
         let word = Vec::from_iter(rest.bytes().take_while(is_part));
         // Require an upper-case letter. A host or cluster name may begin with the token prefix too,
         // but such names are in lower case.
-        word.len() >= TOKEN_CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
+        word.len() >= TOKEN_BODY_CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
     })
 }
 
@@ -166,13 +166,14 @@ impl JoinToken {
 
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
-        self.encode_as(HOST_LINE_FLAG)
+        self.encode_with_line_flag(HOST_LINE_FLAG)
     }
 
-    pub(crate) fn encode_as(&self, kind: u8) -> Zeroizing<String> {
+    pub(crate) fn encode_with_line_flag(&self, kind: u8) -> Zeroizing<String> {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags =
-            kind | flag(self.is_open, FLAG_PLAINTEXT_GOSSIP) | flag(self.is_private, FLAG_PRIVATE);
+        let flags = kind
+            | flag(self.is_open, FLAG_PLAINTEXT_GOSSIP)
+            | flag(self.is_private, FLAG_TUNNEL_ALL_TRAFFIC);
         let mut bytes = Zeroizing::new(vec![flags]);
         for part in [self.key.secret_bytes(), self.cluster_name.as_bytes()] {
             // Keys and cluster names never exceed 255 bytes.
@@ -193,10 +194,10 @@ impl JoinToken {
     /// # Errors
     /// If the text is not a token, or not a complete one.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        Self::parse_as(HOST_LINE_FLAG, text)
+        Self::parse_with_line_flag(HOST_LINE_FLAG, text)
     }
 
-    pub(crate) fn parse_as(kind: u8, text: &str) -> Result<Self, TokenError> {
+    pub(crate) fn parse_with_line_flag(kind: u8, text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         let text = text
             .strip_prefix(TOKEN_ENV_VAR)
@@ -228,12 +229,13 @@ impl JoinToken {
         let seeds = std::str::from_utf8(seeds).ok()?;
         let is_invitation = seeds.starts_with(',');
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
-        (flags & !(FLAG_PLAINTEXT_GOSSIP | FLAG_PRIVATE | GUEST_LINE_FLAG) == 0).then_some(())?;
+        (flags & !(FLAG_PLAINTEXT_GOSSIP | FLAG_TUNNEL_ALL_TRAFFIC | GUEST_LINE_FLAG) == 0)
+            .then_some(())?;
         Some(Self {
             key: Key::new(key).ok()?,
             is_invitation,
             is_open: flags & FLAG_PLAINTEXT_GOSSIP != 0,
-            is_private: flags & FLAG_PRIVATE != 0,
+            is_private: flags & FLAG_TUNNEL_ALL_TRAFFIC != 0,
             cluster_name: String::from_utf8(cluster_name.to_vec()).ok()?,
             seeds: seeds.map(str::to_owned).collect(),
         })
@@ -349,7 +351,10 @@ mod tests {
         for known_flags in [flags_of_0_2, flags_of_0_3] {
             let parse = |text: &str| parse_as_released(text, known_flags);
             assert_eq!(parse(&invitation.encode()), expected(0));
-            assert_eq!(parse(&invitation.encode_as(GUEST_LINE_FLAG)), None);
+            assert_eq!(
+                parse(&invitation.encode_with_line_flag(GUEST_LINE_FLAG)),
+                None
+            );
         }
         // A version without tunnels must refuse it, or it would send in plain text.
         invitation.is_private = true;

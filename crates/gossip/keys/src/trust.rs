@@ -15,12 +15,12 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use catalog::{Fingerprint, Timestamp};
 use memberlist::Key;
-use net::host_key::{GossipKeyProof, derive_key, fingerprint_of, has_valid_proof};
+use net::host_key::{GossipKeyProof, derive_proof_key, fingerprint_of, has_valid_proof};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     key_document::KeyDocument,
-    roster::{ActionRecord, Expulsion, Guest, Id, InvitationState, Roster},
+    roster::{ActorAndTime, Expulsion, Guest, Id, InvitationState, Roster},
 };
 
 /// How long after redeeming an invitation a host may redeem it again. Without this limit, the host
@@ -39,7 +39,7 @@ pub struct TrustState {
 
 /// The identity and the key proofs that the other side of a connection has presented.
 #[derive(Debug, Clone)]
-pub struct Peer {
+pub struct PeerCredentials {
     /// Fingerprint of the key that the peer authenticated with.
     pub fingerprint: Fingerprint,
     /// The host name that the peer claims.
@@ -52,10 +52,10 @@ pub struct Peer {
 /// Reason why a host is not trusted. The text is meant for the operator of that host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Rejection {
+pub enum TrustRejection {
     /// The host was expelled. The value records who expelled it, and when.
     #[error("{} expelled this host at {}", .0.host, truncate_to_seconds(.0.at))]
-    Expelled(ActionRecord),
+    Expelled(ActorAndTime),
     /// The host has no gossip key that admits it.
     #[error("the hosts have no common gossip key")]
     NoKey,
@@ -84,7 +84,7 @@ pub enum Rejection {
     /// The guest or its inviter was expelled. The value records who ordered the expulsion, and
     /// when.
     #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, truncate_to_seconds(.0.at))]
-    GuestExpelled(ActionRecord),
+    GuestExpelled(ActorAndTime),
     /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
@@ -99,16 +99,16 @@ pub fn truncate_to_seconds(time: Timestamp) -> Timestamp {
 }
 
 fn key_id(key: &Key) -> Id {
-    fingerprint_of(&derive_key(key.secret_bytes()).0)
+    fingerprint_of(&derive_proof_key(key.secret_bytes()).0)
 }
 
-impl Peer {
+impl PeerCredentials {
     /// Whether the peer has proved that it has this gossip key.
     pub(crate) fn has_key(&self, key: &Key) -> bool {
         has_valid_proof(
             self.fingerprint,
             &self.passes,
-            &derive_key(key.secret_bytes()),
+            &derive_proof_key(key.secret_bytes()),
         )
     }
 }
@@ -118,7 +118,7 @@ pub(crate) fn key_proofs<'a>(
     host: Fingerprint,
     keys: impl Iterator<Item = &'a Key>,
 ) -> Vec<GossipKeyProof> {
-    let pass = |key: &Key| GossipKeyProof::new(&derive_key(key.secret_bytes()), host);
+    let pass = |key: &Key| GossipKeyProof::new(&derive_proof_key(key.secret_bytes()), host);
     keys.map(pass).collect()
 }
 
@@ -133,7 +133,7 @@ impl TrustState {
     }
 
     fn is_compromised(&self, key: &Key) -> bool {
-        !self.roster.expulsions.is_empty() && self.roster.is_compromised(key_id(key))
+        !self.roster.expulsions.is_empty() && self.roster.is_gossip_key_compromised(key_id(key))
     }
 
     /// Whether an expelled host may have one of the valid keys.
@@ -141,15 +141,18 @@ impl TrustState {
         self.document.keys().any(|key| self.is_compromised(key))
     }
 
-    fn reject_expelled(&self, host: Fingerprint) -> Result<(), Rejection> {
+    fn reject_expelled(&self, host: Fingerprint) -> Result<(), TrustRejection> {
         match self.roster.expulsion_of(host) {
-            Some(expulsion) => Err(Rejection::Expelled(expulsion.made.clone())),
+            Some(expulsion) => Err(TrustRejection::Expelled(expulsion.made.clone())),
             None => Ok(()),
         }
     }
 
     /// Decides whether a host may have the keys.
-    pub(crate) fn authorize(&self, peer: &Peer) -> Result<(), Rejection> {
+    pub(crate) fn authorize_key_access(
+        &self,
+        peer: &PeerCredentials,
+    ) -> Result<(), TrustRejection> {
         self.reject_expelled(peer.fingerprint)?;
         let is_enrolled = self.roster.hosts.contains_key(&peer.fingerprint);
         let newest_first = self.document.retired_keys().iter().rev();
@@ -157,7 +160,7 @@ impl TrustState {
         let mut keys = self.document.keys().chain(owed);
         let is_trusted =
             keys.any(|key| (is_enrolled || !self.is_compromised(key)) && peer.has_key(key));
-        is_trusted.then_some(()).ok_or(Rejection::NoKey)
+        is_trusted.then_some(()).ok_or(TrustRejection::NoKey)
     }
 
     /// Decides whether a machine may use services as a guest.
@@ -165,23 +168,23 @@ impl TrustState {
         &self,
         fingerprint: Fingerprint,
         now: Timestamp,
-    ) -> Result<&Guest, Rejection> {
+    ) -> Result<&Guest, TrustRejection> {
         let guest = self.roster.guests.get(&fingerprint);
-        let guest = guest.ok_or(Rejection::UnknownGuest)?;
+        let guest = guest.ok_or(TrustRejection::UnknownGuest)?;
         match &guest.ended {
             _ if guest.is_valid(now) => Ok(guest),
-            Some(command) => Err(Rejection::GuestExpelled(command.clone())),
-            None => Err(Rejection::Expired(guest.access.until)),
+            Some(command) => Err(TrustRejection::GuestExpelled(command.clone())),
+            None => Err(TrustRejection::Expired(guest.access.until)),
         }
     }
 
     /// Adds the peer to the roster's list of hosts, if it is trusted.
     pub(crate) fn enrol_if_trusted(
         &mut self,
-        peer: &Peer,
+        peer: &PeerCredentials,
         now: Timestamp,
-    ) -> Result<(), Rejection> {
-        self.authorize(peer)?;
+    ) -> Result<(), TrustRejection> {
+        self.authorize_key_access(peer)?;
         self.roster.enrol(peer.fingerprint, &peer.name, now);
         Ok(())
     }
@@ -193,14 +196,14 @@ impl TrustState {
         &mut self,
         own: Fingerprint,
         secret: &[u8],
-        peer: &mut Peer,
+        peer: &mut PeerCredentials,
         now: Timestamp,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), TrustRejection> {
         self.reject_expelled(peer.fingerprint)?;
         let invitation = self.roster.invitations.get_mut(&fingerprint_of(secret));
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
-        let invitation = invitation.ok_or(Rejection::Forgotten)?;
-        let is_recent = |act: &ActionRecord| {
+        let invitation = invitation.ok_or(TrustRejection::Forgotten)?;
+        let is_recent = |act: &ActorAndTime| {
             act.fingerprint == peer.fingerprint && now < act.at.plus(INVITATION_REUSE_WINDOW)
         };
         let is_repeated = invitation.admitted.iter().any(is_recent)
@@ -208,7 +211,7 @@ impl TrustState {
         match invitation.state(now) {
             _ if is_repeated && now < invitation.until => {}
             InvitationState::Open => {
-                invitation.admitted.insert(ActionRecord {
+                invitation.admitted.insert(ActorAndTime {
                     at: now,
                     host: peer.name.clone(),
                     fingerprint: peer.fingerprint,
@@ -216,10 +219,10 @@ impl TrustState {
             }
             InvitationState::UsedUp => {
                 let names = invitation.admitted.iter().map(|act| act.host.clone());
-                return Err(Rejection::UsedUp(names.collect()));
+                return Err(TrustRejection::UsedUp(names.collect()));
             }
-            InvitationState::Expired => return Err(Rejection::Expired(invitation.until)),
-            InvitationState::Cancelled => return Err(Rejection::Cancelled),
+            InvitationState::Expired => return Err(TrustRejection::Expired(invitation.until)),
+            InvitationState::Cancelled => return Err(TrustRejection::Cancelled),
         }
         self.roster.enrol(peer.fingerprint, &peer.name, now);
         peer.passes = self.key_proofs(peer.fingerprint);
@@ -240,19 +243,19 @@ impl TrustState {
     /// Merges a peer's keys and roster into ours, if the peer is trusted.
     pub(crate) fn merge_from_peer(
         &mut self,
-        peer: &Peer,
+        peer: &PeerCredentials,
         theirs: Self,
         now: Timestamp,
-    ) -> Result<(), Rejection> {
-        self.authorize(peer)?;
+    ) -> Result<(), TrustRejection> {
+        self.authorize_key_access(peer)?;
         self.merge(theirs);
         self.roster.prune_expired(now);
         Ok(())
     }
 
     fn merge(&mut self, mut theirs: Self) {
-        self.mark_compromised(&theirs);
-        theirs.mark_compromised(self);
+        self.mark_outdated_keys_compromised(&theirs);
+        theirs.mark_outdated_keys_compromised(self);
         self.roster.merge(theirs.roster);
         // Both sides of a partition may have changed the keys. Prefer a primary key that no
         // expelled host has, even if the other one is newer.
@@ -270,7 +273,7 @@ impl TrustState {
     /// If `other` has missed an expulsion, marks its keys as compromised, because `other` may have
     /// given them to the expelled host. Keys that are also valid in `self` are not marked: a new
     /// host gets those keys from its join line, before it can learn of any expulsion.
-    fn mark_compromised(&mut self, other: &Self) {
+    fn mark_outdated_keys_compromised(&mut self, other: &Self) {
         let is_ours = |key: &&Key| self.document.keys().any(|own| own == *key);
         let foreign = other.document.keys().filter(|key| !is_ours(key));
         let foreign = Vec::from_iter(foreign.map(key_id));
@@ -286,7 +289,7 @@ impl TrustState {
     pub(crate) fn expel(
         &mut self,
         id: Id,
-        made: ActionRecord,
+        made: ActorAndTime,
         host: &str,
         fingerprints: BTreeSet<Fingerprint>,
     ) {
@@ -300,7 +303,7 @@ impl TrustState {
         for invitation in self.roster.invitations.values_mut() {
             invitation.is_cancelled |= invitation.has_uses_left();
         }
-        self.roster.apply_expulsions();
+        self.roster.revoke_access_of_expelled_hosts();
     }
 
     /// Records this host's own expulsion, as reported by a member.
@@ -308,7 +311,7 @@ impl TrustState {
         &mut self,
         own: Fingerprint,
         name: &str,
-        expelled_by: ActionRecord,
+        expelled_by: ActorAndTime,
     ) {
         let expulsion = Expulsion {
             made: expelled_by,
@@ -320,7 +323,7 @@ impl TrustState {
         self.roster.expulsions.insert(own, expulsion);
         // Also remove this host's earlier key pairs, which would look like new hosts with its name.
         self.roster.hosts.retain(|_, host| host.name != name);
-        self.roster.apply_expulsions();
+        self.roster.revoke_access_of_expelled_hosts();
     }
 
     /// Returns the next key document in the key rotation that follows an expulsion, or `None` once
@@ -329,7 +332,7 @@ impl TrustState {
     pub(crate) fn next_expulsion_step(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {
-            let retire = || document.without_keys(|key| self.is_compromised(key));
+            let retire = || document.with_matching_keys_retired(|key| self.is_compromised(key));
             return self.has_compromised_key().then(retire);
         }
         if document
@@ -339,7 +342,11 @@ impl TrustState {
             return Some(document.with_next_key_as_primary());
         }
         // If the keyring is full, retire the old keys first.
-        let after_retiring_old_keys = || document.without_old_keys().with_next_key(new_key.clone());
+        let after_retiring_old_keys = || {
+            document
+                .without_former_primary_keys()
+                .with_next_key(new_key.clone())
+        };
         document
             .with_next_key(new_key.clone())
             .or_else(after_retiring_old_keys)

@@ -13,7 +13,7 @@
 use std::time::{Duration, Instant};
 
 use memberlist::node::{Config, Event};
-use memberlist::sim::{Faults, HostId, Network};
+use memberlist::sim::{HostId, Network, NetworkFaults};
 use memberlist::wire::message::NodeState;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ fn cluster(seed: u64, hosts: usize, change: impl Fn(&mut Config)) -> Network {
     }
     for _ in 0..600 {
         network.run_for(SECOND);
-        if network.converged() {
+        if network.has_membership_converged() {
             // Some announcements of the new cluster are still being gossiped.
             network.run_for(20 * SECOND);
             return network;
@@ -111,9 +111,9 @@ fn measure_speed(hours: Option<f64>, hosts: Option<f64>) {
             "{hosts:6} hosts: {pace:8.1} virtual seconds per second of processor time, {:.0} in {took:.1?}, formed in \
              {formed:.1?}, {} datagrams, {} state exchanges, {} deaths, peak memory {}",
             time.as_secs_f64(),
-            network.tally().delivered,
-            network.tally().exchanges,
-            network.tally().deaths_declared,
+            network.event_counts().delivered,
+            network.event_counts().exchanges,
+            network.event_counts().deaths_declared,
             peak_memory(),
         );
     }
@@ -131,7 +131,7 @@ fn prefilled_cluster(seed: u64, hosts: usize) -> Network {
             println!("settings: {error}");
         }
     }
-    network.prefill_tables();
+    network.prefill_member_tables();
     network
 }
 
@@ -154,12 +154,12 @@ fn peak_memory() -> String {
 fn measure_false_deaths(minutes: f64, hours: Option<f64>) {
     const HOSTS: usize = 1000;
     let mut network = prefilled_cluster(2, HOSTS);
-    network.set_faults(Faults {
+    network.set_faults(NetworkFaults {
         loss: 0.01,
-        ..Faults::default()
+        ..NetworkFaults::default()
     });
     let (begin, virtual_begin) = (Instant::now(), network.elapsed());
-    let before = network.tally();
+    let before = network.event_counts();
     let enough = |network: &Network| match hours {
         Some(hours) => (network.elapsed() - virtual_begin).as_secs_f64() >= 3600.0 * hours,
         None => begin.elapsed().as_secs_f64() >= 60.0 * minutes,
@@ -167,7 +167,7 @@ fn measure_false_deaths(minutes: f64, hours: Option<f64>) {
     while !enough(&network) {
         network.run_for(30 * SECOND);
     }
-    let tally = network.tally();
+    let tally = network.event_counts();
     let hours = (network.elapsed() - virtual_begin).as_secs_f64() / 3600.0;
     println!("# {HOSTS} hosts, 1 % of the datagrams lost, {hours:.2} virtual hours");
     println!("datagrams lost        {}", tally.lost - before.lost);
@@ -360,7 +360,7 @@ fn measure_small_clusters() {
                 let mut network = prefilled_cluster(run, hosts);
                 network.run_for(10 * SECOND);
                 fault(&mut network);
-                network.set_faults(Faults::default());
+                network.set_faults(NetworkFaults::default());
                 for tenth in 0..350 {
                     if network
                         .running_nodes()
@@ -370,18 +370,18 @@ fn measure_small_clusters() {
                     }
                     network.run_for(SECOND / 10);
                 }
-                runs += u32::from(network.tally().deaths_declared > 0);
+                runs += u32::from(network.event_counts().deaths_declared > 0);
             }
             format!("{runs:4} ({:4.1})", longest.as_secs_f64())
         });
         println!("{title:32}{}", cells.join(" "));
     };
-    let lossy = |loss| Faults {
+    let lossy = |loss| NetworkFaults {
         loss,
         // TCP retransmits a lost SYN after a second.
         stream_slow: loss,
         stream_slow_delay: SECOND,
-        ..Faults::default()
+        ..NetworkFaults::default()
     };
     for loss in [0.3, 0.5] {
         row(format!("loss of {loss} for 5 min"), &|network| {
@@ -401,7 +401,7 @@ fn measure_small_clusters() {
     }
     for seconds in [4, 20] {
         row(format!("observer frozen for {seconds} s"), &|network| {
-            network.pause(0, seconds * SECOND);
+            network.freeze_host(0, seconds * SECOND);
             network.run_for(seconds * SECOND);
         });
     }

@@ -18,13 +18,13 @@ pub mod wire;
 
 #[cfg(feature = "driver")]
 pub use driver::{
-    APP_CONNECTION_FIRST_BYTE, AppChannels, AppConnection, ConnectionPermit, Delegate, Handle,
-    JoinError, JoinErrorKind, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start,
-    start_on_shared_port,
+    APP_CONNECTION_FIRST_BYTE, AppConnection, AppConnectionSenders, ConnectionPermit, Delegate,
+    Handle, JoinOutcome, KeysInUse, PeerRequestError, PeerRequestErrorKind, PortSharingOptions,
+    StartError, Stats, start, start_on_shared_port,
 };
 pub use node::{
-    BroadcastPriority, CLUSTER_NAME_BYTES_MAX, ClusterId, ClusterMembership, Config, Event,
-    LostMember, Member, MembershipCodec, STREAM_USER_BYTES_MAX, Subnet, TcpOnlyMember,
+    BroadcastPriority, CLUSTER_NAME_BYTES_MAX, ClusterId, ClusterIdAndSeedHash, ClusterIdCodec,
+    Config, Event, LostMember, Member, STREAM_USER_MESSAGE_BYTES_MAX, Subnet, TcpOnlyMember,
 };
-pub use wire::message::{NodeState, Versions};
+pub use wire::message::{NodeState, ProtocolVersions};
 pub use wire::{Key, Keyring, KeyringError};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use memberlist::node::Event;
-use memberlist::sim::{Faults, HostId, Network};
+use memberlist::sim::{HostId, Network, NetworkFaults};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -23,7 +23,7 @@ fn hosts(seed: u64, count: usize) -> Network {
 /// Creates `count` hosts that know each other.
 fn cluster(seed: u64, count: usize) -> Network {
     let mut network = hosts(seed, count);
-    network.prefill_tables();
+    network.prefill_member_tables();
     network
 }
 
@@ -48,8 +48,8 @@ fn hosts_of_one_seed_converge_within_seconds() {
     for seed in 0..5 {
         let mut network = hosts(seed, 30);
         (0..30).for_each(|id| network.join(id, 0));
-        assert_within(&mut network, SECOND * 3, Network::converged);
-        assert_eq!(network.tally().unreadable, 0);
+        assert_within(&mut network, SECOND * 3, Network::has_membership_converged);
+        assert_eq!(network.event_counts().unreadable, 0);
     }
 }
 
@@ -57,7 +57,7 @@ fn hosts_of_one_seed_converge_within_seconds() {
 fn healthy_network_causes_no_suspicion() {
     let mut network = cluster(1, 20);
     network.run_for(SECOND * 600);
-    assert!(network.converged());
+    assert!(network.has_membership_converged());
     for (_, node) in network.running_nodes() {
         assert_eq!(node.counters().suspicions, 0);
         assert_eq!(node.health_score(), 0);
@@ -69,20 +69,20 @@ fn healthy_network_causes_no_suspicion() {
 fn ten_percent_loss_causes_no_false_death() {
     for seed in 0..3 {
         let mut network = cluster(seed, 10);
-        network.set_faults(Faults {
+        network.set_faults(NetworkFaults {
             loss: 0.1,
             duplication: 0.02,
             latency_mean: Duration::from_millis(20),
             latency_max: Duration::from_millis(50),
-            ..Faults::default()
+            ..NetworkFaults::default()
         });
         network.run_for(SECOND * 600);
         for (_, event) in (0..10).flat_map(|id| network.events(id)) {
             assert!(!matches!(event, Event::Left(_)), "seed {seed}: {event:?}");
         }
-        assert!(network.tally().lost > 1000);
-        network.set_faults(Faults::default());
-        assert_within(&mut network, SECOND * 60, Network::converged);
+        assert!(network.event_counts().lost > 1000);
+        network.set_faults(NetworkFaults::default());
+        assert_within(&mut network, SECOND * 60, Network::has_membership_converged);
     }
 }
 
@@ -134,7 +134,10 @@ fn oversized_broadcast_travels_by_stream() {
     assert_within(&mut network, SECOND, all_have);
     let node = network.node(0).expect("up");
     assert_eq!(
-        (node.counters().broadcasts_by_stream, node.user_queue_len()),
+        (
+            node.counters().broadcasts_by_stream,
+            node.queued_user_broadcast_count()
+        ),
         (1, 0)
     );
 }
@@ -148,14 +151,14 @@ fn restarted_host_is_accepted_as_alive_at_once() {
         network.run_for(SECOND * 45);
         network.restart(victim).expect("valid settings");
         network.join(victim, 0);
-        assert_within(&mut network, SECOND * 3, Network::converged);
+        assert_within(&mut network, SECOND * 3, Network::has_membership_converged);
     }
 }
 
 #[test]
 fn application_state_reaches_both_sides_of_a_join() {
     let mut network = hosts(1, 2);
-    (0..2).for_each(|id| network.set_state(id, format!("state of {id}")));
+    (0..2).for_each(|id| network.set_fixed_user_state(id, format!("state of {id}")));
     network.join(1, 0);
     network.run_for(SECOND);
     for (host, expected) in [(0, "state of 1"), (1, "state of 0")] {
@@ -191,9 +194,9 @@ fn tables_are_exchanged_only_if_digests_differ() {
     assert_within(&mut network, SECOND * 600, everywhere(8));
     let quiet = |network: &mut Network| {
         network.run_for(SECOND * 60);
-        let before = network.tally();
+        let before = network.event_counts();
         network.run_for(SECOND * 600);
-        let after = network.tally();
+        let after = network.event_counts();
         let exchanges = after.exchanges - before.exchanges;
         assert!(exchanges > 100, "{exchanges}");
         let brief = after.brief_sides - before.brief_sides;
@@ -208,9 +211,10 @@ fn tables_are_exchanged_only_if_digests_differ() {
         table.nodes.truncate(1);
         table.nodes[0].name = "newcomer".to_owned();
         table.nodes[0].port = 7777;
-        node.merge(now, table, false).expect("compatible versions");
+        node.merge_push_pull(now, table, false)
+            .expect("compatible versions");
     });
     assert_within(&mut network, SECOND * 600, everywhere(9));
-    assert!(network.tally().tables_exchanged > 0);
+    assert!(network.event_counts().tables_exchanged > 0);
     quiet(&mut network);
 }

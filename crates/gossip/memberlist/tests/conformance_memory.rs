@@ -20,8 +20,8 @@ fn growth(field: &str, work: impl FnOnce()) -> usize {
 }
 
 fn read_both(bytes: &[u8]) {
-    decode_packet(bytes, &filter(""));
-    let mut decoder = StreamDecoder::new(filter(""));
+    decode_packet(bytes, &cluster_name_filter(""));
+    let mut decoder = StreamDecoder::new(cluster_name_filter(""));
     for piece in bytes.chunks(1000) {
         if decoder.feed(piece).is_err() {
             return;
@@ -78,7 +78,7 @@ fn memory_stays_within_the_caps() {
     assert!(bomb.len() < 400_000, "{} bytes", bomb.len());
     let grown = growth("VmHWM", || {
         for _ in 0..20 {
-            let packet = decode_packet(&bomb, &filter(""));
+            let packet = decode_packet(&bomb, &cluster_name_filter(""));
             assert_eq!((packet.messages.len(), packet.errors.len()), (0, 1));
         }
     });
@@ -88,7 +88,7 @@ fn memory_stays_within_the_caps() {
     // twice as much.
     let grown = growth("VmHWM", || {
         for _ in 0..2 {
-            let mut decoder = StreamDecoder::new(filter(""));
+            let mut decoder = StreamDecoder::new(cluster_name_filter(""));
             assert!(decoder.feed(&bomb).is_err());
         }
     });

@@ -208,7 +208,7 @@ async fn tables_are_omitted_if_both_sides_support_it() {
     let reply = next_state(&mut a_events_rx).await.0;
     let digest = opening.strip_prefix(b"opening ").expect("brief");
     assert_eq!(reply.strip_prefix(b"reply "), Some(digest), "equal digests");
-    a.exchange_tables(b.local_addr());
+    a.start_exchange_with_tables(b.local_addr());
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
         assert_eq!(next_state(events_rx).await.0, "everything");
     }
@@ -226,18 +226,23 @@ async fn exchange_without_tables_has_none_on_the_wire() {
     };
     for (name, is_brief) in [("brief", true), ("other", false)] {
         let announcement = Message::Alive(alive_at(name, addr, 1));
-        send(&socket, &a, &encode(&announcement)).await;
+        send(&socket, &a, &encode_for_default_cluster(&announcement)).await;
         wait_for_members(&[&a], &["a", name]).await;
         a.start_state_exchange(addr);
         let request = next_request().await;
         assert_eq!(request.nodes.is_empty(), is_brief, "{name}");
         assert_eq!(request.user_state.starts_with(b"opening "), is_brief);
         assert_eq!(next_state(&mut events_rx).await.0, "reply");
-        a.exchange_tables(addr);
+        a.start_exchange_with_tables(addr);
         let request = next_request().await;
         assert!(!request.nodes.is_empty(), "{name}");
         assert_eq!(request.user_state, "everything");
-        send(&socket, &a, &encode(&dead(name, 1, name))).await;
+        send(
+            &socket,
+            &a,
+            &encode_for_default_cluster(&dead_message(name, 1, name)),
+        )
+        .await;
         wait_for_members(&[&a], &["a"]).await;
     }
 }

@@ -201,8 +201,11 @@ async fn encrypted_traffic_is_safe_for_go_peers() {
                 continue;
             };
             assert_eq!((head[0], head[5]), (10, 1), "N9, N10: {bytes:02x?}");
-            let mut decoder =
-                StreamDecoder::with_envelope(filter("default"), envelope.clone(), side);
+            let mut decoder = StreamDecoder::with_envelope(
+                cluster_name_filter("default"),
+                envelope.clone(),
+                side,
+            );
             let read = decoder.feed(&bytes);
             let whole = matches!(
                 read,

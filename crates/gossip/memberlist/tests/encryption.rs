@@ -41,7 +41,7 @@ async fn no_message_is_sent_in_plaintext() {
     let message = decoded(&envelope, StreamSide::Dialling, &request);
     assert!(matches!(message, StreamMessage::PushPull(_)));
     // The reply to a ping is encrypted, too.
-    let ping = encode(&ping(7, "a"));
+    let ping = encode_for_default_cluster(&ping(7, "a"));
     let sealed = envelope.seal_packet(&ping, || Some([3; 12])).unwrap();
     send(&socket, &a, &sealed).await;
     let mut buffer = [0; 2048];
@@ -51,7 +51,7 @@ async fn no_message_is_sent_in_plaintext() {
     assert!(buffer.starts_with(b"\xf4\x04blue\x01"));
     let reply = envelope.open_packet(&buffer[..length]).unwrap();
     // The ack may carry gossip.
-    let packet = decode_packet(&reply, &filter("default"));
+    let packet = decode_packet(&reply, &cluster_name_filter("default"));
     assert_eq!(packet.messages[0], ack(7));
 }
 
@@ -99,7 +99,9 @@ async fn members_with_and_without_a_key_count_unreadable_input() {
 }
 
 fn decoded(envelope: &Envelope, side: StreamSide, bytes: &[u8]) -> StreamMessage {
-    match StreamDecoder::with_envelope(filter("default"), envelope.clone(), side).feed(bytes) {
+    match StreamDecoder::with_envelope(cluster_name_filter("default"), envelope.clone(), side)
+        .feed(bytes)
+    {
         Ok(StreamProgress::Complete(message)) => message,
         other => panic!("{other:?}"),
     }
@@ -156,7 +158,7 @@ async fn keys_rotate_without_losing_a_member() {
         while next_message(&mut b_events_rx).await != step {}
     }
     for handle in all {
-        assert_eq!(*handle.keys(), [key(2)]);
+        assert_eq!(*handle.keys_in_use(), [key(2)]);
         assert!(handle.stats().malformed.is_empty());
         assert_eq!(handle.members().len(), 3);
     }
@@ -172,7 +174,7 @@ async fn without_keys_none_can_be_installed() {
     let (a, _events_rx) = start(loopback("a")).await;
     let refused = a.replace_keyring(ring(&[1]).expect("a key"));
     assert_eq!(refused, Err(KeyringError::NotEncrypted));
-    assert!(a.keys().is_empty());
+    assert!(a.keys_in_use().is_empty());
 }
 
 /// Stages of enabling encryption in a plaintext cluster, one restarted member at a time. Members
@@ -251,7 +253,7 @@ async fn keys_of_a_running_member_are_not_printed() {
     };
     let mut printed = format!("{config:?}");
     let (a, _events_rx) = start(config).await;
-    printed += &format!("{a:?} {:?} {:?}", a.keys(), Arc::new(a.clone()));
+    printed += &format!("{a:?} {:?} {:?}", a.keys_in_use(), Arc::new(a.clone()));
     assert!(!printed.contains("sixteen") && !printed.contains("115, 105"));
     assert!(printed.contains("hidden"));
 }
@@ -295,12 +297,12 @@ async fn join_works_with_an_old_key_and_after_a_switch() {
     let (a, _a_events_rx) = start(keyed_config("a", "", &[2, 1])).await;
     let (b, _b_events_rx) = start(keyed_config("b", "", &[1])).await;
     join(&b, &a).await;
-    b.replace_encryption(ring(&[2, 1]).expect("keys"), false, false)
+    b.replace_keys_and_verify_flags(ring(&[2, 1]).expect("keys"), false, false)
         .unwrap();
     assert!(!b.is_encrypting());
     // `a` accepts no plaintext.
     join_fails(&b, a.local_addr()).await;
-    b.replace_encryption(ring(&[2]).expect("a key"), true, true)
+    b.replace_keys_and_verify_flags(ring(&[2]).expect("a key"), true, true)
         .unwrap();
     join(&b, &a).await;
 }

@@ -58,7 +58,7 @@ async fn throw_bombs() {
     const BOMBS: u8 = 30;
     let (a, mut events_rx) =
         start_a(|config| (config.members_max, config.tcp_timeout) = (100, PATIENCE)).await;
-    let nodes = (0..PUSH_NODES_MAX / 8).map(|number| PushNode {
+    let nodes = (0..PUSH_PULL_ENTRIES_MAX / 8).map(|number| PushPullEntry {
         meta: vec![0; 512].into(),
         ..entry(&number.to_string(), 1, 1)
     });

@@ -207,7 +207,7 @@ async fn keys_rotate_together_with_a_serf_agent() {
         .await;
     for handle in all {
         use_keys(handle, &[2]);
-        assert_eq!(*handle.keys(), [key(2)]);
+        assert_eq!(*handle.keys_in_use(), [key(2)]);
     }
     wait_for_probes(&all).await;
     wait_for_members(&all, &names).await;

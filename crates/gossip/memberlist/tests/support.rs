@@ -83,7 +83,7 @@ pub(crate) async fn join(member: &Handle, seed: &Handle) {
 }
 
 /// Returns the error of a join that must fail.
-pub(crate) async fn join_fails(member: &Handle, seed: SocketAddr) -> memberlist::JoinError {
+pub(crate) async fn join_fails(member: &Handle, seed: SocketAddr) -> memberlist::PeerRequestError {
     let mut outcome = member.join(&[seed]).await;
     assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
     outcome.errors.remove(0).1
@@ -151,7 +151,7 @@ pub(crate) fn assert_no_member_left(events_rx: &mut Events) {
 /// Waits until all handles list exactly these members, in the order of their names.
 pub(crate) async fn wait_for_members(handles: &[&Handle], names: &[&str]) {
     for handle in handles {
-        let mut members = handle.members_changed();
+        let mut members = handle.watch_members();
         let listed =
             members.wait_for(|members| members.iter().map(|member| &member.name).eq(names));
         with_timeout("the members", listed).await.expect("running");
@@ -189,11 +189,14 @@ pub(crate) async fn send(socket: &UdpSocket, to: &Handle, datagram: &[u8]) {
 
 /// Sends a ping by datagram and waits for the ack.
 pub(crate) async fn ping_and_await_ack(socket: &UdpSocket, to: &Handle, seq_no: u32) {
-    send(socket, to, &encode(&ping(seq_no, "a"))).await;
+    send(socket, to, &encode_for_default_cluster(&ping(seq_no, "a"))).await;
     let mut buffer = [0; 4096];
     loop {
         let received = with_timeout("an ack", socket.recv(&mut buffer)).await;
-        let packet = decode_packet(&buffer[..received.expect("received")], &filter("default"));
+        let packet = decode_packet(
+            &buffer[..received.expect("received")],
+            &cluster_name_filter("default"),
+        );
         // The ack may carry gossip.
         if packet.messages.first() == Some(&ack(seq_no)) {
             return;
@@ -244,7 +247,7 @@ pub(crate) async fn respond(
     reply: impl FnOnce(&StreamMessage) -> Vec<u8>,
 ) -> StreamMessage {
     let (mut stream, _) = listener.accept().await.expect("a connection");
-    let mut decoder = StreamDecoder::new(filter("default"));
+    let mut decoder = StreamDecoder::new(cluster_name_filter("default"));
     loop {
         let byte = with_timeout("a request", stream.read_u8())
             .await
@@ -258,19 +261,19 @@ pub(crate) async fn respond(
 }
 
 /// Returns a live table entry at a port of the loopback address.
-pub(crate) fn entry(name: &str, incarnation: u32, port: u16) -> PushNode {
+pub(crate) fn entry(name: &str, incarnation: u32, port: u16) -> PushPullEntry {
     let alive = alive_at(name, ([127, 0, 0, 1], port).into(), incarnation);
     table_entry(alive, NodeState::Alive)
 }
 
 /// Encodes one side of a state exchange, compressed.
-pub(crate) fn exchange(join: bool, nodes: Vec<PushNode>, state: impl Into<Bytes>) -> Vec<u8> {
-    let message = StreamMessage::PushPull(table(join, nodes, state));
+pub(crate) fn exchange(join: bool, nodes: Vec<PushPullEntry>, state: impl Into<Bytes>) -> Vec<u8> {
+    let message = StreamMessage::PushPull(push_pull_message(join, nodes, state));
     encode_stream(&message, "default", true)
 }
 
 pub(crate) fn read_table(reply: &[u8]) -> PushPull {
-    match StreamDecoder::new(filter("default")).feed(reply) {
+    match StreamDecoder::new(cluster_name_filter("default")).feed(reply) {
         Ok(StreamProgress::Complete(StreamMessage::PushPull(table))) => table,
         other => panic!("{other:?}: {reply:02x?}"),
     }

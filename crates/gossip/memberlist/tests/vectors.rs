@@ -15,8 +15,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use memberlist::wire::{
-    ClusterFilter, Envelope, Key, Keyring, Message, PacketBuilder, StreamDecoder, StreamMessage,
-    StreamProgress, StreamSide, WireError, decode_packet, encode_message, encode_stream,
+    ClusterNameFilter, Envelope, Key, Keyring, Message, PacketBuilder, StreamDecoder,
+    StreamMessage, StreamProgress, StreamSide, WireError, decode_packet, encode_message,
+    encode_stream,
 };
 use serde_json::Value;
 
@@ -51,8 +52,8 @@ impl Sender {
         self.names_cluster.then_some(CLUSTER)
     }
 
-    fn filter(self) -> ClusterFilter {
-        ClusterFilter {
+    fn filter(self) -> ClusterNameFilter {
+        ClusterNameFilter {
             name: CLUSTER.to_owned(),
             accept_missing: !self.names_cluster,
         }
@@ -148,7 +149,7 @@ fn check_plain_datagram(sender: Sender, name: &str, datagram: &[u8], decoded: &V
     for message in &packet.messages {
         assert!(builder.push(&encode_message(message, CLUSTER)), "{name}");
     }
-    let again = builder.finish(compresses(name), decoded["layer"] == "hasCrc");
+    let again = builder.build_datagram(compresses(name), decoded["layer"] == "hasCrc");
     let named = packet.messages.iter().filter(|message| {
         matches!(
             message,
@@ -162,7 +163,7 @@ fn check_plain_datagram(sender: Sender, name: &str, datagram: &[u8], decoded: &V
     }
 
     // With the filter of another cluster, exactly the messages with a name are lost.
-    let other = ClusterFilter {
+    let other = ClusterNameFilter {
         name: "other".to_owned(),
         accept_missing: false,
     };
@@ -212,7 +213,7 @@ fn feed_bytewise(mut decoder: StreamDecoder, name: &str, bytes: &[u8]) -> Stream
     for byte in before {
         let progress = decoder.feed(&[*byte]);
         assert_eq!(progress, Ok(StreamProgress::NeedMore), "{name}");
-        assert!(decoder.finish_at_eof().is_err(), "{name}");
+        assert!(decoder.check_complete_at_eof().is_err(), "{name}");
     }
     decoder.feed(&[*last]).unwrap()
 }
@@ -222,7 +223,7 @@ fn check_plain_stream(sender: Sender, name: &str, bytes: &[u8], decoded: &Value)
     let Ok(StreamProgress::Complete(message)) = decoder.feed(bytes) else {
         panic!("{name}: not complete");
     };
-    assert_eq!(decoder.skipped_entries(), 0, "{name}");
+    assert_eq!(decoder.skipped_entry_count(), 0, "{name}");
     let compressed = decoded["layer"] == "compress";
     assert_eq!(compressed, compresses(name), "{name}");
     let expected = if compressed {

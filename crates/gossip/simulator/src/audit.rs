@@ -20,7 +20,7 @@ pub(super) struct WrongRecordCounts {
 
 impl SimulatedCluster {
     /// Returns the actual status of all instances on running hosts, by host and instance.
-    fn actual_statuses(&self) -> BTreeMap<(&str, &str), Status> {
+    fn actual_instance_statuses(&self) -> BTreeMap<(&str, &str), Status> {
         let own = self
             .running_hosts()
             .flat_map(|(_, host)| host.own_services());
@@ -31,13 +31,13 @@ impl SimulatedCluster {
     /// Compares each running host's catalog with the services that actually run, and counts the
     /// wrong records.
     pub(super) fn count_wrong_records(&self) -> WrongRecordCounts {
-        let truth = self.actual_statuses();
+        let truth = self.actual_instance_statuses();
         // Hosts with equal catalog digests have equal live records, so check only one catalog per
         // digest.
         let mut kinds: BTreeMap<u64, (&Snapshot, usize)> = BTreeMap::new();
         for (_, host) in self.running_hosts() {
-            let snapshot = host.snapshot();
-            let kind = kinds.entry(snapshot.digest.root());
+            let snapshot = host.catalog_snapshot();
+            let kind = kinds.entry(snapshot.digest.root_hash());
             kind.or_insert((snapshot, 0)).1 += 1;
         }
         let mut audit = WrongRecordCounts::default();
@@ -56,14 +56,14 @@ impl SimulatedCluster {
 
     /// Describes the state of each host and lists each wrong record, for debugging.
     #[cfg(test)]
-    pub(super) fn describe_errors(&self) -> String {
-        let truth = self.actual_statuses();
+    pub(super) fn describe_wrong_records(&self) -> String {
+        let truth = self.actual_instance_statuses();
         let mut lines = Vec::new();
         for (id, host) in self.running_hosts() {
-            let snapshot = host.snapshot();
+            let snapshot = host.catalog_snapshot();
             lines.push(format!(
                 "host {id}: digest {:016x}, {} members, {:?}",
-                snapshot.digest.root(),
+                snapshot.digest.root_hash(),
                 snapshot.members.size(),
                 host.state_machine().counters(),
             ));

@@ -13,18 +13,18 @@ use memberlist::{
 
 use super::watch::SpreadTracker;
 use cluster_state::{
-    join::{self, RETRY_INTERVAL_MAX},
+    join::{self, JOIN_RETRY_DELAY_MAX},
     member_meta,
     replica::Replica,
     state_machine::{Action, ClusterCounters, ClusterMachine},
     sync::anti_entropy,
 };
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 use sys::backoff::Backoff;
 
 /// Builds the update that reports an instance as present and health-checked.
-fn instance_present_update(service: Service) -> LocalUpdate {
-    LocalUpdate::Present {
+fn instance_present_update(service: Service) -> LocalInstanceUpdate {
+    LocalInstanceUpdate::Present {
         service,
         checked: true,
         can_serve: false,
@@ -109,12 +109,12 @@ impl SimulatedHost {
             seeds: settings.seeds,
             joined: true,
             join_attempted: true,
-            join_at: Some(now + RETRY_INTERVAL_MAX.mul_f64(settings.id as f64 % 64.0 / 64.0)),
-            join_backoff: Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX),
+            join_at: Some(now + JOIN_RETRY_DELAY_MAX.mul_f64(settings.id as f64 % 64.0 / 64.0)),
+            join_backoff: Backoff::new(JOIN_RETRY_DELAY_MAX, JOIN_RETRY_DELAY_MAX),
             starts: 1,
             watch: settings.watch,
         };
-        host.announce_all(now);
+        host.announce_own_services(now);
         host.core.first_join_attempted(host.clock.now(now));
         // Discard the resulting actions, because the other hosts already have these records.
         host.core.take_actions();
@@ -122,14 +122,14 @@ impl SimulatedHost {
     }
 
     /// The catalog of this host.
-    pub(super) fn snapshot(&self) -> &Snapshot {
+    pub(super) fn catalog_snapshot(&self) -> &Snapshot {
         self.core.snapshot()
     }
 
     /// Returns `true` if the join is complete: the host has received the records of the others, and
     /// announces its own.
     pub(super) fn has_joined(&self) -> bool {
-        self.core.replica().has_joined()
+        self.core.replica().has_attempted_first_join()
     }
 
     /// The services that run on this host.
@@ -145,7 +145,7 @@ impl SimulatedHost {
 
     /// Merges a catalog state that this host has fetched from a peer.
     #[cfg(test)]
-    pub(super) fn merge_fetched(
+    pub(super) fn merge_fetched_state(
         &mut self,
         state: &Bytes,
         attachment: cluster_state::attachment_state::Attachment,
@@ -153,8 +153,8 @@ impl SimulatedHost {
         node: &mut Node,
     ) -> Vec<StreamRequest> {
         self.core
-            .merge_fetched(state, attachment, self.clock.now(now));
-        self.execute_actions(now, node)
+            .merge_fetched_state(state, attachment, self.clock.now(now));
+        self.execute_cluster_actions(now, node)
     }
 
     /// Lets `change` edit the list of services, and announces the differences.
@@ -170,7 +170,8 @@ impl SimulatedHost {
         for gone in &before {
             if !self.own.iter().any(|service| service.id == gone.id) {
                 let id = gone.id.clone();
-                self.core.handle_local_update(LocalUpdate::Gone { id }, now);
+                self.core
+                    .handle_local_update(LocalInstanceUpdate::Gone { id }, now);
             }
         }
         for service in self.own.clone() {
@@ -179,17 +180,17 @@ impl SimulatedHost {
                     .handle_local_update(instance_present_update(service), now);
             }
         }
-        self.execute_actions(now.monotonic, node)
+        self.execute_cluster_actions(now.monotonic, node)
     }
 
     /// Announces tombstones for all services of this host. The caller must then make the node leave
     /// the cluster.
     pub(super) fn announce_leave(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
         self.core.deregister_all(self.clock.now(now));
-        self.execute_actions(now, node)
+        self.execute_cluster_actions(now, node)
     }
 
-    fn announce_all(&mut self, now: Instant) {
+    fn announce_own_services(&mut self, now: Instant) {
         let now = self.clock.now(now);
         for service in self.own.clone() {
             self.core
@@ -197,7 +198,7 @@ impl SimulatedHost {
         }
     }
 
-    fn execute_actions(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
+    fn execute_cluster_actions(&mut self, now: Instant, node: &mut Node) -> Vec<StreamRequest> {
         let mut requests = Vec::new();
         let exchange = |to, full| StreamRequest::PushPull {
             to,
@@ -210,7 +211,7 @@ impl SimulatedHost {
                     key,
                     payload,
                     priority,
-                } => node.broadcast_with(Some(key), payload, &priority),
+                } => node.broadcast_with_priority(Some(key), payload, &priority),
                 Action::Send { to, messages } => {
                     if let Some(to) = node.member(&to).map(|member| member.addr) {
                         let messages = messages.into_iter();
@@ -243,8 +244,8 @@ impl SimulatedHost {
     }
 
     /// Starts a join with each seed that is not a member, as the agent does.
-    fn join(&mut self, now: Instant, node: &Node) -> Vec<StreamRequest> {
-        let us = SocketAddr::new(node.config().advertise, node.config().port());
+    fn join_missing_seeds(&mut self, now: Instant, node: &Node) -> Vec<StreamRequest> {
+        let us = SocketAddr::new(node.config().advertise, node.config().advertised_port());
         let missing: Vec<StreamRequest> = self
             .seeds
             .iter()
@@ -255,7 +256,7 @@ impl SimulatedHost {
                 full: true,
             })
             .collect();
-        let alone = self.snapshot().members.size() <= 1;
+        let alone = self.catalog_snapshot().members.size() <= 1;
         let delay = join::next_retry_delay(&mut self.join_backoff, missing.is_empty(), alone);
         self.join_at = Some(now + delay);
         missing
@@ -265,7 +266,7 @@ impl SimulatedHost {
     fn complete_first_join(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joined, true) {
             self.core.first_join_attempted(self.clock.now(now));
-            self.announce_all(now);
+            self.announce_own_services(now);
         }
     }
 }
@@ -277,7 +278,7 @@ impl Application for SimulatedHost {
         if first_state {
             self.complete_first_join(now);
         }
-        self.execute_actions(now, node)
+        self.execute_cluster_actions(now, node)
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
@@ -293,10 +294,10 @@ impl Application for SimulatedHost {
                 self.complete_first_join(now);
             }
             self.join_attempted = true;
-            requests = self.join(now, node);
+            requests = self.join_missing_seeds(now, node);
         }
         self.core.tick(self.clock.now(now));
-        requests.extend(self.execute_actions(now, node));
+        requests.extend(self.execute_cluster_actions(now, node));
         requests
     }
 
@@ -305,13 +306,17 @@ impl Application for SimulatedHost {
         match peer {
             // Every member is a simulated agent, so a known peer always supports the anti-entropy
             // opening message.
-            Some(_) => anti_entropy::opening_message(self.snapshot(), clock, None),
-            None => anti_entropy::hello_message(self.snapshot(), clock),
+            Some(_) => anti_entropy::opening_message(self.catalog_snapshot(), clock, None),
+            None => anti_entropy::hello_message(self.catalog_snapshot(), clock),
         }
     }
 
-    fn reply(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
-        anti_entropy::reply_to_opening_message(self.snapshot(), theirs, self.clock.now(now).wall)
+    fn reply_state(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
+        anti_entropy::reply_to_opening_message(
+            self.catalog_snapshot(),
+            theirs,
+            self.clock.now(now).wall,
+        )
     }
 
     fn initial_state_without_table(
@@ -322,17 +327,17 @@ impl Application for SimulatedHost {
     ) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
         let ours = member_meta::is_agent(&peer.meta);
-        ours.then(|| anti_entropy::opening_message(self.snapshot(), clock, Some(members)))
+        ours.then(|| anti_entropy::opening_message(self.catalog_snapshot(), clock, Some(members)))
     }
 
     fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
-        anti_entropy::reply_without_member_table(self.snapshot(), theirs, clock, members)
+        anti_entropy::reply_without_member_table(self.catalog_snapshot(), theirs, clock, members)
     }
 
-    fn restarted(&self, now: Instant) -> Self {
+    fn new_after_restart(&self, now: Instant) -> Self {
         let wall = self.clock.now(now);
-        let cluster = self.snapshot().cluster_name.clone();
+        let cluster = self.catalog_snapshot().cluster_name.clone();
         let replica = Replica::new(&self.name, &cluster, [], wall);
         let starts = self.starts + 1;
         let seed = self.id as u64 | starts << 32;

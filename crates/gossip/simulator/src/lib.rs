@@ -33,7 +33,7 @@ use ::sys::process::process_stats;
 
 use self::{
     options::Options,
-    progress::Progress,
+    progress::ProgressPrinter,
     report::{Report, RunSettings, RunTotals},
     simulated_cluster::{ClusterSettings, SimulatedCluster},
 };
@@ -45,7 +45,8 @@ use self::{
 /// If the plot cannot be written, or the gossip rejects a setting.
 pub fn run(options: &Options, colours: bool) -> anyhow::Result<String> {
     let (start, err) = (Instant::now(), std::io::stderr());
-    let mut progress = Progress::new(&err, err.is_terminal(), options.expected_time());
+    let mut progress =
+        ProgressPrinter::new(&err, err.is_terminal(), options.expected_virtual_time());
     let report = simulate(options, &mut |phase, at| {
         progress.update(phase, at, start.elapsed());
     })?;
@@ -67,7 +68,7 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
     let services = options.services as usize;
     let formation = ClusterSettings {
         hosts,
-        partitioned: options.partitioned_hosts(),
+        partitioned: options.partitioned_host_count(),
         services,
         seed: options.seed,
         faults: options.network.faults(),
@@ -76,8 +77,8 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
         SimulatedCluster::with_settings(&formation, |host| clock_error_ns(options, host))?;
     let (phases, traffic) = scenario::run(&mut cluster, options, progress)?;
     let virtual_s = cluster.elapsed().as_secs_f64();
-    let (audit, sent) = (cluster.count_wrong_records(), cluster.traffic());
-    let spread = cluster.watch.borrow().spread();
+    let (audit, sent) = (cluster.count_wrong_records(), cluster.total_sent_traffic());
+    let spread = cluster.watch.borrow().spread_stats();
     Ok(Report {
         settings: RunSettings {
             hosts,
@@ -92,16 +93,16 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
         traffic,
         totals: RunTotals {
             datagrams: sent.datagrams,
-            bytes: sent.bytes(),
+            bytes: sent.total_bytes(),
             streams: sent.streams,
             bytes_by_stream: sent.stream_bytes,
-            mean_bytes_per_host_per_s: sent.bytes() as f64 / hosts as f64 / virtual_s,
+            mean_bytes_per_host_per_s: sent.total_bytes() as f64 / hosts as f64 / virtual_s,
             cpu_s: process_stats::cpu_time()
                 .saturating_sub(begin.1)
                 .as_secs_f64(),
             wall_s: begin.0.elapsed().as_secs_f64(),
             peak_memory_mib: process_stats::peak_memory_mib(),
-            false_deaths: cluster.network.tally().false_deaths,
+            false_deaths: cluster.network.event_counts().false_deaths,
             lost_services: audit.lost as u64,
             zombies: audit.zombies as u64,
         },

@@ -3,13 +3,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, ValueEnum};
-use memberlist::sim::Faults;
+use memberlist::sim::NetworkFaults;
 use serde::Serialize;
 
 /// Maximum number of simulated hosts. It stays below the size limit of the gossip member table.
 const HOSTS_MAX: i64 = 16_000;
 /// Maximum number of services per host.
-const SERVICES_MAX: i64 = 10_000;
+const SERVICES_PER_HOST_MAX: i64 = 10_000;
 
 /// Runs the shipped protocol and catalog code on many hosts in virtual time.
 #[derive(Debug, Clone, Args)]
@@ -18,7 +18,7 @@ pub struct Options {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=HOSTS_MAX))]
     pub hosts: u32,
     /// Number of services on each host.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=SERVICES_MAX))]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=SERVICES_PER_HOST_MAX))]
     pub services: u32,
     /// Network between the hosts.
     #[arg(long, value_enum, default_value_t = NetworkProfile::Lan)]
@@ -65,7 +65,7 @@ impl Options {
 
     /// Returns the number of hosts that start cut off from the rest of the cluster. This is 0
     /// except in the scenario `reunion`.
-    pub fn partitioned_hosts(&self) -> usize {
+    pub fn partitioned_host_count(&self) -> usize {
         match self.scenario {
             Scenario::Reunion => (self.hosts * self.smaller_part / 100).max(1) as usize,
             _ => 0,
@@ -74,7 +74,7 @@ impl Options {
 
     /// Returns the approximate virtual time of the whole run, including the phases before and after
     /// the scenario.
-    pub fn expected_time(&self) -> Duration {
+    pub fn expected_virtual_time(&self) -> Duration {
         let more = match self.scenario {
             Scenario::Join | Scenario::Restart | Scenario::Partition | Scenario::Reunion => 2,
             _ => 0,
@@ -99,21 +99,21 @@ pub enum NetworkProfile {
 
 impl NetworkProfile {
     /// Returns the latencies and losses of the profile.
-    pub fn faults(self) -> Faults {
+    pub fn faults(self) -> NetworkFaults {
         let millis = Duration::from_millis;
-        let lan = Faults {
+        let lan = NetworkFaults {
             loss: 0.01,
-            ..Faults::default()
+            ..NetworkFaults::default()
         };
         match self {
             Self::Lan | Self::Partition => lan,
-            Self::Wan => Faults {
+            Self::Wan => NetworkFaults {
                 latency_min: millis(5),
                 latency_mean: millis(50),
                 latency_max: millis(150),
                 ..lan
             },
-            Self::Lossy => Faults { loss: 0.3, ..lan },
+            Self::Lossy => NetworkFaults { loss: 0.3, ..lan },
         }
     }
 }
@@ -143,7 +143,7 @@ pub enum Scenario {
 }
 
 /// Returns the word that selects this enum value on the command line.
-pub fn value_name(value: &impl ValueEnum) -> String {
+pub fn cli_value_name(value: &impl ValueEnum) -> String {
     let word = value.to_possible_value();
     word.map_or_else(String::new, |word| word.get_name().to_owned())
 }

@@ -11,7 +11,7 @@ mod tests;
 use axis::Axis;
 
 use super::{
-    report::{LoadDistribution, Report, SpreadStats, TrafficSample},
+    report::{HostLoadDistribution, Report, SpreadStats, TrafficSample},
     units,
 };
 
@@ -27,13 +27,14 @@ const PANEL_HEIGHT: f64 = 230.0;
 
 /// Shares of hosts, each with its label. For each share, the plot prints how long a change takes to
 /// reach that many hosts.
-const LABELLED_HOST_SHARES: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
+const HOST_SHARES_SHOWN_IN_PLOT: [(f64, &str); 3] =
+    [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
 /// Maximum number of points in a line of the traffic panel. More points would be too close together
 /// to see.
 const TRAFFIC_LINE_POINTS_MAX: usize = 400;
 
 /// A line in a panel: its CSS class, and its points as values of the axes.
-type Line = (&'static str, Vec<(f64, f64)>);
+type PlotLine = (&'static str, Vec<(f64, f64)>);
 
 /// Returns the plot as an XML document.
 pub fn render_svg(report: &Report) -> String {
@@ -41,7 +42,7 @@ pub fn render_svg(report: &Report) -> String {
         "How changes spread among {}",
         report.settings.describe_cluster()
     );
-    let mut canvas = Canvas(format!(
+    let mut canvas = SvgCanvas(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {SVG_WIDTH} {SVG_HEIGHT}\" \
          width=\"{SVG_WIDTH}\" height=\"{SVG_HEIGHT}\" role=\"img\">\n\
          <title>{title}</title>\n<style>\n{}</style>\n\
@@ -55,9 +56,9 @@ pub fn render_svg(report: &Report) -> String {
     canvas.0 + "</svg>\n"
 }
 
-struct Canvas(String);
+struct SvgCanvas(String);
 
-impl Canvas {
+impl SvgCanvas {
     fn draw_spread_panel(&mut self, spread: Option<&SpreadStats>) {
         let heading = "Hosts that know of a change, by the time since the change";
         let Some(spread) = spread else {
@@ -78,8 +79,9 @@ impl Canvas {
         points.extend((spread.curve.iter()).map(|point| (point.ms, point.share * 100.0)));
         points.push((f64::INFINITY, last.share * 100.0));
         self.draw_panel(SPREAD_PANEL_TOP_Y, &x, &y, &[("mean", points)]);
-        for ((share, name), below_top) in
-            LABELLED_HOST_SHARES.into_iter().zip([176.0, 198.0, 220.0])
+        for ((share, name), below_top) in HOST_SHARES_SHOWN_IN_PLOT
+            .into_iter()
+            .zip([176.0, 198.0, 220.0])
         {
             if let Some(point) = spread.curve.iter().find(|point| point.share >= share) {
                 let label = format!("{name}: {}", units::format_millis(point.ms.max(0.0)));
@@ -121,10 +123,11 @@ impl Canvas {
     }
 
     /// Draws a grid with labels, and the lines in it.
-    fn draw_panel(&mut self, top: f64, x: &Axis, y: &Axis, lines: &[Line]) {
+    fn draw_panel(&mut self, top: f64, x: &Axis, y: &Axis, lines: &[PlotLine]) {
         let bottom = top + PANEL_HEIGHT;
-        let column = |value| PANEL_LEFT_X + x.position(value) * (PANEL_RIGHT_X - PANEL_LEFT_X);
-        let row = |value| bottom - y.position(value) * PANEL_HEIGHT;
+        let column =
+            |value| PANEL_LEFT_X + x.relative_position(value) * (PANEL_RIGHT_X - PANEL_LEFT_X);
+        let row = |value| bottom - y.relative_position(value) * PANEL_HEIGHT;
         for &tick in &x.ticks {
             self.draw_polyline("grid", [(column(tick), top), (column(tick), bottom)]);
             self.draw_text("middle", (column(tick), bottom + 20.0), &(x.label)(tick));
@@ -157,11 +160,11 @@ impl Canvas {
 }
 
 /// Returns the (time, rate) points of one line, where `rate` selects the statistic. Neighbouring
-/// samples are merged into their maximum, so that at most `TRAFFIC_LINE_POINTS_MAX` points remain and no peak is
-/// lost.
+/// samples are merged into their maximum, so that at most `TRAFFIC_LINE_POINTS_MAX` points remain
+/// and no peak is lost.
 fn downsample_to_peaks(
     samples: &[TrafficSample],
-    rate: fn(&LoadDistribution) -> f64,
+    rate: fn(&HostLoadDistribution) -> f64,
 ) -> Vec<(f64, f64)> {
     let peak = |samples: &[TrafficSample]| {
         let rates = samples

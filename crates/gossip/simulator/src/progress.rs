@@ -15,7 +15,7 @@ const LINE_START_ESCAPE: &str = "\r\x1b[?7l";
 const LINE_END_ESCAPE: &str = "\x1b[K\x1b[?7h";
 
 /// Prints the progress of a run.
-pub(super) struct Progress<W> {
+pub(super) struct ProgressPrinter<W> {
     /// Where progress is printed; `None` after a write error, which ends the output but not the
     /// run.
     out: Option<W>,
@@ -29,7 +29,7 @@ pub(super) struct Progress<W> {
     drawn: Duration,
 }
 
-impl<W: io::Write> Progress<W> {
+impl<W: io::Write> ProgressPrinter<W> {
     pub(super) fn new(out: W, is_terminal: bool, total: Duration) -> Self {
         Self {
             out: Some(out),
@@ -98,7 +98,7 @@ mod tests {
     /// expected.
     fn output(is_terminal: bool) -> String {
         let mut out = Vec::new();
-        let mut progress = Progress::new(&mut out, is_terminal, SECOND * 100);
+        let mut progress = ProgressPrinter::new(&mut out, is_terminal, SECOND * 100);
         for step in 0..50 {
             progress.update("before", SECOND * step, SECOND * step / 100);
         }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn write_error_ends_the_output() {
         let mut full = [0_u8; 0];
-        let mut progress = Progress::new(&mut full[..], true, SECOND);
+        let mut progress = ProgressPrinter::new(&mut full[..], true, SECOND);
         progress.update("idle", SECOND, SECOND);
         assert!(progress.out.is_none());
     }

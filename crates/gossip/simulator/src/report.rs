@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{
-    options::{NetworkProfile, Scenario, value_name},
+    options::{NetworkProfile, Scenario, cli_value_name},
     units,
 };
 
@@ -26,7 +26,7 @@ pub struct Report {
     /// Settings of the simulation.
     pub settings: RunSettings,
     /// The phases in which the scenario waited for an event, in order.
-    pub phases: Vec<Phase>,
+    pub phases: Vec<TimedWait>,
     /// How fast the changes reached the hosts; `None` if the scenario makes no changes.
     pub spread: Option<SpreadStats>,
     /// Traffic over the run, ordered by time.
@@ -73,7 +73,10 @@ impl RunSettings {
 
     /// Returns a human-readable description of the run.
     pub(super) fn describe_run(&self) -> String {
-        let (scenario, network) = (value_name(&self.scenario), value_name(&self.network));
+        let (scenario, network) = (
+            cli_value_name(&self.scenario),
+            cli_value_name(&self.network),
+        );
         let (time, seed) = (units::format_seconds(self.virtual_s), self.seed);
         format!("scenario {scenario} for {time}, network {network}, seed {seed}")
     }
@@ -81,7 +84,7 @@ impl RunSettings {
 
 /// An event that the scenario waited for, and how long it took.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Phase {
+pub struct TimedWait {
     /// Description of the event, for people.
     pub name: &'static str,
     /// Virtual seconds until the event; `None` if it did not happen within `limit_s`.
@@ -117,7 +120,7 @@ pub struct SpreadStats {
     /// Points of the curve that gives the share of hosts that have received a change, over the time
     /// since the change. The shares are averaged over all changes. The curve starts at a share of
     /// 0, and includes the points at which 50 %, 99 % and 99.9 % are first reached.
-    pub curve: Vec<CurvePoint>,
+    pub curve: Vec<SpreadCurvePoint>,
 }
 
 impl SpreadStats {
@@ -159,7 +162,7 @@ pub struct SlowestChange {
 
 /// A point of the curve that shows how many hosts have received a change over time.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct CurvePoint {
+pub struct SpreadCurvePoint {
     /// Milliseconds since the change.
     pub ms: f64,
     /// Share of hosts that have received the change by then, 0 to 1.
@@ -172,12 +175,12 @@ pub struct TrafficSample {
     /// End of the window, in virtual seconds since the start of the run.
     pub at_s: f64,
     /// Bytes sent per host and second of the window.
-    pub bytes_per_host_per_s: LoadDistribution,
+    pub bytes_per_host_per_s: HostLoadDistribution,
 }
 
 /// Distribution of the send rate over all hosts, in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct LoadDistribution {
+pub struct HostLoadDistribution {
     /// Mean over hosts.
     pub mean: f64,
     /// The 99th percentile of the hosts' loads.
@@ -203,7 +206,7 @@ impl TrafficSample {
         let per_s = |bytes: f64| bytes / window.as_secs_f64();
         Some(Self {
             at_s: at.as_secs_f64(),
-            bytes_per_host_per_s: LoadDistribution {
+            bytes_per_host_per_s: HostLoadDistribution {
                 mean: per_s(sum as f64 / hosts as f64),
                 p99: per_s(p99 as f64),
                 max: per_s(max as f64),

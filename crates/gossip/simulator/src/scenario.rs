@@ -9,20 +9,20 @@ use rand_pcg::Pcg64Mcg;
 
 use super::{
     options::{NetworkProfile, Options, Scenario},
-    report::{Phase, TrafficSample},
+    report::{TimedWait, TrafficSample},
     simulated_cluster::{SEED_HOSTS_MAX, SimulatedCluster, instance_id},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Step by which virtual time advances. After each step, the scenario reports progress and checks
 /// for the event that it is waiting for.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SIMULATION_STEP: Duration = Duration::from_millis(50);
 /// Number of instances that change in the `churn` scenario.
 const CHURN_INSTANCES: usize = 100;
 /// Maximum number of instances replaced in a deployment.
 const DEPLOYMENT_INSTANCES_MAX: usize = 100;
 /// How long to wait at the end of a scenario for changes that have not reached all hosts.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
+const CHANGE_SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the network profile `partition` splits the cluster, each time for
 /// [`PARTITION_DURATION`].
 const PARTITION_INTERVAL: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ pub(super) fn run(
     cluster: &mut SimulatedCluster,
     options: &Options,
     progress: OnProgress<'_>,
-) -> anyhow::Result<(Vec<Phase>, Vec<TrafficSample>)> {
+) -> anyhow::Result<(Vec<TimedWait>, Vec<TrafficSample>)> {
     let mut run = ScenarioRun {
         cluster,
         options,
@@ -56,7 +56,7 @@ pub(super) fn run(
     };
     let time = options.scenario_duration();
     match options.scenario {
-        Scenario::Idle => run.advance(time),
+        Scenario::Idle => run.advance_virtual_time(time),
         Scenario::Change => run.run_health_changes(time),
         Scenario::Churn => run.run_churn(time),
         Scenario::Deploy => run.run_deploy(time),
@@ -76,7 +76,7 @@ struct ScenarioRun<'a> {
     progress: OnProgress<'a>,
     /// Name of the current phase.
     phase: &'static str,
-    phases: Vec<Phase>,
+    phases: Vec<TimedWait>,
     traffic: Vec<TrafficSample>,
     /// Time of the last traffic sample.
     sampled: Duration,
@@ -92,11 +92,11 @@ impl ScenarioRun<'_> {
         self.phase = "changes";
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
-            self.change_random_health(true);
+            self.cycle_random_health_status(true);
             let delay = Duration::from_millis(400).mul_f64(0.75 + 0.5 * self.rng.random::<f64>());
-            self.advance(delay);
+            self.advance_virtual_time(delay);
         }
-        self.wait_for_spread();
+        self.wait_until_changes_reach_all();
     }
 
     fn run_churn(&mut self, time: Duration) {
@@ -106,11 +106,12 @@ impl ScenarioRun<'_> {
         let mut instance = 0;
         while self.cluster.elapsed() < end {
             let host = instance * hosts / CHURN_INSTANCES;
-            self.cluster.change_health(host, instance % services, true);
+            self.cluster
+                .cycle_health_status(host, instance % services, true);
             instance = (instance + 1) % CHURN_INSTANCES;
-            self.advance(SECOND / self.options.rate);
+            self.advance_virtual_time(SECOND / self.options.rate);
         }
-        self.wait_for_spread();
+        self.wait_until_changes_reach_all();
     }
 
     fn run_deploy(&mut self, time: Duration) {
@@ -131,12 +132,12 @@ impl ScenarioRun<'_> {
                 }
             };
             self.cluster.change_services(host, &new, true, successor);
-            self.advance(delay / 2);
+            self.advance_virtual_time(delay / 2);
             let retire = |own: &mut Vec<Service>| own.retain(|own| own.id != old);
             self.cluster.change_services(host, &old, true, retire);
-            self.advance(delay / 2);
+            self.advance_virtual_time(delay / 2);
         }
-        self.wait_for_spread();
+        self.wait_until_changes_reach_all();
     }
 
     fn run_join(&mut self) -> anyhow::Result<()> {
@@ -144,17 +145,17 @@ impl ScenarioRun<'_> {
         self.phase = "host leaves";
         self.cluster.leave(last);
         let event = "a host that leaves is gone everywhere";
-        self.wait_until(event, 10 * SECOND, |cluster| {
+        self.measure_time_until(event, 10 * SECOND, |cluster| {
             cluster
-                .member_counts()
+                .member_count_per_host()
                 .take(last)
                 .all(|members| members == last)
         });
-        self.advance(5 * SECOND);
+        self.advance_virtual_time(5 * SECOND);
         self.cluster.network.crash(last);
         self.phase = "host joins";
         self.cluster.network.restart(last)?;
-        self.wait_for_agreement("a host that starts agrees with all others", 60 * SECOND);
+        self.wait_for_convergence("a host that starts agrees with all others", 60 * SECOND);
         Ok(())
     }
 
@@ -162,28 +163,30 @@ impl ScenarioRun<'_> {
         let hosts = self.cluster.host_count();
         let survivors = hosts - (hosts / 20).max(1);
         self.phase = "before";
-        self.advance(2 * SECOND);
+        self.advance_virtual_time(2 * SECOND);
         for host in survivors..hosts {
             self.cluster.network.crash(host);
         }
         self.phase = "rack is dead";
         let event = "the dead are known to be dead everywhere";
-        self.wait_until(event, 2 * time, |cluster| {
-            cluster.member_counts().all(|members| members == survivors)
+        self.measure_time_until(event, 2 * time, |cluster| {
+            cluster
+                .member_count_per_host()
+                .all(|members| members == survivors)
         });
-        self.advance(5 * SECOND);
+        self.advance_virtual_time(5 * SECOND);
         for host in survivors..hosts {
             self.cluster.network.restart(host)?;
         }
         self.phase = "rack returns";
-        self.wait_for_agreement("all agree after the rack is back", 2 * time);
+        self.wait_for_convergence("all agree after the rack is back", 2 * time);
         Ok(())
     }
 
     fn run_restart(&mut self, time: Duration) -> anyhow::Result<()> {
         let hosts = self.cluster.host_count();
         self.phase = "before";
-        self.advance(SECOND);
+        self.advance_virtual_time(SECOND);
         for host in 0..hosts {
             self.cluster.network.crash(host);
         }
@@ -194,74 +197,76 @@ impl ScenarioRun<'_> {
         let delay = time / u32::try_from(hosts).unwrap_or(u32::MAX);
         for host in order {
             self.cluster.network.restart(host)?;
-            self.advance(delay);
+            self.advance_virtual_time(delay);
         }
         self.phase = "after the last start";
-        self.wait_for_agreement("all agree after the last start", 2 * SPREAD_TIMEOUT);
+        self.wait_for_convergence("all agree after the last start", 2 * CHANGE_SPREAD_TIMEOUT);
         Ok(())
     }
 
     fn run_partition(&mut self, time: Duration) {
         let parts = self.rng.random_range(2..=4);
-        self.split_randomly(parts);
+        self.partition_randomly(parts);
         self.phase = "in parts";
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
-            self.change_random_health(false);
-            self.advance(SECOND);
+            self.cycle_random_health_status(false);
+            self.advance_virtual_time(SECOND);
         }
         self.heal_partition();
     }
 
     fn run_long_partition_merge(&mut self, time: Duration) {
         self.phase = "in parts";
-        self.advance(time);
+        self.advance_virtual_time(time);
         self.heal_partition();
     }
 
     fn heal_partition(&mut self) {
         self.cluster.network.heal_partition();
         self.phase = "together again";
-        let apart: Vec<usize> = self.cluster.member_counts().collect();
+        let apart: Vec<usize> = self.cluster.member_count_per_host().collect();
         let event = "the first to see more than its part";
-        self.wait_until(event, 2 * SPREAD_TIMEOUT, |cluster| {
-            let mut counts = cluster.member_counts().zip(&apart);
+        self.measure_time_until(event, 2 * CHANGE_SPREAD_TIMEOUT, |cluster| {
+            let mut counts = cluster.member_count_per_host().zip(&apart);
             counts.any(|(members, before)| members > *before)
         });
         self.controls_partitions = false;
-        self.wait_for_agreement("identical digests after that", 4 * SPREAD_TIMEOUT);
+        self.wait_for_convergence("identical digests after that", 4 * CHANGE_SPREAD_TIMEOUT);
     }
 
     /// Assigns each host randomly to one of `parts` parts.
-    fn split_randomly(&mut self, parts: u32) {
+    fn partition_randomly(&mut self, parts: u32) {
         let sides = (0..self.cluster.host_count()).map(|_| self.rng.random_range(0..parts));
         self.cluster
             .network
             .partition_by_sides(sides.collect(), Vec::new());
     }
 
-    fn change_random_health(&mut self, measure_spread: bool) {
+    fn cycle_random_health_status(&mut self, measure_spread: bool) {
         let host = self.rng.random_range(0..self.cluster.host_count());
         let service = self.rng.random_range(0..self.options.services as usize);
-        self.cluster.change_health(host, service, measure_spread);
+        self.cluster
+            .cycle_health_status(host, service, measure_spread);
     }
 
     /// Waits until all changes have reached all hosts, or until a timeout.
-    fn wait_for_spread(&mut self) {
+    fn wait_until_changes_reach_all(&mut self) {
         self.phase = "the last to hear";
-        let end = self.cluster.elapsed() + SPREAD_TIMEOUT;
-        while self.cluster.elapsed() < end && !self.cluster.watch.borrow().is_done() {
-            self.advance(POLL_INTERVAL);
+        let end = self.cluster.elapsed() + CHANGE_SPREAD_TIMEOUT;
+        while self.cluster.elapsed() < end && !self.cluster.watch.borrow().have_all_changes_spread()
+        {
+            self.advance_virtual_time(SIMULATION_STEP);
         }
     }
 
-    fn wait_for_agreement(&mut self, name: &'static str, limit: Duration) {
-        self.wait_until(name, limit, SimulatedCluster::has_converged);
+    fn wait_for_convergence(&mut self, name: &'static str, limit: Duration) {
+        self.measure_time_until(name, limit, SimulatedCluster::has_converged);
     }
 
     /// Runs the simulation until `done` returns `true` or `limit` has passed, and records the time
     /// taken as a [`Phase`] called `name`.
-    fn wait_until(
+    fn measure_time_until(
         &mut self,
         name: &'static str,
         limit: Duration,
@@ -270,10 +275,10 @@ impl ScenarioRun<'_> {
         let begin = self.cluster.elapsed();
         let mut outcome_s = None;
         while outcome_s.is_none() && self.cluster.elapsed() < begin + limit {
-            self.advance(POLL_INTERVAL);
+            self.advance_virtual_time(SIMULATION_STEP);
             outcome_s = done(self.cluster).then(|| (self.cluster.elapsed() - begin).as_secs_f64());
         }
-        self.phases.push(Phase {
+        self.phases.push(TimedWait {
             name,
             outcome_s,
             limit_s: limit.as_secs_f64(),
@@ -282,11 +287,11 @@ impl ScenarioRun<'_> {
 
     /// Advances virtual time in small steps. Each step also starts or ends the network profile's
     /// partitions, samples the traffic and reports progress.
-    fn advance(&mut self, time: Duration) {
+    fn advance_virtual_time(&mut self, time: Duration) {
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
-            self.update_partition();
-            let step = POLL_INTERVAL.min(end - self.cluster.elapsed());
+            self.apply_partition_schedule();
+            let step = SIMULATION_STEP.min(end - self.cluster.elapsed());
             self.cluster.network.run_for(step);
             self.sample_traffic();
             (self.progress)(self.phase, self.cluster.elapsed());
@@ -295,14 +300,14 @@ impl ScenarioRun<'_> {
 
     /// With the network profile `partition`, starts or ends its periodic partition when that is
     /// due.
-    fn update_partition(&mut self) {
+    fn apply_partition_schedule(&mut self) {
         if self.options.network != NetworkProfile::Partition || self.controls_partitions {
             return;
         }
         let phase = self.cluster.elapsed().as_nanos() % PARTITION_INTERVAL.as_nanos();
         let is_partitioned = phase >= (PARTITION_INTERVAL - PARTITION_DURATION).as_nanos();
         if is_partitioned && !self.is_partitioned {
-            self.split_randomly(2);
+            self.partition_randomly(2);
         } else if !is_partitioned && self.is_partitioned {
             self.cluster.network.heal_partition();
         }
@@ -316,7 +321,7 @@ impl ScenarioRun<'_> {
             return;
         }
         let window = elapsed - std::mem::replace(&mut self.sampled, elapsed);
-        let mut sent = self.cluster.take_sent_bytes();
+        let mut sent = self.cluster.take_sent_bytes_per_host();
         let sample = TrafficSample::from_window(elapsed, window, &mut sent);
         self.traffic.extend(sample);
     }

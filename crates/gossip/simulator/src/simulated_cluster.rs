@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::{CatalogState, ExpiryPolicy, Now, Port, RecordAuthor, Service, Status, Timestamp};
-use memberlist::sim::{Faults, HostId, Network, Traffic};
+use memberlist::sim::{HostId, Network, NetworkFaults, SentTraffic};
 
 use super::{
     host::{HostSettings, SimulatedHost, WallClock},
@@ -28,7 +28,7 @@ const START_UNIX_SECONDS: u64 = 1_767_225_600;
 
 /// How far in the future the simulation's start `Instant` lies. Some host state is dated before the
 /// start, and this offset keeps those earlier instants representable.
-const TIME_BEFORE_START: Duration = Duration::from_secs(2 * 3600);
+const SIMULATION_START_OFFSET: Duration = Duration::from_secs(2 * 3600);
 
 /// Maximum number of seed hosts. The hosts with the lowest IDs are the seeds.
 pub(super) const SEED_HOSTS_MAX: usize = 3;
@@ -40,7 +40,7 @@ pub(super) struct SimulatedCluster {
     pub(super) network: Network<SimulatedHost>,
     /// Progress of the watched changes.
     pub(super) watch: Rc<RefCell<SpreadTracker>>,
-    /// Bytes sent by each host up to the last call of `take_sent_bytes`.
+    /// Bytes sent by each host up to the last call of `take_sent_bytes_per_host`.
     sent_bytes: Vec<u64>,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct ClusterSettings {
     /// Services on each host.
     pub(super) services: usize,
     pub(super) seed: u64,
-    pub(super) faults: Faults,
+    pub(super) faults: NetworkFaults,
 }
 
 impl SimulatedCluster {
@@ -76,7 +76,7 @@ impl SimulatedCluster {
         } = settings;
         let first = hosts - partitioned;
         // Start in the future, because some host state is dated before the start of the simulation.
-        let start = Instant::now() + TIME_BEFORE_START;
+        let start = Instant::now() + SIMULATION_START_OFFSET;
         let mut network = Network::with_applications(seed, start);
         network.set_event_recording(false);
         network.set_skip_table_encoding(true);
@@ -98,7 +98,7 @@ impl SimulatedCluster {
             network.partition_by_sides(sides.collect(), Vec::new());
         }
         for part in &parts {
-            network.prefill_tables_of(&part.clone().collect::<Vec<_>>());
+            network.prefill_member_tables_of(&part.clone().collect::<Vec<_>>());
         }
         network.set_faults(faults);
 
@@ -109,22 +109,22 @@ impl SimulatedCluster {
         };
         let mut state = CatalogState::new("", CLUSTER_NAME);
         for id in 0..hosts {
-            state.member_up(&host_name(id), ExpiryPolicy::Membership, now);
+            state.mark_member_up(&host_name(id), ExpiryPolicy::Membership, now);
             for service in 0..services {
                 let record = initial_instance(id, service, epoch);
-                state.apply(record, RecordAuthor::Own, now)?;
+                state.merge_record(record, RecordAuthor::Own, now)?;
             }
         }
         let states = parts.iter().map(|part| {
             let mut state = state.clone();
             for id in (0..hosts).filter(|id| !part.contains(id)) {
-                state.member_down(&host_name(id), now);
+                state.mark_member_down(&host_name(id), now);
             }
             state
         });
         let states: Vec<CatalogState> = states.collect();
         let seeds: Rc<[SocketAddr]> = (0..SEED_HOSTS_MAX.min(hosts))
-            .map(|id| network.addr(id))
+            .map(|id| network.host_addr(id))
             .collect();
         let watch = Rc::new(RefCell::new(SpreadTracker::new(u32::try_from(hosts - 1)?)));
         for id in 0..hosts {
@@ -159,7 +159,7 @@ impl SimulatedCluster {
 
     /// Number of hosts, running or not.
     pub(super) fn host_count(&self) -> usize {
-        self.network.hosts_len()
+        self.network.host_count()
     }
 
     /// Virtual time since the start.
@@ -187,7 +187,7 @@ impl SimulatedCluster {
             host.change_services(now, node, change)
         });
         let record = self.network.application(id).and_then(|host| {
-            let snapshot = host.snapshot();
+            let snapshot = host.catalog_snapshot();
             snapshot.service(&snapshot.hostname, instance).cloned()
         });
         if let Some(record) = record.filter(|_| measure_spread) {
@@ -198,14 +198,14 @@ impl SimulatedCluster {
             let at = self.elapsed();
             self.watch
                 .borrow_mut()
-                .expect_record(&record, pending_hosts, at);
+                .start_tracking_change(&record, pending_hosts, at);
         }
     }
 
     /// Moves an instance to the next health status in the cycle alive, unhealthy, unknown. The
     /// cycle has three states so that a host that missed one change still sees the next one as a
     /// change.
-    pub(super) fn change_health(&mut self, id: HostId, service: usize, measure_spread: bool) {
+    pub(super) fn cycle_health_status(&mut self, id: HostId, service: usize, measure_spread: bool) {
         let instance = instance_id(id, service);
         self.change_services(id, &instance, measure_spread, |own| {
             for service in own.iter_mut().filter(|own| own.id == instance) {
@@ -226,9 +226,9 @@ impl SimulatedCluster {
     }
 
     /// Returns the number of members that each running host lists.
-    pub(super) fn member_counts(&self) -> impl Iterator<Item = usize> {
+    pub(super) fn member_count_per_host(&self) -> impl Iterator<Item = usize> {
         self.running_hosts()
-            .map(|(_, host)| host.snapshot().members.size())
+            .map(|(_, host)| host.catalog_snapshot().members.size())
     }
 
     /// Returns `true` if all running hosts have joined, and list exactly each other and the same
@@ -237,25 +237,25 @@ impl SimulatedCluster {
         let up = self.network.running_nodes().count();
         let mut roots = self
             .running_hosts()
-            .map(|(_, host)| host.snapshot().digest.root());
+            .map(|(_, host)| host.catalog_snapshot().digest.root_hash());
         let first = roots.next();
         self.running_hosts().all(|(_, host)| host.has_joined())
-            && self.member_counts().all(|members| members == up)
+            && self.member_count_per_host().all(|members| members == up)
             && roots.all(|root| Some(root) == first)
     }
 
     /// Traffic sent by all hosts so far.
-    pub(super) fn traffic(&self) -> Traffic {
+    pub(super) fn total_sent_traffic(&self) -> SentTraffic {
         let hosts = 0..self.host_count();
         hosts
-            .map(|id| self.network.traffic(id))
-            .fold(Traffic::default(), Traffic::plus)
+            .map(|id| self.network.sent_traffic(id))
+            .fold(SentTraffic::default(), SentTraffic::plus)
     }
 
     /// Returns the bytes that each running host has sent since the last call.
-    pub(super) fn take_sent_bytes(&mut self) -> Vec<u64> {
+    pub(super) fn take_sent_bytes_per_host(&mut self) -> Vec<u64> {
         let sent_since = |(id, _)| {
-            let bytes = self.network.traffic(id).bytes();
+            let bytes = self.network.sent_traffic(id).total_bytes();
             bytes - std::mem::replace(&mut self.sent_bytes[id], bytes)
         };
         self.network.running_nodes().map(sent_since).collect()

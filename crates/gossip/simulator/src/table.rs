@@ -19,12 +19,12 @@ const MISSING_VALUE_TEXT: &str = "-";
 
 /// Formats the report, with terminal colours if `colours` is set.
 pub fn render_text(report: &Report, colours: bool) -> String {
-    let mut table = Table {
+    let mut table = TextReportWriter {
         text: String::new(),
         colours,
     };
-    table.write_line(Style::Heading, &report.settings.describe_cluster());
-    table.write_line(Style::Plain, &report.settings.describe_run());
+    table.write_line(LineStyle::Heading, &report.settings.describe_cluster());
+    table.write_line(LineStyle::Plain, &report.settings.describe_run());
     if let Some(spread) = &report.spread {
         table.write_spread(spread);
     }
@@ -35,7 +35,7 @@ pub fn render_text(report: &Report, colours: bool) -> String {
         let took = phase.outcome_s.map(units::format_seconds);
         let limit = units::format_seconds(phase.limit_s);
         let values = [took.as_deref().unwrap_or("timed out"), &limit];
-        table.write_row(Style::bad_if(took.is_none()), phase.name, &values);
+        table.write_row(LineStyle::bad_if(took.is_none()), phase.name, &values);
     }
     table.write_traffic(report);
     table.write_totals(&report.totals);
@@ -43,24 +43,24 @@ pub fn render_text(report: &Report, colours: bool) -> String {
 }
 
 #[derive(Clone, Copy)]
-enum Style {
+enum LineStyle {
     Plain,
     Heading,
     Bad,
 }
 
-impl Style {
+impl LineStyle {
     fn bad_if(is_bad: bool) -> Self {
         if is_bad { Self::Bad } else { Self::Plain }
     }
 }
 
-struct Table {
+struct TextReportWriter {
     text: String,
     colours: bool,
 }
 
-impl Table {
+impl TextReportWriter {
     fn write_spread(&mut self, spread: &SpreadStats) {
         self.write_heading("Time from a change", &["p50", "p90", "p99", "p99.9", "max"]);
         for (name, quantiles) in [
@@ -69,22 +69,22 @@ impl Table {
         ] {
             match quantiles.map(|ms| [ms.p50, ms.p90, ms.p99, ms.p99_9, ms.max]) {
                 Some(values) => {
-                    self.write_row(Style::Plain, name, &values.map(units::format_millis));
+                    self.write_row(LineStyle::Plain, name, &values.map(units::format_millis));
                 }
-                None => self.write_row(Style::Plain, name, &[MISSING_VALUE_TEXT; 5]),
+                None => self.write_row(LineStyle::Plain, name, &[MISSING_VALUE_TEXT; 5]),
             }
         }
         let missing = units::format_count(spread.missing);
         let pairs = units::format_count(spread.heard + spread.missing);
         let reach = spread.describe_completed_changes();
         let line = format!("  {reach}; {missing} of {pairs} arrivals missing");
-        self.write_line(Style::bad_if(spread.missing > 0), &line);
+        self.write_line(LineStyle::bad_if(spread.missing > 0), &line);
         if let Some(slowest) = &spread.slowest_change {
             let last_ms = slowest.last_ms.filter(|_| slowest.missing == 0);
             let time = |ms: Option<f64>| ms.map_or_else(|| "never".into(), units::format_millis);
             let (number, half, all) = (slowest.change, time(slowest.p50_ms), time(last_ms));
             let line = format!("  slowest, number {number}: half of the hosts {half}, all {all}");
-            self.write_line(Style::Plain, &line);
+            self.write_line(LineStyle::Plain, &line);
         }
     }
 
@@ -92,7 +92,7 @@ impl Table {
         self.write_heading("Sent by a host", &["mean", "p99", "max"]);
         let mean = units::format_rate(report.totals.mean_bytes_per_host_per_s);
         self.write_row(
-            Style::Plain,
+            LineStyle::Plain,
             "in the whole run",
             &[mean.as_str(), MISSING_VALUE_TEXT, MISSING_VALUE_TEXT],
         );
@@ -102,10 +102,10 @@ impl Table {
             .map(|sample| sample.bytes_per_host_per_s);
         if let Some(busiest) = loads.clone().max_by(|a, b| a.mean.total_cmp(&b.mean)) {
             let rates = [busiest.mean, busiest.p99, busiest.max].map(units::format_rate);
-            self.write_row(Style::Plain, "when all together sent most", &rates);
+            self.write_row(LineStyle::Plain, "when all together sent most", &rates);
             let peak = units::format_rate(loads.map(|load| load.max).fold(0.0, f64::max));
             self.write_row(
-                Style::Plain,
+                LineStyle::Plain,
                 "the busiest host ever",
                 &[MISSING_VALUE_TEXT, MISSING_VALUE_TEXT, &peak],
             );
@@ -123,7 +123,7 @@ impl Table {
                 units::format_count(number),
                 units::format_bytes(bytes as f64),
             ];
-            self.write_row(Style::Plain, name, &values);
+            self.write_row(LineStyle::Plain, name, &values);
         }
         for (name, number) in [
             ("false deaths", totals.false_deaths),
@@ -131,7 +131,7 @@ impl Table {
             ("zombies", totals.zombies),
         ] {
             self.write_row(
-                Style::bad_if(number > 0),
+                LineStyle::bad_if(number > 0),
                 name,
                 &[units::format_count(number)],
             );
@@ -146,17 +146,17 @@ impl Table {
 
     fn write_heading(&mut self, name: &str, columns: &[&str]) {
         self.text.push('\n');
-        self.write_line(Style::Heading, &align_columns(name, columns));
+        self.write_line(LineStyle::Heading, &align_columns(name, columns));
     }
 
-    fn write_row(&mut self, style: Style, name: &str, values: &[impl AsRef<str>]) {
+    fn write_row(&mut self, style: LineStyle, name: &str, values: &[impl AsRef<str>]) {
         self.write_line(style, &align_columns(&format!("  {name}"), values));
     }
 
-    fn write_line(&mut self, style: Style, line: &str) {
+    fn write_line(&mut self, style: LineStyle, line: &str) {
         self.text += &match style {
-            Style::Heading if self.colours => format!("\x1b[1m{line}\x1b[0m\n"),
-            Style::Bad if self.colours => format!("\x1b[1;31m{line}\x1b[0m\n"),
+            LineStyle::Heading if self.colours => format!("\x1b[1m{line}\x1b[0m\n"),
+            LineStyle::Bad if self.colours => format!("\x1b[1;31m{line}\x1b[0m\n"),
             _ => format!("{line}\n"),
         };
     }

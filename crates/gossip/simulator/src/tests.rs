@@ -11,7 +11,7 @@ mod two_clusters;
 use std::{collections::BTreeSet, time::Duration};
 
 use ::sys::test_effort::quick_or_full_suite;
-use memberlist::sim::Faults;
+use memberlist::sim::NetworkFaults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
@@ -41,7 +41,7 @@ impl FaultRun {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let hosts = rng.random_range(2..=9);
         let services = rng.random_range(1..=4);
-        let faults = Faults {
+        let faults = NetworkFaults {
             latency_mean: Duration::from_millis(rng.random_range(1..=60)),
             latency_max: Duration::from_millis(400),
             loss: *pick(&mut rng, &[0.0, 0.01, 0.1, 0.3]),
@@ -49,7 +49,7 @@ impl FaultRun {
             reordering: *pick(&mut rng, &[0.0, 0.1]),
             stream_refused: *pick(&mut rng, &[0.0, 0.2]),
             stream_cut: *pick(&mut rng, &[0.0, 0.2]),
-            ..Faults::default()
+            ..NetworkFaults::default()
         };
         // Clock errors of up to ten years in some of the runs.
         let skew_s: i64 = *pick(&mut rng, &[0, 0, 2, 500, 100_000, 315_000_000]);
@@ -92,7 +92,7 @@ impl FaultRun {
             0..5 => {
                 let service = self.rng.random_range(0..self.services);
                 self.record("flip", host);
-                self.cluster.change_health(host, service, false);
+                self.cluster.cycle_health_status(host, service, false);
             }
             5..8 => {
                 self.record("replace", host);
@@ -137,7 +137,7 @@ impl FaultRun {
             _ => {
                 let time = *pick(&mut self.rng, &[2, 20, 4000]);
                 self.record("pause", (host, time * SECOND));
-                self.cluster.network.pause(host, time * SECOND);
+                self.cluster.network.freeze_host(host, time * SECOND);
             }
         }
     }
@@ -152,7 +152,7 @@ impl FaultRun {
     /// Ends all faults, waits, and audits the cluster.
     fn end(&mut self) -> (bool, WrongRecordCounts) {
         self.cluster.network.clear_link_faults();
-        self.cluster.network.set_faults(Faults::default());
+        self.cluster.network.set_faults(NetworkFaults::default());
         while !self.down.is_empty() {
             self.restart();
         }
@@ -175,7 +175,7 @@ fn settings(hosts: usize, services: usize, seed: u64) -> ClusterSettings {
         partitioned: 0,
         services,
         seed,
-        faults: Faults::default(),
+        faults: NetworkFaults::default(),
     }
 }
 
@@ -226,7 +226,7 @@ fn all_hosts_list_running_services_after_any_fault() {
             bad.push((seed, has_converged, audit));
             if bad.len() <= FULL_LOGS_MAX {
                 let log = run.log.join("\n");
-                let errors = run.cluster.describe_errors();
+                let errors = run.cluster.describe_wrong_records();
                 logs.push_str(&format!("\nSeed {seed}:\n{log}\n{errors}"));
             }
         }
@@ -334,12 +334,12 @@ fn burst_does_not_delay_the_change_of_another_host() {
             ..first.clone()
         }));
     });
-    cluster.change_health(7, 0, true);
+    cluster.cycle_health_status(7, 0, true);
     // Two gossip rounds of 200 ms: a host that missed the change in the first one fetches it in the
     // second.
     cluster.network.run_for(Duration::from_millis(410));
     assert!(
-        cluster.watch.borrow().is_done(),
+        cluster.watch.borrow().have_all_changes_spread(),
         "all hosts have the change"
     );
     let begin = cluster.elapsed();
@@ -362,7 +362,7 @@ fn equal_seeds_give_equal_scenarios() {
         }
         (
             run.cluster.network.trace_hash(),
-            run.cluster.take_sent_bytes(),
+            run.cluster.take_sent_bytes_per_host(),
         )
     };
     assert_eq!(run(3), run(3));
@@ -394,7 +394,7 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
     let stopped = instance_id(0, 1);
     let status = |cluster: &SimulatedCluster, host: HostId| {
         let (_, host) = cluster.running_hosts().nth(host).expect("all run");
-        let record = host.snapshot().service(&host_name(0), &stopped);
+        let record = host.catalog_snapshot().service(&host_name(0), &stopped);
         record.map(|record| record.status)
     };
     let mut sides = vec![0; HOSTS];
@@ -422,7 +422,7 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
         assert!(
             cluster.elapsed() - begin < CALM,
             "the tombstone did not reach the last host\n{}",
-            cluster.describe_errors()
+            cluster.describe_wrong_records()
         );
     }
 }

@@ -19,10 +19,10 @@ pub(super) fn format_count_with_noun(number: usize, noun: &str) -> String {
 /// Formats a duration in seconds: `0.3 ms`, `212 ms`, `1.21 s`, `10.5 min`, `2.08 h`.
 pub(super) fn format_seconds(seconds: f64) -> String {
     match seconds {
-        ..0.9995 => with_unit(seconds * 1e3, "ms"),
-        0.9995..600.0 => with_unit(seconds, "s"),
-        600.0..7_200.0 => with_unit(seconds / 60.0, "min"),
-        _ => with_unit(seconds / 3_600.0, "h"),
+        ..0.9995 => format_rounded_with_unit(seconds * 1e3, "ms"),
+        0.9995..600.0 => format_rounded_with_unit(seconds, "s"),
+        600.0..7_200.0 => format_rounded_with_unit(seconds / 60.0, "min"),
+        _ => format_rounded_with_unit(seconds / 3_600.0, "h"),
     }
 }
 
@@ -35,11 +35,11 @@ pub(super) fn format_millis(millis: f64) -> String {
 pub(super) fn format_bytes(mut size: f64) -> String {
     for unit in ["B", "kB", "MB", "GB"] {
         if size < 999.5 {
-            return with_unit(size, unit);
+            return format_rounded_with_unit(size, unit);
         }
         size /= 1e3;
     }
-    with_unit(size, "TB")
+    format_rounded_with_unit(size, "TB")
 }
 
 /// Formats a rate: `1.23 kB/s`.
@@ -47,7 +47,7 @@ pub(super) fn format_rate(bytes_per_s: f64) -> String {
     format!("{}/s", format_bytes(bytes_per_s))
 }
 
-fn with_unit(value: f64, unit: &str) -> String {
+fn format_rounded_with_unit(value: f64, unit: &str) -> String {
     let scale = match value {
         ..10.0 => 100.0,
         10.0..100.0 => 10.0,

@@ -36,14 +36,14 @@ impl SpreadTracker {
     }
 
     /// Returns statistics on how fast the tracked changes reached the hosts.
-    pub(super) fn spread(&self) -> Option<SpreadStats> {
-        self.recorder.spread()
+    pub(super) fn spread_stats(&self) -> Option<SpreadStats> {
+        self.recorder.spread_stats()
     }
 
     /// Starts tracking a record that its own host has just written. The record is expected to reach
     /// each host whose entry in `pending_hosts` is `true`. Once the recorder has reached its limit
     /// of changes, further records are not tracked.
-    pub(super) fn expect_record(
+    pub(super) fn start_tracking_change(
         &mut self,
         record: &Service,
         pending_hosts: Vec<bool>,
@@ -87,7 +87,7 @@ impl SpreadTracker {
     }
 
     /// Returns `true` if all watched changes have reached all hosts.
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn have_all_changes_spread(&self) -> bool {
         self.pending.is_empty()
     }
 }

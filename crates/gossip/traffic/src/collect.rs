@@ -2,19 +2,19 @@
 
 use std::time::{Duration, SystemTime};
 
-use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
+use catalog::{DepartedHost, DepartureKind, Snapshot, Timestamp};
 use cluster_state::{
     member_meta::{self, Kind},
     peer_query::{self, QueryTopic},
 };
-use memberlist::{Handle, JoinError, JoinErrorKind, Member};
+use memberlist::{Handle, Member, PeerRequestError, PeerRequestErrorKind};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use sys::task::run_blocking_work;
 
-use crate::{HostTraffic, TrafficQuery, TrafficSummary, report::HostReport};
+use crate::{HostTrafficHandle, TrafficQuery, TrafficSummary, report::HostTrafficReport};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two traffic summaries. In a large cluster, the minimum is
 /// [`REFRESH_INTERVAL_PER_HOST`] times the number of peers instead. That keeps the CPU load low, as
 /// querying one peer takes less than 0.5 ms of CPU time.
@@ -28,7 +28,7 @@ const RESPONSE_BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 const QUERY_WIRE_BYTES: usize = 1000;
 
 /// Each queried member, with its undecoded traffic report or the error.
-pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
+pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, PeerRequestError>)>;
 
 /// A traffic query as it is sent to another agent. The receiver recognises its [`QueryTopic`] by
 /// the JSON key `traffic`.
@@ -39,44 +39,50 @@ pub struct PeerTrafficQuery {
 
 impl peer_query::PeerQuery for PeerTrafficQuery {
     const TOPIC: QueryTopic = QueryTopic::Traffic;
-    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    const TIMEOUT: Duration = PEER_QUERY_TIMEOUT;
     type Response = Box<RawValue>;
 }
 
 /// Collects the traffic stats of all hosts.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterTraffic {
+pub struct ClusterTrafficCollector {
     /// This host's own traffic stats.
-    pub own: HostTraffic,
+    pub own: HostTrafficHandle,
     /// Gossip handle, used to query peers; `None` to read only this host's calls.
     pub gossip: Option<Handle>,
 }
 
-impl HostTraffic {
+impl HostTrafficHandle {
     /// Responds to another agent's traffic query.
-    pub async fn respond(&self, query: PeerTrafficQuery) -> Option<Box<RawValue>> {
-        let mut report = self.last_hour().await.report(&query.traffic);
-        report.guests = self.guests();
+    pub async fn answer_peer_query(&self, query: PeerTrafficQuery) -> Option<Box<RawValue>> {
+        let mut report = self.refresh_and_get_history().await.report(&query.traffic);
+        report.guests = self.connected_guest_names();
         to_raw_value(&report).ok()
     }
 }
 
-impl ClusterTraffic {
+impl ClusterTrafficCollector {
     /// Queries all agents and sums their traffic. `snapshot` is the local host's catalog. Hosts
     /// that cannot be queried are listed as missing.
-    pub async fn summary(&self, snapshot: &Snapshot, query: TrafficQuery) -> TrafficSummary {
+    pub async fn collect_summary(
+        &self,
+        snapshot: &Snapshot,
+        query: TrafficQuery,
+    ) -> TrafficSummary {
         let host = snapshot.hostname.to_string();
         let departed = snapshot.departed.clone();
-        let (hour, peers) =
-            tokio::join!(self.own.last_hour(), self.query_all_agents(&host, &query));
+        let (hour, peers) = tokio::join!(
+            self.own.refresh_and_get_history(),
+            self.query_all_agents(&host, &query)
+        );
         let (query, peers) = self
             .query_missing_instance_stats(&host, &hour, query, peers)
             .await;
-        let guests = self.own.guests();
+        let guests = self.own.connected_guest_names();
         run_blocking_work(move || {
             let mut own = hour.report(&query);
             own.guests = guests;
-            let refresh = refresh_interval(peers.len(), transferred_bytes(&own, &peers));
+            let refresh = refresh_interval(peers.len(), summary_network_bytes(&own, &peers));
             let mut responses = Vec::with_capacity(peers.len() + 1);
             for (member, response) in peers {
                 responses.push((member.name, decode_response(response)));
@@ -89,7 +95,7 @@ impl ClusterTraffic {
                 if responses.iter().any(|(name, _)| *name == host.name) {
                     continue;
                 }
-                if let Some(reason) = absence_reason(host, window_start) {
+                if let Some(reason) = missing_calls_reason(host, window_start) {
                     responses.push((host.name.clone(), Err(reason.to_owned())));
                 }
             }
@@ -106,14 +112,14 @@ impl ClusterTraffic {
             .map(Handle::members)
             .unwrap_or_default();
         members.retain(|member| {
-            member.name != from && member_meta::kind(&member.meta) != Kind::Foreign
+            member.name != from && member_meta::software_kind(&member.meta) != Kind::Foreign
         });
-        self.ask_members(from, query, members).await
+        self.query_members(from, query, members).await
     }
 
     /// Sends the query to `members`, and returns each one's response or error. Returns an empty
     /// list if there is no gossip handle.
-    pub(crate) async fn ask_members(
+    pub(crate) async fn query_members(
         &self,
         from: &str,
         query: &TrafficQuery,
@@ -132,29 +138,31 @@ impl ClusterTraffic {
 
 /// Returns the reason to show for the missing calls of a former member. Returns `None` if that host
 /// cannot have made any calls since `window_start`.
-fn absence_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
+fn missing_calls_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,
         // Always report a dead host as missing. Its proxy may still serve clients, if only its
         // agent is down or the host is behind a partition.
-        Departure::Dead => Some("it is dead"),
-        Departure::Left => {
+        DepartureKind::Dead => Some("it is dead"),
+        DepartureKind::Left => {
             let last_contact = host.last_heard.unwrap_or(host.since);
             (last_contact >= window_start).then_some("it has left the cluster")
         }
     }
 }
 
-fn decode_response(response: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> {
+fn decode_response(
+    response: Result<Box<RawValue>, PeerRequestError>,
+) -> Result<HostTrafficReport, String> {
     let response = response.map_err(|error| match error.kind {
-        JoinErrorKind::Unsupported => "its agent does not count traffic".to_owned(),
+        PeerRequestErrorKind::Unsupported => "its agent does not count traffic".to_owned(),
         _ => error.reason,
     })?;
     sys::json::decode(response.get()).map_err(|_| "malformed response".to_owned())
 }
 
 /// Returns how many bytes are sent over the network to produce and deliver one summary.
-fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
+fn summary_network_bytes(own: &HostTrafficReport, peers: &PeerResponses) -> usize {
     let responses = peers
         .iter()
         .filter_map(|(_, response)| response.as_ref().ok());
@@ -188,16 +196,16 @@ mod tests {
     fn dead_hosts_are_missing_and_so_are_those_that_left_in_the_window() {
         let time = |seconds| Timestamp::EPOCH.plus(Duration::from_secs(seconds));
         for (departure, kind, at, expected) in [
-            (Departure::Dead, Kind::Ours, 10, Some("it is dead")),
-            (Departure::Dead, Kind::Go, 10, Some("it is dead")),
-            (Departure::Dead, Kind::Foreign, 110, None),
+            (DepartureKind::Dead, Kind::Ours, 10, Some("it is dead")),
+            (DepartureKind::Dead, Kind::Go, 10, Some("it is dead")),
+            (DepartureKind::Dead, Kind::Foreign, 110, None),
             (
-                Departure::Left,
+                DepartureKind::Left,
                 Kind::Ours,
                 110,
                 Some("it has left the cluster"),
             ),
-            (Departure::Left, Kind::Ours, 10, None),
+            (DepartureKind::Left, Kind::Ours, 10, None),
         ] {
             let host = DepartedHost {
                 name: "b".to_owned(),
@@ -208,16 +216,16 @@ mod tests {
                 last_heard: Some(time(at)),
                 instances: Vec::new(),
             };
-            assert_eq!(absence_reason(&host, time(100)), expected, "{host:?}");
+            assert_eq!(missing_calls_reason(&host, time(100)), expected, "{host:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn question_with_any_window_and_unknown_keys_is_answered() {
-        let traffic = HostTraffic::default();
+        let traffic = HostTrafficHandle::default();
         let query = r#"{"traffic":{"window_seconds":18446744073709551615,"later":1}}"#;
         let query = serde_json::from_str(query).unwrap();
-        let response = traffic.respond(query).await.unwrap();
+        let response = traffic.answer_peer_query(query).await.unwrap();
         assert_eq!(
             response.get(),
             r#"{"seconds":0.0,"trouble":null,"services":[]}"#
@@ -226,8 +234,10 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
-        assert_messages_round_trip::<PeerTrafficQuery>(gossip_messages("traffic-question"));
-        assert_messages_round_trip::<HostReport>(gossip_messages("traffic-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
+        assert_messages_round_trip::<PeerTrafficQuery>(recorded_gossip_messages(
+            "traffic-question",
+        ));
+        assert_messages_round_trip::<HostTrafficReport>(recorded_gossip_messages("traffic-answer"));
     }
 }

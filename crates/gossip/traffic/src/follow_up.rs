@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use memberlist::Member;
 
 use crate::{
-    ClusterTraffic, TrafficQuery, collect::PeerResponses, hour::TrafficHistory, report::HostReport,
-    table::ServiceRow,
+    ClusterTrafficCollector, TrafficQuery, collect::PeerResponses, hour::TrafficHistory,
+    report::HostTrafficReport, table::ServiceRow,
 };
 
-impl ClusterTraffic {
+impl ClusterTrafficCollector {
     /// Repeats the query to the peers whose responses lack the instances of a service with errors.
     /// Returns the new query, and all responses.
     pub(crate) async fn query_missing_instance_stats(
@@ -32,7 +32,7 @@ impl ClusterTraffic {
             (query, members, peers)
         });
         let (query, members, mut peers) = planning.await;
-        for (member, response) in self.ask_members(from, &query, members).await {
+        for (member, response) in self.query_members(from, &query, members).await {
             let first = peers.iter_mut().find(|(peer, _)| peer.name == member.name);
             if let (Some(first), Ok(response)) = (first, response) {
                 first.1 = Ok(response);
@@ -49,7 +49,7 @@ fn plan_follow_up(
     peers: &PeerResponses,
 ) -> (TrafficQuery, Vec<Member>) {
     let reports = Vec::from_iter(peers.iter().filter_map(|(member, response)| {
-        let report: HostReport = sys::json::decode(response.as_ref().ok()?.get()).ok()?;
+        let report: HostTrafficReport = sys::json::decode(response.as_ref().ok()?.get()).ok()?;
         Some((member, report.services))
     }));
     let own = history.report(&query).services;
@@ -58,11 +58,11 @@ fn plan_follow_up(
     query.instances_of = BTreeSet::from_iter(with_errors.map(|row| row.name.clone()));
     let incomplete = reports
         .iter()
-        .filter(|(_, rows)| rows.iter().any(|row| lacks_instances(row, &query)));
+        .filter(|(_, rows)| rows.iter().any(|row| needs_instance_follow_up(row, &query)));
     let members = incomplete.map(|(member, _)| (*member).clone()).collect();
     (query, members)
 }
 
-fn lacks_instances(row: &ServiceRow, query: &TrafficQuery) -> bool {
+fn needs_instance_follow_up(row: &ServiceRow, query: &TrafficQuery) -> bool {
     !row.callers.is_empty() && !row.has_errors() && query.instances_of.contains(&row.name)
 }

@@ -22,7 +22,7 @@ use crate::{
 /// changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct GuestCalls {
+pub struct GuestServiceCalls {
     /// Name of the service.
     pub service: String,
     /// Whether the calls are requests or connections.
@@ -34,15 +34,15 @@ pub struct GuestCalls {
 }
 
 /// Builds a guest's report from one sample of its proxy.
-pub(crate) fn report_from_sample(sample: &DataPlaneSample) -> Vec<GuestCalls> {
+pub(crate) fn guest_calls_from_sample(sample: &DataPlaneSample) -> Vec<GuestServiceCalls> {
     let mut both = sample.calls.clone();
-    both.add(sample.open.rows());
+    both.merge_rows(sample.open.rows());
     let count = |sum: u64| u32::try_from(sum).unwrap_or(u32::MAX);
-    let rows = both.rows().iter().map(|row| GuestCalls {
+    let rows = both.rows().iter().map(|row| GuestServiceCalls {
         service: row.name.clone(),
         unit: row.unit,
-        total: count(row.sum(|caller| caller.total)),
-        open: count(row.sum(|caller| caller.open)),
+        total: count(row.sum_over_callers(|caller| caller.total)),
+        open: count(row.sum_over_callers(|caller| caller.open)),
     });
     rows.filter(|calls| calls.total > 0 || calls.open > 0)
         .collect()
@@ -53,23 +53,26 @@ pub(crate) fn report_from_sample(sample: &DataPlaneSample) -> Vec<GuestCalls> {
 pub(crate) struct GuestReports {
     /// Reported calls that have not been added to a sample yet.
     calls: TrafficTable,
-    /// Name and open connections of each connected guest, by the number of its [`GuestTraffic`].
+    /// Name and open connections of each connected guest, by the number of its
+    /// [`GuestTrafficRecorder`].
     connected: BTreeMap<u64, (String, TrafficTable)>,
     next_number: u64,
 }
 
 impl GuestReports {
     /// Moves the reported calls into a sample.
-    pub(crate) fn add_to(&mut self, sample: &mut DataPlaneSample) {
-        sample.calls.add(std::mem::take(&mut self.calls).rows());
+    pub(crate) fn drain_into_sample(&mut self, sample: &mut DataPlaneSample) {
+        sample
+            .calls
+            .merge_rows(std::mem::take(&mut self.calls).rows());
         for (_, open) in self.connected.values() {
-            sample.open.add(open.rows());
+            sample.open.merge_rows(open.rows());
         }
     }
 
     /// Returns the distinct names of the connected guests. Several machines may share a name,
     /// because they may use the same invitation.
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub(crate) fn connected_guest_names(&self) -> Vec<String> {
         let names = BTreeSet::from_iter(self.connected.values().map(|(name, _)| name.as_str()));
         names.into_iter().map(str::to_owned).collect()
     }
@@ -78,13 +81,13 @@ impl GuestReports {
 /// Records the traffic reports of one connected guest. When this is dropped, the guest's
 /// connections no longer count as open.
 #[derive(Debug)]
-pub struct GuestTraffic {
+pub struct GuestTrafficRecorder {
     reports: Arc<Mutex<GuestReports>>,
     number: u64,
     name: String,
 }
 
-impl GuestTraffic {
+impl GuestTrafficRecorder {
     pub(crate) fn new(reports: Arc<Mutex<GuestReports>>, name: String) -> Self {
         let mut all = lock(&reports);
         let number = all.next_number;
@@ -100,7 +103,7 @@ impl GuestTraffic {
     }
 
     /// Records the calls and open connections that the guest has reported.
-    pub fn add(&self, report: &[GuestCalls]) {
+    pub fn record_report(&self, report: &[GuestServiceCalls]) {
         let caller = |total: u32, open: u32| CallerRow {
             kind: CallerKind::Host,
             name: self.name.clone(),
@@ -113,19 +116,19 @@ impl GuestTraffic {
         for calls in report {
             if calls.total > 0 {
                 let row = all.calls.row_or_insert(&calls.service, calls.unit);
-                row.add(&caller(calls.total, 0));
+                row.merge_caller_row(&caller(calls.total, 0));
                 row.unobserved += u64::from(calls.total);
             }
             if calls.open > 0 {
                 open.row_or_insert(&calls.service, calls.unit)
-                    .add(&caller(0, calls.open));
+                    .merge_caller_row(&caller(0, calls.open));
             }
         }
         all.connected.insert(self.number, (self.name.clone(), open));
     }
 }
 
-impl Drop for GuestTraffic {
+impl Drop for GuestTrafficRecorder {
     fn drop(&mut self) {
         lock(&self.reports).connected.remove(&self.number);
     }
@@ -140,26 +143,26 @@ mod tests {
         let reports = Arc::<Mutex<GuestReports>>::default();
         let read = || {
             let mut sample = DataPlaneSample::default();
-            lock(&reports).add_to(&mut sample);
+            lock(&reports).drain_into_sample(&mut sample);
             sample
         };
-        let calls = |total, open| GuestCalls {
+        let calls = |total, open| GuestServiceCalls {
             service: "db".to_owned(),
             unit: CallUnit::Connections,
             total,
             open,
         };
-        let guest = GuestTraffic::new(reports.clone(), "guest-a".to_owned());
-        assert_eq!(lock(&reports).names(), ["guest-a"]);
-        guest.add(&[calls(3, 1)]);
-        guest.add(&[calls(4, 2)]);
+        let guest = GuestTrafficRecorder::new(reports.clone(), "guest-a".to_owned());
+        assert_eq!(lock(&reports).connected_guest_names(), ["guest-a"]);
+        guest.record_report(&[calls(3, 1)]);
+        guest.record_report(&[calls(4, 2)]);
         let first = read();
-        assert_eq!(report_from_sample(&first), [calls(7, 2)]);
+        assert_eq!(guest_calls_from_sample(&first), [calls(7, 2)]);
         let row = &first.calls.rows()[0];
         assert_eq!((&*row.callers[0].name, row.unobserved), ("guest-a", 7));
-        assert_eq!(report_from_sample(&read()), [calls(0, 2)]);
+        assert_eq!(guest_calls_from_sample(&read()), [calls(0, 2)]);
         drop(guest);
-        assert_eq!(report_from_sample(&read()), []);
-        assert_eq!(lock(&reports).names(), [""; 0]);
+        assert_eq!(guest_calls_from_sample(&read()), []);
+        assert_eq!(lock(&reports).connected_guest_names(), [""; 0]);
     }
 }

@@ -6,7 +6,10 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    report::{HostReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, TrafficQuery, round_significant},
+    report::{
+        HostTrafficReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, TrafficQuery,
+        round_to_significant_digits,
+    },
     table::{ServiceRow, TrafficTable},
 };
 
@@ -64,14 +67,14 @@ impl TimeSlice {
         Self {
             length,
             bytes: calls.heap_bytes(),
-            instance_bytes: Some(calls.instance_bytes()),
+            instance_bytes: Some(calls.instance_rows_heap_bytes()),
             calls,
         }
     }
 
-    fn drop_instances(&mut self) {
+    fn drop_instance_stats(&mut self) {
         if self.instance_bytes.take().is_some() {
-            Arc::make_mut(&mut self.calls).retain_instances(|_| false);
+            Arc::make_mut(&mut self.calls).retain_instance_rows_for(|_| false);
             self.bytes = self.calls.heap_bytes();
         }
     }
@@ -87,7 +90,7 @@ impl TrafficHistory {
         }
     }
 
-    pub(crate) fn record(&mut self, at: Instant, sample: DataPlaneSample) {
+    pub(crate) fn add_sample(&mut self, at: Instant, sample: DataPlaneSample) {
         let length = at - std::mem::replace(&mut self.end, at);
         (self.open, self.last_error) = (sample.open.into(), sample.error);
         let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
@@ -100,10 +103,10 @@ impl TrafficHistory {
             };
             if SLICE_LENGTHS_BY_AGE.iter().any(is_due) {
                 let mut calls = Arc::unwrap_or_clone(older.calls);
-                calls.add(newer.calls.rows());
+                calls.merge_rows(newer.calls.rows());
                 *newer = TimeSlice::new(older.length + newer.length, &calls);
                 if older.instance_bytes.is_none() {
-                    newer.drop_instances();
+                    newer.drop_instance_stats();
                 }
             } else {
                 age += newer.length;
@@ -115,7 +118,7 @@ impl TrafficHistory {
         for slice in self.slices.iter_mut().rev() {
             instance_bytes += slice.instance_bytes.unwrap_or(0);
             if instance_bytes > INSTANCE_STATS_BYTES_MAX {
-                slice.drop_instances();
+                slice.drop_instance_stats();
             }
         }
         let mut bytes = 0;
@@ -129,17 +132,17 @@ impl TrafficHistory {
 
     /// Builds this host's report for a query. It sums the time slices that lie mostly within the
     /// query's window, and always includes the newest slice.
-    pub(crate) fn report(&self, query: &TrafficQuery) -> HostReport {
+    pub(crate) fn report(&self, query: &TrafficQuery) -> HostTrafficReport {
         let window = Duration::from_secs(query.window_seconds);
         let service = query.service.as_ref();
         let is_wanted = |row: &&ServiceRow| service.is_none_or(|name| *name == row.name);
         let (mut table, mut observed) = (TrafficTable::default(), Duration::ZERO);
         let mut without_instances = Duration::ZERO;
-        table.add(self.open.rows().iter().filter(is_wanted));
+        table.merge_rows(self.open.rows().iter().filter(is_wanted));
         for (age, slice) in self.newest_first() {
             let rows = || slice.calls.rows().iter().filter(is_wanted);
             if age.is_zero() || age + slice.length / 2 < window {
-                table.add(rows());
+                table.merge_rows(rows());
                 observed += slice.length;
                 if slice.instance_bytes.is_none() {
                     without_instances += slice.length;
@@ -149,19 +152,20 @@ impl TrafficHistory {
                 for row in rows() {
                     let curve = &mut table.row_or_insert(&row.name, row.unit).curve;
                     curve.resize(RATE_CURVE_POINTS, 0.0);
-                    curve[step] += row.sum(|caller| caller.total) as f32 * weight;
+                    curve[step] += row.sum_over_callers(|caller| caller.total) as f32 * weight;
                 }
             }
         }
         if service.is_none() {
-            table
-                .retain_instances(|row| row.has_errors() || query.instances_of.contains(&row.name));
+            table.retain_instance_rows_for(|row| {
+                row.has_errors() || query.instances_of.contains(&row.name)
+            });
         }
         let mut services = table.into_rows();
         for rate in services.iter_mut().flat_map(|row| &mut row.curve) {
-            *rate = round_significant(f64::from(*rate), 3) as f32;
+            *rate = round_to_significant_digits(f64::from(*rate), 3) as f32;
         }
-        HostReport {
+        HostTrafficReport {
             seconds: observed.as_secs_f64(),
             instance_seconds: (!without_instances.is_zero())
                 .then(|| (observed - without_instances).as_secs_f64()),
@@ -215,16 +219,16 @@ mod tests {
             sample
                 .calls
                 .row_or_insert(service, CallUnit::Requests)
-                .add(&CallerRow {
+                .merge_caller_row(&CallerRow {
                     name: caller.to_owned(),
                     total,
                     ..CallerRow::default()
                 });
         }
-        hour.record(hour.end + Duration::from_secs_f64(seconds), sample);
+        hour.add_sample(hour.end + Duration::from_secs_f64(seconds), sample);
     }
 
-    fn report(hour: &TrafficHistory, window_seconds: u64) -> HostReport {
+    fn report(hour: &TrafficHistory, window_seconds: u64) -> HostTrafficReport {
         hour.report(&TrafficQuery::new(window_seconds, None))
     }
 
@@ -274,7 +278,7 @@ mod tests {
                 total: 1,
                 ..InstanceRow::default()
             }));
-            hour.record(hour.end + Duration::from_secs(10), sample);
+            hour.add_sample(hour.end + Duration::from_secs(10), sample);
         }
         assert_eq!(report(&hour, 600).services[0].instances, []);
         let report = hour.report(&TrafficQuery::new(600, Some("web".to_owned())));

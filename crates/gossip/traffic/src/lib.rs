@@ -31,12 +31,13 @@ mod table;
 mod totals;
 
 pub use self::{
-    collect::ClusterTraffic,
-    guests::{GuestCalls, GuestTraffic},
-    recorder::{HostTraffic, Recorder},
+    collect::ClusterTrafficCollector,
+    guests::{GuestServiceCalls, GuestTrafficRecorder},
+    recorder::{HostTrafficHandle, TrafficRecorder},
     report::{SUMMARY_WINDOWS, TrafficQuery},
     summary::{
-        CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary, VersionTraffic,
+        CallerTraffic, HostTrafficCoverage, InstanceTraffic, ServiceTraffic, TrafficSummary,
+        VersionTraffic,
     },
     table::CallerKind,
     totals::ServiceTotals,

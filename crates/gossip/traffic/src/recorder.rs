@@ -14,9 +14,9 @@ use proxy::{
         CallSource, CallUnit, CounterReadContext, Histogram, InstanceCallCounts, SourceCallCounts,
         UndetectableErrors,
     },
-    plane::Reports,
+    plane::PlaneReports,
 };
-use routes::{Routes, View};
+use routes::{Routes, RoutingView};
 use sys::lock;
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -24,33 +24,33 @@ use tokio::{
 };
 
 use crate::{
-    guests::{self, GuestCalls, GuestTraffic},
+    guests::{self, GuestServiceCalls, GuestTrafficRecorder},
     hour::{DataPlaneSample, TrafficHistory},
     table::{CallerKind, CallerRow, InstanceRow},
     totals::{ServiceTotals, TotalsByService},
 };
 
-/// Minimum interval between two periodic samples. Between this and [`SAMPLE_INTERVAL_MAX`], the
-/// interval is chosen so that sampling takes 1 % of the time.
-const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
-const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
-const INTERVAL_PER_SAMPLING_TIME: u32 = 100;
+/// Minimum interval between two periodic samples. Between this and
+/// [`PERIODIC_SAMPLE_INTERVAL_MAX`], the interval is chosen so that sampling takes 1 % of the time.
+const PERIODIC_SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const PERIODIC_SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const PERIODIC_SAMPLING_COST_DIVISOR: u32 = 100;
 /// Minimum time between two samples that queries trigger. If sampling is slow,
-/// `ON_DEMAND_INTERVAL_PER_SAMPLING_TIME` extends the interval, so that sampling takes at most a fifth of the
-/// time.
+/// `ON_DEMAND_SAMPLING_COST_DIVISOR` extends the interval, so that sampling takes at most a fifth
+/// of the time.
 const ON_DEMAND_SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const ON_DEMAND_INTERVAL_PER_SAMPLING_TIME: u32 = 5;
+const ON_DEMAND_SAMPLING_COST_DIVISOR: u32 = 5;
 /// How long to wait for discovery to report a new container that has already made a call.
 const CALLER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a new sample.
-const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long [`HostTraffic::probe_data_planes`] waits for a new sample. It is longer than the data
-/// planes' own timeouts, so that a hung data plane is reported in time.
+const QUERY_SAMPLE_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// How long [`HostTrafficHandle::sample_data_planes_now`] waits for a new sample. It is longer than
+/// the data planes' own timeouts, so that a hung data plane is reported in time.
 const DATA_PLANE_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handle to this host's recorded traffic. Clones share the data.
 #[derive(Debug, Clone)]
-pub struct HostTraffic {
+pub struct HostTrafficHandle {
     hour_tx: watch::Sender<TrafficHistory>,
     totals: Arc<Mutex<TotalsByService>>,
     guests: Arc<Mutex<guests::GuestReports>>,
@@ -60,19 +60,19 @@ pub struct HostTraffic {
 
 /// The task that samples the data planes' traffic.
 #[derive(Debug)]
-pub struct Recorder {
+pub struct TrafficRecorder {
     /// The published view, which contains the catalog and the routes.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Discovery's view of this host's containers, used to identify callers.
     pub sources_rx: watch::Receiver<DiscoveryStatus>,
     /// Handle for reading the call counters of this host's data planes.
-    pub planes: Reports,
+    pub planes: PlaneReports,
     /// Only set on a guest: the channel through which each sample's call counts are sent to the
     /// member that the guest is connected to. Reports are dropped if the channel is full.
-    pub member_tx: Option<mpsc::Sender<Vec<GuestCalls>>>,
+    pub member_tx: Option<mpsc::Sender<Vec<GuestServiceCalls>>>,
 }
 
-impl Default for HostTraffic {
+impl Default for HostTrafficHandle {
     fn default() -> Self {
         Self {
             hour_tx: watch::Sender::new(TrafficHistory::new(Instant::now())),
@@ -83,9 +83,9 @@ impl Default for HostTraffic {
     }
 }
 
-impl HostTraffic {
+impl HostTrafficHandle {
     /// Returns each service's counts up to the last sample, and requests a new sample.
-    pub fn totals(&self, routes: &Routes) -> BTreeMap<String, ServiceTotals> {
+    pub fn call_totals_by_service(&self, routes: &Routes) -> BTreeMap<String, ServiceTotals> {
         self.request_sample();
         let mut totals = lock(&self.totals).clone();
         totals.add_idle_services(routes);
@@ -98,13 +98,13 @@ impl HostTraffic {
     }
 
     /// Returns a handle that records the traffic reports of the named guest.
-    pub fn for_guest(&self, name: String) -> GuestTraffic {
-        GuestTraffic::new(self.guests.clone(), name)
+    pub fn recorder_for_guest(&self, name: String) -> GuestTrafficRecorder {
+        GuestTrafficRecorder::new(self.guests.clone(), name)
     }
 
     /// Returns the names of the guests that are connected to this host.
-    pub(crate) fn guests(&self) -> Vec<String> {
-        lock(&self.guests).names()
+    pub(crate) fn connected_guest_names(&self) -> Vec<String> {
+        lock(&self.guests).connected_guest_names()
     }
 
     /// Whether all data planes responded when last sampled.
@@ -114,13 +114,13 @@ impl HostTraffic {
 
     /// Takes a new sample and returns the last hour's traffic. If the data planes respond too
     /// slowly, the history ends with the previous sample.
-    pub(crate) async fn last_hour(&self) -> TrafficHistory {
-        self.wait_for_sample(SAMPLE_TIMEOUT).await;
+    pub(crate) async fn refresh_and_get_history(&self) -> TrafficHistory {
+        self.wait_for_sample(QUERY_SAMPLE_WAIT_MAX).await;
         self.hour_tx.borrow().clone()
     }
 
     /// Samples the data planes now, so that a hung one is noticed.
-    pub async fn probe_data_planes(&self) {
+    pub async fn sample_data_planes_now(&self) {
         self.wait_for_sample(DATA_PLANE_PROBE_TIMEOUT).await;
     }
 
@@ -135,40 +135,44 @@ impl HostTraffic {
     }
 }
 
-impl Recorder {
+impl TrafficRecorder {
     /// Samples and records the traffic. Never returns.
-    pub async fn run(mut self, traffic: HostTraffic) {
+    pub async fn run(mut self, traffic: HostTrafficHandle) {
         let mut unnamed = BTreeSet::new();
         loop {
             let began = Instant::now();
             let view = self.views_rx.borrow().clone();
-            let has_host_network = self.sources_rx.borrow().containers.has_host_network();
+            let has_host_network = self
+                .sources_rx
+                .borrow()
+                .containers
+                .has_host_network_container();
             let reading = CounterReadContext {
                 routes: &view.routes,
                 has_host_network,
             };
-            let (counts, error) = self.planes.take_calls(reading).await;
+            let (counts, error) = self.planes.take_call_counts(reading).await;
             let took = began.elapsed();
             let calls = counts.calls;
             // The view may have changed while sampling.
             let newest = self.views_rx.borrow().clone();
-            lock(&traffic.totals).record(&calls, &newest.routes);
-            let containers = self.wait_for_caller_names(&calls, &unnamed).await;
-            unnamed = unnamed_sources(&calls, &containers);
+            lock(&traffic.totals).add_sample(&calls, &newest.routes);
+            let containers = self.wait_for_new_caller_containers(&calls, &unnamed).await;
+            unnamed = unidentified_callers(&calls, &containers);
             let mut sample = DataPlaneSample {
                 error,
                 ..build_sample(&calls, &containers, &view.catalog.hostname)
             };
             for calls in counts.instances {
-                add_instance(&mut sample, calls, &newest.catalog);
+                add_instance_calls_to_sample(&mut sample, calls, &newest.catalog);
             }
-            lock(&traffic.guests).add_to(&mut sample);
+            lock(&traffic.guests).drain_into_sample(&mut sample);
             if let Some(member_tx) = &self.member_tx {
-                let _ = member_tx.try_send(guests::report_from_sample(&sample));
+                let _ = member_tx.try_send(guests::guest_calls_from_sample(&sample));
             }
             traffic
                 .hour_tx
-                .send_modify(|hour| hour.record(began, sample));
+                .send_modify(|hour| hour.add_sample(began, sample));
             // Drop these before the wait, which may last a minute, so that outdated views do not
             // stay in memory.
             drop((calls, view, newest));
@@ -180,14 +184,14 @@ impl Recorder {
     /// Waits briefly for discovery to report the containers of new callers, and returns the
     /// container index. Does not wait for the callers in `unnamed`: they already had no name in the
     /// last sample, so they are not new containers.
-    async fn wait_for_caller_names(
+    async fn wait_for_new_caller_containers(
         &mut self,
         calls: &[SourceCallCounts],
         unnamed: &BTreeSet<CallerKey>,
     ) -> Arc<CallerIndex> {
-        let named = self
-            .sources_rx
-            .wait_for(|sources| unnamed_sources(calls, &sources.containers).is_subset(unnamed));
+        let named = self.sources_rx.wait_for(|sources| {
+            unidentified_callers(calls, &sources.containers).is_subset(unnamed)
+        });
         // On a timeout, calls from callers that still have no name are attributed to this host.
         let _ = timeout(CALLER_DISCOVERY_TIMEOUT, named).await;
         self.sources_rx.borrow().containers.clone()
@@ -197,27 +201,25 @@ impl Recorder {
     /// previous sample.
     async fn wait_until_next_sample(
         &mut self,
-        traffic: &HostTraffic,
+        traffic: &HostTrafficHandle,
         began: Instant,
         took: Duration,
         has_host_network: bool,
     ) {
-        let interval =
-            (took * INTERVAL_PER_SAMPLING_TIME).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
+        let interval = (took * PERIODIC_SAMPLING_COST_DIVISOR)
+            .clamp(PERIODIC_SAMPLE_INTERVAL_MIN, PERIODIC_SAMPLE_INTERVAL_MAX);
         let sample_requested = async {
             // A query that arrives during this sleep is not lost: `Notify` keeps one permit.
             sleep_until(
-                began
-                    + ON_DEMAND_SAMPLE_INTERVAL_MIN
-                        .max(took * ON_DEMAND_INTERVAL_PER_SAMPLING_TIME),
+                began + ON_DEMAND_SAMPLE_INTERVAL_MIN.max(took * ON_DEMAND_SAMPLING_COST_DIVISOR),
             )
             .await;
             traffic.wanted.notified().await;
         };
         let host_network_changed = async {
-            let changed = self
-                .sources_rx
-                .wait_for(|sources| sources.containers.has_host_network() != has_host_network);
+            let changed = self.sources_rx.wait_for(|sources| {
+                sources.containers.has_host_network_container() != has_host_network
+            });
             changed.await.is_ok()
         };
         tokio::select! {
@@ -239,7 +241,10 @@ fn caller_name(source: CallSource, containers: &CallerIndex) -> Option<&str> {
     }
 }
 
-fn unnamed_sources(calls: &[SourceCallCounts], containers: &CallerIndex) -> BTreeSet<CallerKey> {
+fn unidentified_callers(
+    calls: &[SourceCallCounts],
+    containers: &CallerIndex,
+) -> BTreeSet<CallerKey> {
     let sources = calls.iter().map(|calls| calls.source);
     let unnamed = sources.filter(|source| caller_name(*source, containers).is_none());
     let origins = unnamed.filter_map(|source| match source {
@@ -274,7 +279,7 @@ fn build_sample(
         };
         if calls.open > 0 {
             let row = sample.open.row_or_insert(&calls.service, calls.unit);
-            row.add(&CallerRow {
+            row.merge_caller_row(&CallerRow {
                 open: calls.open,
                 ..empty_caller_row(kind, name)
             });
@@ -286,7 +291,7 @@ fn build_sample(
         }
         if calls.total > 0 || calls.errors > 0 {
             let row = sample.calls.row_or_insert(&calls.service, calls.unit);
-            row.add(&CallerRow {
+            row.merge_caller_row(&CallerRow {
                 total: calls.total,
                 errors: calls.errors,
                 ..empty_caller_row(kind, name)
@@ -309,7 +314,11 @@ fn build_sample(
     sample
 }
 
-fn add_instance(sample: &mut DataPlaneSample, calls: InstanceCallCounts, catalog: &Snapshot) {
+fn add_instance_calls_to_sample(
+    sample: &mut DataPlaneSample,
+    calls: InstanceCallCounts,
+    catalog: &Snapshot,
+) {
     let name = calls.name;
     let unit = CallUnit::default();
     // The record of a removed instance is kept for hours, so its version is still known.
@@ -327,7 +336,7 @@ fn add_instance(sample: &mut DataPlaneSample, calls: InstanceCallCounts, catalog
         sample
             .open
             .row_or_insert(&name.service, unit)
-            .add_instance(&row);
+            .merge_instance_row(&row);
     }
     if calls.total > 0 || calls.errors > 0 || calls.latency != Histogram::default() {
         row.waiting = 0;
@@ -338,7 +347,7 @@ fn add_instance(sample: &mut DataPlaneSample, calls: InstanceCallCounts, catalog
         sample
             .calls
             .row_or_insert(&name.service, unit)
-            .add_instance(&row);
+            .merge_instance_row(&row);
     }
 }
 
@@ -347,7 +356,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
     use futures_util::future::BoxFuture;
-    use proxy::{calls::CallSample, plane::Counters};
+    use proxy::{calls::CallCountsSample, plane::PlaneCounters};
     use tokio::time::sleep;
 
     use super::*;
@@ -360,11 +369,11 @@ mod tests {
         readings: Arc<AtomicU64>,
     }
 
-    impl Counters for Plane {
-        fn take_calls<'a>(
+    impl PlaneCounters for Plane {
+        fn take_call_counts<'a>(
             &'a self,
             _: CounterReadContext<'a>,
-        ) -> BoxFuture<'a, Result<CallSample, String>> {
+        ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
             Box::pin(async {
                 sleep(self.takes).await;
                 self.readings.fetch_add(1, Relaxed);
@@ -376,21 +385,21 @@ mod tests {
                     open: 1,
                     ..SourceCallCounts::default()
                 }];
-                Ok(CallSample {
+                Ok(CallCountsSample {
                     calls,
-                    ..CallSample::default()
+                    ..CallCountsSample::default()
                 })
             })
         }
     }
 
-    fn start(takes: Duration) -> (HostTraffic, Arc<AtomicU64>) {
-        let (traffic, readings) = (HostTraffic::default(), Arc::<AtomicU64>::default());
+    fn start(takes: Duration) -> (HostTrafficHandle, Arc<AtomicU64>) {
+        let (traffic, readings) = (HostTrafficHandle::default(), Arc::<AtomicU64>::default());
         let sources_tx = watch::Sender::new(DiscoveryStatus::default());
-        let recorder = Recorder {
-            views_rx: watch::channel(Arc::new(View::empty("here", "lab"))).1,
+        let recorder = TrafficRecorder {
+            views_rx: watch::channel(Arc::new(RoutingView::empty("here", "lab"))).1,
             sources_rx: sources_tx.subscribe(),
-            planes: Reports::default(),
+            planes: PlaneReports::default(),
             member_tx: None,
         };
         let plane = Plane {
@@ -410,7 +419,7 @@ mod tests {
         assert_eq!(readings.load(Relaxed), 10);
         let requested = Instant::now();
         let report = traffic
-            .last_hour()
+            .refresh_and_get_history()
             .await
             .report(&TrafficQuery::new(3600, None));
         assert_eq!(
@@ -435,8 +444,8 @@ mod tests {
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(600) {
             let requested = Instant::now();
-            traffic.last_hour().await;
-            assert!(requested.elapsed() <= SAMPLE_TIMEOUT);
+            traffic.refresh_and_get_history().await;
+            assert!(requested.elapsed() <= QUERY_SAMPLE_WAIT_MAX);
         }
         assert_eq!(readings.load(Relaxed), 60);
     }

@@ -41,7 +41,7 @@ impl TrafficQuery {
 /// One host's response to a [`TrafficQuery`]: the calls that its clients have made.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct HostReport {
+pub(crate) struct HostTrafficReport {
     /// Length of the period that the report covers, in seconds.
     pub(crate) seconds: f64,
     /// The period that the per-instance stats cover, if it is shorter than `seconds`.
@@ -56,7 +56,7 @@ pub(crate) struct HostReport {
 }
 
 /// Rounds to a number of significant digits, which keeps the JSON short.
-pub(crate) fn round_significant(number: f64, digits: i32) -> f64 {
+pub(crate) fn round_to_significant_digits(number: f64, digits: i32) -> f64 {
     if !number.is_normal() {
         return 0.0;
     }

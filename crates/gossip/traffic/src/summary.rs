@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    report::{HostReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, round_significant},
+    report::{HostTrafficReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, round_to_significant_digits},
     table::{CallerKind, CallerRow, InstanceRow, ServiceRow, TrafficTable},
 };
 
@@ -34,7 +34,7 @@ pub struct TrafficSummary {
     /// Length of one step of each service's `curve`.
     pub curve_step_seconds: u64,
     /// All hosts, by name.
-    pub hosts: Vec<TrafficHost>,
+    pub hosts: Vec<HostTrafficCoverage>,
     /// Services with open connections, or with calls in the window or in the last ten minutes,
     /// sorted by name.
     pub services: Vec<ServiceTraffic>,
@@ -44,7 +44,8 @@ pub struct TrafficSummary {
 /// made.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct TrafficHost {
+#[schemars(rename = "TrafficHost")]
+pub struct HostTrafficCoverage {
     /// Name of the host.
     pub name: String,
     /// Time that the host's stats cover: about the window, or less if its agent has just started.
@@ -185,19 +186,19 @@ pub struct CallerTraffic {
 }
 
 /// Name of a host, with its report or the reason why there is none.
-pub(crate) type HostResponse = (String, Result<HostReport, String>);
+pub(crate) type HostReportResult = (String, Result<HostTrafficReport, String>);
 
 impl TrafficSummary {
     pub(crate) fn from_responses(
         at: Timestamp,
         window_seconds: u64,
         refresh: Duration,
-        responses: &[HostResponse],
+        responses: &[HostReportResult],
     ) -> Self {
         let (mut table, mut rates) = (TrafficTable::default(), HashMap::new());
         let mut instance_rates = HashMap::new();
         for report in responses.iter().flat_map(|(_, report)| report) {
-            table.add(&report.services);
+            table.merge_rows(&report.services);
             // Each host's report covers a period of different length, so compute the rates per host
             // and add them up, instead of dividing the summed totals.
             for row in &report.services {
@@ -207,7 +208,7 @@ impl TrafficSummary {
                 }
                 let seconds = report.instance_seconds.unwrap_or(report.seconds);
                 for instance in &row.instances {
-                    let rate = instance_rates.entry((&*row.name, instance.key()));
+                    let rate = instance_rates.entry((&*row.name, instance.sort_key()));
                     *rate.or_insert(0.0) += instance.total as f64 / seconds.max(1.0);
                 }
             }
@@ -216,11 +217,11 @@ impl TrafficSummary {
             let rate = |caller: &CallerRow| rates[&(&*row.name, caller.kind, &*caller.name)];
             let mut service = ServiceTraffic::from_row(row, rate);
             service.add_instances(&row.instances, |instance| {
-                instance_rates[&(&*row.name, instance.key())]
+                instance_rates[&(&*row.name, instance.sort_key())]
             });
             service
         };
-        let mut hosts = Vec::from_iter(responses.iter().map(TrafficHost::from_response));
+        let mut hosts = Vec::from_iter(responses.iter().map(HostTrafficCoverage::from_response));
         hosts.sort_by(|left, right| left.name.cmp(&right.name));
         Self {
             at,
@@ -233,9 +234,9 @@ impl TrafficSummary {
     }
 }
 
-impl TrafficHost {
-    fn from_response((name, response): &HostResponse) -> Self {
-        let empty = HostReport::default();
+impl HostTrafficCoverage {
+    fn from_response((name, response): &HostReportResult) -> Self {
+        let empty = HostTrafficReport::default();
         let report = response.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);
         // Report missing latencies only if some callers are unknown. The data planes that cannot
@@ -243,7 +244,8 @@ impl TrafficHost {
         // a missing latency just means that the response has not begun yet.
         let is_untimed = |row: &ServiceRow| {
             let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
-            let has_unknown = row.sum(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
+            let has_unknown =
+                row.sum_over_callers(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
             row.unit == CallUnit::Requests && has_unknown && row.latency.count() == 0
         };
         Self {
@@ -261,38 +263,39 @@ impl TrafficHost {
 impl ServiceTraffic {
     fn from_row(row: &ServiceRow, rate: impl Fn(&CallerRow) -> f64) -> Self {
         let (total, errors) = (
-            row.sum(|caller| caller.total),
-            row.sum(|caller| caller.errors),
+            row.sum_over_callers(|caller| caller.total),
+            row.sum_over_callers(|caller| caller.errors),
         );
         // Cap shares at 1, because a response may fall inside the time window while its request
         // does not.
-        let share = |part: u64| round_significant((part as f64 / total as f64).min(1.0), 4);
+        let share =
+            |part: u64| round_to_significant_digits((part as f64 / total as f64).min(1.0), 4);
         let error_share = error_share(errors, total, row.unobserved);
         let mut callers = Vec::from_iter(row.callers.iter().map(|caller| CallerTraffic {
             kind: caller.kind,
             name: caller.name.clone(),
             guest: caller.guest,
             total: caller.total,
-            per_second: round_significant(rate(caller), 4),
+            per_second: round_to_significant_digits(rate(caller), 4),
             errors: caller.errors,
             open: caller.open,
         }));
         callers.sort_by_key(|caller| std::cmp::Reverse((caller.total, caller.open)));
         let curve = row.curve.iter().chain(std::iter::repeat(&0.0));
-        let curve = curve.map(|rate| round_significant(f64::from(*rate), 3));
+        let curve = curve.map(|rate| round_to_significant_digits(f64::from(*rate), 3));
         Self {
             name: row.name.clone(),
             unit: row.unit,
             total,
-            per_second: round_significant(row.callers.iter().map(rate).sum(), 4),
+            per_second: round_to_significant_digits(row.callers.iter().map(rate).sum(), 4),
             errors,
             error_share,
             failing: is_failing(errors, error_share),
             unseen_errors: row.unseen.descriptions(),
             waiting: row.waiting,
-            open: row.sum(|caller| caller.open),
-            p50_ms: quantile_ms(&row.latency, 0.5),
-            p99_ms: quantile_ms(&row.latency, 0.99),
+            open: row.sum_over_callers(|caller| caller.open),
+            p50_ms: latency_quantile_ms(&row.latency, 0.5),
+            p99_ms: latency_quantile_ms(&row.latency, 0.99),
             timed_share: match total {
                 0 => 0.0,
                 _ => share(row.latency.count()),
@@ -307,7 +310,7 @@ impl ServiceTraffic {
         let mut versions = BTreeMap::<&str, (InstanceRow, f64)>::new();
         for row in rows {
             let (sum, sum_of_rates) = versions.entry(&row.version).or_default();
-            sum.add(row);
+            sum.merge_counts(row);
             *sum_of_rates += rate(row);
             self.instances
                 .push(InstanceTraffic::from_row(row, rate(row)));
@@ -336,11 +339,11 @@ impl InstanceTraffic {
             id: row.id.clone(),
             version: row.version.clone(),
             total: row.total,
-            per_second: round_significant(rate, 4),
+            per_second: round_to_significant_digits(rate, 4),
             errors: row.errors,
             error_share,
-            p50_ms: quantile_ms(&row.latency, 0.5),
-            p99_ms: quantile_ms(&row.latency, 0.99),
+            p50_ms: latency_quantile_ms(&row.latency, 0.5),
+            p99_ms: latency_quantile_ms(&row.latency, 0.99),
             failing: is_failing(row.errors, error_share),
             waiting: row.waiting,
         }
@@ -352,15 +355,15 @@ fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
     // Errors may outnumber calls, because a call that began before the time window may fail inside
     // it.
     let observed = total.saturating_sub(unobserved).max(errors);
-    (observed > 0).then(|| round_significant(errors as f64 / observed as f64, 4))
+    (observed > 0).then(|| round_to_significant_digits(errors as f64 / observed as f64, 4))
 }
 
 fn is_failing(errors: u64, share: Option<f64>) -> bool {
     errors >= FAILING_ERROR_COUNT_MIN && share.is_some_and(|share| share >= FAILING_ERROR_SHARE_MIN)
 }
 
-fn quantile_ms(latency: &Histogram, share: f64) -> Option<f64> {
-    Some(round_significant(
+fn latency_quantile_ms(latency: &Histogram, share: f64) -> Option<f64> {
+    Some(round_to_significant_digits(
         latency.quantile(share)?.as_secs_f64() * 1e3,
         3,
     ))

@@ -124,7 +124,7 @@ impl TrafficTable {
         row
     }
 
-    pub(crate) fn add<'a>(&mut self, rows: impl IntoIterator<Item = &'a ServiceRow>) {
+    pub(crate) fn merge_rows<'a>(&mut self, rows: impl IntoIterator<Item = &'a ServiceRow>) {
         for other in rows {
             let row = self.row_or_insert(&other.name, other.unit);
             row.latency.add(&other.latency);
@@ -134,8 +134,11 @@ impl TrafficTable {
             other
                 .instances
                 .iter()
-                .for_each(|instance| row.add_instance(instance));
-            other.callers.iter().for_each(|caller| row.add(caller));
+                .for_each(|instance| row.merge_instance_row(instance));
+            other
+                .callers
+                .iter()
+                .for_each(|caller| row.merge_caller_row(caller));
             row.curve
                 .resize(row.curve.len().max(other.curve.len()), 0.0);
             for (sum, rate) in row.curve.iter_mut().zip(&other.curve) {
@@ -145,14 +148,14 @@ impl TrafficTable {
     }
 
     /// Removes the per-instance rows of every service for which `is_wanted` returns `false`.
-    pub(crate) fn retain_instances(&mut self, is_wanted: impl Fn(&ServiceRow) -> bool) {
+    pub(crate) fn retain_instance_rows_for(&mut self, is_wanted: impl Fn(&ServiceRow) -> bool) {
         for row in self.0.iter_mut().filter(|row| !is_wanted(row)) {
             row.instances = Vec::new();
         }
     }
 
     /// Heap memory used by the instance rows, in bytes.
-    pub(crate) fn instance_bytes(&self) -> usize {
+    pub(crate) fn instance_rows_heap_bytes(&self) -> usize {
         let instances = self.0.iter().flat_map(|row| &row.instances);
         let bytes = instances.map(|row| {
             let texts = row.host.capacity() + row.id.capacity() + row.version.capacity();
@@ -178,12 +181,12 @@ impl TrafficTable {
         };
         self.0.capacity() * size_of::<ServiceRow>()
             + self.0.iter().map(row).sum::<usize>()
-            + self.instance_bytes()
+            + self.instance_rows_heap_bytes()
     }
 }
 
 impl ServiceRow {
-    pub(crate) fn add(&mut self, other: &CallerRow) {
+    pub(crate) fn merge_caller_row(&mut self, other: &CallerRow) {
         let position = self
             .callers
             .binary_search_by(|row| (row.kind, &row.name).cmp(&(other.kind, &other.name)));
@@ -198,17 +201,17 @@ impl ServiceRow {
         row.open = row.open.saturating_add(other.open);
     }
 
-    pub(crate) fn add_instance(&mut self, other: &InstanceRow) {
+    pub(crate) fn merge_instance_row(&mut self, other: &InstanceRow) {
         let position = self
             .instances
-            .binary_search_by(|row| row.key().cmp(&other.key()));
+            .binary_search_by(|row| row.sort_key().cmp(&other.sort_key()));
         let row = find_or_insert(&mut self.instances, position, || InstanceRow {
             host: other.host.clone(),
             id: other.id.clone(),
             version: other.version.clone(),
             ..InstanceRow::default()
         });
-        row.add(other);
+        row.merge_counts(other);
     }
 
     pub(crate) fn has_errors(&self) -> bool {
@@ -216,7 +219,7 @@ impl ServiceRow {
     }
 
     /// Returns the sum of one counter over all callers.
-    pub(crate) fn sum(&self, counter: impl Fn(&CallerRow) -> u64) -> u64 {
+    pub(crate) fn sum_over_callers(&self, counter: impl Fn(&CallerRow) -> u64) -> u64 {
         self.callers
             .iter()
             .map(counter)
@@ -227,12 +230,12 @@ impl ServiceRow {
 impl InstanceRow {
     /// The row's sort key. It includes the version, because a static instance may keep its ID
     /// across versions.
-    pub(crate) fn key(&self) -> [&str; 3] {
+    pub(crate) fn sort_key(&self) -> [&str; 3] {
         [&self.host, &self.id, &self.version]
     }
 
     /// Adds the counts of another row.
-    pub(crate) fn add(&mut self, other: &Self) {
+    pub(crate) fn merge_counts(&mut self, other: &Self) {
         self.waiting = self.waiting.saturating_add(other.waiting);
         self.total = self.total.saturating_add(other.total);
         self.errors = self.errors.saturating_add(other.errors);

@@ -7,7 +7,7 @@ use proxy::calls::SourceCallCounts;
 use routes::Routes;
 
 /// Maximum number of services for which totals are kept.
-const SERVICES_MAX: usize = 10_000;
+const TRACKED_SERVICES_MAX: usize = 10_000;
 
 /// Calls to one service from this host since the agent started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,12 +26,12 @@ pub(crate) struct TotalsByService(pub(crate) BTreeMap<String, ServiceTotals>);
 impl TotalsByService {
     /// Adds the call counts of one sample. Forgets the services that neither appear in the sample
     /// nor have a route.
-    pub(crate) fn record(&mut self, reading: &[SourceCallCounts], routes: &Routes) {
+    pub(crate) fn add_sample(&mut self, reading: &[SourceCallCounts], routes: &Routes) {
         let mut current: HashSet<_> = routed_services(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));
         self.0.retain(|name, _| current.contains(name.as_str()));
         for calls in reading {
-            if let Some(total) = self.entry(&calls.service) {
+            if let Some(total) = self.get_or_insert_within_limit(&calls.service) {
                 total.calls += calls.total;
                 total.errors += calls.errors;
             }
@@ -42,12 +42,12 @@ impl TotalsByService {
     /// start at its first error, and monitoring would not see that error as an increase.
     pub(crate) fn add_idle_services(&mut self, routes: &Routes) {
         for name in routed_services(routes) {
-            self.entry(name);
+            self.get_or_insert_within_limit(name);
         }
     }
 
-    fn entry(&mut self, name: &str) -> Option<&mut ServiceTotals> {
-        if !self.0.contains_key(name) && self.0.len() < SERVICES_MAX {
+    fn get_or_insert_within_limit(&mut self, name: &str) -> Option<&mut ServiceTotals> {
+        if !self.0.contains_key(name) && self.0.len() < TRACKED_SERVICES_MAX {
             self.0.insert(name.to_owned(), ServiceTotals::default());
         }
         self.0.get_mut(name)
@@ -86,9 +86,9 @@ mod tests {
         );
         totals.add_idle_services(&routes);
         assert_eq!(totals.0["web"], ServiceTotals::default());
-        totals.record(&failed, &routes);
-        totals.record(&[], &routes);
-        totals.record(&failed, &Routes::default());
+        totals.add_sample(&failed, &routes);
+        totals.add_sample(&[], &routes);
+        totals.add_sample(&failed, &Routes::default());
         assert_eq!(
             totals.0["web"],
             ServiceTotals {
@@ -96,7 +96,7 @@ mod tests {
                 errors: 2
             }
         );
-        totals.record(&[], &Routes::default());
+        totals.add_sample(&[], &Routes::default());
         assert!(totals.0.is_empty());
     }
 }

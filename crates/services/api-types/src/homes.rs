@@ -46,14 +46,16 @@ pub struct Home {
 
 /// The identity of the Docker daemon that an agent watches.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct EngineIdentity {
+#[schemars(rename = "EngineIdentity")]
+pub struct DockerDaemonIdentity {
     /// `Name`, `DockerRootDir` and `ID` of `docker info`, as far as they are known.
     pub identity: Vec<String>,
 }
 
 /// Result of a command that sets or forgets a service's home, the host that holds its data.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct HomeChange {
+#[schemars(rename = "HomeChange")]
+pub struct HomeChangeResponse {
     pub service: String,
     /// The host that now holds the service's data; null if the command removed the home.
     pub host: Option<String>,

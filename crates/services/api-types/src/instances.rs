@@ -136,13 +136,13 @@ impl From<&Service> for Instance {
             mode: proxy_mode_of(service),
             weight: service.weight(),
             ports: ports.collect(),
-            sticky: service.tags.sticky().map(|sticky| sticky.to_string()),
+            sticky: service.tags.sticky_mode().map(|sticky| sticky.to_string()),
             backup: service.tags.is_backup(),
             closes: service.tags.closes_connections_on_failure(),
             project: service.project().map(|name| InstanceProject {
                 name: name.to_owned(),
                 services: service.tags.project_services().map(str::to_owned).collect(),
-                data: service.tags.has_data(),
+                data: service.tags.stores_local_data(),
             }),
         }
     }
@@ -151,7 +151,7 @@ impl From<&Service> for Instance {
 /// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
 pub fn proxy_mode_of(service: &Service) -> Mode {
     service
-        .mode()
+        .parsed_proxy_mode()
         .map_or_else(|| service.proxy_mode.as_str().into(), Mode::from)
 }
 
@@ -220,7 +220,7 @@ impl Instance {
 
     /// Returns whether the instance has a private port that other hosts cannot reach, because its
     /// host has no gossip key for tunnels.
-    pub fn lacks_tunnel(&self) -> bool {
+    pub fn has_untunnelled_private_port(&self) -> bool {
         self.ports
             .iter()
             .any(|port| port.private == Some(PrivateAccess::Local))
@@ -272,7 +272,8 @@ pub struct InstanceRoute {
 
 /// A container of the agent's host, whether it runs or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Container {
+#[schemars(rename = "Container")]
+pub struct AgentHostContainer {
     /// The container's short ID, which is also its instance ID.
     pub id: String,
     /// Name of the container's service.
@@ -291,14 +292,15 @@ pub struct NameLookupResponse {
     /// not counted.
     pub instances: usize,
     /// The container with this name; null if there is none.
-    pub container: Option<Container>,
-    /// The last container with this name, if it was removed and its instance is still listed; otherwise missing.
+    pub container: Option<AgentHostContainer>,
+    /// The last container with this name, if it was removed and its instance is still listed;
+    /// otherwise missing.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub removed: Option<Container>,
+    pub removed: Option<AgentHostContainer>,
     /// The error that prevented listing the containers; missing if there was none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
 }
 
 /// Descriptions of failed health checks, keyed by host name and instance ID.
-pub type CheckFailures = BTreeMap<(String, String), String>;
+pub type HealthCheckFailures = BTreeMap<(String, String), String>;

@@ -24,7 +24,7 @@ const SHOWN_VALUE_CHARS_MAX: usize = 80;
 /// invalid one. `value` looks up a setting by name.
 ///
 /// A record that offers no port is left unchanged.
-pub(crate) fn apply_settings<'a>(
+pub(crate) fn apply_load_balancing_settings<'a>(
     service: &mut Service,
     value: impl Fn(&str) -> Option<&'a str>,
 ) -> Vec<Diagnostic> {
@@ -49,8 +49,8 @@ pub(crate) fn apply_settings<'a>(
             });
         }
     }
-    if let Some(sticky) = service.tags.sticky().filter(StickyMode::needs_http)
-        && service.mode() == Some(ProxyMode::Tcp)
+    if let Some(sticky) = service.tags.sticky_mode().filter(StickyMode::needs_http)
+        && service.parsed_proxy_mode() == Some(ProxyMode::Tcp)
     {
         let text = format!(
             "{STICKY_LABEL}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY_LABEL}=client"
@@ -70,7 +70,7 @@ fn apply_setting(
     let is = |word: &str| value.eq_ignore_ascii_case(word);
     match name {
         _ if value.is_empty() || parse_bool(value) == Some(false) => {}
-        STICKY_LABEL => tags.set_sticky(
+        STICKY_LABEL => tags.set_sticky_mode(
             &StickyMode::parse(value)
                 .ok_or(("cookie, cookie:NAME, header:NAME, client", Some("cookie")))?,
         ),

@@ -23,7 +23,7 @@ pub struct PublishedTcpPort {
 impl PublishedTcpPort {
     /// Whether connections to this port of this host address use the binding.
     pub fn accepts(&self, address: IpAddr, port: u16) -> bool {
-        self.port == port && self.host.covers(address)
+        self.port == port && self.host.accepts_connections_to(address)
     }
 
     /// The endpoints inside the container.

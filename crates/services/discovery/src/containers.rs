@@ -13,7 +13,7 @@ use std::{
 
 /// How long finished leases are kept, and how many of them at most.
 const ENDED_LEASE_RETENTION: Duration = Duration::from_secs(300);
-const ENDED_LEASES_MAX: usize = 4096;
+const ENDED_CALLER_LEASES_MAX: usize = 4096;
 
 /// Finds a running or recently stopped container by its IP address or cgroup. Includes containers
 /// that are not announced as services.
@@ -71,7 +71,7 @@ impl CallerIndex {
 
     /// Returns whether any container uses host networking, including stopped ones and those about
     /// to start.
-    pub fn has_host_network(&self) -> bool {
+    pub fn has_host_network_container(&self) -> bool {
         self.has_host_network
     }
 
@@ -145,7 +145,7 @@ impl CallerIndex {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();
         ends.sort_unstable();
-        let surplus = ends.iter().rev().nth(ENDED_LEASES_MAX).copied();
+        let surplus = ends.iter().rev().nth(ENDED_CALLER_LEASES_MAX).copied();
         let last_expired = surplus.max(now.checked_sub(ENDED_LEASE_RETENTION));
         let is_expired = |until: SystemTime| Some(until) <= last_expired;
         self.leases.retain(|_, leases| {
@@ -209,7 +209,7 @@ mod tests {
     fn ended_leases_are_bounded_in_time_and_number() {
         let mut containers = CallerIndex::default();
         let mut many = running("web", 0, 0);
-        let groups = (1..ENDED_LEASES_MAX as u64).map(CallerKey::ControlGroup);
+        let groups = (1..ENDED_CALLER_LEASES_MAX as u64).map(CallerKey::ControlGroup);
         many.get_mut("web").unwrap().caller_keys.extend(groups);
         containers.update(&running("job", u64::MAX, 0), true, at(0));
         containers.update(&many, true, at(1));
@@ -217,7 +217,7 @@ mod tests {
         many.append(&mut running("db", 0, 2));
         containers.update(&many, true, at(2));
         assert_eq!(containers.name_by_cgroup(u64::MAX), None);
-        assert!(containers.leases.values().flatten().count() <= ENDED_LEASES_MAX + 2);
+        assert!(containers.leases.values().flatten().count() <= ENDED_CALLER_LEASES_MAX + 2);
 
         containers.record_exit("db", at(3));
         containers.update(&BTreeMap::new(), true, at(4));

@@ -16,7 +16,7 @@ use std::{
 use catalog::{LocalHost, PrivateContainer, Protocol};
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ const CONTAINERS_STATE_FILE: StateFile = StateFile {
     version: 1,
     // The file takes about 200 bytes per container.
     bytes_max: 16 << 20,
-    kind: RetentionPolicy::Plain,
+    kind: OldCopyPolicy::Plain,
     consequence_if_lost: "unpublished ports are refused until Docker responds",
 };
 
@@ -45,20 +45,20 @@ pub struct StoredContainers {
 
 impl StoredContainers {
     /// Copies the stored state into `host`.
-    pub fn restore(&self, host: &mut LocalHost) {
+    pub fn copy_into_host(&self, host: &mut LocalHost) {
         host.containers.clone_from(&self.containers);
-        host.published.clone_from(&self.published);
+        host.published_ports.clone_from(&self.published);
         host.static_addresses.clone_from(&self.static_addresses);
     }
 
     /// Copies the state from `host`, and returns whether it changed.
-    fn update(&mut self, host: &LocalHost) -> bool {
+    fn copy_from_host(&mut self, host: &LocalHost) -> bool {
         let differs = self.containers != host.containers
-            || self.published != host.published
+            || self.published != host.published_ports
             || self.static_addresses != host.static_addresses;
         if differs {
             self.containers.clone_from(&host.containers);
-            self.published.clone_from(&host.published);
+            self.published.clone_from(&host.published_ports);
             self.static_addresses.clone_from(&host.static_addresses);
         }
         differs
@@ -79,14 +79,14 @@ pub fn load(directory: &StateDirectory) -> StoredContainers {
 }
 
 /// Saves the state to disk whenever it changes, until `shutdown`.
-pub async fn save_on_change(
+pub async fn save_containers_on_change(
     directory: StateDirectory,
     mut stored: StoredContainers,
     mut host_rx: watch::Receiver<LocalHost>,
     shutdown: CancellationToken,
 ) {
     while changed_or_shutdown(&mut host_rx, &shutdown).await {
-        let differs = stored.update(&host_rx.borrow_and_update());
+        let differs = stored.copy_from_host(&host_rx.borrow_and_update());
         if differs {
             directory.save_json(CONTAINERS_STATE_FILE, &stored).await;
         }
@@ -126,9 +126,9 @@ mod tests {
         )
         .unwrap();
         let mut host = LocalHost::default();
-        load(&directory).restore(&mut host);
+        load(&directory).copy_into_host(&mut host);
         assert!(host.containers.is_empty());
-        assert_eq!(host.published, [(Protocol::Tcp, 80)].into());
+        assert_eq!(host.published_ports, [(Protocol::Tcp, 80)].into());
     }
 
     #[test]

@@ -12,11 +12,11 @@ pub mod static_file;
 mod status;
 mod supervise;
 
-pub use ::docker::EngineHealth;
+pub use ::docker::DockerHealthResult;
 pub use containers::{CallerIndex, CallerKey};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
 pub use status::{DiscoveryStatus, SourceStatus, SubjectDiagnostics, rfc3339_from_now};
-pub use supervise::{detect_available, run};
+pub use supervise::{detect_available_sources, run};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,7 @@ impl SourceName {
     }
 
     /// The component name under which the source's problems are reported.
-    pub fn problem_component(self) -> &'static str {
+    pub fn problem_component_name(self) -> &'static str {
         match self {
             Self::Docker => "docker",
             Self::Kubernetes => "pods",
@@ -91,7 +91,7 @@ pub struct Instance {
     /// The health check, as the user configured it.
     pub check: CheckSpec,
     /// Result of Docker's health check, or a pod's readiness; `None` if there is neither.
-    pub engine_health: Option<EngineHealth>,
+    pub engine_health: Option<DockerHealthResult>,
     /// URL of the instance's webhook, which is notified of every change in the cluster.
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
@@ -149,7 +149,7 @@ impl Instance {
     /// replacement. For a container, these are its name and its Compose `PROJECT/SERVICE`; only the
     /// latter contains a slash. For a static service with DNS names, they are its ports as
     /// `NAME:PORT`.
-    pub fn container_names(&self) -> Vec<String> {
+    pub fn names_kept_across_replacement(&self) -> Vec<String> {
         let names = self.container_name.iter().chain(&self.compose_service);
         let ports = self.written_ports.iter().flatten();
         let targets = ports.map(|port| format!("{}:{}", port.ip, port.port));
@@ -278,7 +278,7 @@ pub type WebhookUrls = BTreeMap<String, String>;
 
 /// Returns the URL of an instance's webhook for cluster changes. It has the same path as in Go
 /// Sidecar.
-pub fn listener_url(ip: &str, port: u16) -> String {
+pub fn webhook_url(ip: &str, port: u16) -> String {
     let host = if ip.contains(':') {
         format!("[{ip}]")
     } else {
@@ -299,14 +299,16 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 
 /// Characters that are special in HTML, templates or configuration files, and that no service name
 /// needs.
-const FORBIDDEN_CHARS: [char; 11] = ['<', '>', '"', '\'', '`', '{', '}', '\\', ';', '#', '$'];
+const CHARS_FORBIDDEN_IN_RECORDS: [char; 11] =
+    ['<', '>', '"', '\'', '`', '{', '}', '\\', ';', '#', '$'];
 
 /// Finds a forbidden or invisible character in a service's name, proxy mode or image. Returns that
 /// field's value and the character.
 fn find_forbidden_char(service: &Service) -> Option<(&str, char)> {
     let texts = [&service.name, &service.proxy_mode, &service.image];
     texts.into_iter().find_map(|text| {
-        let is_unfit = |char: &char| FORBIDDEN_CHARS.contains(char) || is_invisible(*char);
+        let is_unfit =
+            |char: &char| CHARS_FORBIDDEN_IN_RECORDS.contains(char) || is_invisible(*char);
         let unfit = text.chars().find(is_unfit)?;
         Some((text.as_str(), unfit))
     })

@@ -28,16 +28,17 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use catalog::{HOST_PORTS_MAX, Port, Service, Timestamp};
+use catalog::{PORTS_PER_HOST_MAX, Port, Service, Timestamp};
 use problem::{Problem, Reporter, shell_quote};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::dns_names::DnsNames;
-use self::schema::{List, StaticTarget};
+use self::schema::{ListWithIndexedErrors, StaticFileEntry};
 use super::{
-    CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
+    CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender,
     status::{DiscoveryStatus, StatusReporter},
+    webhook_url,
 };
 use sys::{
     files::{file_watcher::FileWatcher, user_file},
@@ -45,10 +46,10 @@ use sys::{
 };
 
 /// Maximum size of the file, in bytes.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const STATIC_FILE_BYTES_MAX: u64 = 16 << 20;
 /// How long to wait for the first lookup of a new DNS name before announcing the file's services
 /// without it.
-const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The key under which diagnostics about failed DNS lookups are reported.
 const DNS_DIAGNOSTICS_KEY: &str = "DNS names";
 
@@ -109,7 +110,7 @@ pub enum StaticError {
     /// The file lists too many ports on behalf of other hosts. The catalog's port limit applies per
     /// host name, so a file could otherwise exceed it by using many host names.
     #[error(
-        "static file {path:?} has {ports} ports of other hosts, expected at most {HOST_PORTS_MAX}"
+        "static file {path:?} has {ports} ports of other hosts, expected at most {PORTS_PER_HOST_MAX}"
     )]
     TooManyPorts {
         /// Path of the static file.
@@ -162,27 +163,28 @@ pub fn parse(
     config: &StaticConfig,
     now: Timestamp,
 ) -> Result<StaticServices, StaticError> {
-    let targets: Option<List<StaticTarget>> = sys::json::decode(text).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
-        let problem = user_file::redact_value(&error.to_string());
-        let place = format!(" at line {line} column {column}");
-        let problem = match problem.strip_suffix(&place).unwrap_or(&problem) {
-            _ if text.trim().is_empty() => "the file is empty; write [] if it has no services",
-            _ if is_yaml(text) => "this looks like YAML; the static file is JSON",
-            _ if is_invisible_at(text, line, column) => {
-                "this character is invisible; replace it with a space"
+    let targets: Option<ListWithIndexedErrors<StaticFileEntry>> =
+        sys::json::decode(text).map_err(|error| {
+            let (line, column) = (error.line(), error.column());
+            let problem = user_file::redact_value_in_serde_error(&error.to_string());
+            let place = format!(" at line {line} column {column}");
+            let problem = match problem.strip_suffix(&place).unwrap_or(&problem) {
+                _ if text.trim().is_empty() => "the file is empty; write [] if it has no services",
+                _ if is_yaml(text) => "this looks like YAML; the static file is JSON",
+                _ if is_invisible_char_at(text, line, column) => {
+                    "this character is invisible; replace it with a space"
+                }
+                problem => problem,
+            };
+            StaticError::Invalid {
+                path: config.path.clone(),
+                line,
+                column,
+                problem: problem.to_owned(),
             }
-            problem => problem,
-        };
-        StaticError::Invalid {
-            path: config.path.clone(),
-            line,
-            column,
-            problem: problem.to_owned(),
-        }
-    })?;
+        })?;
     let mut content = StaticServices::default();
-    let Some(List(targets)) = targets else {
+    let Some(ListWithIndexedErrors(targets)) = targets else {
         // Accept `null` with a warning, because Go encodes an empty list that way.
         let path = &config.path;
         content.warnings.push(format!(
@@ -193,7 +195,7 @@ pub fn parse(
     let mut ids = BTreeSet::new();
     for target in targets {
         let written = target.service.name.clone();
-        let instance = target_to_instance(target, config, now);
+        let instance = entry_to_instance(target, config, now);
         let name = instance.service.name.clone();
         if name != written {
             content.warnings.push(format!(
@@ -210,7 +212,7 @@ pub fn parse(
     let services = content.instances.iter().map(|instance| &instance.service);
     let of_others = services.filter(|service| service.hostname != config.hostname);
     let ports = of_others.map(|service| service.port_list().len()).sum();
-    if ports > HOST_PORTS_MAX {
+    if ports > PORTS_PER_HOST_MAX {
         let path = config.path.clone();
         return Err(StaticError::TooManyPorts { path, ports });
     }
@@ -218,7 +220,7 @@ pub fn parse(
 }
 
 /// Whether the character at this position, as `serde_json` counts it, is invisible.
-fn is_invisible_at(text: &str, line: usize, column: usize) -> bool {
+fn is_invisible_char_at(text: &str, line: usize, column: usize) -> bool {
     let line = text.split('\n').nth(line.saturating_sub(1));
     let rest = line.and_then(|line| line.get(column.saturating_sub(1)..));
     rest.is_some_and(|rest| rest.starts_with(is_invisible))
@@ -239,7 +241,7 @@ fn is_yaml(text: &str) -> bool {
     })
 }
 
-fn target_to_instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Instance {
+fn entry_to_instance(target: StaticFileEntry, config: &StaticConfig, now: Timestamp) -> Instance {
     let mut service = target
         .service
         .to_record(&config.hostname, config.advertise_ip, now);
@@ -250,7 +252,7 @@ fn target_to_instance(target: StaticTarget, config: &StaticConfig, now: Timestam
     };
     // The webhook is always at this host's address, even if the record names another host.
     let port = Some(target.listen_port.0).filter(|port| *port != 0);
-    let listener = port.map(|port| listener_url(&config.advertise_ip.to_string(), port));
+    let listener = port.map(|port| webhook_url(&config.advertise_ip.to_string(), port));
     let check = CheckSpec {
         kind: word(target.check.kind),
         args: word(target.check.args),
@@ -272,7 +274,7 @@ fn target_to_instance(target: StaticTarget, config: &StaticConfig, now: Timestam
 /// Whether a record comes from a static file, whether this agent or a previous one announced it.
 ///
 /// Returns false for a static record whose DNS name was replaced by an address. Use
-/// [`Instance::container_names`] to match such a record to its entry in the file.
+/// [`Instance::names_kept_across_replacement`] to match such a record to its entry in the file.
 pub fn is_static_record(record: &Service) -> bool {
     record.id == stable_id(record)
 }
@@ -319,7 +321,7 @@ pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> 
     if !metadata.is_file() {
         return Err(StaticError::NoFile { path: path.clone() });
     }
-    let text = user_file::read_async(path, FILE_BYTES_MAX).await;
+    let text = user_file::read_async(path, STATIC_FILE_BYTES_MAX).await;
     parse(&text.map_err(fail)?, config, SystemTime::now().into())
 }
 
@@ -370,18 +372,22 @@ impl StaticFileWatcher {
             }
             match read(&self.config).await {
                 Ok(content) => {
-                    if self.announce(content).await.is_err() {
+                    if self.announce_instances(content).await.is_err() {
                         return;
                     }
                 }
                 Err(error) => {
                     if let StaticError::Read { .. } = error {
-                        watcher.mark_changed();
+                        watcher.force_change_on_next_poll();
                     }
                     let (problem, count) =
                         (error.to_problem(&self.config.path), self.announced.len());
-                    self.reporter
-                        .mark_lost(error.source_state(), problem, count, None);
+                    self.reporter.mark_source_unavailable(
+                        error.source_state(),
+                        problem,
+                        count,
+                        None,
+                    );
                 }
             }
         }
@@ -408,7 +414,7 @@ impl StaticFileWatcher {
             }
             let mut changed = Vec::new();
             for instance in self.announced.values_mut() {
-                if self.names.apply_addresses(instance) {
+                if self.names.write_resolved_addresses(instance) {
                     changed.push(instance.clone());
                 }
             }
@@ -419,13 +425,13 @@ impl StaticFileWatcher {
     }
 
     /// Sends the instances of the file. An error means that the receiver is closed.
-    async fn announce(&mut self, content: StaticServices) -> Result<(), ()> {
+    async fn announce_instances(&mut self, content: StaticServices) -> Result<(), ()> {
         self.names
-            .track_names(&content.instances, FIRST_LOOKUP_TIMEOUT)
+            .track_names(&content.instances, FIRST_DNS_LOOKUP_TIMEOUT)
             .await;
         let mut now = BTreeMap::new();
         for mut instance in content.instances {
-            self.names.apply_addresses(&mut instance);
+            self.names.write_resolved_addresses(&mut instance);
             if let Some(previous) = self.announced.get(&instance.service.id) {
                 instance.service.created = previous.service.created;
             }
@@ -476,12 +482,12 @@ impl StaticFileWatcher {
 fn service_warnings(service: &Service) -> Vec<String> {
     let (name, mode) = (&service.name, &service.proxy_mode);
     let mut faults = Vec::new();
-    if service.mode().is_none() {
+    if service.parsed_proxy_mode().is_none() {
         faults.push(format!("ProxyMode {mode:?} is not one of http, tcp, ws"));
     }
     let ports = service.port_list().iter();
-    let ports =
-        ports.filter(|port| Service::address_of(port).is_none() && !Port::is_dns_name(&port.ip));
+    let ports = ports
+        .filter(|port| Service::port_ip_address(port).is_none() && !Port::is_dns_name(&port.ip));
     faults.extend(ports.map(|port| {
         format!(
             "IP {:?} of port {} is not an address or a DNS name",

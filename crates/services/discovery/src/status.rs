@@ -64,7 +64,7 @@ pub struct SourceStatus {
 
 impl SourceStatus {
     /// Describes the state of the source with this name, for people.
-    pub fn describe(&self, name: &str) -> String {
+    pub fn describe_state(&self, name: &str) -> String {
         let source = SourceName::from_name(name).map_or(name, |source| source.description());
         match self.state.as_str() {
             "listing" => format!("the agent is loading services from {source}"),
@@ -102,7 +102,7 @@ impl DiscoveryStatus {
     }
 
     /// Returns how many of a source's containers, pods or files have diagnostics.
-    pub fn subjects_with_diagnostics(&self, name: SourceName) -> usize {
+    pub fn count_subjects_with_diagnostics(&self, name: SourceName) -> usize {
         let subjects = self.diagnostics.keys();
         subjects.filter(|(source, _)| *source == name).count()
     }
@@ -203,7 +203,7 @@ impl StatusReporter {
 
     /// Marks the source as unreachable or invalid. Its instances stay for `held_for`, or forever if
     /// that is `None`.
-    pub(crate) fn mark_lost(
+    pub(crate) fn mark_source_unavailable(
         &mut self,
         state: &'static str,
         mut problem: Problem,
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(
             sources_rx
                 .borrow()
-                .subjects_with_diagnostics(SourceName::Docker),
+                .count_subjects_with_diagnostics(SourceName::Docker),
             1
         );
         reporter.set_diagnostics("ab", "shop", None, Vec::new());
@@ -347,9 +347,9 @@ mod tests {
         let status = || sources_rx.borrow().sources[&SourceName::Docker].clone();
         let outage = |cause| Problem::failed("docker", "down").because(cause);
         let left = |seconds| Some(Duration::from_secs(seconds));
-        reporter.mark_lost("unreachable", outage("refused"), 2, left(60));
+        reporter.mark_source_unavailable("unreachable", outage("refused"), 2, left(60));
         let until = status().held_until.unwrap();
-        reporter.mark_lost("unreachable", outage("reset"), 2, left(30));
+        reporter.mark_source_unavailable("unreachable", outage("reset"), 2, left(30));
         assert_eq!(status().trouble.unwrap(), "down: reset");
         let cause = format!("reset; its 2 known instances will stay until {until}");
         assert_eq!(reporter.outage.problems(), [outage(&cause)]);

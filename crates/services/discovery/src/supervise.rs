@@ -23,13 +23,13 @@ const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCAL_DOCKER_PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// The previous agent stored the ports that containers publish. If no Docker daemon appears, those
 /// ports stay reserved for this long after startup.
-const DOCKER_STARTUP_GRACE: Duration = Duration::from_secs(300);
+const STORED_PORTS_TTL_WITHOUT_DOCKER: Duration = Duration::from_secs(300);
 /// Interval between attempts to detect the discovery sources that are not available yet.
 const SOURCE_DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Detects the available sources: a Docker daemon that responds or is about to start, and a static
 /// file that exists.
-pub async fn detect_available(
+pub async fn detect_available_sources(
     docker: &EngineEndpoint,
     static_file: &Path,
     resolver: &Resolver,
@@ -70,14 +70,14 @@ pub async fn run(
         host_tx.send_if_modified(|host| !std::mem::take(&mut host.static_addresses).is_empty());
     }
     let mut tasks = JoinSet::new();
-    let supervisor = Supervisor {
+    let supervisor = DiscoverySupervisor {
         settings,
         resolver,
         events_tx,
         shutdown,
     };
     for source in &sources {
-        sys::task::spawn_in(&mut tasks, supervisor.clone().supervise(*source));
+        sys::task::spawn_in_join_set(&mut tasks, supervisor.clone().supervise(*source));
     }
     if automatic {
         supervisor.start_detected_sources(sources, &mut tasks).await;
@@ -88,14 +88,14 @@ pub async fn run(
 }
 
 #[derive(Clone)]
-struct Supervisor {
+struct DiscoverySupervisor {
     settings: DiscoverySettings,
     resolver: Resolver,
     events_tx: SourceSender,
     shutdown: CancellationToken,
 }
 
-impl Supervisor {
+impl DiscoverySupervisor {
     /// Starts the Docker and static file sources when they become available, unless already
     /// `started`.
     async fn start_detected_sources(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
@@ -110,7 +110,7 @@ impl Supervisor {
                     .await
                     .err();
             }
-            if error.is_some() && began.elapsed() >= DOCKER_STARTUP_GRACE {
+            if error.is_some() && began.elapsed() >= STORED_PORTS_TTL_WITHOUT_DOCKER {
                 self.forget_published_ports();
             }
             reporter.set(
@@ -125,7 +125,7 @@ impl Supervisor {
                 if is_there && !started.contains(&source) {
                     info!(source = source.as_str(), "found a new source of services");
                     started.push(source);
-                    sys::task::spawn_in(tasks, self.clone().supervise(source));
+                    sys::task::spawn_in_join_set(tasks, self.clone().supervise(source));
                 }
             }
             if has_file && error.is_none() {
@@ -143,7 +143,7 @@ impl Supervisor {
     /// update them.
     fn forget_published_ports(&self) {
         let host_tx = &self.settings.host_tx;
-        host_tx.send_if_modified(|host| !std::mem::take(&mut host.published).is_empty());
+        host_tx.send_if_modified(|host| !std::mem::take(&mut host.published_ports).is_empty());
     }
 
     /// Returns a problem that explains why Docker was not auto-detected. Returns `None` if the

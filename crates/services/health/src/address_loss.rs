@@ -7,14 +7,14 @@ use catalog::SILENT_HOST_GRACE_PERIOD;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OwnAddressState {
+pub(super) enum AdvertisedIpPresence {
     /// No local interface had the address at startup, as behind NAT.
     Elsewhere,
     Present,
     MissingSince(Instant),
 }
 
-impl OwnAddressState {
+impl AdvertisedIpPresence {
     pub(super) fn new(is_present: bool) -> Self {
         match is_present {
             true => Self::Present,
@@ -50,13 +50,13 @@ mod tests {
 
     #[test]
     fn failure_counts_unless_the_address_has_just_gone() {
-        let (mut address, now) = (OwnAddressState::new(true), Instant::now());
+        let (mut address, now) = (AdvertisedIpPresence::new(true), Instant::now());
         let later = now + SILENT_HOST_GRACE_PERIOD;
         assert!(!address.should_ignore_failure(true, || true, now));
         assert!(address.should_ignore_failure(true, || false, now));
         assert!(!address.should_ignore_failure(true, || false, later));
         assert!(!address.should_ignore_failure(false, || true, later));
         assert!(address.should_ignore_failure(true, || false, later));
-        assert!(!OwnAddressState::new(false).should_ignore_failure(true, || false, now));
+        assert!(!AdvertisedIpPresence::new(false).should_ignore_failure(true, || false, now));
     }
 }

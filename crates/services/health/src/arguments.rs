@@ -7,7 +7,7 @@ use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
 use catalog::{Port, Protocol, Service};
 use gotemplate::{Functions, ParameterType, Template, Value};
 
-use catalog::template_context::{TemplateInstance, instance_port_value};
+use catalog::template_context::{TemplateInstance, port_behind_service_port};
 
 /// Maximum number of recorded `tcp`/`udp` calls that matched no port.
 const UNMATCHED_PORT_CALLS_MAX: usize = 4;
@@ -114,15 +114,15 @@ fn execute_template<'a>(
             }
             Ok(match matched {
                 Some(port) => Value::Int(port.port.into()),
-                None => instance_port_value(service, number, protocol),
+                None => port_behind_service_port(service, number, protocol),
             })
         }
     };
     let functions = Functions::new()
-        .with("host", &[], |_| Ok(host.into()))
-        .with("container", &[], |_| Ok(container.into()))
-        .with("tcp", &[ParameterType::Int64], port(Protocol::Tcp))
-        .with("udp", &[ParameterType::Int64], port(Protocol::Udp));
+        .with_function("host", &[], |_| Ok(host.into()))
+        .with_function("container", &[], |_| Ok(container.into()))
+        .with_function("tcp", &[ParameterType::Int64], port(Protocol::Tcp))
+        .with_function("udp", &[ParameterType::Int64], port(Protocol::Udp));
     let template = Template::parse("check", source, &functions.names())?;
     let text = template.execute(&Value::object(TemplateInstance::new(service)), &functions)?;
     drop(functions);

@@ -15,17 +15,17 @@ use std::{
     time::Duration,
 };
 
-use self::target::WrongTarget;
+use self::target::WrongCheckAddress;
 use super::{
     arguments::{self, EvaluatedTemplate},
     policy::{self, CheckPolicy},
 };
-use discovery::{Crash, Diagnostic, EngineHealth, Instance};
+use discovery::{Crash, Diagnostic, DockerHealthResult, Instance};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
 };
-use sys::{subprocess::shell_words, text::suggest::Vocabulary};
+use sys::{subprocess::shell_words, text::suggest::KnownWords};
 
 /// The labels that set a health check's kind and arguments, and the prefix of the labels that add
 /// HTTP headers.
@@ -52,7 +52,7 @@ pub(super) struct CheckPlan {
     /// A possible explanation, shown only if the check fails without any response.
     pub(super) possible_cause: Option<Diagnostic>,
     /// Set while a default HTTP check has yet to find out whether the port speaks HTTP.
-    pub(super) trial: Option<HttpTrial>,
+    pub(super) trial: Option<HttpProtocolDetection>,
     /// Whether the check is postponed until it is known how this host, which is behind NAT, reaches
     /// the instance.
     pub(super) is_deferred: bool,
@@ -77,11 +77,11 @@ impl CheckPlan {
     pub(super) fn fall_back_to_tcp(&mut self) {
         if let Some(trial) = self.trial.take() {
             (self.kind, self.check) = (CheckKind::Tcp, trial.fallback);
-            self.default_notice = Some(self.default_notice());
+            self.default_notice = Some(self.default_check_notice());
         }
     }
 
-    fn default_notice(&self) -> Diagnostic {
+    fn default_check_notice(&self) -> Diagnostic {
         let (kind, check) = (self.kind.as_str(), &self.check);
         Diagnostic::new(format!(
             "no health check given, using the default: {kind} {check}"
@@ -106,7 +106,7 @@ impl CheckPlan {
 /// A default HTTP check that has yet to find out whether its port speaks HTTP. The `trial` module
 /// runs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct HttpTrial {
+pub(super) struct HttpProtocolDetection {
     /// The `Tcp` check of the same port, used if the port does not speak HTTP.
     pub(super) fallback: Check,
     /// Whether the container has no service name and no Sidecar labels
@@ -206,12 +206,12 @@ pub(super) enum Check {
     /// Healthy while Docker reports the container as healthy.
     Docker {
         /// The container's health, as Docker reports it.
-        health: EngineHealth,
+        health: DockerHealthResult,
     },
     /// Healthy while Kubernetes reports the pod as ready.
     Kubernetes {
         /// The pod's readiness, as Kubernetes reports it.
-        readiness: EngineHealth,
+        readiness: DockerHealthResult,
     },
     /// Never healthy: the container has crashed.
     Crashed(Crash),
@@ -275,7 +275,7 @@ impl fmt::Debug for Check {
 }
 
 impl Check {
-    fn for_unreachable_ports() -> Self {
+    fn failing_as_unreachable() -> Self {
         let reason = "this host cannot connect to the container".to_owned();
         Self::Unusable { reason }
     }
@@ -411,7 +411,7 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
             "health check arguments {redacted:?} are ignored because {reason}"
         ));
         plan.notices.push(match word {
-            None => notice.set_label(KIND_LABEL, guess_kind(args)),
+            None => notice.set_label(KIND_LABEL, guess_check_kind_from_args(args)),
             Some(_) => notice.remove_label(ARGS_LABEL),
         });
     }
@@ -428,12 +428,12 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
         plan.notices
             .push(labels.fold(notice, |notice, label| notice.remove_label(&label)));
     }
-    plan.set_policy(instance);
+    plan.apply_instance_policy_settings(instance);
     plan
 }
 
 /// The kind of check that these arguments are probably meant for.
-fn guess_kind(args: &str) -> &'static str {
+fn guess_check_kind_from_args(args: &str) -> &'static str {
     match args.split_once([' ', ':']) {
         Some(("http" | "https", _)) => "HttpGet",
         None if args.starts_with('/') => "HttpGet",
@@ -443,7 +443,7 @@ fn guess_kind(args: &str) -> &'static str {
 }
 
 impl CheckPlan {
-    fn set_policy(&mut self, instance: &Instance) {
+    fn apply_instance_policy_settings(&mut self, instance: &Instance) {
         let spec = &instance.check;
         let (policy, bad) = policy::parse_policy(spec, self.policy);
         self.policy = policy;
@@ -477,7 +477,7 @@ impl CheckPlan {
     }
 
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
-        let authority = port::default_authority(instance, defaults.advertise_ip);
+        let authority = port::default_check_host_port(instance, defaults.advertise_ip);
         if instance.service.tags.is_in_project() {
             if let Some(check) = kinds::any_open_port_check(instance) {
                 (self.kind, self.check) = (CheckKind::Tcp, check);
@@ -497,7 +497,7 @@ impl CheckPlan {
             // No TCP fallback if headers are configured: the user clearly wants an HTTP request.
             let fallback = kinds::tcp_check(&authority, instance).ok();
             let fallback = fallback.filter(|_| instance.check.headers.0.is_empty());
-            self.trial = fallback.map(|fallback| HttpTrial {
+            self.trial = fallback.map(|fallback| HttpProtocolDetection {
                 fallback,
                 is_unlabelled: instance.is_unlabelled,
             });
@@ -506,9 +506,9 @@ impl CheckPlan {
             }
         }
         if self.kind == CheckKind::AlwaysSuccessful && instance.guidance.is_unreachable {
-            self.set_check_for_reachable_ports(instance, defaults);
+            self.use_tcp_check_on_remaining_ports(instance, defaults);
         }
-        let (notice, spec) = (self.default_notice(), &instance.check);
+        let (notice, spec) = (self.default_check_notice(), &instance.check);
         // Few servers respond on the URL path of the default HTTP check. If that check is used
         // unmodified for a ServicePort, the notice therefore suggests a TCP check.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
@@ -526,9 +526,9 @@ impl CheckPlan {
     /// Sets a TCP check for an instance whose unreachable ports were dropped from its record.
     /// Without that check, the instance would be mistaken for a worker without ports, and count as
     /// healthy. If the instance still serves over UDP, its check is left unchanged.
-    fn set_check_for_reachable_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+    fn use_tcp_check_on_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
-            _ if instance.service.port_list().is_empty() => Check::for_unreachable_ports(),
+            _ if instance.service.port_list().is_empty() => Check::failing_as_unreachable(),
             Ok(check) if !port::are_public_ports_all_udp(instance) => check,
             _ => return,
         };
@@ -542,7 +542,7 @@ impl CheckPlan {
                 "health check {word:?} is not one of {}; using HttpGet instead",
                 kinds.join(", ")
             );
-            let meant = Vocabulary::from_iter(kinds).closest(word);
+            let meant = KnownWords::from_iter(kinds).closest(word);
             self.notices
                 .push(Diagnostic::new(text).set_label(KIND_LABEL, meant.unwrap_or("HttpGet")));
             CheckKind::HttpGet
@@ -556,12 +556,12 @@ impl CheckPlan {
         if check.is_err() && instance.guidance.is_unreachable {
             // The check's arguments refer to a port that was dropped as unreachable. Report the
             // unreachable port, since advice about the arguments would mislead.
-            self.check = Check::for_unreachable_ports();
+            self.check = Check::failing_as_unreachable();
             return;
         }
         self.check = check.unwrap_or_else(|diagnostic| {
             let reason = diagnostic.text.clone();
-            let notice = with_prefix("the health check can never succeed:", diagnostic);
+            let notice = prefix_diagnostic_text("the health check can never succeed:", diagnostic);
             let notice = with_default_suggested_fix(notice, self.kind, instance, defaults);
             self.notices.push(notice);
             Check::Unusable { reason }
@@ -575,12 +575,12 @@ impl CheckPlan {
         if self.check.has_constant_result() {
             return;
         }
-        match target::diagnose_wrong_target(self.kind, instance, defaults) {
-            Some(WrongTarget::Certain(diagnostic)) => {
+        match target::diagnose_wrong_check_address(self.kind, instance, defaults) {
+            Some(WrongCheckAddress::Certain(diagnostic)) => {
                 self.cause.get_or_insert_with(|| diagnostic.clone());
                 self.notices.push(diagnostic);
             }
-            Some(WrongTarget::Possible(diagnostic)) => self.possible_cause = Some(diagnostic),
+            Some(WrongCheckAddress::Possible(diagnostic)) => self.possible_cause = Some(diagnostic),
             None => {}
         }
     }
@@ -608,7 +608,7 @@ impl CheckPlan {
             };
         let mut missing = missing
             .into_iter()
-            .map(|call| port::missing_port_notice(call, instance));
+            .map(|call| port::unmatched_template_port_notice(call, instance));
         let check = match kind {
             CheckKind::External => {
                 self.cause = shell_syntax_notice(&text, args);
@@ -621,11 +621,11 @@ impl CheckPlan {
             _ => kinds::http_get_check(text, kinds::parse_headers(instance, notices)),
         };
         let check = check.map_err(|reason| match missing.next() {
-            Some(diagnostic) => with_prefix(&format!("{reason};"), diagnostic),
+            Some(diagnostic) => prefix_diagnostic_text(&format!("{reason};"), diagnostic),
             None => Diagnostic::new(reason),
         });
         notices.extend(missing.map(|diagnostic| {
-            with_prefix(
+            prefix_diagnostic_text(
                 "the health check arguments name no ServicePort:",
                 diagnostic,
             )
@@ -634,7 +634,7 @@ impl CheckPlan {
     }
 }
 
-fn with_prefix(start: &str, mut diagnostic: Diagnostic) -> Diagnostic {
+fn prefix_diagnostic_text(start: &str, mut diagnostic: Diagnostic) -> Diagnostic {
     diagnostic.text = format!("{start} {diagnostic}");
     diagnostic
 }
@@ -675,7 +675,7 @@ fn build_address_check(
     defaults: &CheckDefaults,
 ) -> Result<Check, String> {
     let default = || {
-        port::default_authority(instance, defaults.advertise_ip).ok_or_else(|| {
+        port::default_check_host_port(instance, defaults.advertise_ip).ok_or_else(|| {
             format!(
                 "{} needs host:port as its argument (HealthCheckArgs), because the instance has no \
                  TCP port; set it, add a ServicePort label, or add a port to Ports in the static file",
@@ -703,7 +703,7 @@ fn template_error_notice(source: &str, error: &arguments::ArgumentsError) -> Dia
 
 /// Returns a notice if a check's command uses shell syntax, since it runs without a shell.
 fn shell_syntax_notice(text: &str, args: &str) -> Option<Diagnostic> {
-    let syntax = shell_words::find_shell_only_word(text)?;
+    let syntax = shell_words::find_shell_syntax(text)?;
     let line = |args: &str| format!("sh -c {}", shell_words::quote(args));
     let notice = Diagnostic::new(format!(
         "the health check command runs without a shell, so {syntax:?} is one of its arguments; write {}",

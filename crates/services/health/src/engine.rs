@@ -26,13 +26,13 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use self::evidence::build_check_result_report;
 use self::task::{CheckOutcome, TaskReport};
 use super::{
-    HealthConfig, LocalUpdate,
-    address_loss::OwnAddressState,
+    HealthConfig, LocalInstanceUpdate,
+    address_loss::AdvertisedIpPresence,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, DAMPING_RULE_TEXT},
-    inventory::{Inventory, InventoryChange},
-    listening::{ListenDiagnosis, ListenFault},
-    nat::NatPorts,
+    inventory::{InstanceInventory, InventoryChange},
+    listening::{ConnectionRefusalCause, ListenDiagnosis},
+    nat::NatPortTracker,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
 use crate::status::{CheckResultReport, CheckStatus, FlapDampingStatus, whole_millis};
@@ -41,11 +41,11 @@ use discovery::{
 };
 use net::bind_address;
 use problem::{Problem, Reporter};
-use sys::{log::repeated_failure::RepeatedFailure, task::sleep_until_some};
+use sys::{log::repeated_failure::FailureStreak, task::sleep_until_or_forever};
 
 /// Capacity of the queue through which check tasks send their outcomes to the health checker. The
 /// tasks wait while the queue is full.
-const OUTCOME_QUEUE_CAPACITY: usize = 256;
+const CHECK_OUTCOME_QUEUE_CAPACITY: usize = 256;
 
 /// The health checker's state for one instance.
 struct MonitoredInstance {
@@ -64,7 +64,8 @@ struct MonitoredInstance {
     state: CheckState,
     guidance: TroubleshootingHints,
     reporter: Reporter,
-    /// End of the [`monitor::START_PERIOD`] of a container that has not been alive yet.
+    /// End of the [`monitor::STARTUP_FAILURE_GRACE_PERIOD`] of a container that has not been alive
+    /// yet.
     starting_until: Option<Instant>,
     /// Reports the failures of the check until `starting_until`. This reporter does not log, since
     /// failures are expected at startup.
@@ -73,13 +74,13 @@ struct MonitoredInstance {
     /// their first test.
     refusing_ports: Option<Vec<u16>>,
     /// Why the instance's container refuses connections, if known.
-    fault: Option<ListenFault>,
+    fault: Option<ConnectionRefusalCause>,
     /// The task that examines the container's listening sockets to determine `fault`. It is aborted
     /// once a health check has connected to the container.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckResultReport>,
-    findings: CheckFindings,
+    findings: CheckResultDetails,
     /// The task that runs the check. Dropping the handle aborts the task and everything that it has
     /// started. `None` while there is nothing to check.
     task: Option<AbortOnDropHandle<()>>,
@@ -87,7 +88,7 @@ struct MonitoredInstance {
 
 /// What running a check has revealed besides pass or fail.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct CheckFindings {
+struct CheckResultDetails {
     /// A notice about a limitation of the check, from the last passing result.
     notice: Option<Diagnostic>,
     /// The endpoint that the last check result refers to, if it differs from the address in the
@@ -100,10 +101,10 @@ struct CheckFindings {
 struct HealthChecker<P> {
     config: HealthConfig,
     defaults: CheckDefaults,
-    nat: NatPorts,
-    address: OwnAddressState,
+    nat: NatPortTracker,
+    address: AdvertisedIpPresence,
     probe: P,
-    inventory: Inventory,
+    inventory: InstanceInventory,
     monitored: HashMap<String, MonitoredInstance>,
     /// The name of each instance's event listener (webhook), by instance ID.
     listeners: BTreeMap<String, String>,
@@ -112,12 +113,12 @@ struct HealthChecker<P> {
     damped_until: BTreeMap<String, Instant>,
     generation: u64,
     /// Tracks how often checks could not run for lack of file descriptors.
-    shortage: RepeatedFailure,
+    shortage: FailureStreak,
     shortage_reporter: Reporter,
     reports_tx: mpsc::Sender<TaskReport>,
     examined_tx: mpsc::Sender<ListenDiagnosis>,
     examined_rx: mpsc::Receiver<ListenDiagnosis>,
-    updates_tx: mpsc::Sender<LocalUpdate>,
+    updates_tx: mpsc::Sender<LocalInstanceUpdate>,
 }
 
 /// Runs the health checker until `shutdown`, or until the receiver of `updates_tx` is closed. All
@@ -126,13 +127,13 @@ pub(super) async fn run(
     config: HealthConfig,
     probe: impl Probe,
     events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
-    updates_tx: mpsc::Sender<LocalUpdate>,
+    updates_tx: mpsc::Sender<LocalInstanceUpdate>,
     shutdown: CancellationToken,
 ) {
-    let (reports_tx, reports_rx) = mpsc::channel(OUTCOME_QUEUE_CAPACITY);
+    let (reports_tx, reports_rx) = mpsc::channel(CHECK_OUTCOME_QUEUE_CAPACITY);
     let mut checker = HealthChecker::new(config, probe, reports_tx, updates_tx);
     let _ = shutdown
-        .run_until_cancelled(checker.serve(events_rx, reports_rx))
+        .run_until_cancelled(checker.run_event_loop(events_rx, reports_rx))
         .await;
     for monitored in checker.monitored.into_values() {
         let Some(task) = monitored.task else { continue };
@@ -148,22 +149,24 @@ impl<P: Probe> HealthChecker<P> {
         config: HealthConfig,
         probe: P,
         reports_tx: mpsc::Sender<TaskReport>,
-        updates_tx: mpsc::Sender<LocalUpdate>,
+        updates_tx: mpsc::Sender<LocalInstanceUpdate>,
     ) -> Self {
         let defaults = check_defaults(&config);
-        let (examined_tx, examined_rx) = mpsc::channel(OUTCOME_QUEUE_CAPACITY);
+        let (examined_tx, examined_rx) = mpsc::channel(CHECK_OUTCOME_QUEUE_CAPACITY);
         Self {
-            address: OwnAddressState::new(bind_address::host_has_address(defaults.advertise_ip)),
-            nat: NatPorts::new(defaults.advertise_ip, config.host_tx.clone()),
+            address: AdvertisedIpPresence::new(bind_address::host_has_address(
+                defaults.advertise_ip,
+            )),
+            nat: NatPortTracker::new(defaults.advertise_ip, config.host_tx.clone()),
             config,
             defaults,
             probe,
-            inventory: Inventory::default(),
+            inventory: InstanceInventory::default(),
             monitored: HashMap::new(),
             listeners: BTreeMap::new(),
             damped_until: BTreeMap::new(),
             generation: 0,
-            shortage: RepeatedFailure::default(),
+            shortage: FailureStreak::default(),
             shortage_reporter: Reporter::default(),
             reports_tx,
             examined_tx,
@@ -172,7 +175,7 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    async fn serve(
+    async fn run_event_loop(
         &mut self,
         mut events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
         mut reports_rx: mpsc::Receiver<TaskReport>,
@@ -196,19 +199,19 @@ impl<P: Probe> HealthChecker<P> {
                     self.handle_listen_diagnosis(examined);
                     Vec::new()
                 }
-                Ok(()) = advertise_rx.changed() => self.handle_new_address(),
-                () = self.nat.changed() => self.handle_new_address(),
+                Ok(()) = advertise_rx.changed() => self.handle_advertised_ip_change(),
+                () = self.nat.publish_next_path_change() => self.handle_advertised_ip_change(),
                 () = self.config.withdrawal.cancelled(), if !has_withdrawn => {
                     has_withdrawn = true;
-                    self.monitor_all()
+                    self.start_monitoring_all_instances()
                 }
-                () = sleep_until_some(release) => self.end_expired_flap_damping(Instant::now()),
+                () = sleep_until_or_forever(release) => self.end_expired_flap_damping(Instant::now()),
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
                 // Routing starts once all sources are listed. Finish the NAT tests first, or the
                 // first routes would lose the local addresses that the previous agent had found.
-                if matches!(update, LocalUpdate::Listed(_)) {
+                if matches!(update, LocalInstanceUpdate::Listed(_)) {
                     self.nat.wait_until_tested().await;
                 }
                 if self.updates_tx.send(update).await.is_err() {
@@ -218,7 +221,7 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    fn handle_event(&mut self, source: SourceName, event: SourceEvent) -> Vec<LocalUpdate> {
+    fn handle_event(&mut self, source: SourceName, event: SourceEvent) -> Vec<LocalInstanceUpdate> {
         let mut updates = Vec::new();
         for change in self.inventory.apply(source, event) {
             updates.extend(self.apply_change(change));
@@ -227,12 +230,12 @@ impl<P: Probe> HealthChecker<P> {
     }
 
     /// Rebuilds all check plans, since they contain the advertised address or its local equivalent.
-    fn handle_new_address(&mut self) -> Vec<LocalUpdate> {
+    fn handle_advertised_ip_change(&mut self) -> Vec<LocalInstanceUpdate> {
         self.defaults = check_defaults(&self.config);
-        self.monitor_all()
+        self.start_monitoring_all_instances()
     }
 
-    fn monitor_all(&mut self) -> Vec<LocalUpdate> {
+    fn start_monitoring_all_instances(&mut self) -> Vec<LocalInstanceUpdate> {
         let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
         let mut updates = Vec::new();
         for instance in instances {
@@ -241,34 +244,35 @@ impl<P: Probe> HealthChecker<P> {
         updates
     }
 
-    fn apply_change(&mut self, change: InventoryChange) -> Option<LocalUpdate> {
+    fn apply_change(&mut self, change: InventoryChange) -> Option<LocalInstanceUpdate> {
         match change {
             InventoryChange::Present {
                 instance,
                 predecessor,
             } => {
-                self.nat.add_instance(&instance, &self.defaults);
+                self.nat
+                    .start_testing_instance_ports(&instance, &self.defaults);
                 self.start_monitoring(instance, predecessor.as_deref())
             }
             InventoryChange::Gone { id } => {
                 let gone = self.monitored.remove(&id)?;
                 self.damped_until.remove(&id);
-                self.nat.release_instance(&id, &[]);
-                update_failing_targets(&self.config.host_tx, &id, None);
+                self.nat.stop_testing_instance_ports(&id, &[]);
+                publish_failing_check_addresses(&self.config.host_tx, &id, None);
                 self.config.status_tx.send_modify(|checks| {
                     checks.by_instance.remove(&id);
                 });
-                self.update_listener(&id, None);
+                self.publish_webhook_url(&id, None);
                 tracing::debug!(service = %gone.service.name, instance = %id, "instance gone");
-                Some(LocalUpdate::Gone { id })
+                Some(LocalInstanceUpdate::Gone { id })
             }
-            InventoryChange::Listed(source) => Some(LocalUpdate::Listed(source)),
+            InventoryChange::Listed(source) => Some(LocalInstanceUpdate::Listed(source)),
         }
     }
 
     /// Publishes an instance's event listener (webhook). `listener` is its name and URL, or `None`
     /// if the instance has none or is gone.
-    fn update_listener(&mut self, id: &str, listener: Option<(String, String)>) {
+    fn publish_webhook_url(&mut self, id: &str, listener: Option<(String, String)>) {
         let before = self.listeners.remove(id);
         if let Some((name, _)) = &listener {
             self.listeners.insert(id.to_owned(), name.clone());
@@ -289,7 +293,7 @@ impl<P: Probe> HealthChecker<P> {
         });
     }
 
-    fn handle_report(&mut self, report: TaskReport) -> Option<LocalUpdate> {
+    fn handle_report(&mut self, report: TaskReport) -> Option<LocalInstanceUpdate> {
         match report {
             TaskReport::Checked(outcome) => self.handle_outcome(*outcome),
             TaskReport::Refusing {
@@ -309,7 +313,7 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    fn handle_outcome(&mut self, outcome: CheckOutcome) -> Option<LocalUpdate> {
+    fn handle_outcome(&mut self, outcome: CheckOutcome) -> Option<LocalInstanceUpdate> {
         let now = Instant::now();
         let monitored = self
             .monitored
@@ -317,11 +321,11 @@ impl<P: Probe> HealthChecker<P> {
             .filter(|monitored| monitored.generation == outcome.generation)?;
         if outcome.has_fallen_back {
             monitored.plan.fall_back_to_tcp();
-            monitored.state.reset_streak();
+            monitored.state.reset_consecutive_results();
             self.config.status_tx.send_modify(|checks| {
                 checks
                     .by_instance
-                    .insert(outcome.id.clone(), monitored.status());
+                    .insert(outcome.id.clone(), monitored.build_check_status());
             });
         }
         // If the agent itself ran out of file descriptors, the failure says nothing about the
@@ -334,7 +338,11 @@ impl<P: Probe> HealthChecker<P> {
             }
             return None;
         }
-        if self.shortage.take_if_resolved(now.into_std()).is_some() {
+        if self
+            .shortage
+            .take_count_if_resolved(now.into_std())
+            .is_some()
+        {
             self.shortage_reporter.set(None);
         }
         // A check with a constant result only runs once, so its failure must never be ignored.
@@ -349,7 +357,7 @@ impl<P: Probe> HealthChecker<P> {
         // No flap damping for pods: Kubernetes has its own thresholds, and sends traffic to a pod
         // as soon as it is ready.
         if matches!(monitored.plan.check, Check::Kubernetes { .. }) {
-            monitored.state.clear_penalty();
+            monitored.state.clear_flap_penalty();
         }
         let was_damped = monitored.state.damped_until().is_some();
         let healthy = outcome.result.is_ok();
@@ -360,7 +368,7 @@ impl<P: Probe> HealthChecker<P> {
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;
-            update_failing_targets(
+            publish_failing_check_addresses(
                 &self.config.host_tx,
                 &outcome.id,
                 is_failing.then_some(&monitored.service),
@@ -368,7 +376,7 @@ impl<P: Probe> HealthChecker<P> {
         }
         let evidence = build_check_result_report(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
-        let has_findings = monitored.record_findings(&outcome.result);
+        let has_findings = monitored.record_result_details(&outcome.result);
         // The catalog writer must learn of a change in flap damping even if the status is
         // unchanged, because a damped instance still gets traffic if its service has no other
         // instance.
@@ -401,10 +409,16 @@ impl<P: Probe> HealthChecker<P> {
         self.config.status_tx.send_modify(|checks| {
             let id = &outcome.id;
             if has_findings {
-                checks.by_instance.insert(id.clone(), monitored.status());
+                checks
+                    .by_instance
+                    .insert(id.clone(), monitored.build_check_status());
             }
             checks.record_result(id, evidence, monitored.state.in_a_row);
-            checks.set_status(id, monitored.state.status, monitored.damping_status(now));
+            checks.set_status(
+                id,
+                monitored.state.status,
+                monitored.flap_damping_status(now),
+            );
         });
         match monitored.state.damped_until() {
             Some(until) => self.damped_until.insert(outcome.id, until),
@@ -425,7 +439,7 @@ impl<P: Probe> HealthChecker<P> {
     }
 
     /// Makes healthy instances alive again once their flap damping has expired.
-    fn end_expired_flap_damping(&mut self, now: Instant) -> Vec<LocalUpdate> {
+    fn end_expired_flap_damping(&mut self, now: Instant) -> Vec<LocalInstanceUpdate> {
         let mut updates = Vec::new();
         for (id, _) in self.damped_until.extract_if(.., |_, until| *until <= now) {
             let Some(monitored) = self.monitored.get_mut(&id) else {
@@ -436,7 +450,7 @@ impl<P: Probe> HealthChecker<P> {
                 monitored.report_problems();
                 updates.push(monitored.to_local_update());
             }
-            let (status, damped) = (monitored.state.status, monitored.damping_status(now));
+            let (status, damped) = (monitored.state.status, monitored.flap_damping_status(now));
             self.config
                 .status_tx
                 .send_modify(|checks| checks.set_status(&id, status, damped));
@@ -451,7 +465,7 @@ pub fn preview_check_status(config: &HealthConfig, instance: &Instance) -> Check
         service: instance.service.clone(),
         is_leaving: instance.is_leaving,
         is_unlabelled: instance.is_unlabelled,
-        container_names: instance.container_names(),
+        container_names: instance.names_kept_across_replacement(),
         has_dns_names: instance.written_ports.is_some(),
         plan: check::build_plan(instance, &check_defaults(config)),
         state: CheckState::new(),
@@ -464,17 +478,27 @@ pub fn preview_check_status(config: &HealthConfig, instance: &Instance) -> Check
         examination: None,
         generation: 0,
         last: None,
-        findings: CheckFindings::default(),
+        findings: CheckResultDetails::default(),
         task: None,
     };
-    monitored.status()
+    monitored.build_check_status()
 }
 
 /// Updates [`LocalHost::failing_targets`]. The static file source reads it to fail over to another
 /// address of a DNS name.
-fn update_failing_targets(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Service>) {
-    let addresses = failed
-        .map(|service| Vec::from_iter(service.port_list().iter().filter_map(Service::address_of)));
+fn publish_failing_check_addresses(
+    host_tx: &watch::Sender<LocalHost>,
+    id: &str,
+    failed: Option<&Service>,
+) {
+    let addresses = failed.map(|service| {
+        Vec::from_iter(
+            service
+                .port_list()
+                .iter()
+                .filter_map(Service::port_ip_address),
+        )
+    });
     host_tx.send_if_modified(|host| {
         let before = match addresses.clone() {
             Some(addresses) => host.failing_targets.insert(id.to_owned(), addresses),
@@ -504,9 +528,9 @@ fn check_defaults(config: &HealthConfig) -> CheckDefaults {
 }
 
 impl MonitoredInstance {
-    fn to_local_update(&self) -> LocalUpdate {
+    fn to_local_update(&self) -> LocalInstanceUpdate {
         if let Some(crash) = self.plan.crash() {
-            return LocalUpdate::Crashed {
+            return LocalInstanceUpdate::Crashed {
                 service: Service {
                     status: Status::Unhealthy,
                     ..self.service.clone()
@@ -536,24 +560,24 @@ impl MonitoredInstance {
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
         if lacks_pass && (self.is_leaving || self.refusing_ports.is_none()) {
-            service.tags.clear_fallback();
+            service.tags.clear_last_resort();
         }
-        LocalUpdate::Present {
+        LocalInstanceUpdate::Present {
             service,
-            checked: self.state.is_decided(),
+            checked: self.state.is_status_known(),
             can_serve: status == Status::Draining || self.state.damped_until().is_some(),
             container_names: self.container_names.clone(),
         }
     }
 
     /// Updates `findings` from a check result. Returns whether they changed.
-    fn record_findings(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
+    fn record_result_details(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
         let findings = match result {
-            Ok(success) => CheckFindings {
+            Ok(success) => CheckResultDetails {
                 notice: success.notice.clone(),
-                ..CheckFindings::default()
+                ..CheckResultDetails::default()
             },
-            Err(failure) => CheckFindings {
+            Err(failure) => CheckResultDetails {
                 notice: self.findings.notice.clone(),
                 endpoint: failure.failed_endpoint(),
                 has_answered: failure.got_server_response(),
@@ -565,7 +589,7 @@ impl MonitoredInstance {
     }
 
     /// Builds the check's current status, as the API shows it.
-    fn status(&self) -> CheckStatus {
+    fn build_check_status(&self) -> CheckStatus {
         let policy = &self.plan.policy;
         let interval = if self.plan.check.has_constant_result() {
             Duration::ZERO
@@ -586,11 +610,11 @@ impl MonitoredInstance {
             status: self.state.status,
             in_a_row: self.state.in_a_row,
             last: self.last.clone(),
-            damped: self.damping_status(Instant::now()),
+            damped: self.flap_damping_status(Instant::now()),
         }
     }
 
-    fn damping_status(&self, now: Instant) -> Option<FlapDampingStatus> {
+    fn flap_damping_status(&self, now: Instant) -> Option<FlapDampingStatus> {
         let left = self.state.damped_until()?.saturating_duration_since(now);
         Some(FlapDampingStatus {
             rule: DAMPING_RULE_TEXT.to_owned(),

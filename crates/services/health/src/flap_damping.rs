@@ -14,15 +14,15 @@ use super::policy::CheckPolicy;
 
 /// Time in which the flap penalty decays to half its value. An instance that turns unhealthy once
 /// in each such period stays just at the threshold for damping.
-const PENALTY_HALF_LIFE: Duration = Duration::from_secs(30);
+const FLAP_PENALTY_HALF_LIFE: Duration = Duration::from_secs(30);
 /// An instance with more penalty points than this is damped. Turning unhealthy three times, 20 s
 /// apart, is enough.
-const PENALTY_SUPPRESS_THRESHOLD: f64 = 2.0;
+const FLAP_PENALTY_TO_START_DAMPING: f64 = 2.0;
 /// Damping ends once the penalty has decayed to this number of points.
-const PENALTY_REUSE_THRESHOLD: f64 = 1.0;
+const FLAP_PENALTY_TO_END_DAMPING: f64 = 1.0;
 /// Upper limit on an instance's flap penalty. It ensures that damping lasts at most three times
-/// [`PENALTY_HALF_LIFE`].
-const PENALTY_MAX: f64 = 8.0;
+/// [`FLAP_PENALTY_HALF_LIFE`].
+const FLAP_PENALTY_MAX: f64 = 8.0;
 /// The damping rule, as shown to users.
 pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy adds a point, and points halve \
     every 30 s; above 2 points, an instance stays unhealthy until 1 is left, 90 s at most";
@@ -61,19 +61,19 @@ impl CheckState {
     }
 
     /// Whether enough results have come in to determine the status.
-    pub(super) fn is_decided(&self) -> bool {
+    pub(super) fn is_status_known(&self) -> bool {
         self.status != Status::Unknown
     }
 
     /// Resets the count of consecutive results. Call this when the check changes. The instance
     /// keeps its status until the new check's results reach a threshold.
-    pub(super) fn reset_streak(&mut self) {
+    pub(super) fn reset_consecutive_results(&mut self) {
         (self.last, self.in_a_row) = (None, 0);
     }
 
     /// Resets the flap penalty, so that the instance is not damped the next time it turns
     /// unhealthy.
-    pub(super) fn clear_penalty(&mut self) {
+    pub(super) fn clear_flap_penalty(&mut self) {
         self.penalty = 0.0;
     }
 
@@ -93,7 +93,7 @@ impl CheckState {
         let wanted = if healthy { policy.rise } else { policy.fall };
         if self.in_a_row >= wanted.into() {
             if self.is_healthy == Some(true) && !healthy {
-                self.add_penalty(now);
+                self.add_flap_penalty(now);
             }
             self.is_healthy = Some(healthy);
         }
@@ -119,20 +119,20 @@ impl CheckState {
         self.damping_ends_at().filter(|_| is_held)
     }
 
-    fn add_penalty(&mut self, now: Instant) {
+    fn add_flap_penalty(&mut self, now: Instant) {
         let age = self.penalty_at.map_or(Duration::ZERO, |then| now - then);
-        let left = self.penalty * (-age.div_duration_f64(PENALTY_HALF_LIFE)).exp2();
-        self.penalty = (left + 1.0).min(PENALTY_MAX);
+        let left = self.penalty * (-age.div_duration_f64(FLAP_PENALTY_HALF_LIFE)).exp2();
+        self.penalty = (left + 1.0).min(FLAP_PENALTY_MAX);
         self.penalty_at = Some(now);
-        self.is_damped |= self.penalty > PENALTY_SUPPRESS_THRESHOLD;
+        self.is_damped |= self.penalty > FLAP_PENALTY_TO_START_DAMPING;
     }
 
     /// Returns when the penalty will have decayed enough for damping to end; `None` if the instance
     /// is not damped.
     fn damping_ends_at(&self) -> Option<Instant> {
-        let half_lives = (self.penalty / PENALTY_REUSE_THRESHOLD).log2().max(0.0);
+        let half_lives = (self.penalty / FLAP_PENALTY_TO_END_DAMPING).log2().max(0.0);
         let penalty_at = self.penalty_at.filter(|_| self.is_damped)?;
-        Some(penalty_at + PENALTY_HALF_LIFE.mul_f64(half_lives))
+        Some(penalty_at + FLAP_PENALTY_HALF_LIFE.mul_f64(half_lives))
     }
 }
 
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(statuses, "AUAUAUUU");
         // 1, then 1 + 2^-0.2, then 1 + 2^-0.2 + 2^-0.4 points at the third fall, 6 s ago.
         let penalty: f64 = 1.0 + 2.0_f64.powf(-0.2) + 2.0_f64.powf(-0.4);
-        let until = now - Duration::from_secs(6) + PENALTY_HALF_LIFE.mul_f64(penalty.log2());
+        let until = now - Duration::from_secs(6) + FLAP_PENALTY_HALF_LIFE.mul_f64(penalty.log2());
         let actual = state.damped_until().unwrap();
         assert!(actual.max(until) - actual.min(until) < Duration::from_millis(1));
     }
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn restart_resets_the_count() {
         let (_, mut state, now) = play(policy(1, 2), Duration::from_secs(3), "+-");
-        state.reset_streak();
+        state.reset_consecutive_results();
         assert!(!state.record_result(false, &policy(1, 2), now));
         assert!(state.record_result(false, &policy(1, 2), now));
     }

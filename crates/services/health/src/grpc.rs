@@ -24,7 +24,7 @@ use net::{
 /// Maximum size of a response body, in bytes. A valid response is 7 bytes long.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the headers or trailers, in bytes.
-const HEADER_BYTES_MAX: u32 = 16 * 1024;
+const RESPONSE_HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// Maximum length of an error message that is kept, in characters.
 const ERROR_MESSAGE_CHARS_MAX: usize = 256;
 
@@ -89,10 +89,10 @@ async fn call_health_check(
         reason: format_error_chain(&error),
     };
     let handshake = http2::Builder::new(TokioExecutor::new())
-        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_header_list_size(RESPONSE_HEADER_BYTES_MAX)
         .handshake(TokioIo::new(stream));
     let (mut sender, connection) = deadline
-        .within("opening HTTP/2", handshake)
+        .run_until_deadline("opening HTTP/2", handshake)
         .await?
         .map_err(broken)?;
     // The connection task is aborted when this function returns. Its errors can be ignored here,
@@ -103,7 +103,7 @@ async fn call_health_check(
     let request = build_request(target)?;
     let waiting = "waiting for the answer";
     let response = deadline
-        .within(waiting, sender.send_request(request))
+        .run_until_deadline(waiting, sender.send_request(request))
         .await?
         .map_err(broken)?;
     if response.status() != StatusCode::OK {
@@ -118,7 +118,7 @@ async fn call_health_check(
         return Err(GrpcError::InvalidResponse { reason });
     }
     let (message, trailers) = deadline
-        .within(waiting, read_response(response.into_body()))
+        .run_until_deadline(waiting, read_response(response.into_body()))
         .await??;
     match parse_grpc_status(&trailers) {
         Some(status) => status?,
@@ -143,14 +143,14 @@ fn build_request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError>
         .header(CONTENT_TYPE, "application/grpc")
         .header(TE, "trailers")
         .header(USER_AGENT, USER_AGENT_VALUE)
-        .body(Full::new(encode_request(&target.service)))
+        .body(Full::new(encode_health_check_request(&target.service)))
         .map_err(|error| GrpcError::InvalidResponse {
             reason: error.to_string(),
         })
 }
 
 /// Encodes `HealthCheckRequest { string service = 1 }` as one uncompressed gRPC message.
-fn encode_request(service: &str) -> Bytes {
+fn encode_health_check_request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
         message.put_u8(1 << 3 | 2);

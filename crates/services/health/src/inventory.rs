@@ -44,7 +44,7 @@ impl InventoryChange {
 
 /// The instances of all sources.
 #[derive(Debug, Default)]
-pub(super) struct Inventory {
+pub(super) struct InstanceInventory {
     /// The instances by ID, and then by discovery source. Different sources normally never produce
     /// the same ID. If two do, the first source's instance is used. When that instance goes away,
     /// the second source's instance takes its place.
@@ -61,7 +61,7 @@ struct SourceListing {
     completed: bool,
 }
 
-impl Inventory {
+impl InstanceInventory {
     /// Returns one instance per ID. If several sources report an ID, the first source wins.
     pub(super) fn instances(&self) -> impl Iterator<Item = &Instance> {
         let by_id = self.by_id.values();
@@ -241,7 +241,7 @@ mod tests {
             InventoryChange::Gone { id } => format!("-{id}"),
             InventoryChange::Listed(source) => format!("!{source:?}"),
         };
-        let mut inventory = Inventory::default();
+        let mut inventory = InstanceInventory::default();
         let changes = events
             .into_iter()
             .flat_map(|(source, event)| inventory.apply(source, event));
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn another_check_is_a_change() {
-        let mut inventory = Inventory::default();
+        let mut inventory = InstanceInventory::default();
         inventory.apply(Docker, apply("a"));
         let mut changed = instance("a");
         changed.check.kind = Some("External".to_owned());

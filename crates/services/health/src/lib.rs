@@ -53,7 +53,7 @@ use sys::subprocess::reaper::ProcessReaper;
 
 /// Update about an instance of this host, for the catalog's writer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LocalUpdate {
+pub enum LocalInstanceUpdate {
     /// An instance is new, or its record or health status has changed.
     Present {
         /// The instance's record. Its status is the result of the checks, or `Unknown` before the
@@ -126,7 +126,7 @@ pub async fn run(
     config: HealthConfig,
     dialer: Dialer,
     events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
-    updates_tx: mpsc::Sender<LocalUpdate>,
+    updates_tx: mpsc::Sender<LocalInstanceUpdate>,
     shutdown: CancellationToken,
 ) {
     let orphans = ProcessReaper::default();

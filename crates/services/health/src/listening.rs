@@ -29,11 +29,11 @@ const SOCKET_SCAN_BACKOFF_MAX: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of a container's ports that are examined. Also limits how many of its other
 /// listening ports a message lists.
-const EXAMINED_PORTS_MAX: usize = 8;
+const DIAGNOSED_PORTS_PER_CONTAINER_MAX: usize = 8;
 
 /// A container whose listening sockets are examined, to explain why it refuses connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ExaminedContainer {
+pub(super) struct ListenDiagnosisTarget {
     id: String,
     /// The container's address, preferably IPv4.
     ip: IpAddr,
@@ -43,7 +43,7 @@ pub(super) struct ExaminedContainer {
 
 /// Reason why a port of a container refuses connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ListenFault {
+pub(super) struct ConnectionRefusalCause {
     pub(super) cause: String,
     pub(super) remedy: String,
     /// Whether the server has already opened the port on a wrong address, so that waiting will not
@@ -57,7 +57,7 @@ pub(super) struct ListenFault {
 pub(super) struct ListenDiagnosis {
     pub(super) id: String,
     pub(super) generation: u64,
-    pub(super) fault: Option<ListenFault>,
+    pub(super) fault: Option<ConnectionRefusalCause>,
 }
 
 /// Whether a container listens correctly on one of its ports.
@@ -67,10 +67,10 @@ enum PortListenState {
     Settled,
     /// The container is not listening yet.
     NotListening,
-    Faulty(ListenFault),
+    Faulty(ConnectionRefusalCause),
 }
 
-impl ExaminedContainer {
+impl ListenDiagnosisTarget {
     /// Returns `None` unless the instance is a container with its own address and an offered TCP
     /// port.
     pub(super) fn from_instance(instance: &Instance) -> Option<Self> {
@@ -90,7 +90,10 @@ impl ExaminedContainer {
     /// discovery has observed. The only cause reported is that the container listens on nothing but
     /// loopback addresses. A declared port without a listener is not reported, because it may be
     /// unused on purpose.
-    pub(super) fn find_loopback_only_fault(&self, listeners: &[SocketAddr]) -> Option<ListenFault> {
+    pub(super) fn find_loopback_only_fault(
+        &self,
+        listeners: &[SocketAddr],
+    ) -> Option<ConnectionRefusalCause> {
         if listeners
             .iter()
             .any(|listener| !listener.ip().to_canonical().is_loopback())
@@ -100,14 +103,14 @@ impl ExaminedContainer {
         let local = listeners
             .iter()
             .find(|listener| self.ports.contains(&listener.port()))?;
-        match evaluate_endpoint(SocketAddr::new(self.ip, local.port()), listeners) {
+        match classify_listen_state(SocketAddr::new(self.ip, local.port()), listeners) {
             PortListenState::Faulty(fault) => Some(fault),
             PortListenState::Settled | PortListenState::NotListening => None,
         }
     }
 
     /// Examines the container until all its ports are open.
-    pub(super) async fn examine_until_open(
+    pub(super) async fn diagnose_until_ports_open(
         self,
         generation: u64,
         examined_tx: mpsc::Sender<ListenDiagnosis>,
@@ -116,7 +119,7 @@ impl ExaminedContainer {
         let mut process = None;
         loop {
             sleep(pauses.next_delay()).await;
-            let state = self.examine_ports(&mut process).await;
+            let state = self.diagnose_first_closed_port(&mut process).await;
             let is_settled = state == PortListenState::Settled;
             let fault = match state {
                 PortListenState::Faulty(fault) => Some(fault),
@@ -135,8 +138,11 @@ impl ExaminedContainer {
 
     /// Returns the state of the first port that is not open. `process` caches one of the
     /// container's processes between calls.
-    async fn examine_ports(&self, process: &mut Option<ContainerProcess>) -> PortListenState {
-        for port in self.ports.iter().take(EXAMINED_PORTS_MAX) {
+    async fn diagnose_first_closed_port(
+        &self,
+        process: &mut Option<ContainerProcess>,
+    ) -> PortListenState {
+        for port in self.ports.iter().take(DIAGNOSED_PORTS_PER_CONTAINER_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::probe(endpoint)).await {
                 Ok(Ok(())) => continue,
@@ -148,9 +154,9 @@ impl ExaminedContainer {
             let state = match found.ok().flatten() {
                 Some((found, listeners)) => {
                     *process = Some(found);
-                    evaluate_endpoint(endpoint, &listeners)
+                    classify_listen_state(endpoint, &listeners)
                 }
-                None if is_refused => PortListenState::Faulty(guessed_fault(endpoint)),
+                None if is_refused => PortListenState::Faulty(guess_listen_fault(endpoint)),
                 None => PortListenState::Settled,
             };
             if state != PortListenState::Settled {
@@ -177,11 +183,11 @@ fn find_listeners(
     known: Option<ContainerProcess>,
 ) -> Option<(ContainerProcess, Vec<SocketAddr>)> {
     let process = ContainerProcess::find(id, known)?;
-    Some((process, process.sockets(id)?.tcp))
+    Some((process, process.bound_sockets(id)?.tcp))
 }
 
 /// Evaluates a container's endpoint against the listening sockets in its network namespace.
-fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortListenState {
+fn classify_listen_state(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortListenState {
     let port = endpoint.port();
     let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
     let is_wrong_family = |listener: &SocketAddr| listener.is_ipv4() && endpoint.is_ipv6();
@@ -198,7 +204,7 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortList
             true => "which is reachable only inside the container",
             false => "but the container has no IPv4 address",
         };
-        return PortListenState::Faulty(ListenFault {
+        return PortListenState::Faulty(ConnectionRefusalCause {
             cause: format!("its program listens on {listener}, {effect}"),
             remedy: listen_on_all_addresses_remedy(endpoint),
             is_certain: true,
@@ -208,11 +214,11 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortList
     let mut others: Vec<String> = others.map(|other| other.port().to_string()).collect();
     others.sort_unstable();
     others.dedup();
-    others.truncate(EXAMINED_PORTS_MAX);
+    others.truncate(DIAGNOSED_PORTS_PER_CONTAINER_MAX);
     let Some(other) = others.first() else {
         return PortListenState::NotListening;
     };
-    PortListenState::Faulty(ListenFault {
+    PortListenState::Faulty(ConnectionRefusalCause {
         cause: format!(
             "its program listens on port {}, not on {port}",
             others.join(", ")
@@ -225,8 +231,8 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortList
 }
 
 /// Guesses why a container refuses connections, for when the agent cannot see its processes.
-fn guessed_fault(endpoint: SocketAddr) -> ListenFault {
-    ListenFault {
+fn guess_listen_fault(endpoint: SocketAddr) -> ConnectionRefusalCause {
+    ConnectionRefusalCause {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"
             .to_owned(),
         remedy: listen_on_all_addresses_remedy(endpoint),
@@ -273,7 +279,7 @@ mod tests {
             (ipv4, "0.0.0.0:8080", "as in ServicePort_8080"),
         ] {
             let sockets = Vec::from_iter(listeners.split(' ').map(|text| text.parse().unwrap()));
-            let state = match evaluate_endpoint(endpoint.parse().unwrap(), &sockets) {
+            let state = match classify_listen_state(endpoint.parse().unwrap(), &sockets) {
                 PortListenState::Settled => "settled".to_owned(),
                 PortListenState::NotListening => "awaited".to_owned(),
                 PortListenState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),

@@ -18,19 +18,19 @@ use crate::{
 
 /// Maximum number of ports to test. The limit bounds the service record, which lists each port that
 /// refuses connections. Further ports count as open.
-const TESTED_PORTS_MAX: usize = 32;
+const TESTED_STAND_IN_PORTS_MAX: usize = 32;
 /// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(super) struct NamedPortTests {
+pub(super) struct StandInPortTests {
     /// Ports that have accepted no connection yet.
     pending: Vec<Address>,
     /// The ports that refused connections in the last test.
     refusing: Option<Vec<u16>>,
 }
 
-impl NamedPortTests {
+impl StandInPortTests {
     pub(super) fn from_service(service: &Service) -> Self {
         let ports = service.port_list().iter();
         let named =
@@ -40,14 +40,14 @@ impl NamedPortTests {
             port: port.port,
         });
         Self {
-            pending: addresses.take(TESTED_PORTS_MAX).collect(),
+            pending: addresses.take(TESTED_STAND_IN_PORTS_MAX).collect(),
             // An instance outside a project has no ports to test. Start with an empty result, so
             // that no change is ever reported.
             refusing: (!service.tags.is_in_project()).then(Vec::new),
         }
     }
 
-    pub(super) fn are_open(&self) -> bool {
+    pub(super) fn are_all_ports_open(&self) -> bool {
         self.pending.is_empty()
     }
 

@@ -20,9 +20,9 @@ use std::{
 };
 
 use catalog::{LocalHost, Protocol, Service};
-use discovery::{Instance, listener_url};
+use discovery::{Instance, webhook_url};
 use net::{
-    bind_address, connector::Address, hairpin, half_open, http_client::url_address,
+    bind_address, connector::Address, hairpin, half_open, http_client::url_host_and_port,
     interfaces::source_address_for,
 };
 use sys::{backoff::Backoff, process::descriptors::is_resource_exhaustion};
@@ -51,7 +51,7 @@ type PortKey = (Protocol, u16);
 
 /// How this host reaches one of its own ports. All variants but `Local` use the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NatPath {
+enum PathToOwnPort {
     /// The port's first connection test has not finished yet.
     Untested,
     /// No process on this host is known to listen on the port.
@@ -73,10 +73,10 @@ enum ConnectOutcome {
     FromElsewhere,
 }
 
-impl NatPath {
+impl PathToOwnPort {
     /// Returns the path to a port, updated with the result of a connection test. `listener` is the
     /// local address on which a process listens on the port, if any.
-    fn after_test(
+    fn updated_by_port_test(
         self,
         protocol: Protocol,
         listener: Option<IpAddr>,
@@ -97,13 +97,13 @@ impl NatPath {
 
 /// Tests and tracks all instances' ports on the advertised address. Empty unless the host is behind
 /// NAT.
-pub(super) struct NatPorts {
+pub(super) struct NatPortTracker {
     /// The advertised address, if it is on no local interface. Such an address can only be
     /// configured explicitly, so it never changes.
     public: Option<IpAddr>,
     host_tx: watch::Sender<LocalHost>,
-    paths_tx: watch::Sender<BTreeMap<PortKey, NatPath>>,
-    paths_rx: watch::Receiver<BTreeMap<PortKey, NatPath>>,
+    paths_tx: watch::Sender<BTreeMap<PortKey, PathToOwnPort>>,
+    paths_rx: watch::Receiver<BTreeMap<PortKey, PathToOwnPort>>,
     tests: BTreeMap<PortKey, PortTest>,
 }
 
@@ -113,7 +113,7 @@ struct PortTest {
     _task: AbortOnDropHandle<()>,
 }
 
-impl NatPorts {
+impl NatPortTracker {
     pub(super) fn new(advertised: IpAddr, host_tx: watch::Sender<LocalHost>) -> Self {
         let (paths_tx, paths_rx) = watch::channel(BTreeMap::new());
         Self {
@@ -127,17 +127,23 @@ impl NatPorts {
 
     /// Starts testing the ports that an instance offers, and those that its health check and its
     /// webhook use.
-    pub(super) fn add_instance(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+    pub(super) fn start_testing_instance_ports(
+        &mut self,
+        instance: &Instance,
+        defaults: &CheckDefaults,
+    ) {
         let Some(public) = self.public else { return };
         let mut ports = self.offered_ports(instance);
-        ports.extend(self.checked_ports(instance, &check::build_plan(instance, defaults).check));
-        ports.extend(self.listener_port(instance));
+        ports.extend(
+            self.ports_used_by_health_check(instance, &check::build_plan(instance, defaults).check),
+        );
+        ports.extend(self.webhook_port(instance));
         ports.retain(|port| !self.may_be_agent_socket(*port, &instance.service));
-        self.release_instance(&instance.service.id, &ports);
+        self.stop_testing_instance_ports(&instance.service.id, &ports);
         for port in ports {
             let test = self.tests.entry(port).or_insert_with(|| {
                 self.paths_tx.send_if_modified(|paths| {
-                    paths.insert(port, NatPath::Untested);
+                    paths.insert(port, PathToOwnPort::Untested);
                     false
                 });
                 let network = instance.own_network.as_ref();
@@ -159,7 +165,7 @@ impl NatPorts {
 
     /// Removes instance `id` as a user of all ports except the `kept` ones, and stops testing the
     /// ports that no instance uses any more.
-    pub(super) fn release_instance(&mut self, id: &str, kept: &[PortKey]) {
+    pub(super) fn stop_testing_instance_ports(&mut self, id: &str, kept: &[PortKey]) {
         for (port, test) in &mut self.tests {
             if !kept.contains(port) {
                 test.users.remove(id);
@@ -173,65 +179,66 @@ impl NatPorts {
     }
 
     /// Waits until the path to any port changes, and publishes the change for routing. Cancel safe.
-    pub(super) async fn changed(&mut self) {
+    pub(super) async fn publish_next_path_change(&mut self) {
         // This cannot fail: `self` holds the sender, so the channel stays open.
         let _ = self.paths_rx.changed().await;
-        self.publish();
+        self.publish_locally_reached_ports();
     }
 
     /// Waits until every port has been tested, and publishes the results for routing.
     pub(super) async fn wait_until_tested(&self) {
-        let is_settled = |paths: &BTreeMap<PortKey, NatPath>| {
-            paths.values().all(|path| *path != NatPath::Untested)
+        let is_settled = |paths: &BTreeMap<PortKey, PathToOwnPort>| {
+            paths.values().all(|path| *path != PathToOwnPort::Untested)
         };
         let _ = self.paths_tx.subscribe().wait_for(is_settled).await;
-        self.publish();
+        self.publish_locally_reached_ports();
     }
 
     /// Builds an instance's check plan, using the local address for ports that are reached locally.
     pub(super) fn plan_check(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let mut plan = check::build_plan(instance, defaults);
-        let checked = self.checked_ports(instance, &plan.check);
+        let checked = self.ports_used_by_health_check(instance, &plan.check);
         if let Some(ip) = checked.iter().find_map(|port| self.local_ip(*port)) {
             let (mut instance, mut defaults) = (instance.clone(), defaults.clone());
             let ports = instance.service.ports.iter_mut().flatten();
-            for port in ports.filter(|port| Service::address_of(port) == self.public) {
+            for port in ports.filter(|port| Service::port_ip_address(port) == self.public) {
                 port.ip = ip.to_string();
             }
             defaults.advertise_ip = ip;
             plan = check::build_plan(&instance, &defaults);
         }
         let mut ports = checked.into_iter().chain(self.offered_ports(instance));
-        plan.is_deferred = ports.any(|port| self.path(port) == Some(NatPath::Untested));
+        plan.is_deferred =
+            ports.any(|port| self.path_to_port(port) == Some(PathToOwnPort::Untested));
         plan
     }
 
     /// Returns the URL at which this host reaches an instance's webhook.
-    pub(super) fn local_listener_url(&self, instance: &Instance) -> Option<String> {
-        let port = self.listener_port(instance);
+    pub(super) fn local_webhook_url(&self, instance: &Instance) -> Option<String> {
+        let port = self.webhook_port(instance);
         let local =
-            port.and_then(|port| Some(listener_url(&self.local_ip(port)?.to_string(), port.1)));
+            port.and_then(|port| Some(webhook_url(&self.local_ip(port)?.to_string(), port.1)));
         local.or_else(|| instance.listener.clone())
     }
 
-    fn publish(&self) {
+    fn publish_locally_reached_ports(&self) {
         let mut local_ports = BTreeMap::new();
         for port in self.tests.keys() {
             local_ports.extend(self.local_ip(*port).map(|ip| (*port, ip)));
         }
         self.host_tx.send_if_modified(|host| {
-            let before = std::mem::replace(&mut host.local_ports, local_ports);
-            before != host.local_ports
+            let before = std::mem::replace(&mut host.nat_local_addresses, local_ports);
+            before != host.nat_local_addresses
         });
     }
 
-    fn path(&self, port: PortKey) -> Option<NatPath> {
+    fn path_to_port(&self, port: PortKey) -> Option<PathToOwnPort> {
         self.paths_rx.borrow().get(&port).copied()
     }
 
     fn local_ip(&self, port: PortKey) -> Option<IpAddr> {
-        match self.path(port)? {
-            NatPath::Local(ip) => Some(ip),
+        match self.path_to_port(port)? {
+            PathToOwnPort::Local(ip) => Some(ip),
             _ => None,
         }
     }
@@ -243,22 +250,22 @@ impl NatPorts {
     }
 
     /// The ports that a check uses. A command may use any port of its instance.
-    fn checked_ports(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
+    fn ports_used_by_health_check(&self, instance: &Instance, check: &Check) -> Vec<PortKey> {
         let address = match check {
-            Check::HttpGet { url, .. } => url_address(url),
+            Check::HttpGet { url, .. } => url_host_and_port(url),
             Check::Tcp { address, .. } => Some(address.clone()),
             Check::Grpc { target } => Some(target.address.clone()),
             Check::External { .. } => return self.offered_ports(instance),
             _ => None,
         };
-        Vec::from_iter(address.and_then(|address| self.port_of(&address)))
+        Vec::from_iter(address.and_then(|address| self.port_if_on_advertised_ip(&address)))
     }
 
-    fn listener_port(&self, instance: &Instance) -> Option<PortKey> {
-        self.port_of(&url_address(instance.listener.as_ref()?)?)
+    fn webhook_port(&self, instance: &Instance) -> Option<PortKey> {
+        self.port_if_on_advertised_ip(&url_host_and_port(instance.listener.as_ref()?)?)
     }
 
-    fn port_of(&self, address: &Address) -> Option<PortKey> {
+    fn port_if_on_advertised_ip(&self, address: &Address) -> Option<PortKey> {
         self.is_advertised_ip(&address.host)
             .then_some((Protocol::Tcp, address.port))
     }
@@ -286,10 +293,10 @@ struct PortTester {
 }
 
 impl PortTester {
-    async fn run(self, paths_tx: watch::Sender<BTreeMap<PortKey, NatPath>>) {
-        let (mut path, mut backoff) = (NatPath::Untested, PORT_TEST_BACKOFF);
+    async fn run(self, paths_tx: watch::Sender<BTreeMap<PortKey, PathToOwnPort>>) {
+        let (mut path, mut backoff) = (PathToOwnPort::Untested, PORT_TEST_BACKOFF);
         let port = (self.protocol, self.public.port());
-        while path != NatPath::Forwarded {
+        while path != PathToOwnPort::Forwarded {
             let next = self.test_path(path).await;
             if next != path {
                 self.log_path_change(path, next);
@@ -303,24 +310,24 @@ impl PortTester {
         }
     }
 
-    async fn test_path(&self, path: NatPath) -> NatPath {
-        if !matches!(path, NatPath::Local(_)) && self.find_listening_ip().await.is_none() {
-            return path.after_test(self.protocol, None, ConnectOutcome::None);
+    async fn test_path(&self, path: PathToOwnPort) -> PathToOwnPort {
+        if !matches!(path, PathToOwnPort::Local(_)) && self.find_listening_ip().await.is_none() {
+            return path.updated_by_port_test(self.protocol, None, ConnectOutcome::None);
         }
         let limit = match path {
-            NatPath::Untested | NatPath::Unlistened => FIRST_CONNECT_TIMEOUT,
+            PathToOwnPort::Untested | PathToOwnPort::Unlistened => FIRST_CONNECT_TIMEOUT,
             _ => CONNECT_TIMEOUT,
         };
         let reply = match timeout(limit, self.connect_to_advertised(path)).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(error)) if is_resource_exhaustion(&error) && path != NatPath::Untested => {
+            Ok(Err(error)) if is_resource_exhaustion(&error) && path != PathToOwnPort::Untested => {
                 return path;
             }
             Ok(Err(_)) | Err(_) => ConnectOutcome::None,
         };
         // Look for the listener again: the server may have exited, which would explain a missing
         // reply.
-        path.after_test(self.protocol, self.find_listening_ip().await, reply)
+        path.updated_by_port_test(self.protocol, self.find_listening_ip().await, reply)
     }
 
     /// Returns this host's address on the interface towards the router, if a process listens on the
@@ -331,29 +338,35 @@ impl PortTester {
         (timeout(FIRST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
     }
 
-    async fn connect_to_advertised(&self, path: NatPath) -> std::io::Result<ConnectOutcome> {
+    async fn connect_to_advertised(&self, path: PathToOwnPort) -> std::io::Result<ConnectOutcome> {
         // Detecting a hairpin (a connection that the router sends back to this host) makes the
         // kernel scan all its connections. Once a hairpin is known, only test that the port
         // responds.
-        if path == NatPath::Hairpin {
+        if path == PathToOwnPort::Hairpin {
             return half_open::probe(self.public)
                 .await
                 .map(|()| ConnectOutcome::FromHere);
         }
         let returns = hairpin::is_hairpinned(self.public).await?;
         Ok(
-            match returns || self.container.is_some_and(hairpin::is_on_own_bridge) {
+            match returns
+                || self
+                    .container
+                    .is_some_and(hairpin::is_reached_via_host_bridge)
+            {
                 true => ConnectOutcome::FromHere,
                 false => ConnectOutcome::FromElsewhere,
             },
         )
     }
 
-    fn log_path_change(&self, before: NatPath, after: NatPath) {
+    fn log_path_change(&self, before: PathToOwnPort, after: PathToOwnPort) {
         let (port, protocol) = (self.public, self.protocol.as_str());
         match (before, after) {
-            (_, NatPath::Local(at)) => info!(%port, protocol, %at, "reaching an own port locally"),
-            (NatPath::Local(_), _) => {
+            (_, PathToOwnPort::Local(at)) => {
+                info!(%port, protocol, %at, "reaching an own port locally");
+            }
+            (PathToOwnPort::Local(_), _) => {
                 info!(%port, protocol, "reaching an own port at the advertised address again");
             }
             _ => {}
@@ -370,7 +383,7 @@ mod tests {
 
     #[test]
     fn port_is_local_only_with_a_listener_and_without_another_way() {
-        use {NatPath::*, Protocol::*};
+        use {PathToOwnPort::*, Protocol::*};
         let (here, local) = (Some(LOCAL), Local(LOCAL));
         for (before, protocol, listener, reply, after) in [
             (Untested, Tcp, None, ConnectOutcome::None, Unlistened),
@@ -397,7 +410,7 @@ mod tests {
             ),
             (local, Udp, None, ConnectOutcome::None, Unlistened),
         ] {
-            let next = before.after_test(protocol, listener, reply);
+            let next = before.updated_by_port_test(protocol, listener, reply);
             assert_eq!(
                 next, after,
                 "{before:?} {protocol:?} {listener:?} {reply:?}"
@@ -408,12 +421,12 @@ mod tests {
     #[test]
     fn check_takes_the_way_of_the_port_that_it_asks() {
         let public = [10, 0, 0, 1].into();
-        let mut nat = NatPorts::new(public, watch::Sender::default());
+        let mut nat = NatPortTracker::new(public, watch::Sender::default());
         nat.public = Some(public);
         let paths = [
-            (32768, NatPath::Local(LOCAL)),
-            (81, NatPath::Hairpin),
-            (82, NatPath::Untested),
+            (32768, PathToOwnPort::Local(LOCAL)),
+            (81, PathToOwnPort::Hairpin),
+            (82, PathToOwnPort::Untested),
         ];
         let paths = paths.map(|(port, path)| ((Protocol::Tcp, port), path));
         nat.paths_tx.send_replace(paths.into());

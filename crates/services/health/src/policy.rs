@@ -14,13 +14,13 @@ pub(super) const FALL_SETTING: (&str, &str) = ("HealthCheckFall", "number of fai
 
 /// The allowed intervals between health checks. A shorter interval would only add load, and a
 /// longer one would detect failures too late.
-const INTERVAL_RANGE: RangeInclusive<Duration> =
+const ALLOWED_CHECK_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(3600);
 /// Allowed timeouts of a check.
-const TIMEOUT_RANGE: RangeInclusive<Duration> =
+const ALLOWED_CHECK_TIMEOUTS: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(300);
 /// Allowed values of the rise and fall thresholds.
-const RISE_FALL_RANGE: RangeInclusive<u32> = 1..=100;
+const ALLOWED_RISE_FALL_COUNTS: RangeInclusive<u32> = 1..=100;
 
 /// Maximum length of an invalid value in a message, in characters.
 const SHOWN_VALUE_CHARS_MAX: usize = 64;
@@ -54,17 +54,22 @@ pub(super) fn parse_policy(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy
     let interval = duration(
         INTERVAL_SETTING,
         &spec.interval,
-        INTERVAL_RANGE,
+        ALLOWED_CHECK_INTERVALS,
         agent.interval,
     );
-    let timeout = duration(TIMEOUT_SETTING, &spec.timeout, TIMEOUT_RANGE, agent.timeout);
+    let timeout = duration(
+        TIMEOUT_SETTING,
+        &spec.timeout,
+        ALLOWED_CHECK_TIMEOUTS,
+        agent.timeout,
+    );
     let mut count = |name, text: &Option<String>, agent: u32| {
-        let (least, most) = RISE_FALL_RANGE.into_inner();
+        let (least, most) = ALLOWED_RISE_FALL_COUNTS.into_inner();
         let expected = format!("a whole number from {least} to {most}; using {agent}");
         let parse = |text: &str| {
             text.parse()
                 .ok()
-                .filter(|value| RISE_FALL_RANGE.contains(value))
+                .filter(|value| ALLOWED_RISE_FALL_COUNTS.contains(value))
         };
         parse_setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
     };

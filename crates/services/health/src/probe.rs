@@ -12,7 +12,7 @@ use net::{
     connector::{Address, Deadline, DialError, Dialer},
     http_client::{HeaderMap, HttpClient, HttpError, without_credentials},
 };
-use sys::process::descriptors::is_caused_by_exhaustion;
+use sys::process::descriptors::is_caused_by_resource_exhaustion;
 use sys::subprocess::{
     command::{self, CommandError},
     reaper::ProcessReaper,
@@ -138,7 +138,7 @@ impl ProbeFailure {
     /// Whether the check could not run because this host lacks file descriptors. It says nothing
     /// about the instance.
     pub(super) fn is_fd_shortage(&self) -> bool {
-        is_caused_by_exhaustion(self)
+        is_caused_by_resource_exhaustion(self)
     }
 
     /// Whether an HTTP check reached a server that responded, even if not with valid HTTP.
@@ -265,7 +265,7 @@ impl Prober {
         may_confirm: bool,
         deadline: Deadline,
     ) -> Result<ProbeSuccess, ProbeFailure> {
-        let tested = self.dialer.probe(address, deadline).await;
+        let tested = self.dialer.probe_half_open(address, deadline).await;
         let fail = |cause| ProbeFailure::Tcp {
             address: address.clone(),
             cause,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Delay after a new instance's first failed check. It doubles with every failure, up to the
 /// interval: an instance that needs 300 ms to start is detected at 350 ms, at the cost of three
 /// extra requests.
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+const FIRST_CHECK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Decides when one instance's health checks run. The first check is due at once.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Schedule {
         Self {
             interval,
             first_wait: Some(first_wait),
-            retry: Some(Backoff::new(FIRST_RETRY_DELAY, interval)),
+            retry: Some(Backoff::new(FIRST_CHECK_RETRY_DELAY, interval)),
         }
     }
 
@@ -116,7 +116,7 @@ mod tests {
         let mut schedule = Schedule::new(INTERVAL, "a");
         assert_eq!(
             schedule.next_check_at(start, start + slow, false),
-            start + slow + FIRST_RETRY_DELAY
+            start + slow + FIRST_CHECK_RETRY_DELAY
         );
         assert_eq!(
             schedule.next_check_at(start, start + slow, true),

@@ -21,9 +21,9 @@ use net::{connector::Deadline, half_open};
 use sys::process::descriptors::is_resource_exhaustion;
 
 /// Timeout for connecting to the container. Over a local Docker bridge, that takes microseconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const CONTAINER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for Docker's userland proxy to close a connection that the container refused.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const USERLAND_PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a process listens inside a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) async fn check_listener(
     deadline: Deadline,
     is_foreign: &mut bool,
 ) -> io::Result<ListenerState> {
-    let until = deadline.at.min(Instant::now() + CONNECT_TIMEOUT);
+    let until = deadline.at.min(Instant::now() + CONTAINER_CONNECT_TIMEOUT);
     let mut refused = None;
     let mut reason = String::new();
     for (tried, endpoint) in endpoints.iter().enumerate() {
@@ -90,7 +90,9 @@ pub(super) async fn check_listener(
 /// Connects to a published port, and returns whether the connection stays open or receives data.
 /// Either shows that a server is behind the port.
 async fn keeps_connection_open(published: SocketAddr, deadline: Deadline) -> io::Result<bool> {
-    let until = deadline.at.min(Instant::now() + CLOSE_TIMEOUT);
+    let until = deadline
+        .at
+        .min(Instant::now() + USERLAND_PROXY_CLOSE_TIMEOUT);
     let mut stream = match timeout_at(until, TcpStream::connect(published)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if is_resource_exhaustion(&error) => return Err(error),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use net::http_client::HttpError;
 
 use super::{
-    check::{Check, HttpTrial},
+    check::{Check, HttpProtocolDetection},
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
 
@@ -20,33 +20,33 @@ type ProbeResult = Result<ProbeSuccess, ProbeFailure>;
 
 /// What one trial request shows: keep the HTTP check, fall back to TCP, or try again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TrialVerdict {
+pub(super) enum HttpDetectionVerdict {
     Undecided,
     Request,
     Fallback,
 }
 
-impl HttpTrial {
+impl HttpProtocolDetection {
     /// Runs the trial HTTP request once, and returns the verdict and the check result. If the
-    /// verdict is [`TrialVerdict::Fallback`], the result comes from the TCP check.
+    /// verdict is [`HttpDetectionVerdict::Fallback`], the result comes from the TCP check.
     pub(super) async fn run(
         &self,
         probe: &mut impl Probe,
         request: &Check,
         limit: Duration,
-    ) -> (TrialVerdict, ProbeResult) {
+    ) -> (HttpDetectionVerdict, ProbeResult) {
         // Wait until the TCP check passes before sending HTTP. While the server is still starting,
         // Docker's userland proxy closes connections. That looks just like a non-HTTP server such
         // as PostgreSQL rejecting the request.
         if self.is_unlabelled
             && let Err(failure) = probe.run(&self.fallback, limit).await
         {
-            return (TrialVerdict::Undecided, Err(failure));
+            return (HttpDetectionVerdict::Undecided, Err(failure));
         }
         let result = probe.run(request, limit).await;
         match self.verdict(&result) {
-            TrialVerdict::Fallback => (
-                TrialVerdict::Fallback,
+            HttpDetectionVerdict::Fallback => (
+                HttpDetectionVerdict::Fallback,
                 probe.run(&self.fallback, limit).await,
             ),
             verdict => (verdict, result),
@@ -58,16 +58,20 @@ impl HttpTrial {
     /// A service only falls back to a TCP check on proof that it does not speak HTTP. Otherwise a
     /// broken HTTP server would pass the TCP check and get clients. An unlabelled container has no
     /// clients, so it keeps the HTTP check only if the request passes.
-    fn verdict(&self, result: &ProbeResult) -> TrialVerdict {
+    fn verdict(&self, result: &ProbeResult) -> HttpDetectionVerdict {
         match result {
-            Ok(_) => TrialVerdict::Request,
-            Err(failure) if failure.is_fd_shortage() => TrialVerdict::Undecided,
-            Err(ProbeFailure::Http(HttpError::OtherProtocol { .. })) => TrialVerdict::Fallback,
-            Err(ProbeFailure::Status { .. }) if !self.is_unlabelled => TrialVerdict::Request,
+            Ok(_) => HttpDetectionVerdict::Request,
+            Err(failure) if failure.is_fd_shortage() => HttpDetectionVerdict::Undecided,
+            Err(ProbeFailure::Http(HttpError::OtherProtocol { .. })) => {
+                HttpDetectionVerdict::Fallback
+            }
+            Err(ProbeFailure::Status { .. }) if !self.is_unlabelled => {
+                HttpDetectionVerdict::Request
+            }
             // The server may still be starting.
-            Err(ProbeFailure::Status { status: 500.., .. }) => TrialVerdict::Undecided,
-            Err(_) if self.is_unlabelled => TrialVerdict::Fallback,
-            Err(_) => TrialVerdict::Undecided,
+            Err(ProbeFailure::Status { status: 500.., .. }) => HttpDetectionVerdict::Undecided,
+            Err(_) if self.is_unlabelled => HttpDetectionVerdict::Fallback,
+            Err(_) => HttpDetectionVerdict::Undecided,
         }
     }
 }

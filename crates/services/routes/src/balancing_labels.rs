@@ -13,7 +13,7 @@ use super::{Endpoint, PortKey, port_ownership::ClaimRank};
 /// A route's load-balancing settings. Only the built-in proxy serves a route that has them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Balancing {
+pub struct LoadBalancingSettings {
     /// The session affinity; `None` if it is not set or does not suit the proxy mode.
     pub sticky: Option<StickyMode>,
     /// Whether the service has `OnUnhealthy=close`: connections are closed once their instance
@@ -31,7 +31,7 @@ pub fn instance_token(hostname: &str, id: &str) -> u64 {
     xxh3_64(format!("{hostname}\0{id}").as_bytes()).max(1)
 }
 
-impl Balancing {
+impl LoadBalancingSettings {
     /// Returns the settings of a service with these instances; `None` if none has one of the
     /// labels.
     pub(super) fn from_instances<'a>(
@@ -39,10 +39,10 @@ impl Balancing {
     ) -> Option<Self> {
         let sticky = instances
             .clone()
-            .filter(|instance| instance.tags.sticky().is_some());
+            .filter(|instance| instance.tags.sticky_mode().is_some());
         let sticky = sticky
-            .min_by_key(|instance| age_rank(instance))
-            .and_then(|instance| instance.tags.sticky());
+            .min_by_key(|instance| rank_by_age(instance))
+            .and_then(|instance| instance.tags.sticky_mode());
         let closes = instances
             .clone()
             .any(|instance| instance.tags.closes_connections_on_failure());
@@ -58,8 +58,8 @@ impl Balancing {
 
     /// Whether the service may have a primary instance and backups.
     ///
-    /// This is true if neither `Sticky` nor `OnUnhealthy` is set. A `Balancing` value only exists
-    /// for a service with one of three labels, so the service must then have the third,
+    /// This is true if neither `Sticky` nor `OnUnhealthy` is set. A `LoadBalancingSettings` value
+    /// only exists for a service with one of three labels, so the service must then have the third,
     /// `SidecarBackup`.
     pub fn may_have_backups(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
@@ -81,7 +81,7 @@ pub(super) fn is_standby_instance<'a>(
     mut others: impl Iterator<Item = &'a Service>,
 ) -> bool {
     let precedes =
-        |other: &Service| !other.tags.is_backup() || age_rank(other) < age_rank(instance);
+        |other: &Service| !other.tags.is_backup() || rank_by_age(other) < rank_by_age(instance);
     instance.tags.is_backup()
         && others.any(|other| {
             other.is_alive()
@@ -109,6 +109,6 @@ fn offered_ports(instance: &Service) -> impl Iterator<Item = PortKey> {
     ports.filter_map(|port: &Port| Some((port.protocol()?, port.service_port)))
 }
 
-fn age_rank(instance: &Service) -> ClaimRank<'_> {
+fn rank_by_age(instance: &Service) -> ClaimRank<'_> {
     ClaimRank::new(ClaimState::Holding, instance)
 }

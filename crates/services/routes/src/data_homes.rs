@@ -5,7 +5,7 @@ use catalog::{Homes, LocalHost};
 use problem::{Problem, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{NamedServices, RouteExclusion, instance_token};
+use super::{ProjectRoutesByService, RouteExclusion, instance_token};
 
 /// Maximum number of host names listed in one problem message.
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
@@ -22,7 +22,7 @@ pub(super) fn home_token(service: &str, host: &str) -> u64 {
 
 /// Returns the problem of a stateful instance that runs with its own volume on a host other than
 /// `home`, which holds the service's data.
-pub(super) fn duplicate_data_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
+pub(super) fn stateful_copy_off_home_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
     let RouteExclusion {
         service,
         hostname,
@@ -47,7 +47,10 @@ pub(super) fn duplicate_data_problem(exclusion: &RouteExclusion, home: &str) -> 
 
 /// Returns a problem for each service whose data may be split, because its callers write or have
 /// written to different volumes.
-pub(super) fn split_data_problems(services: &NamedServices, host: &LocalHost) -> Vec<Problem> {
+pub(super) fn diverged_data_problems(
+    services: &ProjectRoutesByService,
+    host: &LocalHost,
+) -> Vec<Problem> {
     let mut problems = home_conflict_problems(&host.homes);
     for (name, service) in services {
         let hosts = &service.data_hosts;

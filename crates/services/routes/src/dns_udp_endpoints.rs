@@ -26,7 +26,7 @@ pub fn udp_endpoints(
         if is_standby_instance(service, others.map(AsRef::as_ref)) {
             continue;
         }
-        if is_excluded_data_copy(service, excluded) {
+        if is_excluded_stateful_duplicate(service, excluded) {
             continue;
         }
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
@@ -36,7 +36,7 @@ pub fn udp_endpoints(
             if port.protocol() != Some(Protocol::Udp) || port.port == 0 {
                 continue;
             }
-            let Some(ip) = Service::address_of(port).filter(is_reachable) else {
+            let Some(ip) = Service::port_ip_address(port).filter(is_reachable) else {
                 continue;
             };
             let endpoint = Endpoint {
@@ -64,8 +64,8 @@ pub fn udp_endpoints(
     by_service
 }
 
-fn is_excluded_data_copy(instance: &Service, excluded: &[RouteExclusion]) -> bool {
-    instance.tags.needs_home()
+fn is_excluded_stateful_duplicate(instance: &Service, excluded: &[RouteExclusion]) -> bool {
+    instance.tags.is_routed_only_at_home()
         && excluded.iter().any(|exclusion| {
             matches!(exclusion.reason, ExclusionReason::SecondCopy(_))
                 && (&exclusion.hostname, &exclusion.id) == (&instance.hostname, &instance.id)

@@ -74,7 +74,7 @@ impl EndpointPreferences {
             return None;
         };
         let mut after_return = route.clone();
-        preference.update(route, around, now);
+        preference.reweight_endpoints(route, around, now);
         preference.next_ramp_up_step(now)?;
         // A new preference has no ramp-up in progress, so it yields the final weights.
         LocalityPreference::new(policy, &mut after_return, around);
@@ -96,7 +96,7 @@ impl EndpointPreferences {
             return Vec::new();
         }
         let topology = self.locality_map.as_ref().map(|around| around.topology);
-        let is_changed = topology != Some(snapshot.topology);
+        let is_changed = topology != Some(snapshot.topology_version);
         if is_changed {
             self.locality_map = Some(LocalityMap::from_snapshot(snapshot));
         }
@@ -118,7 +118,7 @@ impl EndpointPreferences {
 /// Removes and returns the endpoints on hosts that this host cannot connect to. If that applies to
 /// all endpoints, they stay in the route.
 fn take_unreachable_endpoints(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
-    let hosts = &host.unreachable;
+    let hosts = &host.unreachable_members;
     let mut endpoints = route.endpoints.iter();
     if endpoints.all(|endpoint| hosts.contains(&endpoint.hostname)) {
         return Vec::new();

@@ -42,7 +42,8 @@ pub(super) fn guest_targets(
         for ((protocol, _), offered) in offer.ports() {
             // An unhealthy instance that serves as a fallback is still safe to use through a
             // tunnel, because the receiving host verifies which service the port belongs to.
-            let is_fallback = instance.tags.is_fallback() && offered.destination.tunnel.is_some();
+            let is_fallback =
+                instance.tags.is_last_resort() && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {
                 continue;
             }
@@ -68,7 +69,7 @@ pub(super) fn guest_targets(
                 is_standalone: instance.project().is_none(),
                 onward: (!is_here).then_some(onward),
             };
-            targets.insert(target.tag(instance), guest_target);
+            targets.insert(target.tunnel_tag(instance), guest_target);
         }
     }
     targets

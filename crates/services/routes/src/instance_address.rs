@@ -13,11 +13,11 @@ pub(super) fn target_from_record(
     port: &Port,
     protocol: Protocol,
 ) -> Result<TunnelTarget, ExclusionReason> {
-    if protocol == Protocol::Tcp && service.mode().is_none() {
+    if protocol == Protocol::Tcp && service.parsed_proxy_mode().is_none() {
         return Err(ExclusionReason::UnknownMode(service.proxy_mode.clone()));
     }
     let no_address = || ExclusionReason::NoAddress(port.ip.clone());
-    let ip = Service::address_of(port)
+    let ip = Service::port_ip_address(port)
         .filter(is_unicast_address)
         .ok_or_else(no_address)?;
     if port.port == 0 {
@@ -41,7 +41,7 @@ pub fn announced_address(
     let ports = service.port_list().iter();
     let ports =
         ports.filter(|port| port.port == local_address.port() && port.protocol() == Some(protocol));
-    let ips = ports.filter_map(Service::address_of);
+    let ips = ports.filter_map(Service::port_ip_address);
     let ip = ips.min_by_key(|ip| (*ip != local_address.ip(), is_loopback(ip)));
     ip.map_or(local_address, |ip| {
         SocketAddr::new(ip, local_address.port())
@@ -63,7 +63,7 @@ pub fn is_loopback(ip: &IpAddr) -> bool {
 
 /// Whether a public port is bound to a host-local address, such as loopback, and so only reachable
 /// from its own host. `is_loopback_shared` means that all hosts are on one machine.
-pub(super) fn is_host_only(
+pub(super) fn is_reachable_only_from_own_host(
     port: &Port,
     target: TunnelTarget,
     host: &LocalHost,

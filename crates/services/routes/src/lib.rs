@@ -57,24 +57,24 @@ mod unrouted_problems;
 mod view;
 mod wire_format;
 
-pub use balancing_labels::{Balancing, instance_token};
+pub use balancing_labels::{LoadBalancingSettings, instance_token};
 pub use cow_port_map::PortMap;
 pub use data_homes::{DATA_PROBLEM_COMPONENT, departed_home_remedy};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
-pub use missing_services::{may_be_same_compose_service, other_project_problem};
+pub use missing_services::{may_be_same_compose_service, runs_under_other_project_problem};
 pub use offered_ports::public_tcp_addresses;
 pub use port_ownership::{
     ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, RESERVATION_TTL, Workload,
 };
 pub use port_placement::{InterceptionMode, PortPlacement};
 pub use project_problems::{PROXY_MODE_PROBLEM_COMPONENT, REDEPLOY_REMEDY};
-pub use project_routes::{Availability, NamedService, NamedServices};
+pub use project_routes::{Availability, ProjectRoutesByService, ProjectServiceRoutes};
 pub use router::Router;
-pub use scrape_targets::{ScrapeTarget, ScrapeTargets, scrape_port};
+pub use scrape_targets::{ScrapeTarget, ScrapeTargets, choose_prometheus_targets_port};
 pub use tunnels::{Destination, GuestTarget, NextHop, TunnelTarget, TunneledPort, Tunnels};
 pub use unrouted_problems::{PrivatePortReason, only_backups_problem};
-pub use view::{RouteDeriver, View, wait_for_routing};
+pub use view::{RouteDeriver, RoutingView, wait_for_routing};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -96,7 +96,7 @@ pub struct Routes {
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
     /// Routes to the services of multi-host Compose projects, by service name.
-    pub named: Arc<NamedServices>,
+    pub named: Arc<ProjectRoutesByService>,
     /// Prometheus scrape targets: the ports of each individual instance of a project.
     pub scrapes: Arc<ScrapeTargets>,
     /// For services with `OnUnhealthy=close`, the tokens of the instances that may keep their
@@ -158,20 +158,20 @@ pub struct Route {
     pub is_private: bool,
     /// The load-balancing settings; `None` unless an instance has the label `Sticky`,
     /// `SidecarBackup` or `OnUnhealthy`.
-    pub balancing: Option<Box<Balancing>>,
+    pub balancing: Option<Box<LoadBalancingSettings>>,
     /// For a stateful service, its recorded home: the host that holds its data.
     pub home: Option<String>,
 }
 
 impl Route {
     /// Whether the built-in proxy must serve this route, even if HAProxy or Envoy is in use.
-    pub fn needs_builtin(&self) -> bool {
-        self.placement.needs_builtin()
+    pub fn needs_builtin_proxy(&self) -> bool {
+        self.placement.needs_builtin_proxy()
     }
 
     /// Whether the route has no endpoints, because its service has no alive instance. HTTP clients
     /// then get a 503.
-    pub fn is_vacant(&self) -> bool {
+    pub fn has_no_endpoints(&self) -> bool {
         self.endpoints.is_empty()
     }
 
@@ -183,7 +183,7 @@ impl Route {
         route.endpoints.retain(&is_wanted);
         route.reserve.retain(&is_wanted);
         route.silent.retain(&is_wanted);
-        if route.is_vacant() {
+        if route.has_no_endpoints() {
             route.endpoints.append(&mut route.reserve);
         }
         route
@@ -200,7 +200,7 @@ impl Route {
     }
 
     /// Returns the draining instances that still serve their sticky sessions
-    /// ([`Balancing::draining`]).
+    /// ([`LoadBalancingSettings::draining`]).
     pub fn draining_endpoints(&self) -> &[Endpoint] {
         self.balancing
             .as_ref()
@@ -236,7 +236,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Returns the instance's identity in cookies and hashes; see [`instance_token`].
-    pub fn token(&self) -> u64 {
+    pub fn instance_token(&self) -> u64 {
         instance_token(&self.hostname, &self.id)
     }
 
@@ -347,7 +347,7 @@ impl Routes {
     /// Returns the TCP routes that have an endpoint, by ServicePort.
     pub fn tcp_routes_with_endpoints(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
         let by_port = self.by_port.iter().map(|(port, route)| (*port, route));
-        by_port.filter(|(_, route)| !route.is_vacant())
+        by_port.filter(|(_, route)| !route.has_no_endpoints())
     }
 
     /// Differences from older routes: the new route, or `None` for a removed port.
@@ -376,7 +376,7 @@ impl Routes {
         numbered
             .chain(named)
             .flat_map(Route::instances)
-            .map(Endpoint::token)
+            .map(Endpoint::instance_token)
             .collect()
     }
 
@@ -414,11 +414,11 @@ impl Routes {
     pub fn for_builtin_proxy(&self) -> Self {
         let mut vacant = BTreeMap::clone(&self.vacant);
         vacant.retain(|(protocol, _), placement| {
-            *protocol == Protocol::Udp || placement.needs_builtin()
+            *protocol == Protocol::Udp || placement.needs_builtin_proxy()
         });
         Self {
             vacant: Arc::new(vacant),
-            by_port: self.tcp_routes(Route::needs_builtin),
+            by_port: self.tcp_routes(Route::needs_builtin_proxy),
             tunnels: self.tunnels.clone(),
             udp: self.udp.clone(),
             named: self.named.clone(),
@@ -442,7 +442,7 @@ impl Routes {
             for (port, route) in all.filter(|(_, route)| route.is_private) {
                 let route = route.filtered(|endpoint| endpoint.tunnel.is_none());
                 let routes = routes.for_protocol_mut(protocol);
-                match route.is_vacant() && route.mode == ProxyMode::Tcp {
+                match route.has_no_endpoints() && route.mode == ProxyMode::Tcp {
                     true => routes.remove(port),
                     false => routes.insert(*port, Arc::new(route)),
                 };

@@ -34,28 +34,28 @@ const OVERLOAD_FACTOR_MAX: f64 = 2.0;
 const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
 /// If a locality tier's share of the requests would be this fraction or less, the tier gets no
 /// requests at all.
-const TRAFFIC_SHARE_MIN: f64 = 0.001;
+const TIER_TRAFFIC_SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
 const RAMP_UP_TIME: Duration = Duration::from_secs(10);
 const RAMP_UP_STEPS: u32 = 5;
 /// Maximum weight of an endpoint, and the approximate sum of all weights, when weights are computed
 /// from traffic shares. The sum fits the 1,024 round-robin slots that the kernel data plane has per
 /// service.
-const WEIGHT_MAX: f64 = 255.0;
-const WEIGHTS_SUM: f64 = 1000.0;
+const ENDPOINT_WEIGHT_MAX: f64 = 255.0;
+const ENDPOINT_WEIGHTS_TARGET_SUM: f64 = 1000.0;
 /// Number of locality tiers: on the same host, in the same zone, in the same region, elsewhere.
 const TIER_COUNT: usize = 4;
 
 /// For each locality tier (host, zone, region, cluster), the fraction of this host's requests that
 /// go to instances in that tier or a nearer one.
-type CumulativeShares = [f64; TIER_COUNT];
+type CumulativeTierShares = [f64; TIER_COUNT];
 
 /// The IDs of a host's locality tiers: the host itself, its zone, its region and the cluster. An
 /// unknown zone or region is replaced by the next narrower tier.
 type LocalityTiers = [usize; TIER_COUNT];
 /// The IDs of the tier that contains all hosts, and of an empty one.
-const CLUSTER_TIER: usize = 0;
-const EMPTY_TIER: usize = 1;
+const CLUSTER_TIER_ID: usize = 0;
+const EMPTY_TIER_ID: usize = 1;
 
 /// The cluster's hosts, grouped into locality tiers.
 #[derive(Debug)]
@@ -94,14 +94,14 @@ impl LocalityMap {
                     name => *places.entry(("", name)).or_insert_with(new),
                 };
             }
-            let host_tiers = [host, zone, region, CLUSTER_TIER];
+            let host_tiers = [host, zone, region, CLUSTER_TIER_ID];
             tiers_by_host.insert(name.clone(), host_tiers);
             let mut different = host_tiers.to_vec();
             different.dedup();
             different.into_iter().for_each(|tier| hosts[tier] += 1.0);
         }
         Self {
-            topology: snapshot.topology,
+            topology: snapshot.topology_version,
             hostname: snapshot.hostname.clone(),
             tiers_by_host,
             hosts,
@@ -112,15 +112,19 @@ impl LocalityMap {
     fn tiers(&self, hostname: &str, policy: LocalityPolicy) -> LocalityTiers {
         // A host's records can arrive before the host is known as a member. Treat such a host as
         // belonging only to the cluster tier.
-        let unknown = [EMPTY_TIER, EMPTY_TIER, EMPTY_TIER, CLUSTER_TIER];
+        let unknown = [EMPTY_TIER_ID, EMPTY_TIER_ID, EMPTY_TIER_ID, CLUSTER_TIER_ID];
         let tiers = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
         match policy {
             LocalityPolicy::Host => tiers,
             // The zone policy does not prefer the same host, so empty every tier that consists of
             // the host alone. This includes the zone tier of a host whose zone is unknown.
-            LocalityPolicy::Zone => {
-                tiers.map(|tier| if tier == tiers[0] { EMPTY_TIER } else { tier })
-            }
+            LocalityPolicy::Zone => tiers.map(|tier| {
+                if tier == tiers[0] {
+                    EMPTY_TIER_ID
+                } else {
+                    tier
+                }
+            }),
         }
     }
 }
@@ -129,9 +133,9 @@ impl LocalityMap {
 #[derive(Debug)]
 pub(super) struct LocalityPreference {
     pub(super) policy: LocalityPolicy,
-    parts: CumulativeShares,
+    parts: CumulativeTierShares,
     /// The ramp-up in progress, if any: its start time, and the traffic shares at that time.
-    ramp_up: Option<(Instant, CumulativeShares)>,
+    ramp_up: Option<(Instant, CumulativeTierShares)>,
 }
 
 impl LocalityPreference {
@@ -152,11 +156,17 @@ impl LocalityPreference {
     }
 
     /// Reweights the endpoints of a changed route, ramping up gradually to nearby instances.
-    pub(super) fn update(&mut self, route: &mut Route, locality_map: &LocalityMap, now: Instant) {
+    pub(super) fn reweight_endpoints(
+        &mut self,
+        route: &mut Route,
+        locality_map: &LocalityMap,
+        now: Instant,
+    ) {
         let split = TrafficSplit::compute(self.policy, route, locality_map);
         let wanted = split.shares;
-        let grows =
-            |parts: &CumulativeShares| wanted.iter().zip(parts).any(|(new, old)| *new > old + 0.01);
+        let grows = |parts: &CumulativeTierShares| {
+            wanted.iter().zip(parts).any(|(new, old)| *new > old + 0.01)
+        };
         let (since, before) = match self.ramp_up {
             Some(returning) => returning,
             None => (now, self.parts),
@@ -204,7 +214,7 @@ struct EndpointLoad {
 /// The distribution of requests over a route's endpoints, by the rule in the module documentation.
 struct TrafficSplit {
     candidates: Vec<EndpointLoad>,
-    shares: CumulativeShares,
+    shares: CumulativeTierShares,
 }
 
 impl TrafficSplit {
@@ -215,12 +225,12 @@ impl TrafficSplit {
             .iter()
             .map(|endpoint| f64::from(endpoint.weight))
             .sum();
-        let limit = OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_TIER] / weights;
+        let limit = OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_TIER_ID] / weights;
         let candidate = |endpoint: Endpoint| {
             let tiers = locality_map.tiers(&endpoint.hostname, policy);
             let mut levels = 0..TIER_COUNT - 1;
             let distance =
-                levels.find(|level| tiers[*level] == own[*level] && own[*level] != EMPTY_TIER);
+                levels.find(|level| tiers[*level] == own[*level] && own[*level] != EMPTY_TIER_ID);
             EndpointLoad {
                 tiers,
                 distance: distance.unwrap_or(TIER_COUNT - 1),
@@ -271,7 +281,7 @@ impl TrafficSplit {
     fn apply_weights(
         mut self,
         route: &mut Route,
-        parts: &CumulativeShares,
+        parts: &CumulativeTierShares,
         locality_map: &LocalityMap,
     ) {
         let mut given = 0.0;
@@ -282,7 +292,7 @@ impl TrafficSplit {
                 .collect();
             let capacity: f64 = group.iter().map(|candidate| candidate.share).sum();
             // If this tier has no instance, its requests carry over to the next wider tier.
-            let requests = if capacity > 0.0 && part - given > TRAFFIC_SHARE_MIN {
+            let requests = if capacity > 0.0 && part - given > TIER_TRAFFIC_SHARE_MIN {
                 part - std::mem::replace(&mut given, *part)
             } else {
                 0.0
@@ -304,7 +314,7 @@ impl TrafficSplit {
             .iter()
             .map(|candidate| candidate.share)
             .fold(0.0, f64::max);
-        let unit = (heaviest / WEIGHT_MAX).max(1.0 / WEIGHTS_SUM);
+        let unit = (heaviest / ENDPOINT_WEIGHT_MAX).max(1.0 / ENDPOINT_WEIGHTS_TARGET_SUM);
         for candidate in self.candidates {
             let mut endpoint = candidate.endpoint;
             let weight = if candidate.share == 0.0 {
@@ -314,7 +324,8 @@ impl TrafficSplit {
                 // computed weight is needed.
                 endpoint.weight
             } else {
-                (candidate.share / unit + rounding_offset(&locality_map.hostname, &endpoint)) as u8
+                (candidate.share / unit + weight_rounding_offset(&locality_map.hostname, &endpoint))
+                    as u8
             };
             if weight == 0 {
                 route.reserve.push(endpoint);
@@ -331,7 +342,7 @@ impl TrafficSplit {
 /// Returns a pseudo-random fraction from 0 to 1 to add to a weight before truncating it. Each host
 /// rounds differently, so across all hosts an endpoint gets its fair share, even if its exact
 /// weight is below 1.
-fn rounding_offset(hostname: &str, endpoint: &Endpoint) -> f64 {
+fn weight_rounding_offset(hostname: &str, endpoint: &Endpoint) -> f64 {
     let mut hasher = DefaultHasher::new();
     (hostname, &endpoint.hostname, &endpoint.id).hash(&mut hasher);
     hasher.finish() as f64 / u64::MAX as f64
@@ -353,7 +364,7 @@ mod tests {
             monotonic: Instant::now(),
         };
         for name in names {
-            state.member_up(name, ExpiryPolicy::Membership, now);
+            state.mark_member_up(name, ExpiryPolicy::Membership, now);
             let locality = Locality {
                 zone: name[..1].to_owned(),
                 region: "north".to_owned(),
@@ -436,7 +447,7 @@ mod tests {
         let mut percent = |hosts: &[&str], seconds: u64| {
             let mut route = route(hosts);
             let now = start + Duration::from_secs(seconds);
-            preference.update(&mut route, &locality_map, now);
+            preference.reweight_endpoints(&mut route, &locality_map, now);
             let (shares, _) = shares(&route);
             let near = shares.iter().filter(|share| share.0.starts_with('a'));
             let near: u32 = near.map(|(_, percent)| percent).sum();
@@ -534,7 +545,7 @@ mod tests {
             for (endpoint, load) in route.endpoints.iter().zip(loads(policy, &hosts, &route)) {
                 let even = count * f64::from(endpoint.weight) / total;
                 // Each host rounds its weights, of which the largest is 255.
-                let wanted = 1.06 * (OVERLOAD_FACTOR_MAX * even + count / WEIGHT_MAX);
+                let wanted = 1.06 * (OVERLOAD_FACTOR_MAX * even + count / ENDPOINT_WEIGHT_MAX);
                 prop_assert!(load <= wanted, "{endpoint:?}: {load}, even share {even}");
             }
         }

@@ -7,7 +7,8 @@
 use catalog::{ClaimState, LocalityPolicy, Port};
 
 use super::{
-    Balancing, Endpoint, Route, offered_ports::InstancePortClaim, port_ownership::ClaimRank,
+    Endpoint, LoadBalancingSettings, Route, offered_ports::InstancePortClaim,
+    port_ownership::ClaimRank,
 };
 
 /// Prefers `hostname`'s own loopback instance in a route, unless the service's labels ask for
@@ -45,8 +46,8 @@ fn is_balanced_across_hosts(route: &Route, claims: &[InstancePortClaim]) -> bool
     route
         .balancing
         .as_deref()
-        .is_some_and(Balancing::selects_by_hash)
+        .is_some_and(LoadBalancingSettings::selects_by_hash)
         || oldest.is_some_and(|oldest| {
-            oldest.tags.has_any_locality() || oldest.locality == Some(LocalityPolicy::Zone)
+            oldest.tags.prefers_any_locality() || oldest.locality == Some(LocalityPolicy::Zone)
         })
 }

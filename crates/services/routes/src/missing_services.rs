@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use catalog::{LocalHost, Snapshot};
 use problem::{Problem, ProblemCode, shell_quote};
 
-use super::{NamedServices, data_homes::departed_home_remedy};
+use super::{ProjectRoutesByService, data_homes::departed_home_remedy};
 
 pub(super) fn missing_service_problems(
     host: &LocalHost,
-    named: &NamedServices,
+    named: &ProjectRoutesByService,
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
     let called = host.projects.stand_ins.iter();
@@ -72,7 +72,11 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
     let other = records.find(|record| {
         may_be_same_compose_service(name, services, &record.name, record.tags.project_services())
     })?;
-    Some(other_project_problem(name, &other.name, &other.hostname))
+    Some(runs_under_other_project_problem(
+        name,
+        &other.name,
+        &other.hostname,
+    ))
 }
 
 /// Reports a missing service that containers are waiting for. Only a warning, since hosts are
@@ -105,7 +109,7 @@ pub fn may_be_same_compose_service<'a>(
 /// Builds the warning for a service that no host runs, while `host` runs [what may be the same
 /// service](may_be_same_compose_service) under another project name. The two projects may also be
 /// separate on purpose, such as staging and production; only the operator knows.
-pub fn other_project_problem(name: &str, other: &str, host: &str) -> Problem {
+pub fn runs_under_other_project_problem(name: &str, other: &str, host: &str) -> Problem {
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
     Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))

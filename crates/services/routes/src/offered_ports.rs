@@ -13,10 +13,11 @@ use catalog::{
 };
 
 use super::{
-    Availability, Destination, Endpoint, ExclusionReason, NamedService, PortKey, Route,
+    Availability, Destination, Endpoint, ExclusionReason, PortKey, ProjectServiceRoutes, Route,
     RouteExclusion, TunnelTarget,
     balancing_labels::{
-        Balancing, instance_token, is_standby_instance, may_keep_open_connections, share_a_port,
+        LoadBalancingSettings, instance_token, is_standby_instance, may_keep_open_connections,
+        share_a_port,
     },
     instance_address::target_from_record,
     port_ownership::{self, ClaimRank},
@@ -36,7 +37,8 @@ pub(super) struct ServiceInstances {
     pub(super) retained_instances: Vec<u64>,
     /// This service's entries in [`Routes::former_addresses`](super::Routes::former_addresses).
     pub(super) former_addresses: Vec<(u64, IpAddr)>,
-    /// The host that holds the service's data, if the service is stateful ([`NamedService::home`]).
+    /// The host that holds the service's data, if the service is stateful
+    /// ([`ProjectServiceRoutes::home`]).
     home: Option<String>,
     is_home_recorded: bool,
 }
@@ -80,8 +82,8 @@ impl ServiceInstances {
         offers.filter(|offer| self.home_if_on_wrong_host(&offer.service).is_none())
     }
 
-    /// Returns the records behind [`Self::routable_instance_ports`], including instances that this host
-    /// cannot reach.
+    /// Returns the records behind [`Self::routable_instance_ports`], including instances that this
+    /// host cannot reach.
     fn records(&self) -> impl Iterator<Item = &Service> + Clone {
         self.routable_instance_ports().map(|offer| &*offer.service)
     }
@@ -90,7 +92,7 @@ impl ServiceInstances {
     /// that holds its data.
     fn home_if_on_wrong_host(&self, instance: &Service) -> Option<&str> {
         let home = self.home.as_deref()?;
-        (instance.tags.needs_home() && instance.hostname != home).then_some(home)
+        (instance.tags.is_routed_only_at_home() && instance.hostname != home).then_some(home)
     }
 
     /// Sets the service's home, the host that holds its data. Without a `recorded` one, the host of
@@ -98,7 +100,7 @@ impl ServiceInstances {
     /// must not send clients to an empty database.
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
         let instances = self.offers.iter().map(|offer| &*offer.service);
-        let copies = instances.filter(|instance| instance.tags.needs_home());
+        let copies = instances.filter(|instance| instance.tags.is_routed_only_at_home());
         let oldest = copies.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
         self.home = oldest.map(|oldest| recorded.unwrap_or(&oldest.hostname).to_owned());
         self.is_home_recorded = recorded.is_some();
@@ -116,7 +118,9 @@ impl ServiceInstances {
         protocol: Protocol,
         claims: &[InstancePortClaim],
     ) -> Route {
-        let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
+        let mut modes = claims
+            .iter()
+            .filter_map(|claim| claim.service.parsed_proxy_mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
         // Instances can only differ in mode on a named port (one that stand-ins forward to). In
         // that case use tcp mode, which carries every protocol, so that no instance is left out.
@@ -124,7 +128,7 @@ impl ServiceInstances {
             .filter(|first| modes.all(|mode| mode == *first))
             .unwrap_or(ProxyMode::Tcp);
         let is_standby = |instance: &Service| is_standby_instance(instance, self.records());
-        let mut balancing = Balancing::from_instances(self.records());
+        let mut balancing = LoadBalancingSettings::from_instances(self.records());
         if let Some(balancing) = &mut balancing {
             balancing
                 .sticky
@@ -181,7 +185,7 @@ impl ServiceInstances {
     /// Whether the host of the instance `offer` is confirmed to be unreachable, and another
     /// instance can take over that instance's clients. Always false for a service with sticky
     /// sessions.
-    fn is_replaced_after_host_loss(&self, offer: &InstancePorts) -> bool {
+    fn has_replacement_for_lost_host(&self, offer: &InstancePorts) -> bool {
         let replaces = |other: &InstancePorts| {
             other.silence.is_none()
                 && other.service.is_alive()
@@ -189,8 +193,8 @@ impl ServiceInstances {
                 && !is_standby_instance(&other.service, self.records())
         };
         let is_sticky = || {
-            let sticky =
-                Balancing::from_instances(self.records()).and_then(|balancing| balancing.sticky);
+            let sticky = LoadBalancingSettings::from_instances(self.records())
+                .and_then(|balancing| balancing.sticky);
             sticky.is_some_and(|sticky| !sticky.needs_http() || offer.mode != Some(ProxyMode::Tcp))
         };
         offer.silence == Some(SilenceStage::Confirmed)
@@ -200,13 +204,13 @@ impl ServiceInstances {
 
     /// Recomputes which instances of an `OnUnhealthy=close` service may keep their open
     /// connections. Returns whether the result has changed.
-    pub(super) fn update_retained_instances(&mut self) -> bool {
+    pub(super) fn update_instances_keeping_connections(&mut self) -> bool {
         let closes = self
             .records()
             .any(|instance| instance.tags.closes_connections_on_failure());
         let instances = self
             .routable_instance_ports()
-            .filter(|offer| closes && !self.is_replaced_after_host_loss(offer));
+            .filter(|offer| closes && !self.has_replacement_for_lost_host(offer));
         let instances = instances.map(|offer| &*offer.service).filter(|instance| {
             may_keep_open_connections(instance) && !is_standby_instance(instance, self.records())
         });
@@ -223,22 +227,22 @@ impl ServiceInstances {
 
     /// Builds the routes by which stand-ins reach the service; `None` unless an instance is part of
     /// a multi-host project. `arrange` applies this host's endpoint preferences to each route.
-    pub(super) fn named_routes(
+    pub(super) fn build_project_service_routes(
         &self,
         name: &str,
         mut arrange: impl FnMut(PortKey, &mut Route, &[InstancePortClaim]),
-    ) -> Option<NamedService> {
+    ) -> Option<ProjectServiceRoutes> {
         let is_in_project = |offer: &&InstancePorts| offer.service.tags.is_in_project();
         self.offers.iter().find(is_in_project)?;
-        let mut named = NamedService {
+        let mut named = ProjectServiceRoutes {
             home: self.home.clone(),
-            ..NamedService::default()
+            ..ProjectServiceRoutes::default()
         };
         let mut ports = BTreeMap::<PortKey, Vec<InstancePortClaim>>::new();
         let uses_fallbacks = should_route_to_fallbacks(self.records());
         for offer in self.routable_instance_ports().filter(is_in_project) {
             let service = &offer.service;
-            if service.tags.has_data() {
+            if service.tags.stores_local_data() {
                 named.data_hosts.insert(service.hostname.clone());
             }
             let has_ports = service.port_list().iter().any(Port::is_routed_by_name);
@@ -265,7 +269,7 @@ impl ServiceInstances {
             let with_mode = |mode| {
                 claims
                     .iter()
-                    .filter(move |claim| claim.service.mode() == Some(mode))
+                    .filter(move |claim| claim.service.parsed_proxy_mode() == Some(mode))
             };
             if port.0 == Protocol::Tcp && with_mode(ProxyMode::Http).next().is_some() {
                 let hosts = with_mode(ProxyMode::Tcp).map(|claim| claim.service.hostname.clone());
@@ -273,7 +277,7 @@ impl ServiceInstances {
             }
             let mut alive = claims.iter().filter(|claim| claim.service.is_alive());
             if port.0 == Protocol::Tcp
-                && !route.is_vacant()
+                && !route.has_no_endpoints()
                 && alive.all(|claim| claim.service.tags.is_non_listening_port(port.1))
             {
                 named.refused.push(port);
@@ -285,7 +289,7 @@ impl ServiceInstances {
 
     /// Decides the mode of the service. Instances with another mode are left out. UDP ports have no
     /// mode.
-    pub(super) fn select_mode(&mut self) {
+    pub(super) fn select_proxy_mode(&mut self) {
         let tcp_claims = self.routable_instance_ports().flat_map(|offer| {
             let addresses = offer.addresses.iter();
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
@@ -324,7 +328,7 @@ impl InstancePorts {
     }
 
     /// Returns where this host connects to reach one of the instance's named ports, if it can.
-    pub(super) fn named_destination(&self, port: PortKey) -> Option<Destination> {
+    pub(super) fn destination_for_stand_in_port(&self, port: PortKey) -> Option<Destination> {
         let (_, offered) = self.named.iter().find(|(key, _)| *key == port)?;
         Some(offered.destination)
     }
@@ -371,7 +375,7 @@ impl InstancePorts {
         Self {
             service: service.clone(),
             silence: None,
-            mode: service.mode(),
+            mode: service.parsed_proxy_mode(),
             addresses,
             named,
             rejected,

@@ -64,7 +64,7 @@ pub(super) fn owning_service<'a>(
 pub(super) fn winning_proxy_mode<'a>(
     claims: impl Iterator<Item = (ClaimState, &'a Service)>,
 ) -> Option<ProxyMode> {
-    strongest_claim(claims)?.1.mode()
+    strongest_claim(claims)?.1.parsed_proxy_mode()
 }
 
 /// Returns why `record` is excluded from a port that `owner` owns; `None` if no exclusion is to be

@@ -8,8 +8,8 @@
 //! | a local container publishes the same port number, and packets cannot be redirected | `Unserved` | none |
 //! | a local container publishes the same port number, or an instance listens on it | `Builtin` | `Redirected` |
 //! | it was redirected before, and its route has existed ever since | `Builtin` | `Redirected` |
-//! | it is TCP, the host uses HAProxy or Envoy, and the route has a private instance or `Balancing` settings | `Builtin` | `Redirected` |
-//! | the route has a private instance, or has `Balancing` settings on a host with HAProxy or Envoy | `Builtin` | `Direct` |
+//! | it is TCP, the host uses HAProxy or Envoy, and the route has a private instance or `LoadBalancingSettings` settings | `Builtin` | `Redirected` |
+//! | the route has a private instance, or has `LoadBalancingSettings` settings on a host with HAProxy or Envoy | `Builtin` | `Direct` |
 //! | any other | `AnyProxy` | `Direct` |
 //!
 //! A host that cannot redirect packets skips the rows with `Redirected`.
@@ -25,7 +25,7 @@
 use catalog::{LocalHost, Protocol, Service};
 use serde::{Deserialize, Serialize};
 
-use super::{Balancing, Destination, PortKey, is_loopback};
+use super::{Destination, LoadBalancingSettings, PortKey, is_loopback};
 
 /// How clients' connections to a ServicePort reach the proxy's socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -48,12 +48,14 @@ pub enum PortPlacement {
     Unserved,
     /// HAProxy or Envoy, if the host has one and the port is TCP. Otherwise the built-in proxy.
     AnyProxy {
-        /// The built-in proxy's preferred interception mode. Its fallback is [`InterceptionMode::Direct`].
+        /// The built-in proxy's preferred interception mode. Its fallback is
+        /// [`InterceptionMode::Direct`].
         preferred: InterceptionMode,
     },
     /// The built-in proxy, even if HAProxy or Envoy is in use.
     Builtin {
-        /// The interception mode to try first: [`InterceptionMode::Steered`], or the same as `fallback`.
+        /// The interception mode to try first: [`InterceptionMode::Steered`], or the same as
+        /// `fallback`.
         preferred: InterceptionMode,
         /// The interception mode to use if BPF steering is unavailable, because the kernel refuses
         /// it or the proxy process is too old to support it.
@@ -76,7 +78,7 @@ impl Default for PortPlacement {
 impl PortPlacement {
     /// Returns a placement in which the built-in proxy serves the port, with `mode` as both its
     /// preferred and its fallback interception mode.
-    pub fn builtin(mode: InterceptionMode) -> Self {
+    pub fn builtin_proxy(mode: InterceptionMode) -> Self {
         Self::Builtin {
             preferred: mode,
             fallback: mode,
@@ -103,7 +105,7 @@ impl PortPlacement {
 
     /// Returns the interception mode that the built-in proxy uses if BPF steering is unavailable;
     /// `None` if that proxy opens no socket for the port.
-    pub fn fallback_interception(self) -> Option<InterceptionMode> {
+    pub fn interception_mode_without_bpf(self) -> Option<InterceptionMode> {
         match self {
             Self::AnyProxy { .. } => Some(InterceptionMode::Direct),
             Self::Builtin { fallback, .. } => Some(fallback),
@@ -113,7 +115,7 @@ impl PortPlacement {
 
     /// Whether HAProxy and Envoy must leave this TCP port to the built-in proxy. That includes
     /// unserved ports, which the built-in proxy reports.
-    pub fn needs_builtin(self) -> bool {
+    pub fn needs_builtin_proxy(self) -> bool {
         matches!(self, Self::Builtin { .. } | Self::Unserved)
     }
 }
@@ -132,7 +134,7 @@ pub(super) struct PortClaimant<'a> {
 
 /// Whether an instance uses the ServicePort's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum PortNumberOverlap {
+enum ServicePortOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
     /// An instance listens on the ServicePort's number on its host. That host may be a remote one:
@@ -152,65 +154,66 @@ pub(super) fn decide_placement(
     previous: Option<PortPlacement>,
 ) -> PortPlacement {
     let lacks_balancing = host.has_other_proxy
-        && Balancing::from_instances(claimants.iter().map(|claimant| claimant.service)).is_some();
-    let needs_builtin = is_private(claimants, host) || lacks_balancing;
+        && LoadBalancingSettings::from_instances(claimants.iter().map(|claimant| claimant.service))
+            .is_some();
+    let needs_builtin = is_route_private(claimants, host) || lacks_balancing;
     let uses = claimants.iter();
-    let uses = uses.map(|claimant| port_number_overlap(port.1, claimant, host));
-    let number_use = uses.max().unwrap_or(PortNumberOverlap::None);
+    let uses = uses.map(|claimant| find_service_port_overlap(port.1, claimant, host));
+    let number_use = uses.max().unwrap_or(ServicePortOverlap::None);
     // Leave the port number free if a container publishes it, even a stopped one: the container
     // must be able to start again at any time.
     let is_published =
-        host.published.contains(&port) && number_use != PortNumberOverlap::AtBindAddress;
+        host.published_ports.contains(&port) && number_use != ServicePortOverlap::AtBindAddress;
     // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on that port
     // until it has received the new routes, or even longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // A port that was redirected stays redirected, because the container that needed the port
     // number has probably only stopped briefly.
-    let was_redirected = previous.and_then(PortPlacement::fallback_interception)
+    let was_redirected = previous.and_then(PortPlacement::interception_mode_without_bpf)
         == Some(InterceptionMode::Redirected);
     let is_needed = is_published
-        || number_use == PortNumberOverlap::OnHost
+        || number_use == ServicePortOverlap::OnHost
         || is_held_by_other_proxy
         || was_redirected;
-    let placement = match (is_needed, host.can_redirect) {
-        (true, true) => PortPlacement::builtin(InterceptionMode::Redirected),
+    let placement = match (is_needed, host.can_redirect_ports) {
+        (true, true) => PortPlacement::builtin_proxy(InterceptionMode::Redirected),
         (true, false) if is_published => PortPlacement::Unserved,
-        _ if needs_builtin => PortPlacement::builtin(InterceptionMode::Direct),
+        _ if needs_builtin => PortPlacement::builtin_proxy(InterceptionMode::Direct),
         _ => PortPlacement::default(),
     };
     // Do not use BPF steering if it would divert connections that are meant for the agent's own
     // port, or for an instance that listens on the ServicePort's address.
     let is_taken =
-        host.agent_ports.contains(&port.1) || number_use == PortNumberOverlap::AtBindAddress;
-    match host.can_steer && port.0 == Protocol::Tcp && !is_taken {
+        host.agent_ports.contains(&port.1) || number_use == ServicePortOverlap::AtBindAddress;
+    match host.can_steer_connections && port.0 == Protocol::Tcp && !is_taken {
         true => placement.with_bpf_steering(),
         false => placement,
     }
 }
 
 /// Whether a route is private: this host is private, or one of the owner's instances has a private
-/// port or needs a tunnel ([`Route::is_private`](super::Route::is_private)).
-pub(super) fn is_private(claimants: &[PortClaimant<'_>], host: &LocalHost) -> bool {
+/// port or needs a tunnel ([`Route::is_route_private`](super::Route::is_route_private)).
+pub(super) fn is_route_private(claimants: &[PortClaimant<'_>], host: &LocalHost) -> bool {
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }
 
-fn port_number_overlap(
+fn find_service_port_overlap(
     number: u16,
     claimant: &PortClaimant<'_>,
     host: &LocalHost,
-) -> PortNumberOverlap {
+) -> ServicePortOverlap {
     let address = claimant.destination.instance_address();
     let mut public_ports = claimant.service.public_ports();
     if address.port() != number || public_ports.all(|real| real.port != number) {
-        return PortNumberOverlap::None;
+        return ServicePortOverlap::None;
     }
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
-        PortNumberOverlap::AtBindAddress
-    } else if !claimant.is_here || host.is_own_address(ip) || is_loopback(&ip) {
-        PortNumberOverlap::OnHost
+        ServicePortOverlap::AtBindAddress
+    } else if !claimant.is_here || host.is_advertised_or_nat_address(ip) || is_loopback(&ip) {
+        ServicePortOverlap::OnHost
     } else {
-        PortNumberOverlap::None
+        ServicePortOverlap::None
     }
 }
 
@@ -241,14 +244,14 @@ mod tests {
         let host = LocalHost {
             address: Some([10, 0, 0, 1].into()),
             bind: Some([192, 168, 168, 168].into()),
-            published: has("published").then_some(PORT).into_iter().collect(),
-            can_redirect: !has("unprivileged"),
-            can_steer: !has("no-bpf"),
+            published_ports: has("published").then_some(PORT).into_iter().collect(),
+            can_redirect_ports: !has("unprivileged"),
+            can_steer_connections: !has("no-bpf"),
             agent_ports: has("agent").then_some(PORT.1).into_iter().collect(),
             has_other_proxy: has("haproxy"),
             ..LocalHost::default()
         };
-        let previous = has("was-redirected").then(|| PortPlacement::builtin(Redirected));
+        let previous = has("was-redirected").then(|| PortPlacement::builtin_proxy(Redirected));
         let port = if has("udp") {
             (Protocol::Udp, 80)
         } else {
@@ -259,7 +262,7 @@ mod tests {
 
     #[test]
     fn number_is_left_to_containers_and_programs_that_may_need_it() {
-        let [direct, redirected] = [Direct, Redirected].map(PortPlacement::builtin);
+        let [direct, redirected] = [Direct, Redirected].map(PortPlacement::builtin_proxy);
         let any = PortPlacement::default();
         for (address, facts, expected) in [
             ("10.0.0.1:8080", "", any),
@@ -317,8 +320,12 @@ mod tests {
         ] {
             let placement = place("10.0.0.1:8080", facts);
             assert_eq!(placement.preferred_interception(), preferred, "{facts}");
-            assert_eq!(placement.fallback_interception(), fallback, "{facts}");
-            assert_eq!(placement.needs_builtin(), needs_builtin, "{facts}");
+            assert_eq!(
+                placement.interception_mode_without_bpf(),
+                fallback,
+                "{facts}"
+            );
+            assert_eq!(placement.needs_builtin_proxy(), needs_builtin, "{facts}");
         }
     }
 }

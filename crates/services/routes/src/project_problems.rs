@@ -7,7 +7,7 @@ use catalog::{LocalHost, PlacementStatus, Snapshot, UnplacedContainer};
 use problem::{Problem, Severity, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{DATA_PROBLEM_COMPONENT, NamedServices, missing_services};
+use super::{DATA_PROBLEM_COMPONENT, ProjectRoutesByService, missing_services};
 
 /// The component name of the problem that a service's proxy mode differs between hosts.
 pub const PROXY_MODE_PROBLEM_COMPONENT: &str = "mode";
@@ -20,7 +20,7 @@ pub const REDEPLOY_REMEDY: &str = "deploy the project again, with its usual file
 
 pub(super) fn local_project_problems(
     host: &LocalHost,
-    named: &NamedServices,
+    named: &ProjectRoutesByService,
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
     let local = &host.projects;
@@ -37,12 +37,12 @@ pub(super) fn local_project_problems(
     let uncovered = uncovered.filter_map(|(name, container)| {
         unplaced_container_problem(name, container, &other_data_hosts(name))
     });
-    let unshared = host.unshared_services.iter();
+    let unshared = host.plain_compose_services.iter();
     let unshared = unshared.filter_map(|name| name_conflict_problem(name, &other_data_hosts(name)));
     let fallback = named
         .iter()
         .filter(|(_, service)| service.fallback_hosts.contains(&*snapshot.hostname));
-    let fallback = fallback.map(|(name, _)| fallback_problem(name));
+    let fallback = fallback.map(|(name, _)| unhealthy_gets_traffic_problem(name));
     let mixed = named
         .iter()
         .filter(|(_, service)| !service.tcp_hosts.is_empty());
@@ -72,7 +72,7 @@ fn mixed_modes_problem(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
     .fix(format!("add `--http {service}` to your deploy on {hosts}"))
 }
 
-fn fallback_problem(name: &str) -> Problem {
+fn unhealthy_gets_traffic_problem(name: &str) -> Problem {
     Problem::warning(
         "compose",
         format!("{name} gets traffic although its healthcheck does not pass"),
@@ -110,8 +110,8 @@ fn unplaced_container_problem(
         container.container
     );
     let outside = format!("{name} is running on a host that sidecar did not deploy it to");
-    let (what, cause, remedy) = match container.coverage {
-        PlacementStatus::Tool => return Some(running_tool_service_problem(name, outside)),
+    let (what, cause, remedy) = match container.placement_status {
+        PlacementStatus::Tool => return Some(run_only_service_running_problem(name, outside)),
         PlacementStatus::PlacedHere => (
             format!("{name} is running, but is not registered in the cluster"),
             format!("{started}, so other hosts cannot reach it"),
@@ -158,7 +158,7 @@ fn unplaced_container_problem(
 /// Reports a running tool service (one meant for `docker compose run`). Only a warning: the
 /// container has Sidecar's labels, so the cluster knows about its data, and it may be a backup job
 /// that exits by itself.
-fn running_tool_service_problem(name: &str, what: String) -> Problem {
+fn run_only_service_running_problem(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)
         .because("its Compose profile was not enabled in the last deploy")

@@ -21,12 +21,12 @@ use serde::{Deserialize, Serialize};
 use super::{PortKey, Route};
 
 /// The routes of each project service that has an instance, keyed by names such as `shop/db`.
-pub type NamedServices = BTreeMap<String, Arc<NamedService>>;
+pub type ProjectRoutesByService = BTreeMap<String, Arc<ProjectServiceRoutes>>;
 
 /// Routes to one service of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NamedService {
+pub struct ProjectServiceRoutes {
     /// The service's availability. Set even for a service without ports, since others may depend on
     /// it.
     pub availability: Availability,
@@ -91,15 +91,17 @@ pub(super) fn should_route_to_fallbacks<'a>(
 /// Whether an instance that is not healthy may still get traffic on this port: it is marked as a
 /// fallback, is not draining, and does not refuse connections on the port.
 pub(super) fn can_serve_port_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
-    instance.tags.is_fallback()
+    instance.tags.is_last_resort()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)
         && (protocol == Protocol::Udp || !instance.tags.is_non_listening_port(number))
 }
 
-impl NamedService {
+impl ProjectServiceRoutes {
     /// Whether the port has an endpoint that is not known to refuse connections.
     pub fn serves(&self, port: PortKey) -> bool {
-        self.route(port).is_some_and(|route| !route.is_vacant()) && !self.refused.contains(&port)
+        self.route(port)
+            .is_some_and(|route| !route.has_no_endpoints())
+            && !self.refused.contains(&port)
     }
 
     /// Returns the route of a port.

@@ -15,13 +15,13 @@ use super::{
     data_homes,
     endpoint_preferences::{EndpointPreferences, RouteKey},
     guest_targets::guest_targets,
-    instance_address::{is_host_only, is_loopback, target_from_record},
+    instance_address::{is_loopback, is_reachable_only_from_own_host, target_from_record},
     loopback_instances,
     offered_ports::{
         InstancePortClaim, InstancePorts, ServiceInstances, locality_policy, new_exclusion,
     },
     port_ownership,
-    port_placement::{PortClaimant, decide_placement, is_private},
+    port_placement::{PortClaimant, decide_placement, is_route_private},
     scrape_targets,
 };
 
@@ -84,8 +84,8 @@ impl Router {
             addresses
                 .filter(|ip| before.is_host_local_address(*ip) != host.is_host_local_address(*ip)),
         );
-        let has_new_local_ports =
-            before.local_ports != host.local_ports || before.loopback_ports != host.loopback_ports;
+        let has_new_local_ports = before.nat_local_addresses != host.nat_local_addresses
+            || before.loopback_ports != host.loopback_ports;
         self.changed_addresses
             .extend(host.address.filter(|_| has_new_local_ports));
         let ids = before.containers.keys().chain(host.containers.keys());
@@ -98,7 +98,9 @@ impl Router {
             self.due.extend(self.claimants.keys());
             self.due_names.extend(self.routes.named.keys().cloned());
         } else {
-            let published = before.published.symmetric_difference(&host.published);
+            let published = before
+                .published_ports
+                .symmetric_difference(&host.published_ports);
             self.due.extend(published);
         }
     }
@@ -134,7 +136,7 @@ impl Router {
         // Remove instances before adding any. An instance keeps the same record when its host
         // changes between alive and silent (just declared dead). Removing the old entry later would
         // therefore also remove the new one.
-        for instance in silent_instances_only_in(&older, snapshot) {
+        for instance in instances_of_changed_silent_hosts(&older, snapshot) {
             names.extend(self.remove_instance(instance));
         }
         for difference in snapshot.changes_since(&older) {
@@ -147,7 +149,7 @@ impl Router {
                 names.extend(self.add_instance(after, snapshot));
             }
         }
-        for instance in silent_instances_only_in(snapshot, &older) {
+        for instance in instances_of_changed_silent_hosts(snapshot, &older) {
             names.extend(self.add_instance(instance, snapshot));
         }
         let hosts = changed_tunnel_hosts(&older, snapshot);
@@ -177,8 +179,8 @@ impl Router {
         // Update all services before any port: a port's owner depends on the claims of every
         // service.
         for name in &names {
-            exclusions_change |= self.update_service(name, &mut ports);
-            self.update_named_routes(name, snapshot, now);
+            exclusions_change |= self.update_service_mode_and_claims(name, &mut ports);
+            self.update_project_service_routes(name, snapshot, now);
             self.update_scrape_targets(name, snapshot);
         }
         if !older.departed.ptr_eq(&snapshot.departed) {
@@ -191,7 +193,7 @@ impl Router {
             }
         }
         for &port in &ports {
-            exclusions_change |= self.update_port(port, snapshot, now);
+            exclusions_change |= self.update_port_owner_and_route(port, snapshot, now);
         }
         if self.is_retained_due {
             let services = self.services.values();
@@ -204,7 +206,7 @@ impl Router {
             self.is_retained_due = false;
         }
         if exclusions_change {
-            self.collect_exclusions();
+            self.rebuild_excluded_instances();
         }
         &self.routes
     }
@@ -223,7 +225,7 @@ impl Router {
         if is_all_due || !moved.is_empty() {
             for service in snapshot.services().chain(snapshot.silent_instances()) {
                 if is_all_due || has_address_in(service, &moved) {
-                    self.recompute_instance(service, snapshot, names);
+                    self.recompute_instance_ports(service, snapshot, names);
                 }
             }
         }
@@ -232,18 +234,18 @@ impl Router {
                 continue;
             };
             for service in host.services() {
-                self.recompute_instance(service, snapshot, names);
+                self.recompute_instance_ports(service, snapshot, names);
             }
         }
         let relocated = std::mem::take(&mut self.changed_containers);
         for id in &relocated {
             if let Some(service) = snapshot.service(&snapshot.hostname, id) {
-                self.recompute_instance(service, snapshot, names);
+                self.recompute_instance_ports(service, snapshot, names);
             }
         }
     }
 
-    fn recompute_instance(
+    fn recompute_instance_ports(
         &mut self,
         service: &Arc<Service>,
         snapshot: &Snapshot,
@@ -291,8 +293,10 @@ impl Router {
         snapshot: &Snapshot,
     ) -> Result<Destination, ExclusionReason> {
         if *service.hostname == *snapshot.hostname {
-            Ok(self.local_target(target, service, port).into())
-        } else if self.is_host_only(port, target) {
+            Ok(self
+                .resolve_local_tunnel_target(target, service, port)
+                .into())
+        } else if self.is_reachable_only_from_own_host(port, target) {
             Err(ExclusionReason::OnLoopback(port.ip.clone()))
         } else {
             target.remote_destination(port.access, service, snapshot, &self.host)
@@ -301,7 +305,12 @@ impl Router {
 
     /// Returns `target`, a port on this host, with two details filled in: which container owns its
     /// IP address, and the address at which this host reaches it.
-    fn local_target(&self, target: TunnelTarget, service: &Service, port: &Port) -> TunnelTarget {
+    fn resolve_local_tunnel_target(
+        &self,
+        target: TunnelTarget,
+        service: &Service,
+        port: &Port,
+    ) -> TunnelTarget {
         let residence = self.host.address_ownership(service, port);
         TunnelTarget {
             residence,
@@ -310,8 +319,8 @@ impl Router {
         }
     }
 
-    fn is_host_only(&self, port: &Port, target: TunnelTarget) -> bool {
-        is_host_only(port, target, &self.host, self.is_loopback_shared)
+    fn is_reachable_only_from_own_host(&self, port: &Port, target: TunnelTarget) -> bool {
+        is_reachable_only_from_own_host(port, target, &self.host, self.is_loopback_shared)
     }
 
     /// Rebuilds [`Routes::tunnels`]: the tunnel keys, and the ports to which incoming tunnels may
@@ -323,7 +332,7 @@ impl Router {
             guest_targets,
             keys: self.host.tunnel_keys.clone(),
             trust: self.host.tunnel_trust.clone(),
-            namespaces: self.host.namespaces().collect(),
+            namespaces: self.host.isolated_container_namespaces().collect(),
             ..Tunnels::default()
         };
         let own = snapshot.hosts.get(&snapshot.hostname);
@@ -341,9 +350,11 @@ impl Router {
                 let protocol = port.protocol().filter(|_| port.is_routable());
                 let target =
                     protocol.and_then(|protocol| target_from_record(service, port, protocol).ok());
-                if let Some(target) = target.filter(|target| !self.is_host_only(port, *target)) {
-                    let tag = target.tag(service);
-                    let target = self.local_target(target, service, port);
+                if let Some(target) =
+                    target.filter(|target| !self.is_reachable_only_from_own_host(port, *target))
+                {
+                    let tag = target.tunnel_tag(service);
+                    let target = self.resolve_local_tunnel_target(target, service, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
                     // Two records have the same tag if a new container reuses the address of an old
                     // one whose record is not withdrawn yet. Take the maximum of their address
@@ -360,14 +371,18 @@ impl Router {
 
     /// Recomputes a service's proxy mode and port claims, and adds the affected ports to `ports`.
     /// Returns whether the service had excluded instances before, or has any now.
-    fn update_service(&mut self, name: &str, ports: &mut BTreeSet<PortKey>) -> bool {
+    fn update_service_mode_and_claims(
+        &mut self,
+        name: &str,
+        ports: &mut BTreeSet<PortKey>,
+    ) -> bool {
         let Some(instances) = self.services.get_mut(name) else {
             return false;
         };
         let old_claims = std::mem::take(&mut instances.claims);
         let had_exclusions = !instances.excluded.is_empty();
-        instances.select_mode();
-        self.is_retained_due |= instances.update_retained_instances();
+        instances.select_proxy_mode();
+        self.is_retained_due |= instances.update_instances_keeping_connections();
         let has_exclusions = !instances.excluded.is_empty();
         match instances.has_only_backups() {
             true => self.only_backups.insert(name.to_owned()),
@@ -390,10 +405,10 @@ impl Router {
     }
 
     /// Recomputes the routes by which stand-ins reach the service `name`.
-    fn update_named_routes(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
+    fn update_project_service_routes(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
         let key = |port| RouteKey::Named(name.to_owned(), port);
         let new = self.services.get(name).and_then(|instances| {
-            instances.named_routes(name, |port, route, claims| {
+            instances.build_project_service_routes(name, |port, route, claims| {
                 self.preferences.apply_to_route(
                     key(port),
                     locality_policy(claims),
@@ -439,7 +454,12 @@ impl Router {
 
     /// Recomputes the owner and the route of a port. Returns whether the port had excluded
     /// instances before, or has any now.
-    fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
+    fn update_port_owner_and_route(
+        &mut self,
+        port: PortKey,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) -> bool {
         let old_conflicts = self.port_conflicts.remove(&port);
         let had_exclusions = old_conflicts.is_some();
         if port.0 == Protocol::Tcp {
@@ -482,7 +502,7 @@ impl Router {
         let (protocol, number) = port;
         let mut route = self.services[owner].build_route(owner, protocol, owned);
         route.placement = placement;
-        route.is_private = is_private(&instances, &self.host);
+        route.is_private = is_route_private(&instances, &self.host);
         loopback_instances::prefer_local_instance(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
         let after_return = self.preferences.apply_to_route(
@@ -500,7 +520,7 @@ impl Router {
         }
         // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In
         // other modes the route stays, so that the proxy responds with an error.
-        let is_refused = route.is_vacant() && route.mode == ProxyMode::Tcp;
+        let is_refused = route.has_no_endpoints() && route.mode == ProxyMode::Tcp;
         self.routes
             .set_vacant_port(port, is_refused.then_some(placement));
         let routes = self.routes.for_protocol_mut(protocol);
@@ -514,11 +534,11 @@ impl Router {
 
     /// Returns when the routes next change without a new snapshot, which happens at each step of a
     /// locality ramp-up.
-    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_ramp_up_step_at(&self, now: Instant) -> Option<Instant> {
         self.preferences.next_ramp_up_step(now)
     }
 
-    fn collect_exclusions(&mut self) {
+    fn rebuild_excluded_instances(&mut self) {
         let alone = self
             .services
             .values()
@@ -535,16 +555,16 @@ impl Router {
 fn change_affects_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
     before.address != after.address
         || before.bind != after.bind
-        || before.can_redirect != after.can_redirect
-        || before.can_steer != after.can_steer
+        || before.can_redirect_ports != after.can_redirect_ports
+        || before.can_steer_connections != after.can_steer_connections
         || before.has_other_proxy != after.has_other_proxy
-        || before.unreachable != after.unreachable
+        || before.unreachable_members != after.unreachable_members
 }
 
 /// Whether a port of an instance has one of these addresses.
 fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
     let mut ports = service.port_list().iter();
-    ports.any(|port| Service::address_of(port).is_some_and(|ip| addresses.contains(&ip)))
+    ports.any(|port| Service::port_ip_address(port).is_some_and(|ip| addresses.contains(&ip)))
 }
 
 /// Returns the instances that claim a port. `claims` holds the port's claims, grouped by service.
@@ -574,7 +594,7 @@ fn all_claims<'a>(
 
 /// Returns the instances of each host that is silent (just declared dead) in snapshot `one`. Hosts
 /// whose silent entry is unchanged in snapshot `other` are skipped.
-fn silent_instances_only_in<'a>(
+fn instances_of_changed_silent_hosts<'a>(
     one: &'a Snapshot,
     other: &'a Snapshot,
 ) -> impl Iterator<Item = &'a Arc<Service>> {
@@ -587,7 +607,7 @@ fn silent_instances_only_in<'a>(
 
 /// Returns the members that started or stopped accepting tunnels, or whose tunnel settings changed.
 fn changed_tunnel_hosts<'a>(older: &'a Snapshot, newer: &'a Snapshot) -> Vec<&'a str> {
-    if older.topology == newer.topology {
+    if older.topology_version == newer.topology_version {
         return Vec::new();
     }
     let (before, after) = (older.tunnel_hosts.iter(), newer.tunnel_hosts.iter());

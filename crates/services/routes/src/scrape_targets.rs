@@ -20,7 +20,7 @@ use super::{Destination, TunneledPort, offered_ports::ServiceInstances};
 
 /// The port on which a stand-in serves its service's Prometheus targets. It is below the ephemeral
 /// port range, and not registered for any other use.
-const SCRAPE_PORT: u16 = 27777;
+const PROMETHEUS_TARGETS_PORT: u16 = 27777;
 
 /// Targets by the name of their service. No entry is empty.
 pub type ScrapeTargets = BTreeMap<String, Arc<Vec<ScrapeTarget>>>;
@@ -56,7 +56,7 @@ impl ScrapeTarget {
         Self {
             hostname: instance.hostname.clone(),
             id: instance.id.clone(),
-            version: instance.version().to_owned(),
+            version: instance.image_version().to_owned(),
             port,
             address: destination.map(|destination| destination.address),
             tunnel: destination.and_then(|destination| destination.tunnel),
@@ -67,8 +67,8 @@ impl ScrapeTarget {
 
 /// Returns the port on which a stand-in serves a service's scrape targets, skipping ports that the
 /// service itself uses.
-pub fn scrape_port(is_used: &dyn Fn(u16) -> bool) -> u16 {
-    let mut numbers = SCRAPE_PORT..=u16::MAX;
+pub fn choose_prometheus_targets_port(is_used: &dyn Fn(u16) -> bool) -> u16 {
+    let mut numbers = PROMETHEUS_TARGETS_PORT..=u16::MAX;
     numbers.find(|number| !is_used(*number)).unwrap_or(u16::MAX)
 }
 
@@ -84,8 +84,8 @@ pub(super) fn service_scrape_targets(
         .into_iter()
         .flat_map(ServiceInstances::routable_instance_ports)
     {
-        for port in named_tcp_ports(&offer.service) {
-            let destination = offer.named_destination((Protocol::Tcp, port));
+        for port in tcp_ports_forwarded_by_stand_ins(&offer.service) {
+            let destination = offer.destination_for_stand_in_port((Protocol::Tcp, port));
             targets.push(ScrapeTarget::new(&offer.service, port, destination));
         }
     }
@@ -98,7 +98,9 @@ pub(super) fn service_scrape_targets(
     };
     let lost = dead_host_instances(snapshot).filter(|lost| lost.name == name);
     for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes_from_routing(lost)) {
-        targets.extend(named_tcp_ports(lost).map(|port| ScrapeTarget::new(lost, port, None)));
+        targets.extend(
+            tcp_ports_forwarded_by_stand_ins(lost).map(|port| ScrapeTarget::new(lost, port, None)),
+        );
     }
     // Sort for a stable result, since `offers` is in the order in which the records arrived.
     targets.sort_by(|a, b| (&a.hostname, &a.id, a.port).cmp(&(&b.hostname, &b.id, b.port)));
@@ -110,7 +112,7 @@ pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &
 }
 
 /// Returns the TCP ports of a project's instance that stand-ins forward to.
-fn named_tcp_ports(instance: &Service) -> impl Iterator<Item = u16> {
+fn tcp_ports_forwarded_by_stand_ins(instance: &Service) -> impl Iterator<Item = u16> {
     let is_target = |port: &&Port| {
         instance.tags.is_in_project()
             && port.is_routed_by_name()

@@ -100,7 +100,7 @@ fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> Cata
     let mut state = CatalogState::new(own, "test");
     for service in services {
         state
-            .apply(service.clone(), RecordAuthor::Own, now())
+            .merge_record(service.clone(), RecordAuthor::Own, now())
             .unwrap();
     }
     state
@@ -109,7 +109,9 @@ fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> Cata
 /// Replaces the record of an instance by a newer one.
 fn announce(state: &mut CatalogState, mut record: Service) {
     record.updated = seconds(1_001 + i128::from(state.snapshot().version));
-    state.apply(record, RecordAuthor::Own, now()).unwrap();
+    state
+        .merge_record(record, RecordAuthor::Own, now())
+        .unwrap();
 }
 
 fn derive(router: &mut Router, state: &CatalogState, host: &LocalHost) -> Routes {
@@ -218,14 +220,18 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
     let mut host = LocalHost {
         address: Some([10, 0, 0, 1].into()),
         bind: Some([192, 168, 168, 168].into()),
-        can_redirect: true,
+        can_redirect_ports: true,
         ..LocalHost::default()
     };
     let mut router = Router::default();
     let mut listens = |host: &LocalHost| {
         router.set_host(host);
         let routes = router.apply_snapshot(&snapshot);
-        [80, 81, 82, 83, 84].map(|port| routes.by_port[&port].placement.fallback_interception())
+        [80, 81, 82, 83, 84].map(|port| {
+            routes.by_port[&port]
+                .placement
+                .interception_mode_without_bpf()
+        })
     };
     let [direct, redirected] = [InterceptionMode::Direct, InterceptionMode::Redirected].map(Some);
     let first_redirected = [redirected, redirected, direct, redirected, direct];
@@ -234,16 +240,16 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
         [direct, redirected, direct, redirected, direct]
     );
     // A stopped container publishes the port.
-    host.published.insert((Protocol::Tcp, 80));
-    host.published.insert((Protocol::Udp, 82));
+    host.published_ports.insert((Protocol::Tcp, 80));
+    host.published_ports.insert((Protocol::Udp, 82));
     assert_eq!(listens(&host), first_redirected);
     // The container is removed, but may return.
-    host.published.clear();
+    host.published_ports.clear();
     assert_eq!(listens(&host), first_redirected);
-    host.published.insert((Protocol::Tcp, 80));
-    host.can_redirect = false;
+    host.published_ports.insert((Protocol::Tcp, 80));
+    host.can_redirect_ports = false;
     assert_eq!(listens(&host), [None, direct, direct, direct, direct]);
-    host.published.clear();
+    host.published_ports.clear();
     assert_eq!(listens(&host), [direct; 5]);
 }
 
@@ -340,7 +346,7 @@ fn port_stays_with_its_owner_until_the_owner_is_gone() {
             assert_eq!(routes.tcp_routes_with_endpoints().count(), 0);
             let vacant = routes.by_port.get(&80);
             assert_eq!(vacant.is_none(), mode == "tcp", "{status}");
-            assert!(vacant.is_none_or(|route| route.service == "old" && route.is_vacant()));
+            assert!(vacant.is_none_or(|route| route.service == "old" && route.has_no_endpoints()));
         }
         let routes = with(Status::Tombstone);
         assert_eq!(routes.by_port[&80].service, "young");
@@ -416,7 +422,7 @@ fn mode_does_not_depend_on_health() {
     let young = instance("a", "2", "web", 9, &[(80, 2)]);
     let routes = routes([&young, &old]);
     assert_eq!(routes.by_port[&80].mode, ProxyMode::Http);
-    assert!(routes.by_port[&80].is_vacant());
+    assert!(routes.by_port[&80].has_no_endpoints());
     let differs = ExclusionReason::ModeDiffers(ProxyMode::Tcp);
     assert_eq!(reasons(&routes), [(80, "2", differs)]);
 }

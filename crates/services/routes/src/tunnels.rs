@@ -13,7 +13,7 @@ use std::{
 
 use catalog::{
     AddressOwnership, LocalHost, NetworkNamespace, PortAccess, Protocol, Service, Snapshot,
-    TunnelKey, TunnelTrust,
+    TunnelAuthConfig, TunnelKey,
 };
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -53,8 +53,8 @@ pub struct Tunnels {
     pub keys: Vec<TunnelKey>,
     /// This host's tunnel key pair, the keys of expelled hosts, and the admitted guests
     /// ([`LocalHost::tunnel_trust`]).
-    #[serde(skip_serializing_if = "TunnelTrust::is_empty")]
-    pub trust: TunnelTrust,
+    #[serde(skip_serializing_if = "TunnelAuthConfig::is_empty")]
+    pub trust: TunnelAuthConfig,
     /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route
     /// to them.
     pub targets: BTreeMap<u64, TunnelTarget>,
@@ -156,7 +156,7 @@ impl fmt::Display for Destination {
 }
 
 impl TunnelTarget {
-    pub(super) fn tag(self, service: &Service) -> u64 {
+    pub(super) fn tunnel_tag(self, service: &Service) -> u64 {
         let (host, name) = (&service.hostname, &service.name);
         // NUL is a safe separator: no field may contain control characters.
         let identity = format!(
@@ -184,7 +184,7 @@ impl TunnelTarget {
                 address: peer.address,
                 tunnel: Some(TunneledPort {
                     address: self.address,
-                    tag: self.tag(service),
+                    tag: self.tunnel_tag(service),
                 }),
                 address_ownership: None,
             }),

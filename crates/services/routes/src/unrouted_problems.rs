@@ -25,7 +25,7 @@ pub enum PrivatePortReason {
 
 impl PrivatePortReason {
     /// Classifies the private port that a record has at `ip` and `port`.
-    pub fn classify(ip: &str, port: u16) -> Self {
+    pub fn from_private_address(ip: &str, port: u16) -> Self {
         match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
             true => Self::OnLoopback,
             false => Self::Unpublished(port),
@@ -93,7 +93,7 @@ impl RouteExclusion {
                 format!("run an agent of this version with the cluster's gossip key on {host}")
             }
             ExclusionReason::SecondCopy(home) => {
-                return data_homes::duplicate_data_problem(self, home);
+                return data_homes::stateful_copy_off_home_problem(self, home);
             }
             ExclusionReason::NoPort => "publish the port with -p".to_owned(),
         };

@@ -1,5 +1,5 @@
-//! The [`View`] that the agent publishes to its components: a snapshot of the catalog, and the
-//! routes derived from that snapshot.
+//! The [`RoutingView`] that the agent publishes to its components: a snapshot of the catalog, and
+//! the routes derived from that snapshot.
 
 use std::{
     net::IpAddr,
@@ -12,14 +12,14 @@ use problem::Reporter;
 use tokio::sync::watch;
 
 use super::{
-    RouteExclusion, Router, Routes, data_homes::split_data_problems, only_backups_problem,
+    RouteExclusion, Router, Routes, data_homes::diverged_data_problems, only_backups_problem,
     project_problems,
 };
 
 /// A catalog snapshot and the routes derived from it, shared by all readers. Its version is the
 /// catalog's.
 #[derive(Debug, Clone)]
-pub struct View {
+pub struct RoutingView {
     /// Snapshot of the catalog.
     pub catalog: Arc<Snapshot>,
     /// The routes derived from `catalog`; empty until routing begins. Consecutive views share this
@@ -33,7 +33,7 @@ pub struct View {
     pub pending_steps: Vec<&'static str>,
 }
 
-impl View {
+impl RoutingView {
     /// The only entry of `pending_steps` until the catalog writer has published its first view.
     pub const PENDING_STEP_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
@@ -98,14 +98,14 @@ impl RouteDeriver {
     /// cluster's problems.
     pub fn with_quiet_logging(mut self) -> Self {
         for reporter in [&mut self.exclusions, &mut self.backups, &mut self.projects] {
-            reporter.make_quiet();
+            reporter.log_at_debug_level();
         }
         self
     }
 
     /// Returns when the routes next change without a new snapshot, at a step of a locality ramp-up.
-    pub fn next_deadline(&self) -> Option<Instant> {
-        self.router.next_deadline(Instant::now())
+    pub fn next_ramp_up_step_at(&self) -> Option<Instant> {
+        self.router.next_ramp_up_step_at(Instant::now())
     }
 
     /// Returns the routes of a snapshot for this host. Also reports problems: excluded instances,
@@ -114,7 +114,7 @@ impl RouteDeriver {
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.apply_snapshot(snapshot);
-        let mut problems = split_data_problems(&newest.named, host);
+        let mut problems = diverged_data_problems(&newest.named, host);
         problems.extend(project_problems::local_project_problems(
             host,
             &newest.named,
@@ -157,7 +157,7 @@ impl RouteDeriver {
 }
 
 /// Waits until routing begins; `None` if the catalog writer exits first.
-pub async fn wait_for_routing(views_rx: &mut watch::Receiver<Arc<View>>) -> Option<()> {
+pub async fn wait_for_routing(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> Option<()> {
     views_rx
         .wait_for(|view| view.is_routing)
         .await

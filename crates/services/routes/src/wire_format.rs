@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use catalog::ProxyMode;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Balancing, Endpoint, InterceptionMode, PortPlacement, Route};
+use super::{Endpoint, InterceptionMode, LoadBalancingSettings, PortPlacement, Route};
 
 /// How the built-in proxy listens on a port when it does not use BPF steering. Do not add variants:
 /// released proxies would fail to decode them.
@@ -40,7 +40,9 @@ impl PlacementFlags {
         let listen = match placement {
             PortPlacement::Unserved => WireListenMode::Never,
             PortPlacement::External => WireListenMode::Ceded,
-            _ if placement.fallback_interception() == Some(InterceptionMode::Redirected) => {
+            _ if placement.interception_mode_without_bpf()
+                == Some(InterceptionMode::Redirected) =>
+            {
                 WireListenMode::Redirected
             }
             _ => WireListenMode::Direct,
@@ -49,19 +51,21 @@ impl PlacementFlags {
             listen,
             is_private,
             is_steered: placement.preferred_interception() == Some(InterceptionMode::Steered),
-            is_withheld: placement.needs_builtin()
+            is_withheld: placement.needs_builtin_proxy()
                 && listen == WireListenMode::Direct
                 && !is_private,
         }
     }
 
-    fn placement(&self) -> PortPlacement {
+    fn to_port_placement(&self) -> PortPlacement {
         let placement = match self.listen {
             WireListenMode::Never => PortPlacement::Unserved,
             WireListenMode::Ceded => PortPlacement::External,
-            WireListenMode::Redirected => PortPlacement::builtin(InterceptionMode::Redirected),
+            WireListenMode::Redirected => {
+                PortPlacement::builtin_proxy(InterceptionMode::Redirected)
+            }
             WireListenMode::Direct if self.is_private || self.is_withheld => {
-                PortPlacement::builtin(InterceptionMode::Direct)
+                PortPlacement::builtin_proxy(InterceptionMode::Direct)
             }
             WireListenMode::Direct => PortPlacement::default(),
         };
@@ -80,7 +84,7 @@ impl Serialize for PortPlacement {
 
 impl<'de> Deserialize<'de> for PortPlacement {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(PlacementFlags::deserialize(deserializer)?.placement())
+        Ok(PlacementFlags::deserialize(deserializer)?.to_port_placement())
     }
 }
 
@@ -104,7 +108,7 @@ struct WireRoute<'a> {
     #[serde(default, skip_serializing_if = "is_default")]
     is_withheld: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    balancing: Option<Cow<'a, Balancing>>,
+    balancing: Option<Cow<'a, LoadBalancingSettings>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     home: Option<Cow<'a, str>>,
 }
@@ -148,7 +152,7 @@ impl<'de> Deserialize<'de> for Route {
             endpoints: wire.endpoints.into_owned(),
             reserve: wire.reserve.into_owned(),
             silent: wire.silent.into_owned(),
-            placement: flags.placement(),
+            placement: flags.to_port_placement(),
             is_private: wire.is_private,
             balancing: wire.balancing.map(Cow::into_owned).map(Box::new),
             home: wire.home.map(Cow::into_owned),
@@ -166,8 +170,8 @@ mod tests {
 
     #[test]
     fn each_placement_of_a_route_has_its_released_text() {
-        let [direct, redirected] =
-            [InterceptionMode::Direct, InterceptionMode::Redirected].map(PortPlacement::builtin);
+        let [direct, redirected] = [InterceptionMode::Direct, InterceptionMode::Redirected]
+            .map(PortPlacement::builtin_proxy);
         for (flags, placement) in [
             ("", PortPlacement::default()),
             (
@@ -206,7 +210,7 @@ mod tests {
         for (flags, placement) in [
             (
                 r#","listen":"redirected","is_withheld":true"#,
-                PortPlacement::builtin(InterceptionMode::Redirected),
+                PortPlacement::builtin_proxy(InterceptionMode::Redirected),
             ),
             (
                 r#","listen":"never","is_steered":true"#,

@@ -20,8 +20,8 @@ use tokio::{
 };
 
 /// Maximum number of open connections. Further containers wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 256;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const CONTAINER_CONNECTIONS_MAX: usize = 256;
+const CONTAINER_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the socket is reopened after a failure, or after another process has removed
 /// it.
 const SOCKET_REOPEN_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,8 +64,8 @@ async fn accept_connections(
     let (mut connections, mut checks) = (FuturesUnordered::new(), interval(SOCKET_REOPEN_INTERVAL));
     loop {
         tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                connections.push(handle_request(accepted?.0, requests_tx, callers));
+            accepted = listener.accept(), if connections.len() < CONTAINER_CONNECTIONS_MAX => {
+                connections.push(handle_container_request(accepted?.0, requests_tx, callers));
             }
             Some(_) = connections.next() => {}
             _ = checks.tick() => if !directory.join(SOCKET_NAME).exists() {
@@ -76,16 +76,20 @@ async fn accept_connections(
 }
 
 /// Handles one container's request. Returns `None` on failure, after which the container retries.
-async fn handle_request(
+async fn handle_container_request(
     mut container: UnixStream,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
     callers: &StandInCallers,
 ) -> Option<()> {
-    let query = timeout(REQUEST_TIMEOUT, AgentQuery::receive(&mut container)).await;
+    let query = timeout(
+        CONTAINER_REQUEST_TIMEOUT,
+        AgentQuery::receive(&mut container),
+    )
+    .await;
     let reply = match query.ok()?.ok()? {
-        AgentQuery::Lock(request) => take_lock(request, requests_tx).await?,
+        AgentQuery::Lock(request) => request_job_lock(request, requests_tx).await?,
         AgentQuery::MayExit { service, .. } => {
-            if callers.must_keep_serving(&service).await {
+            if callers.must_serve_after_stop_signal(&service).await {
                 AgentReply::Held(format!("a caller of {service} may be stopping"))
             } else {
                 AgentReply::Granted(format!("the stand-in for {service} may exit"))
@@ -95,7 +99,7 @@ async fn handle_request(
     reply.send(&mut container).await.ok()
 }
 
-async fn take_lock(
+async fn request_job_lock(
     request: LockRequest,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
 ) -> Option<AgentReply> {

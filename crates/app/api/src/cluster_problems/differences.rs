@@ -42,10 +42,12 @@ pub(super) fn add_deploy_warnings<'a>(
                 .notes
                 .push(format!("{} is in progress", describe_deploy(status)));
             in_transition.push(project);
-        } else if let Some(status) = statuses.iter().find(|status| is_unfinished(status)) {
-            let mut unfinished = statuses.iter().filter(|status| is_unfinished(status));
+        } else if let Some(status) = statuses.iter().find(|status| is_deploy_unfinished(status)) {
+            let mut unfinished = statuses
+                .iter()
+                .filter(|status| is_deploy_unfinished(status));
             let remedy = if unfinished.all(|status| is_dropped(status)) {
-                clear_host_remedy(status)
+                dropped_host_cleanup_advice(status)
             } else {
                 "deploy again, either with a fix or from the last working revision".to_owned()
             };
@@ -59,11 +61,13 @@ pub(super) fn add_deploy_warnings<'a>(
             document.problems.push(problem.into());
             in_transition.push(project);
         }
-        let others = statuses.iter().filter(|status| !is_unfinished(status));
+        let others = statuses
+            .iter()
+            .filter(|status| !is_deploy_unfinished(status));
         for status in others {
             if let Some(mut problem) = not_running_warning(status, is_reported) {
                 if is_dropped(status) {
-                    problem = problem.fix(clear_host_remedy(status));
+                    problem = problem.fix(dropped_host_cleanup_advice(status));
                 }
                 document.problems.push(problem.into());
             }
@@ -72,7 +76,7 @@ pub(super) fn add_deploy_warnings<'a>(
     in_transition
 }
 
-fn clear_host_remedy(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
+fn dropped_host_cleanup_advice(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
     format!(
         "{project} no longer uses {host}; to clear that host, list it as `HOST: []` in \
          sidecar.yaml for one `sidecar up` or `down`"
@@ -91,8 +95,8 @@ fn describe_deploy(
     }
 }
 
-fn is_unfinished(status: &ServiceStatus) -> bool {
-    status.persistent_difference().is_some_and(|difference| {
+fn is_deploy_unfinished(status: &ServiceStatus) -> bool {
+    status.unexpected_difference().is_some_and(|difference| {
         status.progress == DeployProgress::Pending || difference.kind == DifferenceKind::Outdated
     })
 }
@@ -108,7 +112,7 @@ fn describe_revisions(statuses: &[&ServiceStatus]) -> String {
         }
         let is_done = !statuses
             .iter()
-            .any(|other| other.service == status.service && is_unfinished(other));
+            .any(|other| other.service == status.service && is_deploy_unfinished(other));
         for state in states {
             let hosts = services.entry((is_done, &status.service)).or_default();
             hosts.entry(state).or_default().insert(&status.host);

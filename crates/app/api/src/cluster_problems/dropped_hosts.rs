@@ -44,7 +44,7 @@ pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[Servi
 
 /// Returns the service statuses in a host's report. Statuses that are left over from projects which
 /// no longer use the host are omitted.
-pub(super) fn current_statuses<'a>(
+pub(super) fn statuses_of_current_projects<'a>(
     report: &'a HostReport,
     reports: &HostReports<'_>,
 ) -> Vec<&'a ServiceStatus> {
@@ -102,7 +102,7 @@ mod tests {
         }));
         let answers = records.map(|(host, record)| {
             let report = HostReport {
-                statuses: record.compare(host, &web, false),
+                statuses: record.compare_with_containers(host, &web, false),
                 projects: vec![record.project_hosts()],
                 ..HostReport::default()
             };

@@ -4,7 +4,7 @@ use deploy_state::{ProjectHosts, ServiceStatus};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::releases::Release;
+use super::releases::ServiceRelease;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -12,7 +12,7 @@ pub struct HostReport {
     pub(super) problems: Vec<Problem>,
     /// The image and revision of each service that the host runs; `None` if its Docker daemon did
     /// not respond.
-    pub(super) releases: Option<Vec<Release>>,
+    pub(super) releases: Option<Vec<ServiceRelease>>,
     pub(super) statuses: Vec<ServiceStatus>,
     pub(super) projects: Vec<ProjectHosts>,
 }

@@ -10,9 +10,9 @@ use sys::text::format_list_up_to;
 
 /// If an instance stopped at most this long before its host left the cluster, it counts as lost
 /// because of the departure, not as stopped on purpose.
-const STOP_BEFORE_LEAVE_WINDOW: Duration = Duration::from_secs(10);
+const STOPPED_WITH_HOST_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of departed hosts that get a problem, and of services named in each problem.
-const HOSTS_REPORTED_MAX: usize = 16;
+const DEPARTED_HOSTS_REPORTED_MAX: usize = 16;
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 /// Returns one problem for each host that left the cluster while it ran the last instances of a
@@ -24,7 +24,7 @@ pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
     let problems = left.filter_map(|host| {
         let mut lost = Vec::new();
         for record in catalog.hosts.get(&*host.name)?.services() {
-            if record.updated < host.since.minus(STOP_BEFORE_LEAVE_WINDOW)
+            if record.updated < host.since.minus(STOPPED_WITH_HOST_WINDOW)
                 || !has_project_or_service_port(record)
                 || lost.contains(&&record.name)
             {
@@ -55,7 +55,7 @@ pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
             .with_command("sidecar members")
         })
     });
-    problems.take(HOSTS_REPORTED_MAX).collect()
+    problems.take(DEPARTED_HOSTS_REPORTED_MAX).collect()
 }
 
 fn has_project_or_service_port(record: &Service) -> bool {

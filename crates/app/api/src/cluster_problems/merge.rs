@@ -64,7 +64,7 @@ pub(super) fn merge_reports(
     let statuses = Vec::from_iter(
         reports
             .iter()
-            .flat_map(|(_, report)| dropped_hosts::current_statuses(report, &reports)),
+            .flat_map(|(_, report)| dropped_hosts::statuses_of_current_projects(report, &reports)),
     );
     let is_dropped =
         |status: &ServiceStatus| dropped_hosts::is_host_removed_from_project(status, &reports);
@@ -77,7 +77,7 @@ pub(super) fn merge_reports(
     let in_transition =
         differences::add_deploy_warnings(&statuses, &is_reported, &is_dropped, &mut document);
     running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
-    releases::report_mismatches(&running, now, &mut document);
+    releases::add_release_mismatch_warnings(&running, now, &mut document);
     if let Some(hosts) = hosts_with(|response| {
         matches!(
             response,

@@ -28,12 +28,14 @@ use cluster_state::{
     member_meta,
     peer_query::{self, QueryTopic},
 };
-use deploy_state::{DOCKER_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore, ServiceStatus};
+use deploy_state::{
+    DOCKER_STATUS_QUERY_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore, ServiceStatus,
+};
 use docker::DockerClient;
 use futures_util::future::join_all;
-use memberlist::{Handle, JoinErrorKind};
+use memberlist::{Handle, PeerRequestErrorKind};
 use problem::Problem;
-use routes::View;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::StateDirectory;
 use tokio::{
@@ -41,7 +43,7 @@ use tokio::{
     time::Instant,
 };
 
-use self::{host_report::HostReport, merge::HostResponse, releases::Release};
+use self::{host_report::HostReport, merge::HostResponse, releases::ServiceRelease};
 use crate::{
     audience::Audience,
     explain::DockerSettings,
@@ -49,15 +51,15 @@ use crate::{
 };
 
 /// How long to wait for another member to respond to a query for its problems.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of services whose deploy status a host includes in its report. Services that
 /// differ from their last deploy take priority.
-const STATUSES_PER_REPORT_MAX: usize = 256;
+const DEPLOY_STATUSES_PER_REPORT_MAX: usize = 256;
 /// How long the merged list of problems is cached, per host in the cluster.
 ///
 /// Each refresh queries every member. Scaling the cache time with the cluster's size therefore
 /// keeps the rate of queries constant, however many clients or hosts there are.
-const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
+const PROBLEMS_CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
 
 /// Query for another agent's [`HostReport`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,7 +73,7 @@ pub struct ProblemsQuery {
 
 impl peer_query::PeerQuery for ProblemsQuery {
     const TOPIC: QueryTopic = QueryTopic::Problems;
-    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    const TIMEOUT: Duration = MEMBER_RESPONSE_TIMEOUT;
     type Response = HostReport;
 }
 
@@ -79,7 +81,7 @@ impl peer_query::PeerQuery for ProblemsQuery {
 #[derive(Debug)]
 pub struct ClusterProblemCollector {
     gossip: Handle,
-    views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     pub deploys: DeployStore,
     /// The cached response body and its expiry time.
     latest: Mutex<Option<(String, Instant)>>,
@@ -87,9 +89,9 @@ pub struct ClusterProblemCollector {
 
 impl ClusterProblemCollector {
     /// Creates the collector, and loads the deploy records that earlier agent processes saved.
-    pub async fn load(
+    pub async fn with_saved_deploy_records(
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<View>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         engine: Option<DockerSettings>,
         directory: StateDirectory,
     ) -> Self {
@@ -116,18 +118,18 @@ impl ClusterProblemCollector {
         let (images, statuses) = tokio::join!(
             images,
             self.deploys
-                .compare_with_containers(project, DOCKER_TIMEOUT)
+                .compare_with_containers(project, DOCKER_STATUS_QUERY_TIMEOUT)
         );
         let records = self.deploys.records().await;
         let releases = images.zip(statuses.as_ref()).map(|(images, statuses)| {
             images
                 .into_iter()
-                .map(|image| Release::new(image, &records, statuses))
+                .map(|image| ServiceRelease::new(image, &records, statuses))
                 .collect()
         });
         let mut statuses = statuses.unwrap_or_default();
         statuses.sort_by_key(|status| status.difference.is_none() && status.warning.is_none());
-        statuses.truncate(STATUSES_PER_REPORT_MAX);
+        statuses.truncate(DEPLOY_STATUSES_PER_REPORT_MAX);
         let problems = problem::current_problems()
             .into_iter()
             .take(query.problems.min(merge::PROBLEMS_PER_HOST_MAX));
@@ -147,12 +149,12 @@ impl ClusterProblemCollector {
     }
 
     /// Returns the JSON of [`ClusterProblems`].
-    pub(crate) async fn cached_json(&self) -> String {
+    pub(crate) async fn cached_problems_json(&self) -> String {
         let mut latest = self.latest.lock().await;
         if let Some((document, _)) = latest.as_ref().filter(|(_, end)| Instant::now() < *end) {
             return document.clone();
         }
-        let (mut problems, hosts) = self.collect_reports().await;
+        let (mut problems, hosts) = self.collect_and_merge_reports().await;
         let catalog = self.views_rx.borrow().catalog.clone();
         problems.problems.extend(
             left_hosts::departed_host_problems(&catalog)
@@ -162,13 +164,13 @@ impl ClusterProblemCollector {
         let document = encode(&problems);
         *latest = Some((
             document.clone(),
-            Instant::now() + CACHE_TTL_PER_HOST.mul_f64(hosts as f64),
+            Instant::now() + PROBLEMS_CACHE_TTL_PER_HOST.mul_f64(hosts as f64),
         ));
         document
     }
 
     /// Queries all members and merges their reports. Also returns the number of hosts.
-    async fn collect_reports(&self) -> (ClusterProblems, usize) {
+    async fn collect_and_merge_reports(&self) -> (ClusterProblems, usize) {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && member_meta::is_agent(&member.meta));
@@ -185,7 +187,9 @@ impl ClusterProblemCollector {
         for (member, result) in others {
             let response = match result {
                 Ok(report) => HostResponse::Report(report),
-                Err(error) if error.kind == JoinErrorKind::Unsupported => HostResponse::Unsupported,
+                Err(error) if error.kind == PeerRequestErrorKind::Unsupported => {
+                    HostResponse::Unsupported
+                }
                 Err(_) => HostResponse::Silent,
             };
             let place = responses.partition_point(|(name, _)| *name < member.name);
@@ -228,7 +232,7 @@ impl ClusterProblemCollector {
     pub(crate) async fn local_deploy_statuses(&self) -> Vec<ServiceStatus> {
         let statuses = self
             .deploys
-            .compare_with_containers(None, DOCKER_TIMEOUT)
+            .compare_with_containers(None, DOCKER_STATUS_QUERY_TIMEOUT)
             .await;
         let own = HostReport {
             statuses: statuses.unwrap_or_default(),
@@ -236,7 +240,7 @@ impl ClusterProblemCollector {
             ..HostReport::default()
         };
         let missing = own.statuses.iter().filter(|status| {
-            status.persistent_difference().is_some()
+            status.unexpected_difference().is_some()
                 && dropped_hosts::has_no_running_container(status, &own.statuses)
         });
         let projects = BTreeSet::from_iter(missing.map(|status| status.project.as_str()));
@@ -249,7 +253,7 @@ impl ClusterProblemCollector {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut reports = Vec::from_iter(peers.iter().map(|(host, report)| (&**host, report)));
         reports.push((&own_name, &own));
-        let current = dropped_hosts::current_statuses(&own, &reports);
+        let current = dropped_hosts::statuses_of_current_projects(&own, &reports);
         current.into_iter().cloned().collect()
     }
 
@@ -275,13 +279,13 @@ impl ClusterProblemCollector {
 
 #[cfg(test)]
 mod tests {
-    use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
+    use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_round_trip::<ProblemsQuery>(gossip_messages("problems-question"));
-        assert_messages_round_trip::<HostReport>(gossip_messages("problems-answer"));
+        assert_messages_round_trip::<ProblemsQuery>(recorded_gossip_messages("problems-question"));
+        assert_messages_round_trip::<HostReport>(recorded_gossip_messages("problems-answer"));
     }
 }

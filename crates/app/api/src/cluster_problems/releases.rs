@@ -17,7 +17,7 @@ const NAMES_PER_MESSAGE_MAX: usize = 3;
 
 /// The image and revision of a service on one host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Release {
+pub(super) struct ServiceRelease {
     pub(super) image: ServiceImage,
     #[serde(flatten)]
     pub(super) revision: ProjectRevision,
@@ -26,9 +26,9 @@ pub(super) struct Release {
 }
 
 /// The name of a host, and its release.
-pub(super) type HostRelease<'a> = (&'a str, &'a Release);
+pub(super) type HostRelease<'a> = (&'a str, &'a ServiceRelease);
 
-impl Release {
+impl ServiceRelease {
     /// Describes a running image, together with the revision and the time of the deploy that
     /// started it.
     pub(super) fn new(
@@ -65,8 +65,10 @@ impl Release {
         let is_unmanaged = |release: &Self| !release.image.is_built && !release.revision.is_known();
         // Compare pulled images even if the revisions match: a tag such as `latest` may have moved
         // between the two pulls.
-        let must_be_same_image =
-            (self.is_pulled() && other.is_pulled()) || is_unmanaged(self) || is_unmanaged(other);
+        let must_be_same_image = (self.is_pulled_from_registry()
+            && other.is_pulled_from_registry())
+            || is_unmanaged(self)
+            || is_unmanaged(other);
         self.revision.differs_from(&other.revision) || (must_be_same_image && !is_same_image)
     }
 
@@ -75,7 +77,7 @@ impl Release {
     /// Having a digest is not enough, because containerd's image store gives local builds one too.
     /// So the digest must also name a registry or an owner, which those of local builds usually do
     /// not.
-    fn is_pulled(&self) -> bool {
+    fn is_pulled_from_registry(&self) -> bool {
         !self.image.is_built && self.image.digests.iter().any(|digest| digest.contains('/'))
     }
 
@@ -94,7 +96,7 @@ impl Release {
 
 /// Adds a warning to `document` for each project in which hosts run different releases of the same
 /// service.
-pub(super) fn report_mismatches(
+pub(super) fn add_release_mismatch_warnings(
     all: &[HostRelease<'_>],
     now: Timestamp,
     document: &mut ClusterProblems,
@@ -108,7 +110,7 @@ pub(super) fn report_mismatches(
         }
     }
     for project in services.chunk_by(|left, right| project_of(left.0) == project_of(right.0)) {
-        if let Some((names, hosts)) = find_mismatches(project, now) {
+        if let Some((names, hosts)) = describe_release_mismatches(project, now) {
             let problem = Problem::warning(
                 "release",
                 format!("hosts run different versions of {names}"),
@@ -128,7 +130,7 @@ fn project_of(service: &str) -> &str {
 /// Finds the services for which some host runs a release other than the most recently deployed one.
 /// Returns two texts: the list of these services' names, and a description of the releases that the
 /// first service has on its hosts.
-fn find_mismatches(
+fn describe_release_mismatches(
     services: &[(&str, Vec<HostRelease<'_>>)],
     now: Timestamp,
 ) -> Option<(String, String)> {
@@ -160,7 +162,7 @@ mod tests {
 
     /// Parses `ID ORIGIN DEPLOY`. The origin is `built`, `loaded` or a digest; the deploy is
     /// `never`, `no-git` or a commit.
-    fn release(words: &str) -> Release {
+    fn release(words: &str) -> ServiceRelease {
         let words: Vec<_> = words.split(' ').collect();
         let image = ServiceImage {
             service: "shop/api".into(),
@@ -173,7 +175,7 @@ mod tests {
                 .collect(),
             is_built: words[1] == "built",
         };
-        Release {
+        ServiceRelease {
             image,
             revision: ProjectRevision {
                 commit: (!["never", "no-git"].contains(&words[2])).then(|| words[2].into()),
@@ -218,7 +220,7 @@ mod tests {
             release.image.service = "shop/web".into();
         }
         let mut document = ClusterProblems::default();
-        report_mismatches(
+        add_release_mismatch_warnings(
             &[
                 ("n1", &web[0]),
                 ("n1", &api[0]),

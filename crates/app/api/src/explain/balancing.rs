@@ -5,14 +5,14 @@ use catalog::StickyMode;
 use problem::{Finding, Problem};
 use sys::text::format_list_up_to;
 
-use super::{ExplainContext, LIST_ITEMS_MAX};
+use super::{ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
 /// Version prefixes of the releases that do not support the load-balancing labels.
 const VERSIONS_WITHOUT_BALANCING: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Reports the effect of the load-balancing labels on a route.
-pub(super) fn route_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let Some(balancing) = &route.balancing else {
         return Vec::new();
     };
@@ -47,7 +47,10 @@ pub(super) fn route_steps(route: &Route, context: &ExplainContext) -> Vec<Findin
             .filter(|instance| instance.sticky != balancing.sticky)
             .peekable();
         if differing.peek().is_some() {
-            let ids = format_list_up_to(differing.map(|instance| &instance.id), LIST_ITEMS_MAX);
+            let ids = format_list_up_to(
+                differing.map(|instance| &instance.id),
+                ITEMS_PER_EXPLANATION_LIST_MAX,
+            );
             let mixed =
                 Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
                     .because("the oldest instance with the label decides")
@@ -90,16 +93,19 @@ pub(super) fn route_steps(route: &Route, context: &ExplainContext) -> Vec<Findin
     steps
 }
 
-/// Like `route_steps`, for all routes of an instance's service. Also warns if the instance is a
-/// backup that gets all traffic.
-pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+/// Like `route_balancing_steps`, for all routes of an instance's service. Also warns if the
+/// instance is a backup that gets all traffic.
+pub(super) fn instance_balancing_steps(
+    instance: &Instance,
+    context: &ExplainContext,
+) -> Vec<Finding> {
     let mut steps = Vec::new();
-    for route in routes_of(instance, context).take(LIST_ITEMS_MAX) {
+    for route in routes_of(instance, context).take(ITEMS_PER_EXPLANATION_LIST_MAX) {
         if instance.backup && contains_instance(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
             steps.push(serving.because("no primary is healthy").into());
         }
-        steps.extend(route_steps(route, context));
+        steps.extend(route_balancing_steps(route, context));
     }
     steps
 }
@@ -159,7 +165,7 @@ fn outdated_hosts_step(context: &ExplainContext) -> Option<Finding> {
             "hosts",
             format!(
                 "Sticky, SidecarBackup and OnUnhealthy have no effect on {}",
-                format_list_up_to(names, LIST_ITEMS_MAX)
+                format_list_up_to(names, ITEMS_PER_EXPLANATION_LIST_MAX)
             ),
         )
         .because("agents before 0.4.0 send their clients to any healthy instance")
@@ -179,6 +185,6 @@ fn describe_endpoints(endpoints: &[Endpoint]) -> String {
         endpoints
             .iter()
             .map(|endpoint| format!("{} at {}", endpoint.id, endpoint.hostname)),
-        LIST_ITEMS_MAX,
+        ITEMS_PER_EXPLANATION_LIST_MAX,
     )
 }

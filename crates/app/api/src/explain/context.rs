@@ -15,10 +15,10 @@ use discovery::{
 use net::{public_address::is_public, resolver::Resolver};
 use problem::{Finding, FindingStatus, Problem, ProblemCode, shell_quote};
 
-use super::{DOCTOR_COMMAND, LIST_ITEMS_MAX, parse_port, problem_to_step};
+use super::{DOCTOR_COMMAND, ITEMS_PER_EXPLANATION_LIST_MAX, parse_port, problem_to_step};
 use crate::schema::{
-    BuiltinProxyStats, CheckFailures, CheckStatus, Homes, Host, Instance, LocalStatusResponse,
-    Overview, Route, Routes, SourceStatus,
+    BuiltinProxyStats, CheckStatus, HealthCheckFailures, Homes, Host, Instance,
+    LocalStatusResponse, Overview, Route, Routes, SourceStatus,
 };
 
 /// Timeout for listing the Docker daemon's containers.
@@ -36,8 +36,8 @@ pub struct ExplainContext {
     pub local: LocalStatusResponse,
     pub proxy: BuiltinProxyStats,
     /// Descriptions of the failed health checks of the selected instances on other hosts (see
-    /// [`ExplainContext::select_remote_instances`]).
-    pub failures: CheckFailures,
+    /// [`ExplainContext::remote_instances_matching_subject`]).
+    pub failures: HealthCheckFailures,
     /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
     /// [`ExplainContext::is_unknown_subject`]).
     pub containers: Vec<ContainerDiagnosis>,
@@ -72,7 +72,7 @@ impl DockerSettings {
 impl ExplainContext {
     /// Returns the instances that match `subject`, the user's argument. It is tried as a service
     /// name first, then as a port, and then as an ID prefix.
-    pub(super) fn select_instances(&self, subject: &str) -> Vec<&Instance> {
+    pub(super) fn instances_matching_subject(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
         // Keep the instances of dead hosts, although they are tombstones. Only removed instances
         // are left out.
@@ -85,7 +85,7 @@ impl ExplainContext {
             && parse_port(subject).is_none()
             && let [name] = self.qualified_names(subject)[..]
         {
-            named = self.select_instances(name);
+            named = self.instances_matching_subject(name);
         }
         if is_id || (named.is_empty() && parse_port(subject).is_none()) {
             return select_by_id(subject, &self.instances);
@@ -107,8 +107,8 @@ impl ExplainContext {
     }
 
     /// Returns the instances that match `subject` and whose health checks run on other hosts.
-    pub fn select_remote_instances(&self, subject: &str) -> Vec<&Instance> {
-        let mut selected = self.select_instances(subject);
+    pub fn remote_instances_matching_subject(&self, subject: &str) -> Vec<&Instance> {
+        let mut selected = self.instances_matching_subject(subject);
         selected.retain(|instance| !self.is_announced_locally(instance));
         selected
     }
@@ -118,7 +118,7 @@ impl ExplainContext {
     pub fn is_unknown_subject(&self, subject: &str) -> bool {
         parse_port(subject).is_none()
             && self
-                .select_instances(subject)
+                .instances_matching_subject(subject)
                 .into_iter()
                 .all(Instance::is_gone)
     }
@@ -202,7 +202,7 @@ impl ExplainContext {
 
     /// Returns the agent's current problems for a component (`part`) and subject, converted to
     /// explanation steps.
-    pub(super) fn problem_steps(
+    pub(super) fn current_problems_as_steps(
         &self,
         (part, subject): (&str, &str),
         step: &str,
@@ -212,7 +212,7 @@ impl ExplainContext {
         let problems =
             problems.filter(|problem| problem.part == part && problem.subject == subject);
         problems
-            .take(LIST_ITEMS_MAX)
+            .take(ITEMS_PER_EXPLANATION_LIST_MAX)
             .map(|problem| problem_to_step(step, state, problem))
             .collect()
     }
@@ -227,7 +227,8 @@ impl ExplainContext {
         fallback: Problem,
     ) -> Vec<Finding> {
         let fallback = Finding::from(fallback);
-        let problems = self.problem_steps((part, subject), &fallback.step, fallback.state);
+        let problems =
+            self.current_problems_as_steps((part, subject), &fallback.step, fallback.state);
         match problems.is_empty() {
             true => vec![fallback],
             false => problems,
@@ -236,11 +237,12 @@ impl ExplainContext {
 
     /// Returns the explanation steps for the status of a discovery source.
     pub(super) fn discovery_source_steps(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
-        let what = source.describe(name);
+        let what = source.describe_state(name);
         let Some(error) = &source.trouble else {
             return vec![Finding::ok("source", what)];
         };
-        let part = SourceName::from_name(name).map_or(name, |source| source.problem_component());
+        let part =
+            SourceName::from_name(name).map_or(name, |source| source.problem_component_name());
         let fallback = Problem::warning("source", what).because(error);
         self.problem_steps_or_fallback(part, "", fallback.with_command(DOCTOR_COMMAND))
     }
@@ -266,12 +268,12 @@ impl ExplainContext {
 
     /// Reports the containers, pods and files of this host whose problems or discovery diagnostics
     /// mention one of `names`.
-    pub(super) fn diagnostic_steps(&self, names: &[&str]) -> Vec<Finding> {
-        let is_named = |text: &str| names.iter().any(|name| mentions(text, name));
+    pub(super) fn discovery_diagnostic_steps(&self, names: &[&str]) -> Vec<Finding> {
+        let is_named = |text: &str| names.iter().any(|name| contains_whole_word(text, name));
         let problems = self.local.problems.iter().filter(|problem| {
             let texts = [&problem.subject, &problem.what, &problem.cause];
             SourceName::ALL
-                .map(SourceName::problem_component)
+                .map(SourceName::problem_component_name)
                 .contains(&&*problem.part)
                 && !problem.subject.is_empty()
                 && texts.into_iter().any(|text| is_named(text))
@@ -288,13 +290,13 @@ impl ExplainContext {
                 }
             }
         }
-        steps.truncate(LIST_ITEMS_MAX);
+        steps.truncate(ITEMS_PER_EXPLANATION_LIST_MAX);
         steps
     }
 }
 
 /// Returns whether `text` contains `word` as a whole name, not as part of a longer one.
-fn mentions(text: &str, word: &str) -> bool {
+fn contains_whole_word(text: &str, word: &str) -> bool {
     let is_part = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.');
     !word.is_empty()
         && text.match_indices(word).any(|(at, _)| {

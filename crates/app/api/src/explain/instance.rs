@@ -6,7 +6,7 @@ use problem::{Finding, FindingStatus, Problem, shell_quote};
 use sys::text::pluralize;
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, balancing, has_failed, loopback,
+    DOCTOR_COMMAND, ExplainContext, balancing, has_failed_step, loopback,
     plane::{self, describe_endpoint},
     port::{display_name, port_conflict_steps},
     problem_to_step, project, rejections, section_from_steps, unknown, unresponsive_hosts,
@@ -19,17 +19,20 @@ use crate::{
     },
 };
 
-pub(super) fn explain(instance: &Instance, context: &ExplainContext) -> ExplanationSection {
+pub(super) fn explain_instance(
+    instance: &Instance,
+    context: &ExplainContext,
+) -> ExplanationSection {
     let mut steps = Vec::new();
     let is_own = context.is_announced_locally(instance);
     if is_own {
         steps.extend(discovery_steps(instance, context));
-        steps.extend(context.diagnostic_steps(&[&instance.id, &instance.name]));
+        steps.extend(context.discovery_diagnostic_steps(&[&instance.id, &instance.name]));
     }
     steps.extend(health_check_steps(instance, context));
     steps.extend([
         catalog_record_step(instance, context),
-        host_step(instance, context),
+        host_membership_step(instance, context),
     ]);
     steps.extend(
         context.unreachable_peer_steps(FindingStatus::Failed, |peer| peer == instance.hostname),
@@ -38,7 +41,7 @@ pub(super) fn explain(instance: &Instance, context: &ExplainContext) -> Explanat
         // For a local instance, also warn about every unreachable host: clients there probably
         // cannot reach this instance.
         steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, |_| is_own));
-        steps.extend(port_steps(instance, context));
+        steps.extend(service_port_steps(instance, context));
     }
     steps.extend(project::data_home_steps(
         &instance.name,
@@ -66,15 +69,17 @@ pub(super) fn explain(instance: &Instance, context: &ExplainContext) -> Explanat
             )
             .into()
         }));
-    } else if !has_failed(&steps) {
+    } else if !has_failed_step(&steps) {
         let claims = instance.ports_with_service_port();
-        steps.extend(claims.flat_map(|claim| route_steps(instance, claim, context)));
+        steps.extend(claims.flat_map(|claim| instance_route_steps(instance, claim, context)));
         steps.extend(project::named_route_steps(instance, context));
     } else {
-        steps.extend(excluded_port_steps(instance, context));
+        steps.extend(route_exclusion_steps(instance, context));
     }
-    steps.extend(unresponsive_hosts::instance_steps(instance, context));
-    steps.extend(balancing::instance_steps(instance, context));
+    steps.extend(unresponsive_hosts::unresponsive_host_instance_steps(
+        instance, context,
+    ));
+    steps.extend(balancing::instance_balancing_steps(instance, context));
     let mut part = section_from_steps(display_name(instance), steps);
     // A backup that gets no traffic does not count as routed. Otherwise the service would look
     // routed even if this host cannot reach its primary instance.
@@ -132,7 +137,7 @@ fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<Find
     };
     let result = last_check_result_step(instance, check);
     let state = result.state.max(FindingStatus::Warning);
-    let mut steps = context.problem_steps(("check", &instance.id), "check", state);
+    let mut steps = context.current_problems_as_steps(("check", &instance.id), "check", state);
     let texts = steps
         .iter()
         .flat_map(|step| [Some(&step.what), step.cause.as_ref(), step.fix.as_ref()]);
@@ -221,7 +226,7 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding
                 .into();
         }
         InstanceStatus::Tombstone => {
-            return add_tombstone_cause(instance, record.fix(place), context).into();
+            return add_cause_of_gone_instance(instance, record.fix(place), context).into();
         }
         InstanceStatus::Unhealthy => match context.failures.get(&(hostname.clone(), id.clone())) {
             Some(failure) => format!("fails: {failure}"),
@@ -237,7 +242,11 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding
 }
 
 /// Adds to the problem `record` the reason why the catalog marks the instance as gone.
-fn add_tombstone_cause(instance: &Instance, record: Problem, context: &ExplainContext) -> Problem {
+fn add_cause_of_gone_instance(
+    instance: &Instance,
+    record: Problem,
+    context: &ExplainContext,
+) -> Problem {
     let cause = match context.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
             let start = format!("docker start {}", shell_quote(&instance.id));
@@ -260,7 +269,7 @@ fn add_tombstone_cause(instance: &Instance, record: Problem, context: &ExplainCo
     record.because(cause).fix("")
 }
 
-fn host_step(instance: &Instance, context: &ExplainContext) -> Finding {
+fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Finding {
     let name = &instance.hostname;
     let examine = |problem: Problem| {
         problem
@@ -322,7 +331,7 @@ fn host_step(instance: &Instance, context: &ExplainContext) -> Finding {
 
 /// Reports whether the instance has a service port through which clients can reach it. Also reports
 /// the hosts that cannot connect to the instance.
-fn port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let mut steps: Vec<Finding> = instance
         .ports_with_service_port()
         .map(port_claim_step)
@@ -332,7 +341,7 @@ fn port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     steps.extend(project::named_port_steps(instance));
     // Warn about a missing tunnel only for a local instance. For a remote one, the missing tunnel
     // is already reported as the reason why its route excludes it.
-    if context.is_announced_locally(instance) && instance.lacks_tunnel() {
+    if context.is_announced_locally(instance) && instance.has_untunnelled_private_port() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .because("its port is not published, and without a gossip key there is no tunnel");
         steps.push(Finding::from(if context.overview.is_single_host() {
@@ -399,7 +408,7 @@ fn port_claim_step(claim: &Port) -> Finding {
 
 /// Reports the service ports whose routes exclude the instance for a reason of their own. These
 /// exclusions would remain even if the instance's other failures were fixed.
-fn excluded_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+fn route_exclusion_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
     let excluded = context.routes.excluded.iter();
     let own =
         excluded.filter(|other| other.hostname == instance.hostname && other.id == instance.id);
@@ -415,7 +424,11 @@ fn excluded_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Fin
 }
 
 /// Reports whether this host routes a service port to the instance.
-fn route_steps(instance: &Instance, claim: &Port, context: &ExplainContext) -> Vec<Finding> {
+fn instance_route_steps(
+    instance: &Instance,
+    claim: &Port,
+    context: &ExplainContext,
+) -> Vec<Finding> {
     let port = claim.service_port;
     let routes = match claim.kind {
         Transport::Udp => &context.routes.udp_routes,
@@ -435,7 +448,7 @@ fn route_steps(instance: &Instance, claim: &Port, context: &ExplainContext) -> V
             let mut steps = vec![Finding::ok("route", what)];
             steps.extend(plane::data_plane_steps(route, context));
             steps.extend(plane::last_resort_endpoint_step(route, endpoint, context));
-            steps.extend(rejections::rejection_steps(route, context));
+            steps.extend(rejections::rejected_client_steps(route, context));
             steps.extend(port_conflict_steps(claim, context));
             return steps;
         }
@@ -445,7 +458,7 @@ fn route_steps(instance: &Instance, claim: &Port, context: &ExplainContext) -> V
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{port} routes to nearer instances; this one is in reserve");
             let mut steps = vec![Finding::ok("route", what)];
-            steps.extend(rejections::rejection_steps(route, context));
+            steps.extend(rejections::rejected_client_steps(route, context));
             return steps;
         }
     }

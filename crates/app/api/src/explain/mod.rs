@@ -39,21 +39,21 @@ use crate::schema::{Explanation, ExplanationSection};
 /// only counted.
 const INSTANCES_EXPLAINED_MAX: usize = 50;
 /// Maximum number of endpoints, port claims or problems in one list of an explanation.
-const LIST_ITEMS_MAX: usize = 16;
+const ITEMS_PER_EXPLANATION_LIST_MAX: usize = 16;
 /// The command that diagnoses a host.
 const DOCTOR_COMMAND: &str = "sidecar doctor";
 
 /// Explains the routing of `subject`, the argument of `sidecar explain`: a service name, an
 /// instance ID or a port.
 pub fn explain(subject: &str, context: &ExplainContext) -> Explanation {
-    let selected = context.select_instances(subject);
+    let selected = context.instances_matching_subject(subject);
     let mut parts = match (selected.as_slice(), parse_port(subject)) {
-        ([], Some(port)) => vec![port::explain(port, context)],
-        ([], None) => vec![unknown::explain(subject, context)],
+        ([], Some(port)) => vec![port::explain_service_port(port, context)],
+        ([], None) => vec![unknown::explain_unknown_subject(subject, context)],
         (selected, _) => {
             let first = selected.iter().take(INSTANCES_EXPLAINED_MAX);
             first
-                .map(|selected| instance::explain(selected, context))
+                .map(|selected| instance::explain_instance(selected, context))
                 .collect()
         }
     };
@@ -61,7 +61,7 @@ pub fn explain(subject: &str, context: &ExplainContext) -> Explanation {
         parts[0].steps.insert(0, stale.into());
     }
     if let Some(first) = selected.first() {
-        let modes = context.problem_steps(
+        let modes = context.current_problems_as_steps(
             (PROXY_MODE_PROBLEM_COMPONENT, &first.name),
             PROXY_MODE_PROBLEM_COMPONENT,
             FindingStatus::Warning,
@@ -99,7 +99,7 @@ fn parse_port(subject: &str) -> Option<u16> {
 /// Builds the explanation of one instance or port from its steps. The instance or port counts as
 /// routed if no step has failed. Steps that repeat the same problem are shown only once.
 fn section_from_steps(title: String, mut steps: Vec<Finding>) -> ExplanationSection {
-    let routed = !has_failed(&steps);
+    let routed = !has_failed_step(&steps);
     let mut seen = BTreeSet::new();
     steps.retain(|step| seen.insert((step.what.clone(), step.cause.clone())));
     ExplanationSection {
@@ -109,7 +109,7 @@ fn section_from_steps(title: String, mut steps: Vec<Finding>) -> ExplanationSect
     }
 }
 
-fn has_failed(steps: &[Finding]) -> bool {
+fn has_failed_step(steps: &[Finding]) -> bool {
     steps.iter().any(|step| step.state == FindingStatus::Failed)
 }
 

@@ -2,12 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use drivers::kernel::KernelState;
+use drivers::kernel::KernelSyncState;
 use problem::{Finding, FindingStatus, Problem, shell_quote};
 use routes::{InterceptionMode, PrivatePortReason};
 use sys::text::pluralize;
 
-use super::{DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, local_ports};
+use super::{DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, local_ports};
 use crate::schema::{DataPlaneName, Endpoint, Mode, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
@@ -20,7 +20,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
     // Even with another data plane (such as HAProxy or Envoy), the built-in proxy serves UDP
     // routes, private routes, and any ports that the other data plane does not take.
-    let other = external_plane_error(plane, context)
+    let other = external_data_plane_state(plane, context)
         .filter(|_| route.mode != Mode::Udp && !needs_builtin_proxy(route));
     let mut steps = match (proxy_port_of(route, context), other) {
         _ if *plane == DataPlaneName::None => {
@@ -28,7 +28,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
                 .fix("to serve it on this host, restart the agent with");
             let mut steps = vec![absent.with_command("SIDECAR_PROXY=builtin").into()];
-            steps.extend(unpublished_port_steps(route, context));
+            steps.extend(haproxy_api_private_port_steps(route, context));
             steps
         }
         (Some(listener), _) if listener.listening => {
@@ -83,7 +83,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
 
 /// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The agent
 /// cannot tell whether `haproxy-api` runs on this host, so it warns even if it does not.
-fn unpublished_port_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let instances = context.instances.iter();
     let serving =
         instances.filter(|instance| instance.name == route.service && instance.is_alive());
@@ -95,14 +95,16 @@ fn unpublished_port_steps(route: &Route, context: &ExplainContext) -> Vec<Findin
     let private = ports.filter(|(_, port)| {
         route.mode != Mode::Udp && port.service_port == route.service_port && port.private.is_some()
     });
-    let problems = private.take(LIST_ITEMS_MAX).map(|(instance, port)| {
-        let (service, hostname) = (&instance.name, &instance.hostname);
-        let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
-        let problem = Problem::warning("proxy", what);
-        PrivatePortReason::classify(&port.ip, port.port)
-            .add_cause_and_remedy(problem)
-            .into()
-    });
+    let problems = private
+        .take(ITEMS_PER_EXPLANATION_LIST_MAX)
+        .map(|(instance, port)| {
+            let (service, hostname) = (&instance.name, &instance.hostname);
+            let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
+            let problem = Problem::warning("proxy", what);
+            PrivatePortReason::from_private_address(&port.ip, port.port)
+                .add_cause_and_remedy(problem)
+                .into()
+        });
     problems.collect()
 }
 
@@ -112,14 +114,16 @@ fn needs_builtin_proxy(route: &Route) -> bool {
 
 /// Returns the state of an external data plane (any but the built-in proxy): `None` if it serves
 /// nothing, `Some(None)` if it works, and `Some(Some(error))` if it has an error.
-fn external_plane_error<'a>(
+fn external_data_plane_state<'a>(
     plane: &DataPlaneName,
     context: &'a ExplainContext,
 ) -> Option<Option<&'a str>> {
     let local = &context.local;
     match (plane, &local.haproxy, &local.kernel, &local.envoy) {
         (DataPlaneName::Haproxy, Some(haproxy), ..) => Some(haproxy.trouble.as_deref()),
-        (DataPlaneName::Kernel, _, Some(kernel), _) if kernel.state != KernelState::Unusable => {
+        (DataPlaneName::Kernel, _, Some(kernel), _)
+            if kernel.state != KernelSyncState::Unusable =>
+        {
             Some(kernel.trouble.as_deref())
         }
         (DataPlaneName::Envoy, .., Some(envoy)) => {
@@ -147,7 +151,7 @@ fn proxy_port_of<'a>(route: &Route, context: &'a ExplainContext) -> Option<&'a P
 fn kernel_error_steps(context: &ExplainContext) -> Vec<Finding> {
     let kernel = context.local.kernel.as_ref();
     let Some(error) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
-        return context.problem_steps(("kernel", ""), "kernel", FindingStatus::Warning);
+        return context.current_problems_as_steps(("kernel", ""), "kernel", FindingStatus::Warning);
     };
     let fallback = Problem::warning(
         "kernel",
@@ -185,7 +189,7 @@ pub(super) fn kernel_and_haproxy_steps(route: &Route, context: &ExplainContext) 
     }
     let relayed = proxy_port_of(route, context).filter(|_| !needs_builtin_proxy(route));
     if let (Some(Some(error)), Some(_)) = (
-        external_plane_error(&DataPlaneName::Haproxy, context),
+        external_data_plane_state(&DataPlaneName::Haproxy, context),
         relayed,
     ) {
         let what = format!("HAProxy failed, possibly because the built-in proxy uses port {port}");

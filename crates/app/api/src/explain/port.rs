@@ -4,7 +4,7 @@ use problem::{Finding, FindingStatus, Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    ExplainContext, LIST_ITEMS_MAX, balancing, loopback,
+    ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, balancing, loopback,
     plane::{self, describe_endpoint},
     rejections, section_from_steps, unresponsive_hosts,
 };
@@ -13,7 +13,7 @@ use crate::schema::{
     UnroutedReason,
 };
 
-pub(super) fn explain(port: u16, context: &ExplainContext) -> ExplanationSection {
+pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> ExplanationSection {
     let mut routes = context
         .routes
         .routes
@@ -27,7 +27,7 @@ pub(super) fn explain(port: u16, context: &ExplainContext) -> ExplanationSection
     let excluded: Vec<_> = excluded
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
-    let listed = excluded.iter().take(LIST_ITEMS_MAX);
+    let listed = excluded.iter().take(ITEMS_PER_EXPLANATION_LIST_MAX);
     steps.extend(listed.flat_map(|exclusion| exclusion_steps(exclusion, context)));
     let claims = context.instances.iter().filter(|instance| {
         instance
@@ -36,7 +36,7 @@ pub(super) fn explain(port: u16, context: &ExplainContext) -> ExplanationSection
             && !instance.is_alive()
             && (!instance.is_gone() || route.is_none())
     });
-    let claims: Vec<&Instance> = claims.take(LIST_ITEMS_MAX).collect();
+    let claims: Vec<&Instance> = claims.take(ITEMS_PER_EXPLANATION_LIST_MAX).collect();
     for instance in &claims {
         let what = format!(
             "{} is {}",
@@ -50,11 +50,11 @@ pub(super) fn explain(port: u16, context: &ExplainContext) -> ExplanationSection
         let instances = context.instances.iter();
         let of_owner = instances.filter(|instance| instance.name == route.service);
         steps.extend(loopback::tunnel_step(of_owner, port));
-        steps.extend(unresponsive_hosts::route_steps(route));
-        steps.extend(balancing::route_steps(route, context));
+        steps.extend(unresponsive_hosts::unresponsive_host_route_steps(route));
+        steps.extend(balancing::route_balancing_steps(route, context));
         steps.extend(plane::data_plane_steps(route, context));
         steps.extend(plane::kernel_and_haproxy_steps(route, context));
-        steps.extend(rejections::rejection_steps(route, context));
+        steps.extend(rejections::rejected_client_steps(route, context));
         return section_from_steps(format!("service port {port} of {}", route.service), steps);
     }
     let is_left_out = |instance: &&Instance| {
@@ -79,8 +79,8 @@ pub(super) fn explain(port: u16, context: &ExplainContext) -> ExplanationSection
             no_route.because("no instance with this service port is Alive")
         }
         None => {
-            steps.extend(instance_port_hint(port, context));
-            steps.extend(context.diagnostic_steps(&[&port.to_string()]));
+            steps.extend(mistaken_instance_port_hint(port, context));
+            steps.extend(context.discovery_diagnostic_steps(&[&port.to_string()]));
             let claim = match context.announces_only_pods() {
                 true => "create a Service of type NodePort with the label ServiceName and port ",
                 false => "start a container with the label ServicePort_<its port>=",
@@ -104,7 +104,7 @@ pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec
             && other.service_port == claim.service_port
             && (other.protocol == Transport::Udp) == (claim.kind == Transport::Udp)
     });
-    let listed = conflicts.take(LIST_ITEMS_MAX);
+    let listed = conflicts.take(ITEMS_PER_EXPLANATION_LIST_MAX);
     listed
         .flat_map(|conflict| exclusion_steps(conflict, context))
         .collect()
@@ -152,7 +152,7 @@ fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
 
 /// Reports an instance that itself listens on `port`. The user may have mistaken the instance's own
 /// port for its service port.
-fn instance_port_hint(port: u16, context: &ExplainContext) -> Option<Finding> {
+fn mistaken_instance_port_hint(port: u16, context: &ExplainContext) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = context.instances.iter().filter(listens);
     let instance = listening.find(|instance| !instance.is_gone())?;

@@ -9,7 +9,7 @@ use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
 use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, balancing, local_ports,
+    DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, balancing, local_ports,
     plane::describe_endpoint, rejections,
 };
 use crate::{
@@ -33,7 +33,7 @@ pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
             format!(
                 "project {} calls it at {}",
                 project.name,
-                format_list_up_to(addresses, LIST_ITEMS_MAX)
+                format_list_up_to(addresses, ITEMS_PER_EXPLANATION_LIST_MAX)
             )
         }
     };
@@ -76,7 +76,7 @@ pub(super) fn data_home_steps(
                 .fix(departed_home_remedy(service))
                 .into(),
         });
-        steps.extend(context.problem_steps(
+        steps.extend(context.current_problems_as_steps(
             (DATA_PROBLEM_COMPONENT, ""),
             "data",
             FindingStatus::Warning,
@@ -93,8 +93,16 @@ pub(super) fn data_home_steps(
     } else {
         FindingStatus::Warning
     };
-    steps.extend(context.problem_steps((DATA_PROBLEM_COMPONENT, service), "data", state));
-    steps.extend(context.problem_steps(("compose", service), "data", FindingStatus::Warning));
+    steps.extend(context.current_problems_as_steps(
+        (DATA_PROBLEM_COMPONENT, service),
+        "data",
+        state,
+    ));
+    steps.extend(context.current_problems_as_steps(
+        ("compose", service),
+        "data",
+        FindingStatus::Warning,
+    ));
     steps
 }
 
@@ -113,7 +121,7 @@ pub(super) fn serves_as_fallback(instance: &Instance, context: &ExplainContext) 
 /// Reports whether this host routes to the instance's named ports: the ports at which the other
 /// services of its Compose project reach it by service name.
 pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
-    let ports = instance.named_ports().take(LIST_ITEMS_MAX);
+    let ports = instance.named_ports().take(ITEMS_PER_EXPLANATION_LIST_MAX);
     let mut steps =
         Vec::from_iter(ports.flat_map(|port| steps_for_named_port(instance, port, context)));
     if steps.is_empty() {
@@ -121,7 +129,7 @@ pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -
     }
     let stand_in = context.proxy.stand_ins.get(&instance.name);
     if let (Some(guest), None) = (&context.overview.guest, stand_in) {
-        let ports = instance.named_ports().take(LIST_ITEMS_MAX);
+        let ports = instance.named_ports().take(ITEMS_PER_EXPLANATION_LIST_MAX);
         let served = |port: &Port| {
             local_ports::local_port_steps(
                 guest,
@@ -135,7 +143,11 @@ pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -
         ));
         return steps;
     }
-    steps.extend(context.problem_steps(("compose", ""), "stand-in", FindingStatus::Failed));
+    steps.extend(context.current_problems_as_steps(
+        ("compose", ""),
+        "stand-in",
+        FindingStatus::Failed,
+    ));
     steps.push(match stand_in {
         Some(ports) => Finding::ok(
             "stand-in",

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use problem::{Finding, Problem};
-use proxy::client_acl::PRIVATE_CLIENTS_SETTING;
+use proxy::client_acl::PRIVATE_CLIENTS_ENV_VAR;
 use sys::text::pluralize;
 
 use super::ExplainContext;
@@ -29,12 +29,12 @@ pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Opt
     let warning = Problem::warning("clients", what)
         .because("a private service accepts only this host and its containers")
         .fix("to allow them, add their addresses, network or interface to this setting, and restart the agent")
-        .with_command(format!("{PRIVATE_CLIENTS_SETTING}={}", clients.join(",")));
+        .with_command(format!("{PRIVATE_CLIENTS_ENV_VAR}={}", clients.join(",")));
     Some(warning)
 }
 
 /// Reports the clients that the proxy has refused at the service port of a route.
-pub(super) fn rejection_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn rejected_client_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     let mut ports = context.proxy.ports.iter();
     let port = ports.find(|port| port.service_port == route.service_port);
     let protocol =
@@ -129,7 +129,7 @@ mod tests {
         ] {
             let route = from_value(json!({"service_port": 53, "mode": mode, "private": private}));
             let warning = rejected_clients_warning(&route.unwrap(), &proxy);
-            let expected = clients.map(|clients| format!("{PRIVATE_CLIENTS_SETTING}={clients}"));
+            let expected = clients.map(|clients| format!("{PRIVATE_CLIENTS_ENV_VAR}={clients}"));
             assert_eq!(warning.map(|warning| warning.command), expected);
         }
     }

@@ -9,11 +9,15 @@ use problem::{Finding, FindingStatus, Problem, shell_quote};
 use sys::text::{format_list_up_to, suggest::similar_names};
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, problem_to_step, project, section_from_steps,
+    DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, problem_to_step, project,
+    section_from_steps,
 };
 use crate::schema::ExplanationSection;
 
-pub(super) fn explain(subject: &str, context: &ExplainContext) -> ExplanationSection {
+pub(super) fn explain_unknown_subject(
+    subject: &str,
+    context: &ExplainContext,
+) -> ExplanationSection {
     if let Some(ambiguous) = ambiguous_subject_problem(subject, context) {
         return section_from_steps(format!("{subject:?}"), vec![ambiguous.into()]);
     }
@@ -24,8 +28,8 @@ pub(super) fn explain(subject: &str, context: &ExplainContext) -> ExplanationSec
         .containers
         .iter()
         .filter(is_meant)
-        .take(LIST_ITEMS_MAX);
-    let mut steps = context.diagnostic_steps(&[subject]);
+        .take(ITEMS_PER_EXPLANATION_LIST_MAX);
+    let mut steps = context.discovery_diagnostic_steps(&[subject]);
     // List the steps in this order: the containers that have a known reason for not being
     // announced, the diagnostics of the discovery sources, and the containers that should have been
     // announced. The last group comes after the diagnostics because those say more about it.
@@ -51,7 +55,7 @@ pub(super) fn explain(subject: &str, context: &ExplainContext) -> ExplanationSec
     let record = match similar_names(subject, &names).as_slice() {
         _ if only
             .as_ref()
-            .is_some_and(|only| !only.allows_name(subject, true)) =>
+            .is_some_and(|only| !only.allows_service(subject, true)) =>
         {
             let only = only.unwrap_or_default();
             Problem::failed("record", "this guest does not see it")
@@ -104,7 +108,7 @@ pub(super) fn explain(subject: &str, context: &ExplainContext) -> ExplanationSec
     for service in [subject]
         .into_iter()
         .chain(services.filter(is_short_name))
-        .take(LIST_ITEMS_MAX)
+        .take(ITEMS_PER_EXPLANATION_LIST_MAX)
     {
         steps.extend(project::data_home_steps(service, None, context));
     }
@@ -142,7 +146,8 @@ fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<
         fault = "this is a project name; its services";
     }
     let command = format!("sidecar explain {}", shell_quote(names.first()?));
-    let problem = Problem::failed("name", fault).because(format_list_up_to(&names, LIST_ITEMS_MAX));
+    let problem = Problem::failed("name", fault)
+        .because(format_list_up_to(&names, ITEMS_PER_EXPLANATION_LIST_MAX));
     Some(
         problem
             .fix("specify one, for example")

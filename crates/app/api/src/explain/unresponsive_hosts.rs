@@ -3,17 +3,20 @@
 use catalog::SILENT_HOST_GRACE_PERIOD;
 use problem::{Finding, Problem};
 
-use super::{ExplainContext, LIST_ITEMS_MAX};
+use super::{ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX};
 use crate::schema::{Endpoint, Instance, Route};
 
 /// Reports the instances of a route whose hosts are unresponsive.
-pub(super) fn route_steps(route: &Route) -> impl Iterator<Item = Finding> {
-    let listed = route.silent.iter().take(LIST_ITEMS_MAX);
+pub(super) fn unresponsive_host_route_steps(route: &Route) -> impl Iterator<Item = Finding> {
+    let listed = route.silent.iter().take(ITEMS_PER_EXPLANATION_LIST_MAX);
     listed.map(|endpoint| unresponsive_host_step(route, endpoint))
 }
 
 /// Reports the routes that still contain this instance although its host is unresponsive.
-pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn unresponsive_host_instance_steps(
+    instance: &Instance,
+    context: &ExplainContext,
+) -> Vec<Finding> {
     let is_instance =
         |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;
     let routes = context.routes_of(&instance.name);
@@ -23,7 +26,7 @@ pub(super) fn instance_steps(instance: &Instance, context: &ExplainContext) -> V
             route.silent.iter().find(is_instance)?,
         ))
     });
-    steps.take(LIST_ITEMS_MAX).collect()
+    steps.take(ITEMS_PER_EXPLANATION_LIST_MAX).collect()
 }
 
 fn unresponsive_host_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {

@@ -44,20 +44,20 @@ use sys::log::log_limiter::LogLimiter;
 const WRONG_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the warning about a reverse proxy stays active after the last forwarded request that
 /// was treated as local.
-const FORWARDED_WARNING_TTL: Duration = Duration::from_secs(3600);
+const REVERSE_PROXY_WARNING_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of a rejected `Host` header that the error message quotes.
-const ECHOED_HOST_CHARS_MAX: usize = 64;
+const HOST_HEADER_IN_ERROR_CHARS_MAX: usize = 64;
 
 /// The two ends of a client's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ClientAddresses {
+pub(super) struct ConnectionAddresses {
     /// Address of the client.
     pub(super) peer: SocketAddr,
     /// Local address that accepted the connection.
     pub(super) local: SocketAddr,
 }
 
-impl ClientAddresses {
+impl ConnectionAddresses {
     /// Returns `true` if the client runs on this host and does not connect through a data plane. A
     /// connection with the same IP address at both ends is local, because no remote connection can
     /// have that.
@@ -70,7 +70,7 @@ impl ClientAddresses {
 
 /// Returns the IP address of a request's client, or `None` if the client is local.
 pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
-    let client = head.extensions.get::<ClientAddresses>()?;
+    let client = head.extensions.get::<ConnectionAddresses>()?;
     (!client.is_local()).then(|| client.peer.ip().to_canonical())
 }
 
@@ -79,7 +79,7 @@ pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
 ///
 /// A client that connects through a data plane may be public, because its real address is hidden.
 /// Cluster members are treated like any other client, because agents do not call each other's API.
-fn may_be_public(client: Option<ClientAddresses>) -> bool {
+fn may_have_public_address(client: Option<ConnectionAddresses>) -> bool {
     client.is_none_or(|client| {
         is_api_alias(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
     })
@@ -188,8 +188,8 @@ impl AccessPolicy {
     /// Returns the error response for a request, or `None` if it is permitted. The client's
     /// addresses are in the request's extensions; a request without them is treated as remote.
     pub(super) fn rejection_response(&self, head: &Parts) -> Option<Response> {
-        let client = head.extensions.get::<ClientAddresses>().copied();
-        self.warn_if_forwarded(client, &head.headers, Instant::now());
+        let client = head.extensions.get::<ConnectionAddresses>().copied();
+        self.update_reverse_proxy_warning(client, &head.headers, Instant::now());
         let refused = self.authorize(client, head).err()?;
         if refused == AccessError::WrongToken {
             self.log_wrong_token(client);
@@ -216,15 +216,15 @@ impl AccessPolicy {
     ///
     /// Expiry needs no timer: the warning can only be read with an API request, and every request
     /// calls this function first.
-    fn warn_if_forwarded(
+    fn update_reverse_proxy_warning(
         &self,
-        client: Option<ClientAddresses>,
+        client: Option<ConnectionAddresses>,
         headers: &HeaderMap,
         now: Instant,
     ) {
         let mut forwarded = sys::lock(&self.forwarded);
-        forwarded.take_if(|(last, _)| *last + FORWARDED_WARNING_TTL < now);
-        if is_forwarded(headers) && client.is_some_and(ClientAddresses::is_local) {
+        forwarded.take_if(|(last, _)| *last + REVERSE_PROXY_WARNING_TTL < now);
+        if is_from_reverse_proxy(headers) && client.is_some_and(ConnectionAddresses::is_local) {
             let (last, reporter) = forwarded.get_or_insert_with(|| (now, Reporter::default()));
             *last = now;
             reporter.set([
@@ -237,9 +237,9 @@ impl AccessPolicy {
 
     /// Determines whether the client of a permitted request may see unredacted responses.
     pub(super) fn audience_of(&self, head: &Parts) -> Audience {
-        let client = head.extensions.get::<ClientAddresses>().copied();
+        let client = head.extensions.get::<ConnectionAddresses>().copied();
         let token = bearer_token(&head.headers);
-        if client.is_some_and(ClientAddresses::is_local) || self.accepts_token(token) {
+        if client.is_some_and(ConnectionAddresses::is_local) || self.accepts_token(token) {
             return Audience::Operator;
         }
         // Log a wrong token even though the request is permitted. A client can tell from the
@@ -254,7 +254,7 @@ impl AccessPolicy {
         matches!((token, &self.tokens_rx), (Some(token), Some(valid)) if valid.borrow().accepts(token))
     }
 
-    fn log_wrong_token(&self, client: Option<ClientAddresses>) {
+    fn log_wrong_token(&self, client: Option<ConnectionAddresses>) {
         let Some(client) = client else { return };
         let peer = client.peer.ip().to_canonical();
         let mut warnings = sys::lock(&self.warnings);
@@ -264,9 +264,10 @@ impl AccessPolicy {
     }
 
     /// Returns `true` if this client cannot read without a token.
-    fn needs_token_to_read(&self, client: Option<ClientAddresses>) -> bool {
-        let is_remote = !client.is_some_and(ClientAddresses::is_local);
-        (self.token_reads && is_remote) || (self.closed_to_public && may_be_public(client))
+    fn needs_token_to_read(&self, client: Option<ConnectionAddresses>) -> bool {
+        let is_remote = !client.is_some_and(ConnectionAddresses::is_local);
+        (self.token_reads && is_remote)
+            || (self.closed_to_public && may_have_public_address(client))
     }
 
     /// Returns whether the client of a request may change state: always, only with a token, or
@@ -275,11 +276,11 @@ impl AccessPolicy {
     /// The result does not depend on any token in the request, so that it cannot be used to test
     /// guessed tokens.
     pub(super) fn command_access(&self, head: &Parts) -> CommandAccess {
-        self.command_access_without_token(head.extensions.get::<ClientAddresses>().copied())
+        self.command_access_without_token(head.extensions.get::<ConnectionAddresses>().copied())
     }
 
-    fn command_access_without_token(&self, client: Option<ClientAddresses>) -> CommandAccess {
-        if client.is_some_and(ClientAddresses::is_local) {
+    fn command_access_without_token(&self, client: Option<ConnectionAddresses>) -> CommandAccess {
+        if client.is_some_and(ConnectionAddresses::is_local) {
             CommandAccess::Allowed
         } else if self.tokens_rx.is_some() {
             CommandAccess::NeedToken
@@ -289,7 +290,11 @@ impl AccessPolicy {
     }
 
     /// Decides whether a request is permitted.
-    fn authorize(&self, client: Option<ClientAddresses>, head: &Parts) -> Result<(), AccessError> {
+    fn authorize(
+        &self,
+        client: Option<ConnectionAddresses>,
+        head: &Parts,
+    ) -> Result<(), AccessError> {
         let permission = Permission::required_for(&head.method, head.uri.path());
         if permission == Permission::Probe {
             return Ok(());
@@ -313,8 +318,8 @@ impl AccessPolicy {
             return Ok(());
         }
         if permission == Permission::Change
-            && is_home_lock_or_hold_path(head.uri.path())
-            && is_forwarded(&head.headers)
+            && needs_token_via_reverse_proxy(head.uri.path())
+            && is_from_reverse_proxy(&head.headers)
         {
             return Err(token.map_or(AccessError::Forwarded, |_| AccessError::WrongToken));
         }
@@ -339,16 +344,16 @@ impl AccessPolicy {
         };
         let text = host.to_str().unwrap_or_default();
         let is_own_name = hosts.next().is_none()
-            && parse_host(text).is_some_and(|host| self.is_own_host_header(host));
+            && parse_host(text).is_some_and(|host| self.is_accepted_host_header(host));
         if is_own_name {
             return Ok(());
         }
         Err(AccessError::Misdirected(
-            text.chars().take(ECHOED_HOST_CHARS_MAX).collect(),
+            text.chars().take(HOST_HEADER_IN_ERROR_CHARS_MAX).collect(),
         ))
     }
 
-    fn is_own_host_header(&self, host: HostHeader<'_>) -> bool {
+    fn is_accepted_host_header(&self, host: HostHeader<'_>) -> bool {
         let HostHeader::Name(name) = host else {
             return true;
         };
@@ -359,7 +364,11 @@ impl AccessPolicy {
         })
     }
 
-    fn rejection_message(&self, refused: &AccessError, client: Option<ClientAddresses>) -> String {
+    fn rejection_message(
+        &self,
+        refused: &AccessError,
+        client: Option<ConnectionAddresses>,
+    ) -> String {
         let text = match refused {
             AccessError::Misdirected(host) => {
                 let names = match self.needs_token_to_read(client) {
@@ -405,12 +414,12 @@ impl AccessPolicy {
 }
 
 /// Returns `true` if a header shows that a reverse proxy has forwarded the request.
-fn is_forwarded(headers: &HeaderMap) -> bool {
+fn is_from_reverse_proxy(headers: &HeaderMap) -> bool {
     headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for")
 }
 
 /// Returns `true` for the paths that change data homes, deploy locks or traffic holds.
-fn is_home_lock_or_hold_path(path: &str) -> bool {
+fn needs_token_via_reverse_proxy(path: &str) -> bool {
     path.starts_with("/api/v2/homes/")
         || path.starts_with("/api/v2/turns/")
         || path.starts_with("/api/v2/holds/")

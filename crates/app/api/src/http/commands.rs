@@ -22,18 +22,18 @@ use super::{
     open_connections::await_connections_closed,
     query::{QueryParameters, invalid_parameter},
     request_handler::RequestHandler,
-    response::{HandlerResult, JSON_CONTENT_TYPE, body, go_json_string, reject},
+    response::{HandlerResult, JSON_CONTENT_TYPE, go_json_string, reject, response_with_body},
 };
 use crate::schema::{self, InstanceStatus};
 use cluster_state::{
     replica::DrainResult,
-    route_ack::AckResult,
+    route_ack::RouteAckResult,
     writer::{DrainOperation, DrainOutcome, DrainRequest},
 };
 use sys::text::values::parse_duration;
 
 /// Timeout for the agent to accept a command.
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const COMMAND_ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a drain to be written to disk before the response is sent anyway.
 const DRAIN_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum and maximum of a drain's `timeout` parameter, the time after which the drain ends by
@@ -44,7 +44,7 @@ const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Extra time, beyond the client's `wait`, for the hosts' confirmations to reach the request
 /// handler.
-const CONFIRMATION_WAIT_SLACK: Duration = Duration::from_secs(5);
+const CONFIRMATION_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of hosts named in an error message.
 const HOSTS_IN_MESSAGE_MAX: usize = 3;
 
@@ -103,8 +103,8 @@ pub(super) async fn handle_drain(
         member.drain_tx.send(request).await.ok()?;
         reply_rx.await.ok()
     };
-    let Ok(outcome) = tokio::time::timeout(COMMAND_TIMEOUT, exchange).await else {
-        let message = format!("the agent did not answer within {COMMAND_TIMEOUT:?}");
+    let Ok(outcome) = tokio::time::timeout(COMMAND_ACCEPT_TIMEOUT, exchange).await else {
+        let message = format!("the agent did not answer within {COMMAND_ACCEPT_TIMEOUT:?}");
         return reject(StatusCode::SERVICE_UNAVAILABLE, message);
     };
     let Some(outcome) = outcome else {
@@ -118,12 +118,13 @@ pub(super) async fn handle_drain(
     else {
         if let Some(job) = handler.find_one_off_container(&id).await {
             let hostname = api.views_rx.borrow().catalog.hostname.to_string();
-            let document = one_off_container_result(id, job.service, hostname, wait.is_some());
+            let document =
+                one_off_container_drain_response(id, job.service, hostname, wait.is_some());
             return Ok(match api_version {
                 ApiVersion::Legacy => {
-                    legacy_response(&document.id, &document.name, Status::Unknown)
+                    legacy_drain_response(&document.id, &document.name, Status::Unknown)
                 }
-                ApiVersion::V2 => body(
+                ApiVersion::V2 => response_with_body(
                     StatusCode::ACCEPTED,
                     JSON_CONTENT_TYPE,
                     schema::encode(&document),
@@ -139,25 +140,30 @@ pub(super) async fn handle_drain(
     // Ignore a failure to save: the drain is in force anyway.
     await_drains_saved(member, kept).await;
     if api_version == ApiVersion::Legacy {
-        return Ok(legacy_response(&id, &done.name, done.status));
+        return Ok(legacy_drain_response(&id, &done.name, done.status));
     }
     // Receiving fails if the agent stops while this request waits, because the sender is then
     // dropped.
-    let applied = tokio::time::timeout(wait.unwrap_or_default() + CONFIRMATION_WAIT_SLACK, async {
-        applied_rx?.await.ok()
-    });
+    let applied = tokio::time::timeout(
+        wait.unwrap_or_default() + CONFIRMATION_EXTRA_TIMEOUT,
+        async { applied_rx?.await.ok() },
+    );
     let applied = applied.await.ok().flatten();
     let connections = match idle {
-        Some(within) => await_no_connections(api, &id, within).await,
+        Some(within) => await_instance_idle(api, &id, within).await,
         None => None,
     };
     let document = drain_response_body(id, &done, applied, connections);
-    Ok(body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document))
+    Ok(response_with_body(
+        StatusCode::ACCEPTED,
+        JSON_CONTENT_TYPE,
+        document,
+    ))
 }
 
 /// Waits until an instance of this host has no open connections, for at most `within`. Returns the
 /// number of connections still open; `None` if the agent cannot see them.
-async fn await_no_connections(api: &Api, id: &str, within: Duration) -> Option<usize> {
+async fn await_instance_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
     let view = api.views_rx.borrow().clone();
     let record = view.catalog.service(&view.catalog.hostname, id)?;
     let until = tokio::time::Instant::now() + within;
@@ -174,17 +180,17 @@ pub(super) async fn await_drains_saved(member: &AgentCommandChannels, revision: 
     matches!(written, Ok(Ok(written)) if written.is_saved)
 }
 
-fn legacy_response(id: &str, name: &str, status: Status) -> Response {
+fn legacy_drain_response(id: &str, name: &str, status: Status) -> Response {
     let status = status.to_string().to_uppercase();
     let message = format!("Service \"{name}\" instance \"{id}\" set to {status}");
     let document = format!("{{\n  \"Message\": {}\n}}", go_json_string(&message));
-    body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document)
+    response_with_body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document)
 }
 
 fn drain_response_body(
     id: String,
     done: &DrainResult,
-    applied: Option<AckResult>,
+    applied: Option<RouteAckResult>,
     connections: Option<usize>,
 ) -> String {
     schema::encode(&schema::DrainResponse {
@@ -206,7 +212,7 @@ fn drain_response_body(
 
 /// Builds the response to a drain or undrain of a one-off container (`docker compose run`). No host
 /// routes to such a container, so no host has to confirm the command.
-fn one_off_container_result(
+fn one_off_container_drain_response(
     id: String,
     name: String,
     hostname: String,

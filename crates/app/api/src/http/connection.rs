@@ -21,8 +21,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    access::ClientAddresses,
-    request_body::{BODY_BYTES_MAX, RequestBody},
+    access::ConnectionAddresses,
+    request_body::{REQUEST_BODY_BYTES_MAX, RequestBody},
     request_handler::RequestHandler,
     response::StreamingResponse,
 };
@@ -31,9 +31,9 @@ use super::{
 const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size limit of a connection's buffers, in bytes. It limits the size of a request head. It also
 /// limits how much response data is buffered for one client in addition to the current body.
-const BUFFER_BYTES_MAX: usize = 16 * 1024;
+const CONNECTION_BUFFER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of headers in a request.
-const HEADERS_MAX: usize = 64;
+const REQUEST_HEADERS_MAX: usize = 64;
 
 /// Timeout for a client that does not read its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,7 +43,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// towards the separate limit on watchers.
 pub(super) async fn serve(
     stream: Box<dyn Stream>,
-    client: Option<ClientAddresses>,
+    client: Option<ConnectionAddresses>,
     handler: Arc<RequestHandler>,
     permit: Option<OwnedSemaphorePermit>,
     shutdown: CancellationToken,
@@ -59,8 +59,8 @@ pub(super) async fn serve(
             let announced = body.size_hint().lower();
             head.extensions
                 .insert(RequestBody::new(axum::body::Body::new(body)));
-            let response = if announced > BODY_BYTES_MAX {
-                RequestHandler::body_too_large_response(announced, BODY_BYTES_MAX)
+            let response = if announced > REQUEST_BODY_BYTES_MAX {
+                RequestHandler::body_too_large_response(announced, REQUEST_BODY_BYTES_MAX)
             } else {
                 // Boxed to save memory: hyper reserves space for this future for the whole life of
                 // the connection, and a streaming connection may last for days.
@@ -77,8 +77,8 @@ pub(super) async fn serve(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_HEAD_TIMEOUT)
-        .max_buf_size(BUFFER_BYTES_MAX)
-        .max_headers(HEADERS_MAX)
+        .max_buf_size(CONNECTION_BUFFER_BYTES_MAX)
+        .max_headers(REQUEST_HEADERS_MAX)
         // Capitalise header names as Go Sidecar does, for clients that compare exact bytes.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
@@ -105,7 +105,7 @@ struct WriteTimeoutStream<S> {
 impl<S> WriteTimeoutStream<S> {
     /// Passes on `progress`, the result of polling a write, but fails if writes have been pending
     /// for too long. The timer starts when a write is pending, and is reset when one completes.
-    fn check_timeout<T>(
+    fn apply_write_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
         progress: Poll<io::Result<T>>,
@@ -140,7 +140,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let progress = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.check_timeout(cx, progress)
+        self.apply_write_timeout(cx, progress)
     }
 
     fn poll_write_vectored(
@@ -149,7 +149,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let progress = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.check_timeout(cx, progress)
+        self.apply_write_timeout(cx, progress)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -158,11 +158,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let progress = Pin::new(&mut self.stream).poll_flush(cx);
-        self.check_timeout(cx, progress)
+        self.apply_write_timeout(cx, progress)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let progress = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.check_timeout(cx, progress)
+        self.apply_write_timeout(cx, progress)
     }
 }

@@ -7,14 +7,14 @@ use tokio::sync::oneshot;
 
 use super::{
     AgentCommandChannels,
-    host_drain::reject_as_stopping,
+    host_drain::agent_stopping_error,
     query::QueryParameters,
     response::{HandlerResult, json},
 };
 use crate::schema::{DeployLockOutcome, DeployLockResponse, encode};
 
 /// Makes one attempt to acquire the deploy lock. Repeating the request renews it.
-pub(super) async fn handle_acquire(
+pub(super) async fn handle_acquire_deploy_lock(
     member: &AgentCommandChannels,
     service: String,
     head: &Parts,
@@ -29,19 +29,21 @@ pub(super) async fn handle_acquire(
         .locks_tx
         .send(request)
         .await
-        .or_else(|_| reject_as_stopping())?;
-    Ok(match outcome_rx.await.or_else(|_| reject_as_stopping())? {
-        locks::LockOutcome::Granted(_) => lock_response(DeployLockOutcome::Granted, None),
-        locks::LockOutcome::Held(problem) => {
-            lock_response(DeployLockOutcome::Held, Some(problem.to_string()))
-        }
-        locks::LockOutcome::Failed(problem) => {
-            lock_response(DeployLockOutcome::Failed, Some(problem.to_string()))
-        }
-    })
+        .or_else(|_| agent_stopping_error())?;
+    Ok(
+        match outcome_rx.await.or_else(|_| agent_stopping_error())? {
+            locks::LockOutcome::Granted(_) => lock_response(DeployLockOutcome::Granted, None),
+            locks::LockOutcome::Held(problem) => {
+                lock_response(DeployLockOutcome::Held, Some(problem.to_string()))
+            }
+            locks::LockOutcome::Failed(problem) => {
+                lock_response(DeployLockOutcome::Failed, Some(problem.to_string()))
+            }
+        },
+    )
 }
 
-pub(super) async fn handle_release(
+pub(super) async fn handle_release_deploy_lock(
     member: &AgentCommandChannels,
     service: String,
     head: &Parts,
@@ -52,7 +54,7 @@ pub(super) async fn handle_release(
         .locks_tx
         .send(request)
         .await
-        .or_else(|_| reject_as_stopping())?;
+        .or_else(|_| agent_stopping_error())?;
     Ok(lock_response(DeployLockOutcome::Ended, None))
 }
 

@@ -20,7 +20,7 @@ impl EmbeddedFile {
         }
     }
 
-    pub(super) fn text(&self) -> &str {
+    pub(super) fn decompressed_text(&self) -> &str {
         let unpack = || io::read_to_string(DeflateDecoder::new(self.compressed));
         self.text
             .get_or_init(|| unpack().expect("the build has compressed a text"))

@@ -23,7 +23,7 @@ pub(super) struct EncodedBody {
 impl CachedEncodings {
     /// Returns the body if it is already cached in the form that the client needs. That form is
     /// gzipped if the client accepts gzip and the body is large, and plain otherwise.
-    pub(super) fn cached(&self, accepts_gzip: bool) -> Option<EncodedBody> {
+    pub(super) fn get_if_cached(&self, accepts_gzip: bool) -> Option<EncodedBody> {
         let is_gzipped = self.0[0].get()?.len() >= GZIP_BODY_BYTES_MIN && accepts_gzip;
         let bytes = self.0[usize::from(is_gzipped)].get()?.clone();
         Some(EncodedBody { bytes, is_gzipped })
@@ -37,9 +37,10 @@ impl CachedEncodings {
         encode: impl FnOnce() -> String,
     ) -> EncodedBody {
         let plain = self.0[0].get_or_init(|| encode().into());
-        self.cached(accepts_gzip).unwrap_or_else(|| EncodedBody {
-            bytes: self.0[1].get_or_init(|| gzip(plain).into()).clone(),
-            is_gzipped: true,
-        })
+        self.get_if_cached(accepts_gzip)
+            .unwrap_or_else(|| EncodedBody {
+                bytes: self.0[1].get_or_init(|| gzip(plain).into()).clone(),
+                is_gzipped: true,
+            })
     }
 }

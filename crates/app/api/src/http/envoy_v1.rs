@@ -25,7 +25,7 @@ pub struct EnvoyV1Settings {
 /// Returns the JSON list of a service's instances at one service port; `None` unless `service` has
 /// the form `NAME:PORT`. The list is empty for a service that no host offers. Instances that only
 /// the built-in proxy can reach are left out.
-pub(super) fn registration_json(
+pub(super) fn service_instances_json(
     routes: &Routes,
     snapshot: &Snapshot,
     service: &str,
@@ -46,7 +46,7 @@ pub(super) fn registration_json(
     }
     // One entry per instance, as in Go Sidecar.
     endpoints.dedup_by(|a, b| (&a.hostname, &a.id) == (&b.hostname, &b.id));
-    let is_api = settings.api_alias.api_matcher(routes.host);
+    let is_api = settings.api_alias.reaches_api_predicate(routes.host);
     let hosts = endpoints.into_iter().map(|endpoint| {
         let record = snapshot.service(&endpoint.hostname, &endpoint.id);
         let address = if is_api(endpoint.address) {
@@ -60,7 +60,7 @@ pub(super) fn registration_json(
             "ip_address": address,
             "last_check_in": record.map_or_else(String::new, |record| format_go_time(record.updated)),
             "port": endpoint.address.port(),
-            "revision": record.map_or("", |record| record.version()),
+            "revision": record.map_or("", |record| record.image_version()),
             "service": service,
             "service_repo_name": record.map_or("", |record| record.image.as_str()),
             "tags": {},
@@ -193,7 +193,7 @@ mod tests {
             ("nope:1", "err-registration-unknown.json"),
         ] {
             let document =
-                parsed(registration_json(&routes, &snapshot, service, SETTINGS).unwrap());
+                parsed(service_instances_json(&routes, &snapshot, service, SETTINGS).unwrap());
             let expected = recorded(file);
             assert_eq!(as_set(&document, "hosts"), as_set(&expected, "hosts"));
             for field in ["env", "service"] {
@@ -201,7 +201,7 @@ mod tests {
             }
         }
         for service in ["frontend", "frontend:", "frontend:http"] {
-            let document = registration_json(&routes, &snapshot, service, SETTINGS);
+            let document = service_instances_json(&routes, &snapshot, service, SETTINGS);
             assert!(document.is_none(), "{service}");
         }
     }
@@ -216,7 +216,7 @@ mod tests {
         route.is_private = true;
         routes.by_port.insert(8080, Arc::new(route));
         let document =
-            parsed(registration_json(&routes, &snapshot, "frontend:8080", SETTINGS).unwrap());
+            parsed(service_instances_json(&routes, &snapshot, "frontend:8080", SETTINGS).unwrap());
         assert_eq!(document["hosts"].as_array().unwrap().len(), count - 1);
     }
 
@@ -230,7 +230,7 @@ mod tests {
             ..SETTINGS
         };
         let document =
-            parsed(registration_json(&routes, &snapshot, "chat:8090", settings).unwrap());
+            parsed(service_instances_json(&routes, &snapshot, "chat:8090", settings).unwrap());
         assert_eq!(document["hosts"][0]["ip_address"], "127.168.31.10");
     }
 
@@ -243,7 +243,7 @@ mod tests {
             ..SETTINGS
         };
         let document =
-            parsed(registration_json(&routes, &snapshot, "chat:8090", settings).unwrap());
+            parsed(service_instances_json(&routes, &snapshot, "chat:8090", settings).unwrap());
         assert_eq!(document["hosts"][0]["ip_address"], "web-02");
         let time: Timestamp = "2026-02-03T09:16:02.41823Z".parse().unwrap();
         assert_eq!(format_go_time(time), "2026-02-03 09:16:02.41823 +0000 UTC");

@@ -14,11 +14,11 @@ use super::{
     profile,
     request_handler::RequestHandler,
     response::{
-        self, HandlerResult, JSON_CONTENT_TYPE, Rejection, TEXT_CONTENT_TYPE, allow_any_origin,
-        body, empty, error, json, redirect, reject, with_header,
+        self, HandlerResult, JSON_CONTENT_TYPE, Rejection, TEXT_CONTENT_TYPE, empty, error, json,
+        redirect, reject, response_with_body, with_cors_for_any_origin, with_header,
     },
     response_cache::{CatalogBodyKind, ServiceBodyKind},
-    router::{ApiCommand, ApiEndpoint, RouteError, resolve},
+    router::{ApiCommand, ApiEndpoint, RouteError, endpoint_for_request},
     servers_page, ui,
     watch::CatalogWatchStream,
 };
@@ -32,7 +32,7 @@ impl RequestHandler {
     /// Routes and handles one request.
     pub(super) async fn handle(&self, head: &Parts) -> Response {
         let path = head.uri.path();
-        match resolve(&head.method, path) {
+        match endpoint_for_request(&head.method, path) {
             Ok(target) => match self.api.access.rejection_response(head) {
                 Some(denial) => denial,
                 None => {
@@ -50,7 +50,7 @@ impl RequestHandler {
                 error(StatusCode::METHOD_NOT_ALLOWED, &message)
             }
             Err(RouteError::NotFound) => {
-                let response = body(
+                let response = response_with_body(
                     StatusCode::NOT_FOUND,
                     TEXT_CONTENT_TYPE,
                     "404 page not found\n",
@@ -74,24 +74,26 @@ impl RequestHandler {
             ApiEndpoint::Servers => {
                 let now = Timestamp::from(SystemTime::now());
                 let page = servers_page::render_page(&self.response_cache.latest().snapshot, now);
-                body(StatusCode::OK, "text/html", page)
+                response_with_body(StatusCode::OK, "text/html", page)
             }
             ApiEndpoint::Services => self.catalog_response(CatalogBodyKind::Services, head).await,
             ApiEndpoint::State => {
                 self.catalog_response(CatalogBodyKind::state_kind_for_client(head), head)
                     .await
             }
-            ApiEndpoint::OneService(name) => allow_any_origin(self.one_service_response(&name)),
+            ApiEndpoint::OneService(name) => {
+                with_cors_for_any_origin(self.one_service_response(&name))
+            }
             ApiEndpoint::Watch => self.streaming_response(JSON_CONTENT_TYPE, || {
                 CatalogWatchStream::new(head, &self.response_cache)
             })?,
             ApiEndpoint::Command(command) => self.handle_command(command, head).await?,
-            ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
+            ApiEndpoint::Preflight => with_cors_for_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {
                 let message = "Not Found - Invalid content type extension";
                 let response = error(StatusCode::NOT_FOUND, message);
                 match cross_origin {
-                    true => allow_any_origin(response),
+                    true => with_cors_for_any_origin(response),
                     false => response,
                 }
             }
@@ -99,14 +101,14 @@ impl RequestHandler {
             ApiEndpoint::EnvoyRegistration(service) => {
                 let view = view();
                 let document =
-                    envoy_v1::registration_json(&view.routes, &view.catalog, &service, envoy);
+                    envoy_v1::service_instances_json(&view.routes, &view.catalog, &service, envoy);
                 let message = "Not Found - Unable to split service name and port!";
                 document.map_or_else(|| error(StatusCode::NOT_FOUND, message), json)
             }
             ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters_json(&view().routes)),
             ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners_json(&view().routes, envoy)),
             ApiEndpoint::Profile => profile::handle_profile(&self.api, head).await?,
-            ApiEndpoint::Metrics => body(
+            ApiEndpoint::Metrics => response_with_body(
                 StatusCode::OK,
                 PROMETHEUS_CONTENT_TYPE,
                 (self.api.metrics)() + &*problems::render_deploy_metrics(&self.api).await,
@@ -126,13 +128,15 @@ impl RequestHandler {
             ApiCommand::ForgetHost(name) => {
                 forget::handle_forget_host(api, member, name, head).await
             }
-            ApiCommand::SetHome(name) => homes::set_home(api, member, name, head).await,
-            ApiCommand::ForgetHome(name) => homes::forget_home(api, member, name, head).await,
+            ApiCommand::SetHome(name) => homes::handle_set_home(api, member, name, head).await,
+            ApiCommand::ForgetHome(name) => {
+                homes::handle_forget_home(api, member, name, head).await
+            }
             ApiCommand::AcquireDeployLock(name) => {
-                deploy_locks::handle_acquire(member, name, head).await
+                deploy_locks::handle_acquire_deploy_lock(member, name, head).await
             }
             ApiCommand::ReleaseDeployLock(name) => {
-                deploy_locks::handle_release(member, name, head).await
+                deploy_locks::handle_release_deploy_lock(member, name, head).await
             }
             ApiCommand::TakeHold(name) => holds::handle_take_hold(member, name, head).await,
             ApiCommand::EndHold(name) => holds::handle_end_hold(member, name, head).await,
@@ -142,15 +146,15 @@ impl RequestHandler {
             ApiCommand::RecordDeployEvent(name) => {
                 problems::record_deploy_event(member, &name, head).await
             }
-            ApiCommand::DrainHost => host_drain::drain(api, member, head).await,
-            ApiCommand::UndrainHost => host_drain::undrain(api, member, head).await,
+            ApiCommand::DrainHost => host_drain::handle_drain_host(api, member, head).await,
+            ApiCommand::UndrainHost => host_drain::handle_undrain_host(api, member, head).await,
             ApiCommand::ChangeKeys(order) => {
                 key_commands::handle_key_change(member, order, head).await
             }
-            ApiCommand::Join => key_commands::join(member, head).await,
-            ApiCommand::Invite => key_commands::invite(member, head).await,
-            ApiCommand::InviteGuest => key_commands::invite_guest(member, head).await,
-            ApiCommand::Expel(host) => key_commands::expel(api, member, host, head).await,
+            ApiCommand::Join => key_commands::handle_join_cluster(member, head).await,
+            ApiCommand::Invite => key_commands::handle_invite_hosts(member, head).await,
+            ApiCommand::InviteGuest => key_commands::handle_invite_guest(member, head).await,
+            ApiCommand::Expel(host) => key_commands::handle_expel(api, member, host, head).await,
         }
     }
 
@@ -158,8 +162,11 @@ impl RequestHandler {
     /// that, so other clients get the same headers as from Go Sidecar.
     async fn catalog_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
         let accepts_gzip = response::accepts_gzip(head);
-        let (_, content) = self.response_cache.get(kind, accepts_gzip).await;
-        allow_any_origin(response::encoded_json(content, None))
+        let (_, content) = self
+            .response_cache
+            .get_or_encode_latest(kind, accepts_gzip)
+            .await;
+        with_cors_for_any_origin(response::encoded_json(content, None))
     }
 
     fn one_service_response(&self, name: &str) -> Response {
@@ -185,7 +192,7 @@ impl RequestHandler {
             .flatten();
         let awaited = awaited.into_iter().map(str::to_owned).collect();
         let document = encode(&ReadyResponse::Waiting { awaited, trouble });
-        body(StatusCode::SERVICE_UNAVAILABLE, JSON_CONTENT_TYPE, document)
+        response_with_body(StatusCode::SERVICE_UNAVAILABLE, JSON_CONTENT_TYPE, document)
     }
 
     /// Rejects a request that announces a body above the limit.
@@ -198,13 +205,13 @@ impl RequestHandler {
 
 fn redirect_to_ui() -> Response {
     let link = "<a href=\"/ui/\">Moved Permanently</a>.\n\n";
-    let response = body(StatusCode::MOVED_PERMANENTLY, ui::HTML_CONTENT_TYPE, link);
+    let response = response_with_body(StatusCode::MOVED_PERMANENTLY, ui::HTML_CONTENT_TYPE, link);
     with_header(response, header::LOCATION, "/ui/")
 }
 
 fn ui_file_response(page: &ui::WebUi, file: &ui::StaticFile, head: &Parts) -> Response {
     response::conditional_response(head, &page.etag(file), || {
-        let response = body(StatusCode::OK, file.kind, page.text(file));
+        let response = response_with_body(StatusCode::OK, file.kind, page.file_content(file));
         let response = with_header(
             response,
             header::CONTENT_SECURITY_POLICY,

@@ -4,15 +4,15 @@
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
 use cluster_state::{
-    replica::{HOLDS_MAX, HoldOperation, TooManyHolds},
-    writer::HoldRequest,
+    replica::{TRAFFIC_HOLDS_MAX, TooManyHolds, TrafficHoldOperation},
+    writer::TrafficHoldRequest,
 };
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{
     AgentCommandChannels,
-    commands::COMMAND_TIMEOUT,
-    host_drain::reject_as_stopping,
+    commands::COMMAND_ACCEPT_TIMEOUT,
+    host_drain::agent_stopping_error,
     query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
@@ -38,7 +38,7 @@ pub(super) async fn handle_take_hold(
         }
     });
     let except = ids.map(str::to_owned).collect();
-    send_hold_operation(member, service, HoldOperation::Take { except }).await
+    send_hold_operation(member, service, TrafficHoldOperation::Take { except }).await
 }
 
 pub(super) async fn handle_end_hold(
@@ -47,17 +47,17 @@ pub(super) async fn handle_end_hold(
     head: &Parts,
 ) -> HandlerResult {
     QueryParameters::parse(head, &[])?;
-    send_hold_operation(member, service, HoldOperation::End).await
+    send_hold_operation(member, service, TrafficHoldOperation::End).await
 }
 
 async fn send_hold_operation(
     member: &AgentCommandChannels,
     service: String,
-    operation: HoldOperation,
+    operation: TrafficHoldOperation,
 ) -> HandlerResult {
-    let is_held = operation != HoldOperation::End;
+    let is_held = operation != TrafficHoldOperation::End;
     let (reply_tx, reply_rx) = oneshot::channel();
-    let request = HoldRequest {
+    let request = TrafficHoldRequest {
         service: service.clone(),
         operation,
         reply_tx,
@@ -66,13 +66,14 @@ async fn send_hold_operation(
         member.hold_tx.send(request).await.ok()?;
         reply_rx.await.ok()
     };
-    match timeout(COMMAND_TIMEOUT, exchange).await {
+    match timeout(COMMAND_ACCEPT_TIMEOUT, exchange).await {
         Ok(Some(Ok(()))) => Ok(json(encode(&TrafficHoldState { held: is_held }))),
         Ok(Some(Err(TooManyHolds))) => {
-            let message =
-                format!("cannot hold {service}: this host has the maximum of {HOLDS_MAX} holds");
+            let message = format!(
+                "cannot hold {service}: this host has the maximum of {TRAFFIC_HOLDS_MAX} holds"
+            );
             reject(StatusCode::CONFLICT, message)
         }
-        Ok(None) | Err(_) => reject_as_stopping(),
+        Ok(None) | Err(_) => agent_stopping_error(),
     }
 }

@@ -16,7 +16,7 @@ use super::{
     query::{QueryParameters, invalid_parameter},
     response::{HandlerResult, json, no_cache, reject},
 };
-use crate::schema::{Home, HomeChange, Homes, encode};
+use crate::schema::{Home, HomeChangeResponse, Homes, encode};
 
 fn home_manager(api: &Api) -> Option<&HomeManager> {
     api.agent_command_channels().ok()?.homes.as_ref()
@@ -24,7 +24,7 @@ fn home_manager(api: &Api) -> Option<&HomeManager> {
 
 /// Returns the table of homes. It is read from the `HomeManager` if there is one, because the
 /// manager's table is updated before a command returns, whereas the published view may lag behind.
-fn homes_table(api: &Api) -> Arc<catalog::Homes> {
+fn latest_homes_table(api: &Api) -> Arc<catalog::Homes> {
     home_manager(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
         HomeManager::homes,
@@ -39,7 +39,8 @@ pub(super) fn home_change_events(
     since: Timestamp,
 ) -> Vec<ClusterEvent> {
     let mut events = Vec::new();
-    let homes = homes_table(api).filtered(|service| wanted.is_none_or(|wanted| wanted == service));
+    let homes = latest_homes_table(api)
+        .filtered_by_service(|service| wanted.is_none_or(|wanted| wanted == service));
     for (service, home) in homes.iter() {
         for decision in home
             .decisions()
@@ -69,7 +70,7 @@ pub(super) fn home_change_events(
 /// Lists the homes.
 pub(super) fn current_homes(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
-    let (manager, table) = (home_manager(api), homes_table(api));
+    let (manager, table) = (home_manager(api), latest_homes_table(api));
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
     let homes = table.iter().filter_map(|(service, home)| {
         let (host, decision) = (home.host()?, home.decision());
@@ -86,7 +87,9 @@ pub(super) fn current_homes(api: &Api) -> Homes {
     });
     Homes {
         homes: homes.collect(),
-        older_agents: manager.map(HomeManager::older_agents).unwrap_or_default(),
+        older_agents: manager
+            .map(HomeManager::agents_without_home_support)
+            .unwrap_or_default(),
         silent: Vec::new(),
     }
 }
@@ -94,7 +97,7 @@ pub(super) fn current_homes(api: &Api) -> Homes {
 /// Responds with the list of homes. With `probe`, first queries each home host to find those that
 /// do not respond.
 pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult {
-    let probes = QueryParameters::parse(head, &["probe"])?.flag("probe")?;
+    let probes = QueryParameters::parse(head, &["probe"])?.parse_bool("probe")?;
     let silent = match home_manager(api) {
         Some(manager) if probes => manager.sync_and_list_unresponsive_homes().await,
         _ => Vec::new(),
@@ -108,7 +111,7 @@ pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult 
 
 /// Makes a host the home of a service. The request is idempotent, and repeating it informs the
 /// agents that were unreachable the first time.
-pub(super) async fn set_home(
+pub(super) async fn handle_set_home(
     api: &Api,
     member: &AgentCommandChannels,
     service: String,
@@ -155,8 +158,11 @@ pub(super) async fn set_home(
     // Check that the host has a copy of the service's data. The check is skipped with `force`. It
     // is also skipped if the reason is a move or a restore, because `sidecar compose` has then
     // already inspected the data.
-    let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
-    if !is_vouched_for && !was_home && !has_run_on(api, &snapshot, &service, host).await {
+    let is_vouched_for = query.parse_bool("force")? || reason != HomeReason::Command;
+    if !is_vouched_for
+        && !was_home
+        && !has_service_run_on_host(api, &snapshot, &service, host).await
+    {
         let message = format!(
             "{host} has no known copy of the data of {service}, so its clients would lose their data: copy the data to \
              {host} and deploy the service on it, or use --force if {host} already has the data"
@@ -167,7 +173,12 @@ pub(super) async fn set_home(
 }
 
 /// Whether the catalog or the host's Docker daemon shows that a service has run on that host.
-async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -> bool {
+async fn has_service_run_on_host(
+    api: &Api,
+    snapshot: &Snapshot,
+    service: &str,
+    host: &str,
+) -> bool {
     if snapshot
         .services()
         .any(|record| record.name == service && record.hostname == host)
@@ -175,7 +186,7 @@ async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -
         return true;
     }
     let (project, name) = service.rsplit_once('/').unwrap_or_default();
-    let inventories = inventories::collect_inventories(api, project).await;
+    let inventories = inventories::collect_project_inventories(api, project).await;
     let mut services = inventories
         .for_host(host)
         .into_iter()
@@ -185,7 +196,7 @@ async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -
 
 /// Forgets the home of a removed service. If the service is started again, it is treated as a new
 /// one.
-pub(super) async fn forget_home(
+pub(super) async fn handle_forget_home(
     api: &Api,
     member: &AgentCommandChannels,
     service: String,
@@ -217,7 +228,7 @@ fn stateful_instances<'a>(
 ) -> impl Iterator<Item = &'a Service> {
     let records = snapshot.services().map(AsRef::as_ref);
     records.filter(move |record: &&Service| {
-        record.name == service && record.tags.needs_home() && !record.is_tombstone()
+        record.name == service && record.tags.is_routed_only_at_home() && !record.is_tombstone()
     })
 }
 
@@ -243,11 +254,11 @@ async fn apply_home_change(
         Err(error @ HomeError::Full) => return reject(StatusCode::CONFLICT, error),
         Err(error @ HomeError::InvalidName(_)) => return reject(StatusCode::BAD_REQUEST, error),
     };
-    Ok(json(encode(&HomeChange {
+    Ok(json(encode(&HomeChangeResponse {
         service,
         host: host.map(str::to_owned),
         previous,
         unconfirmed,
-        older_agents: manager.older_agents(),
+        older_agents: manager.agents_without_home_support(),
     })))
 }

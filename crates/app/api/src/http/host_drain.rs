@@ -12,7 +12,7 @@ use cluster_state::{
     drains::drains_file::StoredDrains,
     writer::{ConfirmRoutingRequest, DrainOperation, HostDrainRequest},
 };
-use routes::View;
+use routes::RoutingView;
 use sys::text::format_list_up_to;
 use tokio::{
     sync::oneshot,
@@ -21,10 +21,10 @@ use tokio::{
 
 use super::{
     AgentCommandChannels, Api,
-    commands::{COMMAND_TIMEOUT, await_drains_saved, parse_timeout_and_wait},
+    commands::{COMMAND_ACCEPT_TIMEOUT, await_drains_saved, parse_timeout_and_wait},
     open_connections::{OpenConnections, await_connections_closed},
     query::QueryParameters,
-    response::{HandlerResult, JSON_CONTENT_TYPE, body, reject},
+    response::{HandlerResult, JSON_CONTENT_TYPE, reject, response_with_body},
     v2::wait::is_routed,
 };
 use crate::schema::{HostAcknowledgements, HostDrainInstance, HostDrainResponse, encode};
@@ -36,27 +36,31 @@ const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 /// requested `wait`.
 const CONFIRMATION_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances per request that asks the other hosts to confirm their routes.
-const CONFIRMATION_BATCH_MAX: usize = 256;
+const INSTANCES_PER_CONFIRMATION_MAX: usize = 256;
 /// Maximum number of services named in a rejection, and of clients named for one instance.
 const SERVICES_IN_MESSAGE_MAX: usize = 16;
 const CLIENTS_IN_MESSAGE_MAX: usize = 4;
 
-pub(super) async fn drain(api: &Api, member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_drain_host(
+    api: &Api,
+    member: &AgentCommandChannels,
+    head: &Parts,
+) -> HandlerResult {
     let query = QueryParameters::parse(head, &["timeout", "wait", "force"])?;
     let (timeout, wait) = parse_timeout_and_wait(&query)?;
-    let is_forced = query.flag("force")?;
+    let is_forced = query.parse_bool("force")?;
     let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
     let before = await_view_after_startup(api, until).await?;
     let mut protected = proxied_local_instances(&before);
     protected.retain(|record| !is_forced && is_routed(&before.routes, record));
-    check_no_outage(&protected, &before)?;
+    require_other_serving_hosts(&protected, &before)?;
 
     let stored_drains = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
     let instances = proxied_local_instances(&current_view(api));
-    let applied = collect_confirmations(api, &instances, false, until).await?;
+    let applied = collect_routing_confirmations(api, &instances, false, until).await?;
     // Check again for an outage now that the drain is in force. The other hosts that serve these
     // services may have been drained at the same time.
-    if let Err(rejection) = check_no_outage(&protected, &current_view(api)) {
+    if let Err(rejection) = require_other_serving_hosts(&protected, &current_view(api)) {
         send_drain_operation(member, DrainOperation::Undrain).await?;
         return Err(rejection);
     }
@@ -72,7 +76,7 @@ pub(super) async fn drain(api: &Api, member: &AgentCommandChannels, head: &Parts
     .await
 }
 
-pub(super) async fn undrain(
+pub(super) async fn handle_undrain_host(
     api: &Api,
     member: &AgentCommandChannels,
     head: &Parts,
@@ -93,7 +97,7 @@ pub(super) async fn undrain(
     let instances = proxied_local_instances(&view);
     let mut routed = instances.clone();
     routed.retain(|record| is_routed(&view.routes, record) && !record.has_port_without_tunnel());
-    let applied = collect_confirmations(api, &routed, true, until).await?;
+    let applied = collect_routing_confirmations(api, &routed, true, until).await?;
     host_drain_response(
         api,
         member,
@@ -119,26 +123,26 @@ pub async fn await_clients_moved(api: &Api, within: Duration) {
     let view = current_view(api);
     let mut instances = proxied_local_instances(&view);
     instances.retain(|record| !record.is_alive());
-    let _ = collect_confirmations(api, &instances, false, until).await;
+    let _ = collect_routing_confirmations(api, &instances, false, until).await;
     await_connections_closed(&view, &instances, until).await;
 }
 
 /// Returns whether every healthy proxied instance that remains on this host belongs to a service
 /// that no other host serves.
-fn serves_only_irreplaceable_services(view: &View) -> bool {
+fn serves_only_irreplaceable_services(view: &RoutingView) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
     let last = services_served_only_here(&serving, view);
     serving.iter().all(|record| last.contains(&*record.name))
 }
 
-fn current_view(api: &Api) -> Arc<View> {
+fn current_view(api: &Api) -> Arc<RoutingView> {
     api.views_rx.borrow().clone()
 }
 
 /// Waits until the agent has finished starting, so that its catalog includes both the local
 /// instances and those of other hosts.
-async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
+async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Arc<RoutingView>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
         Ok(Ok(view)) => Ok(view.clone()),
@@ -150,7 +154,7 @@ async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Ar
 }
 
 /// Returns this host's instances that have a proxied port, without those that are gone.
-fn proxied_local_instances(view: &View) -> Vec<Arc<Service>> {
+fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
     let records = records.filter(|record| {
@@ -161,7 +165,7 @@ fn proxied_local_instances(view: &View) -> Vec<Arc<Service>> {
 
 /// Whether all proxied instances of this host are healthy, apart from those that were drained
 /// individually.
-fn are_local_instances_healthy(view: &View) -> bool {
+fn are_local_instances_healthy(view: &RoutingView) -> bool {
     let mut instances = proxied_local_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
@@ -170,12 +174,12 @@ fn are_local_instances_healthy(view: &View) -> bool {
 /// serves. An instance on another host counts only if this host can connect to that host.
 fn services_served_only_here<'a>(
     instances: &'a [Arc<Service>],
-    view: &'a View,
+    view: &'a RoutingView,
 ) -> BTreeSet<&'a str> {
     let mut ports = BTreeSet::from_iter(instances.iter().flat_map(|record| service_ports(record)));
     for other in view.catalog.services() {
         let is_reachable_peer = *other.hostname != *view.catalog.hostname
-            && !view.host.unreachable.contains(&other.hostname);
+            && !view.host.unreachable_members.contains(&other.hostname);
         for port in service_ports(other) {
             if is_reachable_peer && ports.contains(&port) && is_routed(&view.routes, other) {
                 ports.remove(&port);
@@ -194,7 +198,10 @@ fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
 }
 
 /// Fails if one of these instances belongs to a service that no other host serves.
-fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()> {
+fn require_other_serving_hosts(
+    instances: &[Arc<Service>],
+    view: &RoutingView,
+) -> HandlerResult<()> {
     let services = services_served_only_here(instances, view);
     if services.is_empty() {
         return Ok(());
@@ -204,7 +211,7 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
     // For a stateful service, do not advise starting a second instance: it would not have the data.
     let has_data = instances
         .iter()
-        .any(|record| record.tags.has_data() && services.contains(record.name.as_str()));
+        .any(|record| record.tags.stores_local_data() && services.contains(record.name.as_str()));
     let remedy = if has_data {
         "move the stateful services first (see docs/guides/databases.md)"
     } else {
@@ -232,13 +239,13 @@ async fn send_drain_operation(
         member.host_drain_tx.send(request).await.ok()?;
         reply_rx.await.ok()
     };
-    match timeout(COMMAND_TIMEOUT, exchange).await {
+    match timeout(COMMAND_ACCEPT_TIMEOUT, exchange).await {
         Ok(Some(stored_drains)) => Ok(stored_drains),
-        _ => reject_as_stopping(),
+        _ => agent_stopping_error(),
     }
 }
 
-pub(super) fn reject_as_stopping<T>() -> HandlerResult<T> {
+pub(super) fn agent_stopping_error<T>() -> HandlerResult<T> {
     reject(
         StatusCode::SERVICE_UNAVAILABLE,
         "the agent is stopping or does not answer",
@@ -247,7 +254,7 @@ pub(super) fn reject_as_stopping<T>() -> HandlerResult<T> {
 
 /// Asks all hosts to confirm their routing of `instances`. With `is_routed`, each host confirms
 /// that it routes to all of them; otherwise, that it routes to none.
-async fn collect_confirmations(
+async fn collect_routing_confirmations(
     api: &Api,
     instances: &[Arc<Service>],
     is_routed: bool,
@@ -255,7 +262,7 @@ async fn collect_confirmations(
 ) -> HandlerResult<HostAcknowledgements> {
     let until = until.max(Instant::now() + CONFIRMATION_WAIT_MIN);
     let [mut confirmed, mut unconfirmed, mut not_asked] = [(); 3].map(|()| BTreeSet::new());
-    for batch in instances.chunks(CONFIRMATION_BATCH_MAX) {
+    for batch in instances.chunks(INSTANCES_PER_CONFIRMATION_MAX) {
         let (applied_tx, applied_rx) = oneshot::channel();
         let keys = batch
             .iter()
@@ -269,8 +276,8 @@ async fn collect_confirmations(
         api.routing_tx
             .send(request)
             .await
-            .or_else(|_| reject_as_stopping())?;
-        let applied = applied_rx.await.or_else(|_| reject_as_stopping())?;
+            .or_else(|_| agent_stopping_error())?;
+        let applied = applied_rx.await.or_else(|_| agent_stopping_error())?;
         confirmed.extend(applied.confirmed_hosts().cloned());
         unconfirmed.extend(applied.unconfirmed);
         not_asked.extend(applied.not_asked);
@@ -318,5 +325,9 @@ async fn host_drain_response(
         down: down.into_iter().map(str::to_owned).collect(),
         applied,
     });
-    Ok(body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document))
+    Ok(response_with_body(
+        StatusCode::ACCEPTED,
+        JSON_CONTENT_TYPE,
+        document,
+    ))
 }

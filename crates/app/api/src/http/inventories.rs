@@ -4,23 +4,26 @@
 use cluster_state::inventories::InventoryReader;
 
 use super::Api;
-use crate::schema::{EngineIdentity, Inventories};
+use crate::schema::{DockerDaemonIdentity, ProjectDataInventories};
 
 fn inventory_reader(api: &Api) -> Option<&InventoryReader> {
     api.agent_command_channels().ok()?.inventories.as_ref()
 }
 
-pub(super) async fn collect_inventories(api: &Api, project: &str) -> Inventories {
+pub(super) async fn collect_project_inventories(
+    api: &Api,
+    project: &str,
+) -> ProjectDataInventories {
     match inventory_reader(api) {
         Some(reader) => Box::pin(reader.collect_from_all_hosts(project)).await,
-        None => Inventories::default(),
+        None => ProjectDataInventories::default(),
     }
 }
 
-pub(super) async fn docker_identity(api: &Api) -> EngineIdentity {
+pub(super) async fn docker_identity(api: &Api) -> DockerDaemonIdentity {
     let identity = match inventory_reader(api) {
         Some(reader) => Box::pin(reader.docker_daemon_identity()).await,
         None => Vec::new(),
     };
-    EngineIdentity { identity }
+    DockerDaemonIdentity { identity }
 }

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
 use keys::{
-    commands::{self, CommandError, GuestRequest, JoinLineChange},
+    commands::{self, CommandError, GuestInvitationRequest, JoinLineChange},
     rotation::{KeyChange, KeyProblems, change_keys},
     store::{KeyStore, command_proof},
 };
@@ -76,12 +76,12 @@ pub(super) async fn handle_key_change(
     let report = report.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
     Ok(json(encode(&KeyChangeResponse {
         done: report.is_done,
-        hosts: host_problems(&report.problems),
+        hosts: to_api_key_change_problems(&report.problems),
     })))
 }
 
 /// Authorises a request by its proof file, and parses the command from that file's content.
-async fn parse_authorised_command<T: DeserializeOwned>(
+async fn parse_command_from_proof_file<T: DeserializeOwned>(
     member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<T> {
@@ -95,13 +95,16 @@ async fn parse_authorised_command<T: DeserializeOwned>(
 
 /// Asks the agent to join a cluster. The join line comes from the request's proof file, a
 /// single-use file that the client has written to the state directory.
-pub(super) async fn join(member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_join_cluster(
+    member: &AgentCommandChannels,
+    head: &Parts,
+) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     if member.state_directory.path().is_none() {
         let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
         return reject(StatusCode::CONFLICT, message);
     }
-    let order = parse_authorised_command(member, &query).await?;
+    let order = parse_command_from_proof_file(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
     // If the request cannot be sent, `reply_tx` is dropped with it, and waiting for the reply below
     // fails.
@@ -121,10 +124,13 @@ pub(super) async fn join(member: &AgentCommandChannels, head: &Parts) -> Handler
 
 /// Adds an invitation for new hosts. Its details come from the single-use file in the state
 /// directory that authorises the request.
-pub(super) async fn invite(member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_invite_hosts(
+    member: &AgentCommandChannels,
+    head: &Parts,
+) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
-    let order = parse_authorised_command(member, &query).await?;
+    let order = parse_command_from_proof_file(member, &query).await?;
     let invitation = commands::invite(keys, order).await;
     let invitation = invitation.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
     Ok(json(encode(&v2::admissions::to_api_invitation(
@@ -134,10 +140,13 @@ pub(super) async fn invite(member: &AgentCommandChannels, head: &Parts) -> Handl
 
 /// Adds an invitation for a guest. Its details come from the single-use file in the state directory
 /// that authorises the request.
-pub(super) async fn invite_guest(member: &AgentCommandChannels, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_invite_guest(
+    member: &AgentCommandChannels,
+    head: &Parts,
+) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
-    let order: GuestRequest = parse_authorised_command(member, &query).await?;
+    let order: GuestInvitationRequest = parse_command_from_proof_file(member, &query).await?;
     let fingerprint = order.fingerprint;
     let guest = commands::invite_guest(keys, order).await;
     let guest = guest.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
@@ -148,7 +157,7 @@ pub(super) async fn invite_guest(member: &AgentCommandChannels, head: &Parts) ->
 }
 
 /// Expels the host with this name or fingerprint.
-pub(super) async fn expel(
+pub(super) async fn handle_expel(
     api: &Api,
     member: &AgentCommandChannels,
     subject: String,
@@ -188,14 +197,14 @@ pub(super) async fn expel(
         done: report.change.is_done,
         confirmed: report.change.confirmed.into_iter().collect(),
         away: report.offline_hosts.into_iter().collect(),
-        unconfirmed: host_problems(&report.change.problems),
+        unconfirmed: to_api_key_change_problems(&report.change.problems),
         cancelled_invitations: report.cancelled_invitations,
         guest: report.is_guest,
         ended_guests: report.revoked_guests.into_iter().collect(),
     })))
 }
 
-fn host_problems(problems: &KeyProblems) -> Vec<HostKeyChangeProblem> {
+fn to_api_key_change_problems(problems: &KeyProblems) -> Vec<HostKeyChangeProblem> {
     let hosts = problems.iter().map(|(name, problem)| HostKeyChangeProblem {
         name: name.clone(),
         problem: problem.to_string(),

@@ -4,9 +4,9 @@
 use sys::process::descriptors;
 
 /// Maximum number of non-streaming connections; further ones wait in the listener's backlog.
-const CONNECTIONS_MAX: usize = 1024;
+const NON_STREAMING_CONNECTIONS_MAX: usize = 1024;
 /// Maximum number of watchers (clients of a streaming response); further ones are rejected.
-const WATCHERS_MAX: usize = 16_384;
+const STREAMING_CLIENTS_MAX: usize = 16_384;
 
 /// Connection limits of one process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,8 @@ impl ConnectionLimits {
     /// this process.
     fn from_fd_limit(limit: usize) -> Self {
         Self {
-            connections: CONNECTIONS_MAX.min(limit / 8).max(1),
-            watchers: WATCHERS_MAX.min(limit / 4).max(1),
+            connections: NON_STREAMING_CONNECTIONS_MAX.min(limit / 8).max(1),
+            watchers: STREAMING_CLIENTS_MAX.min(limit / 4).max(1),
         }
     }
 }

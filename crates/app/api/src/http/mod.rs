@@ -71,7 +71,7 @@ use std::{
 };
 
 pub use access::AccessPolicy;
-use access::ClientAddresses;
+use access::ConnectionAddresses;
 use catalog::{Service, Snapshot, Status};
 pub use envoy_v1::EnvoyV1Settings;
 use futures_util::future::{join_all, select_all};
@@ -81,9 +81,9 @@ use limits::ConnectionLimits;
 use net::http_connection::Stream;
 pub use profile::ProfilerLock;
 use request_handler::RequestHandler;
-use routes::View;
+use routes::RoutingView;
 use socket2::{SockRef, TcpKeepalive};
-use sys::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
+use sys::{files::state_file::StateDirectory, log::repeated_failure::FailureStreak};
 pub use tls::{CertificateReloader, TlsFiles, TlsTerminator};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -99,11 +99,11 @@ use crate::{
     audience::{Audience, REDACTED_PLACEHOLDER},
     explain::DockerSettings,
     local_status::LocalStatus,
-    schema::{CheckFailures, DataPlaneInfo},
+    schema::{DataPlaneInfo, HealthCheckFailures},
 };
 
 /// How long open connections may take to finish once the agent begins to stop.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECTION_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, so that running out of file descriptors does not become a busy
 /// loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -114,13 +114,13 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of unhealthy instances per response for which the agent fetches the reason of the
 /// failed health check from the instance's host.
-const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
+const CHECK_FAILURES_PER_RESPONSE_MAX: usize = 8;
 
 /// Everything that the API serves: its data sources, and the channels that carry out its commands.
 #[derive(Clone)]
 pub struct Api {
     /// The newest catalog with its routes.
-    pub views_rx: channel::Receiver<Arc<View>>,
+    pub views_rx: channel::Receiver<Arc<RoutingView>>,
     /// The status of each component of the agent.
     pub local: LocalStatus,
     /// Settings of Envoy's v1 API.
@@ -128,9 +128,9 @@ pub struct Api {
     /// Channel for requests that ask all agents whether they route to certain instances.
     pub routing_tx: mpsc::Sender<cluster_state::writer::ConfirmRoutingRequest>,
     /// Collects the event history from all agents.
-    pub history: history::collect::ClusterHistory,
+    pub history: history::collect::ClusterHistoryReader,
     /// Collects the traffic statistics from all hosts.
-    pub traffic: traffic::ClusterTraffic,
+    pub traffic: traffic::ClusterTrafficCollector,
     /// The rules that decide which clients may use the API.
     pub access: Arc<AccessPolicy>,
     /// Performs the TLS handshake of each connection; `None` if the API uses plain HTTP.
@@ -165,7 +165,7 @@ pub enum ProcessRole {
     /// An agent, with the channels that carry out its commands.
     Member(Box<AgentCommandChannels>),
     /// `sidecar connect`, with its status. It takes no commands.
-    Guest(guest::StatusReader),
+    Guest(guest::GuestStatusReader),
 }
 
 /// Channels and handles to the agent components that carry out API commands.
@@ -176,11 +176,11 @@ pub struct AgentCommandChannels {
     /// Channel for drain and undrain commands for the whole host.
     pub host_drain_tx: mpsc::Sender<cluster_state::writer::HostDrainRequest>,
     /// Channel for commands that keep traffic away from new instances during a deploy.
-    pub hold_tx: mpsc::Sender<cluster_state::writer::HoldRequest>,
+    pub hold_tx: mpsc::Sender<cluster_state::writer::TrafficHoldRequest>,
     /// Channel for requests to acquire or release a deploy lock.
     pub locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
     /// Carries out commands to forget a dead host; `None` without gossip.
-    pub departures: Option<cluster_state::departures::Departures>,
+    pub departures: Option<cluster_state::departures::DepartedHostsSync>,
     /// Carries out commands that set a service's home (the host with its data); `None` without
     /// gossip.
     pub homes: Option<cluster_state::data_homes::HomeManager>,
@@ -189,7 +189,7 @@ pub struct AgentCommandChannels {
     /// Collects the problems and the deployed versions of all hosts; `None` without gossip.
     pub problems: Option<Arc<crate::cluster_problems::ClusterProblemCollector>>,
     /// Version of the drain state last written to disk.
-    pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::WriteStatus>,
+    pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::DrainsWriteResult>,
     /// The store of the gossip keys. It exists only if the agent was started with a join line (the
     /// token that holds a cluster's key and seeds), because only then does it manage the keys
     /// itself.
@@ -220,10 +220,10 @@ impl Api {
         snapshot: &Snapshot,
         mut services: Vec<&Arc<Service>>,
         audience: Audience,
-    ) -> CheckFailures {
+    ) -> HealthCheckFailures {
         services.retain(|service| service.status == Status::Unhealthy);
         let mut questions = Vec::new();
-        for service in services.into_iter().take(CHECK_FAILURE_LOOKUPS_MAX) {
+        for service in services.into_iter().take(CHECK_FAILURES_PER_RESPONSE_MAX) {
             let key = (service.hostname.clone(), service.id.clone());
             let failure = self.fetch_check_failure(snapshot, service, audience);
             questions.push(async { Some((key, failure.await?)) });
@@ -241,7 +241,7 @@ impl Api {
             let checks_rx = &self.local.checks_rx;
             return self
                 .history
-                .last_failure(checks_rx, snapshot, service)
+                .fetch_last_check_failure(checks_rx, snapshot, service)
                 .await;
         }
         // This client may not see secrets, so only a local check's failure is returned, in redacted
@@ -290,7 +290,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
     let handler = Arc::new(RequestHandler::new(api, limits.watchers, shutdown.clone()));
     let permits = Arc::new(Semaphore::new(limits.connections));
     let mut connections = JoinSet::new();
-    let mut failure = RepeatedFailure::default();
+    let mut failure = FailureStreak::default();
     loop {
         let accepted = async {
             // Fails only if the semaphore is closed, which never happens.
@@ -312,20 +312,20 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
                 }
             },
         };
-        if let Some(failures) = failure.take_if_resolved(Instant::now()) {
+        if let Some(failures) = failure.take_count_if_resolved(Instant::now()) {
             tracing::info!(failures, "API connections are accepted again");
         }
         if let Err(error) = set_socket_options(&stream) {
             tracing::debug!(%error, "cannot set options of an API connection");
         }
         let client = match (stream.peer_addr(), stream.local_addr()) {
-            (Ok(peer), Ok(local)) => Some(ClientAddresses { peer, local }),
+            (Ok(peer), Ok(local)) => Some(ConnectionAddresses { peer, local }),
             // The connection's addresses are unavailable, most likely because the client has
             // disconnected. A client without addresses is treated as remote.
             _ => None,
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
-        sys::task::spawn_in(&mut connections, async move {
+        sys::task::spawn_in_join_set(&mut connections, async move {
             let stream: Box<dyn Stream> = match tls {
                 None => Box::new(stream),
                 // Box the handshake's future. Otherwise its memory would be part of this task, and
@@ -340,7 +340,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
     }
     drop(listeners);
     let finish = async { while connections.join_next().await.is_some() {} };
-    if timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
+    if timeout(CONNECTION_SHUTDOWN_TIMEOUT, finish).await.is_err() {
         tracing::debug!(left = connections.len(), "API connections cut at shutdown");
     }
 }

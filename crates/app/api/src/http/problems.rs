@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum length in bytes of a project name or a Git commit ID.
-const IDENTIFIER_BYTES_MAX: usize = 255;
+const PROJECT_OR_COMMIT_BYTES_MAX: usize = 255;
 /// Time window, in seconds, over which requests to newly deployed containers are counted.
 const DEPLOY_TRAFFIC_WINDOW_SECONDS: u64 = 60;
 const LISTING_FAILED_MESSAGE: &str = "Docker did not list the project's containers";
@@ -29,9 +29,9 @@ fn problem_collector(api: &Api) -> Option<&ClusterProblemCollector> {
     api.agent_command_channels().ok()?.problems.as_deref()
 }
 
-pub(super) async fn response_body(api: &Api) -> String {
+pub(super) async fn cluster_problems_json(api: &Api) -> String {
     match problem_collector(api) {
-        Some(reader) => Box::pin(reader.cached_json()).await,
+        Some(reader) => Box::pin(reader.cached_problems_json()).await,
         None => encode(&ClusterProblems::default()),
     }
 }
@@ -41,7 +41,7 @@ pub(super) async fn render_deploy_metrics(api: &Api) -> String {
     let Some(reader) = problem_collector(api) else {
         return String::new();
     };
-    deploys::render(&Box::pin(reader.local_deploy_statuses()).await)
+    deploys::deploy_difference_metrics(&Box::pin(reader.local_deploy_statuses()).await)
 }
 
 pub(super) async fn deploy_status(
@@ -49,7 +49,7 @@ pub(super) async fn deploy_status(
     project: &str,
     head: &Parts,
 ) -> HandlerResult<DeployStatus> {
-    let asks_peers = QueryParameters::parse(head, &["peers"])?.flag("peers")?;
+    let asks_peers = QueryParameters::parse(head, &["peers"])?.parse_bool("peers")?;
     let Some(reader) = problem_collector(api) else {
         return Ok(DeployStatus::default());
     };
@@ -64,7 +64,7 @@ pub(super) async fn deploy_status(
         // new container.
         let summary = api
             .traffic
-            .summary(
+            .collect_summary(
                 &catalog,
                 TrafficQuery::new(DEPLOY_TRAFFIC_WINDOW_SECONDS, None),
             )
@@ -105,7 +105,7 @@ pub(super) async fn record_legacy_deploy(
     let commit = QueryParameters::parse(head, &["commit"])?
         .get("commit")
         .map(str::to_owned);
-    validate_identifier("commit", commit.as_deref().unwrap_or_default())?;
+    validate_project_or_commit("commit", commit.as_deref().unwrap_or_default())?;
     let desired = DesiredDeployState {
         revision: Some(ProjectRevision {
             commit,
@@ -126,9 +126,9 @@ async fn apply_deploy_events(
     project: &str,
     events: Vec<DeployEvent>,
 ) -> HandlerResult {
-    validate_identifier("project", project)?;
+    validate_project_or_commit("project", project)?;
     let saved = match &member.problems {
-        Some(reader) => Box::pin(reader.deploys.apply(project, events)).await,
+        Some(reader) => Box::pin(reader.deploys.apply_events(project, events)).await,
         None => Some(false),
     };
     match saved {
@@ -137,8 +137,10 @@ async fn apply_deploy_events(
     }
 }
 
-fn validate_identifier(name: &str, value: &str) -> HandlerResult<()> {
-    if value.len() > IDENTIFIER_BYTES_MAX || !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+fn validate_project_or_commit(name: &str, value: &str) -> HandlerResult<()> {
+    if value.len() > PROJECT_OR_COMMIT_BYTES_MAX
+        || !value.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         return Err(invalid_parameter(
             name,
             value,

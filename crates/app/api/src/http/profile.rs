@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 
 use super::{
     Api,
-    response::{HandlerResult, body, reject},
+    response::{HandlerResult, reject, response_with_body},
 };
 
 /// Default duration of a CPU profile, in seconds; the same as in Go's `net/http/pprof`.
@@ -41,7 +41,11 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
         recorded
     });
     match recorded.await {
-        Ok(profile) => Ok(body(StatusCode::OK, "application/octet-stream", profile)),
+        Ok(profile) => Ok(response_with_body(
+            StatusCode::OK,
+            "application/octet-stream",
+            profile,
+        )),
         Err(message) => reject(StatusCode::NOT_IMPLEMENTED, message),
     }
 }

@@ -1,8 +1,8 @@
 //! `/api/v2/proxy`: traffic of the built-in data plane, by ServicePort and endpoint.
 
 use proxy::builtin::{
-    BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
-    TunnelStatus,
+    BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, ListenState, PortStatus,
+    RequestStatus, TunnelStatus,
 };
 
 use super::routes_response::{address_and_tunnel, to_api_mode};
@@ -11,7 +11,7 @@ use crate::schema::{
 };
 
 /// Builds the response from the built-in proxy's status.
-pub(super) fn build(plane: &PlaneStatus) -> BuiltinProxyStats {
+pub(super) fn builtin_proxy_stats(plane: &BuiltinProxyStatus) -> BuiltinProxyStats {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
     let tcp = tcp.map(|(number, status)| to_api_port(*number, status, status.mode.into()));
     let udp = udp.map(|(number, status)| to_api_port(*number, status, Mode::Udp));
@@ -116,7 +116,7 @@ fn latency_quantile_ms(buckets: &[u64], part: f64) -> Option<f64> {
         seen += in_bucket;
         seen >= wanted && count > 0
     })?;
-    let bound = BUCKET_BOUNDS_MICROS.get(at)?;
+    let bound = LATENCY_BUCKET_BOUNDS_MICROS.get(at)?;
     Some(*bound as f64 / 1e3)
 }
 
@@ -126,11 +126,11 @@ mod tests {
 
     #[test]
     fn quantiles_are_upper_bucket_bounds() {
-        let mut buckets = [0; BUCKET_BOUNDS_MICROS.len() + 1];
+        let mut buckets = [0; LATENCY_BUCKET_BOUNDS_MICROS.len() + 1];
         assert_eq!(latency_quantile_ms(&buckets, 0.5), None);
         buckets[1] = 98;
         buckets[4] = 1;
-        buckets[BUCKET_BOUNDS_MICROS.len()] = 1;
+        buckets[LATENCY_BUCKET_BOUNDS_MICROS.len()] = 1;
         assert_eq!(latency_quantile_ms(&buckets, 0.5), Some(1.0));
         assert_eq!(latency_quantile_ms(&buckets, 0.99), Some(10.0));
         assert_eq!(latency_quantile_ms(&buckets, 1.0), None);

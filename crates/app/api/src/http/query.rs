@@ -49,7 +49,7 @@ impl QueryParameters {
     }
 
     /// Returns a parameter that is `true` or `false`; `false` if it is missing or empty.
-    pub(super) fn flag(&self, name: &str) -> HandlerResult<bool> {
+    pub(super) fn parse_bool(&self, name: &str) -> HandlerResult<bool> {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use super::response::{HandlerResult, reject};
 
 /// Largest request body that is accepted.
-pub(super) const BODY_BYTES_MAX: u64 = 64 * 1024;
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_BODY_BYTES_MAX: u64 = 64 * 1024;
+const REQUEST_BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request's unread body, stored in the extensions of the request head.
 #[derive(Clone)]
@@ -33,11 +33,11 @@ impl RequestBody {
             .extensions
             .get()
             .map(|Self(body)| std::mem::take(&mut *sys::lock(body)));
-        let reading = to_bytes(body.unwrap_or_default(), BODY_BYTES_MAX as usize);
-        let Ok(Ok(bytes)) = timeout(READ_TIMEOUT, reading).await else {
+        let reading = to_bytes(body.unwrap_or_default(), REQUEST_BODY_BYTES_MAX as usize);
+        let Ok(Ok(bytes)) = timeout(REQUEST_BODY_READ_TIMEOUT, reading).await else {
             return reject(
                 StatusCode::BAD_REQUEST,
-                format!("expected a complete body of at most {BODY_BYTES_MAX} bytes"),
+                format!("expected a complete body of at most {REQUEST_BODY_BYTES_MAX} bytes"),
             );
         };
         sys::json::decode(&String::from_utf8_lossy(&bytes)).or_else(|error| {

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Api,
-    response::{HandlerResult, StreamingResponse, body, reject},
+    response::{HandlerResult, StreamingResponse, reject, response_with_body},
     response_cache::ResponseCache,
     streaming::{self, ChunkSource},
     traffic_cache::SummaryCache,
@@ -60,7 +60,7 @@ impl RequestHandler {
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let parts = streaming::streaming_body(reader(), self.shutdown.clone(), permit);
-        let mut response = body(StatusCode::OK, kind, parts);
+        let mut response = response_with_body(StatusCode::OK, kind, parts);
         response.extensions_mut().insert(StreamingResponse);
         Ok(response)
     }

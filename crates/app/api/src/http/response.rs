@@ -35,7 +35,11 @@ pub(super) fn empty(status: StatusCode) -> Response {
 }
 
 /// Returns a response whose body is `content`, with the media type `kind`.
-pub(super) fn body(status: StatusCode, kind: &'static str, content: impl Into<Body>) -> Response {
+pub(super) fn response_with_body(
+    status: StatusCode,
+    kind: &'static str,
+    content: impl Into<Body>,
+) -> Response {
     let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(kind))];
     (status, kind, content.into()).into_response()
 }
@@ -46,7 +50,7 @@ pub(super) fn error(status: StatusCode, message: &str) -> Response {
         r#"{{"message":{},"status":"error"}}"#,
         go_json_string(message)
     );
-    body(status, JSON_CONTENT_TYPE, document)
+    response_with_body(status, JSON_CONTENT_TYPE, document)
 }
 
 /// Returns a JSON string, escaped the way Go Sidecar does it.
@@ -58,7 +62,7 @@ pub(super) fn go_json_string(text: &str) -> String {
 
 /// A response with JSON.
 pub(super) fn json(content: impl Into<Body>) -> Response {
-    body(StatusCode::OK, JSON_CONTENT_TYPE, content)
+    response_with_body(StatusCode::OK, JSON_CONTENT_TYPE, content)
 }
 
 /// Returns `response` with a header added. If `value` is not a valid header value, which can happen
@@ -71,7 +75,7 @@ pub(super) fn with_header(mut response: Response, name: HeaderName, value: &str)
 }
 
 /// Permits pages of other origins to read a response.
-pub(super) fn allow_any_origin(response: Response) -> Response {
+pub(super) fn with_cors_for_any_origin(response: Response) -> Response {
     let response = with_header(response, header::ACCESS_CONTROL_ALLOW_METHODS, "GET");
     with_header(response, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")
 }

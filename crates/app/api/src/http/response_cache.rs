@@ -22,7 +22,7 @@ use super::{
     service_responses::{CatalogTotals, encode_instances, encode_summaries},
 };
 use crate::local_state;
-use routes::{Routes, View};
+use routes::{Routes, RoutingView};
 
 /// The kinds of response body that cover the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub(super) struct SnapshotBodyCache {
 }
 
 impl SnapshotBodyCache {
-    fn from_view(view: &View) -> Self {
+    fn from_view(view: &RoutingView) -> Self {
         Self {
             snapshot: view.catalog.clone(),
             routes: view.routes.clone(),
@@ -93,14 +93,14 @@ impl SnapshotBodyCache {
     /// Returns a version that increases whenever a response body may have changed. It includes the
     /// version of the routes, because they can change while the catalog does not, for example when
     /// a stateful service's data moves to another host.
-    pub(super) fn version(&self) -> (u64, u64) {
+    pub(super) fn catalog_and_routes_version(&self) -> (u64, u64) {
         (self.snapshot.version, self.routes.number)
     }
 
     fn get_or_encode(&self, kind: CatalogBodyKind, accepts_gzip: bool) -> EncodedBody {
         let snapshot = &self.snapshot;
         self.encoded[kind as usize].get_or_encode(accepts_gzip, || match kind {
-            CatalogBodyKind::Services => json::encode_services(snapshot),
+            CatalogBodyKind::Services => json::encode_services_and_members(snapshot),
             CatalogBodyKind::State => json::encode_state(snapshot),
             CatalogBodyKind::LocalState => json::encode_state(
                 &local_state::snapshot_for_local_client(snapshot, &self.host),
@@ -159,7 +159,7 @@ impl SnapshotBodyCache {
 /// Caches the response bodies of the newest snapshot.
 #[derive(Debug)]
 pub(super) struct ResponseCache {
-    pub(super) views_rx: watch::Receiver<Arc<View>>,
+    pub(super) views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The cache entry of the newest snapshot. The lock is held only to read or replace the
     /// pointer, never while encoding or writing.
     latest: Mutex<Arc<SnapshotBodyCache>>,
@@ -168,7 +168,7 @@ pub(super) struct ResponseCache {
 }
 
 impl ResponseCache {
-    pub(super) fn new(views_rx: watch::Receiver<Arc<View>>) -> Self {
+    pub(super) fn new(views_rx: watch::Receiver<Arc<RoutingView>>) -> Self {
         let first = views_rx.borrow().clone();
         Self {
             views_rx,
@@ -182,20 +182,20 @@ impl ResponseCache {
     pub(super) fn latest(&self) -> Arc<SnapshotBodyCache> {
         let newest = self.views_rx.borrow().clone();
         let mut latest = sys::lock(&self.latest);
-        if (newest.catalog.version, newest.routes.number) > latest.version() {
+        if (newest.catalog.version, newest.routes.number) > latest.catalog_and_routes_version() {
             *latest = Arc::new(SnapshotBodyCache::from_view(&newest));
         }
         latest.clone()
     }
 
     /// Returns a response body of the newest snapshot, with the cache entry that it belongs to.
-    pub(super) async fn get(
+    pub(super) async fn get_or_encode_latest(
         &self,
         kind: CatalogBodyKind,
         accepts_gzip: bool,
     ) -> (Arc<SnapshotBodyCache>, EncodedBody) {
         let ready = |bodies: Arc<SnapshotBodyCache>| {
-            let content = bodies.encoded[kind as usize].cached(accepts_gzip)?;
+            let content = bodies.encoded[kind as usize].get_if_cached(accepts_gzip)?;
             Some((bodies, content))
         };
         if let Some(ready) = ready(self.latest()) {
@@ -225,19 +225,26 @@ mod tests {
     #[tokio::test]
     async fn document_is_encoded_once_per_snapshot() {
         let mut snapshot = Snapshot::empty("web-01", "lab");
-        let (views_tx, views_rx) = watch::channel(Arc::new(View::from_snapshot(snapshot.clone())));
+        let (views_tx, views_rx) =
+            watch::channel(Arc::new(RoutingView::from_snapshot(snapshot.clone())));
         let cache = ResponseCache::new(views_rx);
-        let state = async || cache.get(CatalogBodyKind::State, false).await.1.bytes;
+        let state = async || {
+            cache
+                .get_or_encode_latest(CatalogBodyKind::State, false)
+                .await
+                .1
+                .bytes
+        };
         assert_eq!(state().await.as_ptr(), state().await.as_ptr());
         snapshot.version += 1;
         snapshot.cluster_name = "other".into();
-        views_tx.send_replace(Arc::new(View::from_snapshot(snapshot)));
+        views_tx.send_replace(Arc::new(RoutingView::from_snapshot(snapshot)));
         assert!(String::from_utf8_lossy(&state().await).contains("other"));
     }
 
     #[test]
     fn new_routes_alone_renew_the_documents() {
-        let mut view = View::empty("web-01", "lab");
+        let mut view = RoutingView::empty("web-01", "lab");
         let (views_tx, views_rx) = watch::channel(Arc::new(view.clone()));
         let cache = ResponseCache::new(views_rx);
         Arc::make_mut(&mut view.routes).number = 7;
@@ -247,8 +254,9 @@ mod tests {
 
     #[test]
     fn only_large_documents_are_compressed_and_only_once() {
-        let bodies =
-            SnapshotBodyCache::from_view(&View::from_snapshot(recorded_state("api-state.json")));
+        let bodies = SnapshotBodyCache::from_view(&RoutingView::from_snapshot(recorded_state(
+            "api-state.json",
+        )));
         let [plain, first, second] =
             [false, true, true].map(|gzip| bodies.get_or_encode(CatalogBodyKind::Services, gzip));
         assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_BODY_BYTES_MIN);
@@ -260,8 +268,9 @@ mod tests {
 
     #[test]
     fn service_document_is_encoded_once_per_snapshot() {
-        let bodies =
-            SnapshotBodyCache::from_view(&View::from_snapshot(recorded_state("api-state.json")));
+        let bodies = SnapshotBodyCache::from_view(&RoutingView::from_snapshot(recorded_state(
+            "api-state.json",
+        )));
         for form in [ServiceBodyKind::Listing, ServiceBodyKind::Instances] {
             let first = bodies.service_body(form, "frontend").unwrap();
             let again = bodies.service_body(form, "frontend").unwrap();

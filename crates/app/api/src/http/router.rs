@@ -113,7 +113,7 @@ pub(super) enum RouteError {
 }
 
 /// Maps a request's method and path to its endpoint.
-pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteError> {
+pub(super) fn endpoint_for_request(method: &Method, path: &str) -> Result<ApiEndpoint, RouteError> {
     let Some(relative) = path.strip_prefix('/') else {
         return Err(RouteError::NotFound);
     };
@@ -121,11 +121,12 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     if let Some(clean) = canonical_path(&segments) {
         return Err(RouteError::Moved(clean));
     }
-    let get = |target| check_method(&[Method::GET], method, target);
+    let get = |target| require_allowed_method(&[Method::GET], method, target);
     // `read` accepts HEAD as well as GET. It is used for the static files, as in Go Sidecar, and
     // for the paths that Go Sidecar does not have.
-    let read = |target| check_method(&[Method::GET, Method::HEAD], method, target);
-    let post = |command| check_method(&[Method::POST], method, ApiEndpoint::Command(command));
+    let read = |target| require_allowed_method(&[Method::GET, Method::HEAD], method, target);
+    let post =
+        |command| require_allowed_method(&[Method::POST], method, ApiEndpoint::Command(command));
     let decode = |segment| percent_decode(segment).ok_or(RouteError::NotFound);
     let drain = |id, order, api_version| {
         let (id, undrain) = (decode(id)?, order == "undrain");
@@ -185,7 +186,8 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["api", "v2", "gossip-keys", "finish"] => post(ApiCommand::ChangeKeys(KeyChange::Finish)),
         ["api", "v2", "gossip-keys", "open"] => post(ApiCommand::ChangeKeys(KeyChange::Open)),
         ["api", "v2", ref rest @ ..] if !rest.is_empty() => {
-            let v2_endpoint = v2::resolve(rest, percent_decode).ok_or(RouteError::NotFound)?;
+            let v2_endpoint =
+                v2::endpoint_for_path(rest, percent_decode).ok_or(RouteError::NotFound)?;
             read(ApiEndpoint::V2(v2_endpoint))
         }
         ["api", "services", file] => {
@@ -201,7 +203,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     }
 }
 
-fn check_method(
+fn require_allowed_method(
     methods: &[Method],
     method: &Method,
     target: ApiEndpoint,
@@ -287,7 +289,7 @@ mod tests {
     use super::*;
 
     fn get(path: &str) -> Result<ApiEndpoint, RouteError> {
-        resolve(&Method::GET, path)
+        endpoint_for_request(&Method::GET, path)
     }
 
     #[test]
@@ -365,12 +367,22 @@ mod tests {
             (Method::OPTIONS, "/other", NotFound),
             (Method::OPTIONS, "*", NotFound),
         ] {
-            assert_eq!(resolve(&method, path), Err(refusal), "{method} {path}");
+            assert_eq!(
+                endpoint_for_request(&method, path),
+                Err(refusal),
+                "{method} {path}"
+            );
         }
         for path in ["/api/other", "/v1/clusters"] {
-            assert_eq!(resolve(&Method::OPTIONS, path), Ok(ApiEndpoint::Preflight));
+            assert_eq!(
+                endpoint_for_request(&Method::OPTIONS, path),
+                Ok(ApiEndpoint::Preflight)
+            );
         }
-        assert_eq!(resolve(&Method::HEAD, "/health"), Ok(ApiEndpoint::Health));
+        assert_eq!(
+            endpoint_for_request(&Method::HEAD, "/health"),
+            Ok(ApiEndpoint::Health)
+        );
         for (path, undrain, api_version) in [
             ("/api/services/0f/drain", false, ApiVersion::Legacy),
             ("/api/services/0f/undrain", true, ApiVersion::Legacy),
@@ -383,7 +395,7 @@ mod tests {
                 api_version,
             };
             assert_eq!(
-                resolve(&Method::POST, path),
+                endpoint_for_request(&Method::POST, path),
                 Ok(ApiEndpoint::Command(ApiCommand::Drain(drain)))
             );
         }

@@ -8,10 +8,10 @@ use routes::{Destination, Endpoint, ExclusionReason, Route, RouteExclusion, Rout
 use crate::schema::{self, Mode, UnroutedReason};
 
 /// Converts the routing table to its API representation.
-pub fn build(routes: &Routes) -> schema::Routes {
+pub fn to_api_routes(routes: &Routes) -> schema::Routes {
     let (tcp, udp) = (routes.tcp_routes_with_endpoints(), routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
-    let named = named.filter(|(_, named)| !named.is_vacant());
+    let named = named.filter(|(_, named)| !named.has_no_endpoints());
     schema::Routes {
         routes: Vec::from_iter(tcp.map(|(port, tcp)| to_api_route(port, tcp, tcp.mode.into()))),
         udp_routes: Vec::from_iter(udp.map(|(port, udp)| to_api_route(*port, udp, Mode::Udp))),

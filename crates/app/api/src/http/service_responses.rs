@@ -101,7 +101,7 @@ pub(super) fn encode_instances<'a>(
 #[cfg(test)]
 mod tests {
     use catalog::{
-        CatalogState, DepartedHost, Departure, ExpiryPolicy, HomeDecisionMetadata, HomeReason,
+        CatalogState, DepartedHost, DepartureKind, ExpiryPolicy, HomeDecisionMetadata, HomeReason,
         Port, PortAccess, RecordAuthor, Status, json,
     };
 
@@ -118,7 +118,7 @@ mod tests {
     fn cluster() -> Snapshot {
         let now = cluster_state::writer::now();
         let mut state = CatalogState::new("a", "lab");
-        state.member_up("a", ExpiryPolicy::Membership, now);
+        state.mark_member_up("a", ExpiryPolicy::Membership, now);
         let mut lost = Vec::new();
         for (number, [name, kind, instances, _]) in cases().enumerate() {
             for status in instances.split(',') {
@@ -135,10 +135,10 @@ mod tests {
                     port.service_port = 8000;
                 } else if name.starts_with("shop/") {
                     port.access = PortAccess::Tunnel;
-                    record.tags.set_project("db,web,worker");
+                    record.tags.set_project_services("db,web,worker");
                 }
                 if ["restored", "stranded"].contains(&kind) {
-                    record.tags.set_has_data();
+                    record.tags.mark_as_storing_data();
                 }
                 if kind == "worker" {
                     record.tags.set_non_listening_ports(&[80]);
@@ -151,7 +151,7 @@ mod tests {
                     _ => Status::Alive,
                 };
                 match host {
-                    "a" => drop(state.apply(record, RecordAuthor::Own, now).unwrap()),
+                    "a" => drop(state.merge_record(record, RecordAuthor::Own, now).unwrap()),
                     _ => lost.push(record.into()),
                 }
             }
@@ -161,12 +161,12 @@ mod tests {
             name: "b".to_owned(),
             address: ([10, 0, 0, 2], 7946).into(),
             kind: None,
-            departure: Departure::Dead,
+            departure: DepartureKind::Dead,
             since: now.wall,
             last_heard: None,
             instances: lost,
         };
-        state.merge_departed(dead, now);
+        state.merge_departed_host(dead, now);
         state.snapshot().clone()
     }
 

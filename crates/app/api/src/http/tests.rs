@@ -36,13 +36,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::{request_handler::RequestHandler, *};
 use cluster_state::{
-    drains::drains_file::WriteStatus,
+    drains::drains_file::DrainsWriteResult,
     writer::{ConfirmRoutingRequest, DrainOperation, DrainOutcome, DrainRequest, HostDrainRequest},
 };
 use health::{CheckResultReport, CheckStatus, CheckStatuses};
 use proxy::{
-    builtin::PlaneStatus,
-    plane::{PlaneDetail, Report, Reports},
+    builtin::BuiltinProxyStatus,
+    plane::{PlaneReport, PlaneReports, PlaneSpecificStatus},
 };
 use routes::Routes;
 use sys::journal::{Cursor, Journal, SharedJournal};
@@ -65,10 +65,10 @@ fn merged(records: Vec<Service>) -> Snapshot {
     };
     let mut state = CatalogState::new("web-01", "lab");
     for member in ["web-01", "web-02", "web-03"] {
-        state.member_up(member, ExpiryPolicy::Refresh, now);
+        state.mark_member_up(member, ExpiryPolicy::Refresh, now);
     }
     for record in records {
-        state.apply(record, RecordAuthor::Peer, now).unwrap();
+        state.merge_record(record, RecordAuthor::Peer, now).unwrap();
     }
     state.snapshot().clone()
 }
@@ -76,7 +76,7 @@ fn merged(records: Vec<Service>) -> Snapshot {
 /// Returns the snapshot from which a recorded state document was written.
 pub(super) fn recorded_state(file: &str) -> Snapshot {
     let text = recorded_body(file);
-    let records = json::decode_state(text.as_bytes()).unwrap();
+    let records = json::decode_state_records(text.as_bytes()).unwrap();
     let mut snapshot = merged(records.into_iter().map(Result::unwrap).collect());
     let document: Value = serde_json::from_str(&text).unwrap();
     let time = |value: &Value| value.as_str().unwrap().parse::<Timestamp>().unwrap();
@@ -109,13 +109,13 @@ const WATCHERS: usize = 8;
 
 /// The agent's side of an [`Api`].
 struct Agent {
-    views_tx: watch::Sender<Arc<View>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     ready_tx: watch::Sender<Vec<&'static str>>,
     drain_rx: mpsc::Receiver<DrainRequest>,
     host_drain_rx: mpsc::Receiver<HostDrainRequest>,
     routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
-    reports: Reports,
+    reports: PlaneReports,
     changes: SharedJournal<Change>,
     event_log: Arc<EventLog>,
     epoch: String,
@@ -169,7 +169,7 @@ impl Agent {
             self.epoch,
             self.changes.borrow().last_entry_number()
         );
-        while !self.event_log.changes_since(None).contains(&last) {
+        while !self.event_log.changes_since_as_json(None).contains(&last) {
             tokio::task::yield_now().await;
         }
     }
@@ -238,7 +238,7 @@ const SETTINGS: &str = r#"{"settings":[{"name":"SIDECAR_SEEDS","value":"10.0.0.1
     "warnings":[],"directory":"/","network":null}"#;
 
 fn api(snapshot: Snapshot) -> (Api, Agent) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(View::from_snapshot(snapshot)));
+    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::from_snapshot(snapshot)));
     let (ready_tx, ready_rx) = watch::channel(Vec::new());
     let (members_tx, members_rx) = watch::channel(Arc::default());
     let (drain_tx, drain_rx) = mpsc::channel(4);
@@ -246,8 +246,12 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let hosts = Arc::new(HostListCache::new(views_rx.clone(), members_rx));
     let event_log = Arc::new(EventLog::starting_now());
     let changes = SharedJournal::new(Journal::new(8));
-    tokio::spawn(event_log.clone().run(Cursor::new(&changes)));
-    let mut local = LocalStatus::idle();
+    tokio::spawn(
+        event_log
+            .clone()
+            .record_changes_and_wake_clients(Cursor::new(&changes)),
+    );
+    let mut local = LocalStatus::with_no_running_components();
     let (by_instance, results) = (passed_check("0f"), Default::default());
     local.checks_rx = watch::channel(CheckStatuses {
         by_instance,
@@ -255,7 +259,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     })
     .1;
     let (host_drain_tx, host_drain_rx) = mpsc::channel(1);
-    let written = WriteStatus {
+    let written = DrainsWriteResult {
         revision: u64::MAX,
         is_saved: true,
     };
@@ -268,8 +272,8 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             api_alias: net::api_alias::ApiAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
         },
         routing_tx,
-        traffic: traffic::ClusterTraffic::default(),
-        history: history::collect::ClusterHistory::default(),
+        traffic: traffic::ClusterTrafficCollector::default(),
+        history: history::collect::ClusterHistoryReader::default(),
         access: Arc::new(AccessPolicy::new(None, false, vec!["web-01".to_owned()])),
         tls: None,
         metrics: Arc::new(|| "sidecar_up 1\n".to_owned()),
@@ -336,7 +340,7 @@ pub(super) fn head(method: &str, path: &str, headers: &[(&str, &str)]) -> Parts 
     let mut head = request.body(()).unwrap().into_parts().0;
     let here = ([127, 0, 0, 1], 7777).into();
     let (peer, local) = (here, here);
-    head.extensions.insert(ClientAddresses { peer, local });
+    head.extensions.insert(ConnectionAddresses { peer, local });
     head
 }
 

@@ -39,7 +39,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// First byte of a TLS handshake.
 const HANDSHAKE_RECORD_TYPE: u8 = 22;
 /// Response to a client that does not begin a TLS handshake.
-const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\n\
+const TLS_REQUIRED_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\n\
     Connection: close\r\nContent-Length: 86\r\n\r\n\
     {\"message\":\"this port requires TLS: use https:// instead of http://\",\"status\":\"error\"}";
 
@@ -67,7 +68,7 @@ impl TlsTerminator {
                 // client would lose the response.
                 let _ = stream.read(&mut [0; 4096]).await;
                 // Ignore errors: they mean that the client has disconnected.
-                let _ = stream.write_all(PLAINTEXT_RESPONSE).await;
+                let _ = stream.write_all(TLS_REQUIRED_RESPONSE).await;
                 let _ = stream.shutdown().await;
                 return None;
             }
@@ -98,7 +99,7 @@ impl CertificateReloader {
         loop {
             watcher.changed().await;
             let wanted = files.clone();
-            match sys::task::run_blocking_work(move || load(&wanted)).await {
+            match sys::task::run_blocking_work(move || load_server_config(&wanted)).await {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));
@@ -132,7 +133,7 @@ impl CertificateReloader {
 /// # Errors
 /// Returns a message that names the invalid file and the reason. It never contains any part of a
 /// key.
-fn load(files: &TlsFiles) -> Result<ServerConfig, String> {
+fn load_server_config(files: &TlsFiles) -> Result<ServerConfig, String> {
     let (certificate, key) = (&files.certificate, &files.key);
     let chain = read_pem_file(certificate, pem::parse_certificates)?;
     let parsed = read_pem_file(key, pem::parse_private_key)?;
@@ -181,6 +182,6 @@ mod tests {
             certificate: write("web.crt", "CERTIFICATE", certificate),
             key: write("web.key", "PRIVATE KEY", key),
         };
-        assert_eq!(load(&files).err(), None);
+        assert_eq!(load_server_config(&files).err(), None);
     }
 }

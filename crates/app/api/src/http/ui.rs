@@ -41,7 +41,7 @@ pub(super) struct StaticFile {
 
 impl StaticFile {
     fn text(&self) -> &'static str {
-        self.content.text()
+        self.content.decompressed_text()
     }
 }
 
@@ -66,13 +66,13 @@ impl WebUi {
 
     /// Returns the hash of all files of the web UI.
     fn content_hash(&self) -> u64 {
-        let hash = || fnv1a(FILES.iter().flat_map(|file| self.text(file)));
+        let hash = || fnv1a(FILES.iter().flat_map(|file| self.file_content(file)));
         *self.version.get_or_init(hash)
     }
 
     /// Returns the content of a file: the operator's override if there is one, and otherwise the
     /// embedded text.
-    pub(super) fn text(&self, file: &StaticFile) -> Bytes {
+    pub(super) fn file_content(&self, file: &StaticFile) -> Bytes {
         let replacement = self.replacements.get(file.name).cloned();
         replacement.unwrap_or_else(|| Bytes::from_static(file.text().as_bytes()))
     }
@@ -237,12 +237,12 @@ mod tests {
         large.set_len(OVERRIDE_FILE_BYTES_MAX + 1).unwrap();
         let changed = WebUi::load(Some(directory.path()));
         assert_eq!(
-            changed.text(file_by_name("style.css").unwrap()),
+            changed.file_content(file_by_name("style.css").unwrap()),
             "body { color: red }"
         );
         for name in ["main.js", "index.html"] {
             let file = file_by_name(name).unwrap();
-            assert_eq!(changed.text(file), file.text());
+            assert_eq!(changed.file_content(file), file.text());
             assert_ne!(changed.etag(file), own.etag(file));
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
 pub(super) struct CatalogWatchStream {
     kind: CatalogBodyKind,
     response_cache: Arc<ResponseCache>,
-    views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The catalog's change counter in the last document that was sent; `None` before the first
     /// one.
     last_sent_version: Option<u64>,
@@ -51,7 +51,10 @@ impl ChunkSource for CatalogWatchStream {
         }
         // Record the version of the snapshot that is actually sent. It may be newer than the one
         // checked above.
-        let (bodies, content) = self.response_cache.get(self.kind, false).await;
+        let (bodies, content) = self
+            .response_cache
+            .get_or_encode_latest(self.kind, false)
+            .await;
         self.last_sent_version = Some(bodies.snapshot.changes);
         Some(content.bytes)
     }

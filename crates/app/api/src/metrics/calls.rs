@@ -3,9 +3,13 @@
 use super::{Metrics, MetricsText, escape_label};
 
 impl Metrics {
-    pub(super) fn write_client_traffic(&self, text: &mut MetricsText) {
+    pub(super) fn write_client_traffic_metrics(&self, text: &mut MetricsText) {
         let routes = self.views_rx.borrow().routes.clone();
-        let totals = self.status.calls.totals(&routes).into_iter();
+        let totals = self
+            .status
+            .calls
+            .call_totals_by_service(&routes)
+            .into_iter();
         let totals = Vec::from_iter(
             totals.map(|(name, total)| (format!("service=\"{}\"", escape_label(&name)), total)),
         );

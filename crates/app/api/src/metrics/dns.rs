@@ -3,7 +3,7 @@
 use super::{Metrics, MetricsText};
 
 impl Metrics {
-    pub(super) fn write_dns(&self, text: &mut MetricsText) {
+    pub(super) fn write_dns_metrics(&self, text: &mut MetricsText) {
         let Some(dns) = self.status.dns.as_ref().map(|status| status.snapshot()) else {
             return;
         };
@@ -24,7 +24,7 @@ impl Metrics {
             .counter("sidecar_dns_queries_total");
         for (kind, results) in &dns.queries {
             for (result, count) in results {
-                queries.add(format_args!("type=\"{kind}\",result=\"{result}\""), count);
+                queries.add_sample(format_args!("type=\"{kind}\",result=\"{result}\""), count);
             }
         }
     }

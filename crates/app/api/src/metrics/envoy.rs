@@ -4,7 +4,7 @@ use super::{Metrics, MetricsText};
 use drivers::envoy::resources::ResourceType;
 
 impl Metrics {
-    pub(super) fn write_envoy(&self, text: &mut MetricsText) {
+    pub(super) fn write_envoy_metrics(&self, text: &mut MetricsText) {
         let Some(envoy) = self.status.planes.envoy_status() else {
             return;
         };

@@ -5,7 +5,7 @@ use memberlist::Stats;
 use super::{Metrics, MetricsText, escape_label};
 
 impl Metrics {
-    pub(super) fn write_gossip(&self, text: &mut MetricsText) {
+    pub(super) fn write_gossip_metrics(&self, text: &mut MetricsText) {
         let stats = self.gossip.stats();
         write_datagram_metrics(&stats, text);
         write_stream_metrics(&stats, text);
@@ -14,7 +14,7 @@ impl Metrics {
             .begin_family("Malformed messages from the network, by kind.")
             .counter("sidecar_gossip_malformed_total");
         for (kind, count) in &stats.malformed {
-            malformed.add(format_args!("kind=\"{}\"", escape_label(kind)), count);
+            malformed.add_sample(format_args!("kind=\"{}\"", escape_label(kind)), count);
         }
         text.begin_family("Local health score: 0 is healthy, 7 is the worst.")
             .gauge("sidecar_gossip_health_score")
@@ -27,7 +27,7 @@ impl Metrics {
             .write_unlabelled(stats.user_queue);
         text.begin_family("Installed gossip keys; 0 means plain text.")
             .gauge("sidecar_gossip_keys")
-            .write_unlabelled(self.gossip.keys().len());
+            .write_unlabelled(self.gossip.keys_in_use().len());
     }
 }
 

@@ -1,16 +1,16 @@
 //! Metrics of the HAProxy that the agent controls.
 
 use super::{Metrics, MetricsText};
-use drivers::haproxy::State;
+use drivers::haproxy::HaproxyConfigState;
 
 impl Metrics {
-    pub(super) fn write_haproxy(&self, text: &mut MetricsText) {
+    pub(super) fn write_haproxy_metrics(&self, text: &mut MetricsText) {
         let Some(haproxy) = self.status.planes.haproxy_status() else {
             return;
         };
         text.begin_family("Whether HAProxy runs the current configuration.")
             .gauge("sidecar_haproxy_applied")
-            .write_unlabelled(u8::from(haproxy.state == State::Applied));
+            .write_unlabelled(u8::from(haproxy.state == HaproxyConfigState::Applied));
         if let Some(is_running) = haproxy.is_running {
             text.begin_family("Whether a HAProxy process is running.")
                 .gauge("sidecar_haproxy_running")
@@ -29,7 +29,7 @@ impl Metrics {
             .begin_family("Failed HAProxy operations, by step.")
             .counter("sidecar_haproxy_failures_total");
         for (step, count) in &haproxy.failures {
-            failures.add(format_args!("step=\"{step}\""), count);
+            failures.add_sample(format_args!("step=\"{step}\""), count);
         }
     }
 }

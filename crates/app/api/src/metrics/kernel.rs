@@ -1,16 +1,16 @@
 //! Metrics of the kernel data plane.
 
 use super::{Metrics, MetricsText, UDP_LABEL, escape_label};
-use drivers::kernel::KernelState;
+use drivers::kernel::KernelSyncState;
 
 impl Metrics {
-    pub(super) fn write_kernel_plane(&self, text: &mut MetricsText) {
+    pub(super) fn write_kernel_plane_metrics(&self, text: &mut MetricsText) {
         let Some(kernel) = self.status.planes.kernel_status() else {
             return;
         };
         text.begin_family("Whether the kernel has the current routes.")
             .gauge("sidecar_kernel_applied")
-            .write_unlabelled(u8::from(kernel.state == KernelState::Applied));
+            .write_unlabelled(u8::from(kernel.state == KernelSyncState::Applied));
         text.begin_family("Services that the kernel serves.")
             .gauge("sidecar_kernel_services")
             .write_unlabelled(kernel.services);

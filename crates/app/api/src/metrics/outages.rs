@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use catalog::{Service, Snapshot};
-use routes::View;
+use routes::RoutingView;
 
 use super::{MetricsText, escape_label};
 use crate::schema::{
@@ -13,16 +13,16 @@ use crate::schema::{
 };
 
 /// Maximum number of services that get their own time series.
-const SERVICES_WITH_SERIES_MAX: usize = 2000;
+const SERVICES_IN_METRICS_MAX: usize = 2000;
 
 type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
 
-pub(super) fn render(view: &View, text: &mut MetricsText) {
+pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
     let snapshot = &*view.catalog;
     let by_name = instances_by_service(snapshot);
     text.begin_family("Name of this host, as a label; the value is always 1.")
         .gauge("sidecar_host_info")
-        .add(
+        .add_sample(
             format_args!("host=\"{}\"", escape_label(&snapshot.hostname)),
             1,
         );
@@ -30,15 +30,15 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
         .begin_family("1 for each dead host, until it returns or is forgotten.")
         .gauge("sidecar_host_dead");
     for host in snapshot.departed.values().filter(|host| host.is_dead()) {
-        dead.add(format_args!("host=\"{}\"", escape_label(&host.name)), 1);
+        dead.add_sample(format_args!("host=\"{}\"", escape_label(&host.name)), 1);
     }
-    let mut services = labelled_instance_counts(snapshot, &by_name);
-    let omitted = services.len().saturating_sub(SERVICES_WITH_SERIES_MAX);
+    let mut services = instance_counts_by_metric_label(snapshot, &by_name);
+    let omitted = services.len().saturating_sub(SERVICES_IN_METRICS_MAX);
     if omitted > 0 {
         // If there are too many services, keep those that alerts need most: first the ones that are
         // down, then the ones with failing checks.
         services.sort_by_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
-        services.truncate(SERVICES_WITH_SERIES_MAX);
+        services.truncate(SERVICES_IN_METRICS_MAX);
     }
     text.begin_family("Healthy instances in the cluster: 0 while the service is down, no series once it is removed.")
         .gauge("sidecar_service_healthy_instances")
@@ -49,10 +49,14 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
     text.begin_family("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
         .gauge("sidecar_services_omitted")
         .write_unlabelled(omitted);
-    render_causes(view, &by_name, text);
+    write_outage_cause_metrics(view, &by_name, text);
 }
 
-fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut MetricsText) {
+fn write_outage_cause_metrics(
+    view: &RoutingView,
+    by_name: &InstancesByService<'_>,
+    text: &mut MetricsText,
+) {
     let mut series = text
         .begin_family(
             "1 for each reason why a service is down or degraded, with its code in the API.",
@@ -65,10 +69,10 @@ fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut Metri
             ServiceCondition::Down | ServiceCondition::Degraded
         )
     });
-    for (name, instances) in faulty.take(SERVICES_WITH_SERIES_MAX) {
+    for (name, instances) in faulty.take(SERVICES_IN_METRICS_MAX) {
         for cause in ServiceSummary::from_instances(name, instances, &view.routes, &context).causes
         {
-            series.add(
+            series.add_sample(
                 format_args!(
                     "service=\"{}\",cause=\"{}\"",
                     escape_label(name),
@@ -81,7 +85,7 @@ fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut Metri
 }
 
 /// Returns the Prometheus label and the instance counts of each service that is not removed.
-fn labelled_instance_counts(
+fn instance_counts_by_metric_label(
     snapshot: &Snapshot,
     by_name: &InstancesByService<'_>,
 ) -> Vec<(String, InstanceCounts)> {
@@ -102,7 +106,8 @@ fn labelled_instance_counts(
 #[cfg(test)]
 pub(super) mod tests {
     use catalog::{
-        CatalogState, DepartedHost, Departure, ExpiryPolicy, RecordAuthor, Service, Status, json,
+        CatalogState, DepartedHost, DepartureKind, ExpiryPolicy, RecordAuthor, Service, Status,
+        json,
     };
 
     use super::*;
@@ -122,34 +127,34 @@ pub(super) mod tests {
             }
         };
         let mut state = CatalogState::new("a", "lab");
-        state.member_up("a", ExpiryPolicy::Membership, now);
+        state.mark_member_up("a", ExpiryPolicy::Membership, now);
         for (name, status) in services {
             state
-                .apply(record("a", name, *status), RecordAuthor::Own, now)
+                .merge_record(record("a", name, *status), RecordAuthor::Own, now)
                 .unwrap();
         }
         let dead = DepartedHost {
             name: "b".to_owned(),
             address: ([10, 0, 0, 2], 7946).into(),
             kind: None,
-            departure: Departure::Dead,
+            departure: DepartureKind::Dead,
             since: now.wall,
             last_heard: None,
             instances: vec![record("b", "lost", Status::Alive).into()],
         };
-        state.merge_departed(dead, now);
+        state.merge_departed_host(dead, now);
         state.snapshot().clone()
     }
 
     #[test]
     fn services_that_are_down_keep_their_series_among_too_many() {
         let healthy =
-            (0..SERVICES_WITH_SERIES_MAX).map(|number| (format!("a{number}"), Status::Alive));
+            (0..SERVICES_IN_METRICS_MAX).map(|number| (format!("a{number}"), Status::Alive));
         let mut services = Vec::from_iter(healthy);
         services.push(("sick".to_owned(), Status::Unhealthy));
         services.push(("removed".to_owned(), Status::Tombstone));
         let mut text = MetricsText::default();
-        render(&View::from_snapshot(cluster(&services)), &mut text);
+        write_outage_metrics(&RoutingView::from_snapshot(cluster(&services)), &mut text);
         for line in [
             "sidecar_host_dead{host=\"b\"} 1\n",
             "sidecar_service_healthy_instances{service=\"a0\"} 1\n",

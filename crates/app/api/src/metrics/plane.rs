@@ -2,16 +2,16 @@
 
 use super::{MetricsText, UDP_LABEL, escape_label};
 use proxy::builtin::{
-    BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
-    TunnelStatus,
+    BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, ListenState, PortStatus,
+    RequestStatus, TunnelStatus,
 };
 
 /// Maximum number of endpoints that get their own time series. Each endpoint adds up to 30 lines,
 /// or 4 KiB, to the metrics.
-const ENDPOINTS_WITH_SERIES_MAX: usize = 10_000;
+const ENDPOINTS_IN_METRICS_MAX: usize = 10_000;
 
 /// Writes all metrics of the built-in proxy.
-pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
+pub(super) fn write_builtin_proxy_metrics(plane: &BuiltinProxyStatus, text: &mut MetricsText) {
     let tcp = plane.ports.iter().map(|port| (port, ""));
     let udp = plane.udp.iter().map(|port| (port, UDP_LABEL));
     let ports = tcp.chain(udp).map(|((service_port, port), protocol)| {
@@ -20,14 +20,14 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
         (labels, &**port)
     });
     let ports: Vec<(String, &PortStatus)> = ports.collect();
-    let endpoints = endpoints_with_series(&ports);
+    let endpoints = select_endpoints_for_metrics(&ports);
     let total: usize = ports.iter().map(|(_, port)| port.endpoints.len()).sum();
-    write_ports(&ports, text);
+    write_proxy_port_metrics(&ports, text);
     text.begin_family("Endpoints without series of their own, because there are too many.")
         .gauge("sidecar_proxy_endpoints_omitted")
         .write_unlabelled(total - endpoints.len());
-    write_endpoints(&endpoints, text);
-    write_requests(&endpoints, text);
+    write_endpoint_metrics(&endpoints, text);
+    write_endpoint_request_metrics(&endpoints, text);
     text.begin_family(
         "Lines missing from the access log because they could not be written fast enough.",
     )
@@ -40,13 +40,13 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
         .counter("sidecar_proxy_udp_sessions_evicted_total")
         .write_unlabelled(plane.udp_sessions_evicted);
     if let Some(tunnels) = &plane.tunnels {
-        write_tunnels(tunnels, text);
+        write_tunnel_metrics(tunnels, text);
     }
 }
 
 /// Returns the endpoints that get their own time series, each with its Prometheus labels. If there
 /// are too many endpoints, those to which the proxy has tried to connect take priority.
-fn endpoints_with_series<'a>(
+fn select_endpoints_for_metrics<'a>(
     ports: &[(String, &'a PortStatus)],
 ) -> Vec<(String, &'a EndpointStatus)> {
     let all = ports.iter().flat_map(|(labels, port)| {
@@ -57,7 +57,7 @@ fn endpoints_with_series<'a>(
         |endpoint: &EndpointStatus| endpoint.connections_total > 0 || endpoint.connect_failures > 0;
     let used = all.clone().filter(|(_, endpoint)| is_used(endpoint));
     let unused = all.filter(|(_, endpoint)| !is_used(endpoint));
-    let listed = used.chain(unused).take(ENDPOINTS_WITH_SERIES_MAX);
+    let listed = used.chain(unused).take(ENDPOINTS_IN_METRICS_MAX);
     let labelled = listed.map(|(labels, endpoint)| {
         let destination = endpoint.destination();
         (format!("{labels},endpoint=\"{destination}\""), endpoint)
@@ -65,7 +65,7 @@ fn endpoints_with_series<'a>(
     labelled.collect()
 }
 
-fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
+fn write_tunnel_metrics(tunnels: &TunnelStatus, text: &mut MetricsText) {
     text.begin_family("TLS connections to and from other hosts, idle ones included.")
         .gauge("sidecar_tunnel_connections_open")
         .write_unlabelled(tunnels.connections_open);
@@ -95,7 +95,7 @@ fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
         .write_unlabelled(tunnels.to_hosts_bytes);
 }
 
-fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
+fn write_proxy_port_metrics(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
     text.begin_family("Whether the proxy listens on the ServicePort.")
         .gauge("sidecar_proxy_listening")
         .add_each(ports, |port| {
@@ -135,12 +135,12 @@ fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
         .counter("sidecar_proxy_own_answers_total");
     for (labels, port) in ports {
         for (code, count) in &port.own_answers {
-            proxy_responses.add(format_args!("{labels},code=\"{code}\""), count);
+            proxy_responses.add_sample(format_args!("{labels},code=\"{code}\""), count);
         }
     }
 }
 
-fn write_endpoints(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
+fn write_endpoint_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     text.begin_family("Open connections; in http and ws mode, requests in flight.")
         .gauge("sidecar_proxy_endpoint_in_flight")
         .add_each(endpoints, |endpoint| endpoint.connections_open);
@@ -167,7 +167,7 @@ fn write_endpoints(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTe
 }
 
 /// Writes the request metrics of the endpoints that are proxied in `http` or `ws` mode.
-fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
+fn write_endpoint_request_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     let requests = endpoints.iter();
     let requests =
         requests.filter_map(|(labels, endpoint)| Some((labels, endpoint.requests.as_ref()?)));
@@ -179,7 +179,7 @@ fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTex
         let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"];
         let counts = classes.into_iter().zip(status.by_class);
         for (class, count) in counts.chain([("failed", status.failed)]) {
-            responses.add(format_args!("{labels},class=\"{class}\""), count);
+            responses.add_sample(format_args!("{labels},class=\"{class}\""), count);
         }
     }
     let name = "sidecar_proxy_endpoint_response_seconds";
@@ -189,7 +189,7 @@ fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTex
         let mut count = 0;
         for (at, in_bucket) in status.buckets.iter().enumerate() {
             count += in_bucket;
-            let bound = BUCKET_BOUNDS_MICROS.get(at);
+            let bound = LATENCY_BUCKET_BOUNDS_MICROS.get(at);
             let bound = bound.map_or_else(
                 || "+Inf".to_owned(),
                 |micros| (*micros as f64 / 1e6).to_string(),
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn used_endpoints_keep_their_series_among_too_many() {
-        let last = u16::try_from(ENDPOINTS_WITH_SERIES_MAX).unwrap() + 2;
+        let last = u16::try_from(ENDPOINTS_IN_METRICS_MAX).unwrap() + 2;
         let endpoint = |port| EndpointStatus {
             address: ([10, 0, 0, 1], port).into(),
             tunnel: None,
@@ -229,12 +229,12 @@ mod tests {
             endpoints: (1..=last).map(endpoint).collect(),
             ..PortStatus::default()
         };
-        let mut plane = PlaneStatus::default();
+        let mut plane = BuiltinProxyStatus::default();
         plane.ports.insert(80, Arc::new(port));
         let mut text = MetricsText::default();
-        render(&plane, &mut text);
+        write_builtin_proxy_metrics(&plane, &mut text);
         let series = text.0.matches("sidecar_proxy_endpoint_in_flight{");
-        assert_eq!(series.count(), ENDPOINTS_WITH_SERIES_MAX);
+        assert_eq!(series.count(), ENDPOINTS_IN_METRICS_MAX);
         assert!(text.0.contains(&format!("10.0.0.1:{last}\"}} 1\n")));
         assert!(text.0.contains("sidecar_proxy_endpoints_omitted 2\n"));
     }

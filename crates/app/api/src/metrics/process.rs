@@ -6,11 +6,11 @@ use super::{Metrics, MetricsText};
 use sys::{process::process_stats, version::Version};
 
 impl Metrics {
-    pub(super) fn write_process(&self, text: &mut MetricsText) {
+    pub(super) fn write_process_metrics(&self, text: &mut MetricsText) {
         let Version { number, commit } = self.version;
         text.begin_family("Version and commit of the program, as labels; the value is always 1.")
             .gauge("sidecar_build_info")
-            .add(format!("version=\"{number}\",commit=\"{commit}\""), 1);
+            .add_sample(format!("version=\"{number}\",commit=\"{commit}\""), 1);
         text.begin_family("Whether the agent has finished starting.")
             .gauge("sidecar_ready")
             .write_unlabelled(u8::from(self.ready_rx.borrow().is_empty()));

@@ -27,13 +27,13 @@ use sys::process::process_stats;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the statsd server's name is resolved again. It is also resolved after any send
 /// error other than a refused connection.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+const SERVER_NAME_RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of consecutive reports without an error after which the statsd server counts as
 /// reachable. A single success proves nothing, because a UDP socket reports an error only on a
 /// later send.
 const SUCCESSES_UNTIL_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
-const PACKET_BYTES_MAX: usize = 1400;
+const DATAGRAM_BYTES_MAX: usize = 1400;
 
 /// One reading of all values that are sent to statsd. Counters and timers are totals since the
 /// agent started; gauges are current values.
@@ -46,7 +46,7 @@ pub(super) struct MetricValues {
 }
 
 /// Sends reports to `receiver`, a host and a port.
-pub async fn run(
+pub async fn send_reports_forever(
     receiver: (String, u16),
     hostname: String,
     metrics: Arc<Metrics>,
@@ -109,11 +109,11 @@ impl StatsdSender {
 
     async fn try_send(&mut self, packets: &[Vec<u8>]) -> io::Result<()> {
         let socket = match self.open.take() {
-            Some((socket, since)) if since.elapsed() < RESOLVE_INTERVAL => {
+            Some((socket, since)) if since.elapsed() < SERVER_NAME_RESOLVE_INTERVAL => {
                 &self.open.insert((socket, since)).0
             }
             _ => {
-                let socket = connect(&self.resolver, &self.receiver).await?;
+                let socket = resolve_and_connect(&self.resolver, &self.receiver).await?;
                 &self.open.insert((socket, Instant::now())).0
             }
         };
@@ -128,7 +128,10 @@ impl StatsdSender {
     }
 }
 
-async fn connect(resolver: &Resolver, (host, port): &(String, u16)) -> io::Result<UdpSocket> {
+async fn resolve_and_connect(
+    resolver: &Resolver,
+    (host, port): &(String, u16),
+) -> io::Result<UdpSocket> {
     let receivers = resolver.lookup_socket_addresses(host, *port).await;
     let mut failure = None;
     for receiver in receivers.map_err(io::Error::other)? {
@@ -246,7 +249,7 @@ fn pack_datagrams(lines: &[String]) -> Vec<Vec<u8>> {
     let mut packets: Vec<Vec<u8>> = Vec::new();
     for line in lines {
         match packets.last_mut() {
-            Some(packet) if packet.len() + line.len() <= PACKET_BYTES_MAX => {
+            Some(packet) if packet.len() + line.len() <= DATAGRAM_BYTES_MAX => {
                 packet.extend_from_slice(line.as_bytes());
             }
             _ => packets.push(line.as_bytes().to_vec()),
@@ -295,7 +298,7 @@ mod tests {
         assert!(
             packets
                 .iter()
-                .all(|packet| packet.len() <= PACKET_BYTES_MAX)
+                .all(|packet| packet.len() <= DATAGRAM_BYTES_MAX)
         );
         assert!(packets.iter().all(|packet| packet.ends_with(b"\n")));
         assert_eq!(packets.concat(), lines.concat().into_bytes());

@@ -17,7 +17,7 @@ mod samples;
 
 use std::time::{Duration, Instant, SystemTime};
 
-use self::{profile::Profile, samples::Sampler};
+use self::{profile::ProfileBuilder, samples::StackSampler};
 
 /// Number of samples per second of a thread's CPU time. It is 99 and not 100, so that sampling does
 /// not run in lockstep with periodic work, which would then be sampled always or never.
@@ -52,7 +52,7 @@ pub fn record_profile(processes: &[u32], duration: Duration) -> Result<Vec<u8>, 
     let (began, started) = (SystemTime::now(), Instant::now());
     let mut samplers = Vec::new();
     for (number, process) in processes.iter().enumerate() {
-        match Sampler::start(*process) {
+        match StackSampler::start(*process) {
             Ok(sampler) => samplers.push(sampler),
             Err(error) if number == 0 => return Err(error),
             Err(error) => tracing::debug!(%error, "left out of the profile"),
@@ -64,10 +64,10 @@ pub fn record_profile(processes: &[u32], duration: Duration) -> Result<Vec<u8>, 
             sampler.collect_samples();
         }
     }
-    let mut profile = Profile::new(began, started.elapsed(), SAMPLING_FREQUENCY_HZ);
+    let mut profile = ProfileBuilder::new(began, started.elapsed(), SAMPLING_FREQUENCY_HZ);
     for sampler in samplers {
         let (image, stacks) = sampler.finish();
         profile.add_stacks(&image, &stacks);
     }
-    Ok(profile.encode())
+    Ok(profile.encode_gzipped())
 }

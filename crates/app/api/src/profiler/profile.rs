@@ -100,13 +100,13 @@ struct Function {
 
 /// A profile under construction.
 #[derive(Debug, Default)]
-pub(super) struct Profile {
+pub(super) struct ProfileBuilder {
     file: ProfileProto,
     texts: HashMap<String, i64>,
     functions: HashMap<i64, u64>,
 }
 
-impl Profile {
+impl ProfileBuilder {
     /// Creates an empty profile. `frequency` is the number of samples per second of CPU time.
     pub(super) fn new(began: SystemTime, duration: Duration, frequency: u64) -> Self {
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
@@ -198,7 +198,7 @@ impl Profile {
     }
 
     /// Encodes the profile, compressed as `pprof` expects it.
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode_gzipped(&self) -> Vec<u8> {
         crate::gzip(&self.file.encode_to_vec())
     }
 }
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn stacks_share_locations_and_strings() {
-        let mut profile = Profile::new(UNIX_EPOCH, Duration::from_secs(1), 100);
+        let mut profile = ProfileBuilder::new(UNIX_EPOCH, Duration::from_secs(1), 100);
         let stacks = HashMap::from([(vec![5, 10], 3), (vec![6, 10], 1)]);
         let image = ExecutableImage {
             path: "/bin/a".into(),

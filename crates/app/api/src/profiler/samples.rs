@@ -9,7 +9,7 @@ use super::{ProfileError, SAMPLING_FREQUENCY_HZ, image::ExecutableImage};
 /// Size of the kernel's sample buffer per thread, in bytes.
 const SAMPLE_BUFFER_BYTES: usize = 32 << 10;
 /// Maximum number of threads to profile per process.
-const THREADS_MAX: usize = 1024;
+const SAMPLED_THREADS_MAX: usize = 1024;
 /// Maximum number of distinct call stacks per process. Samples of any further stack are counted
 /// under the empty stack, [`Stack::default`].
 const STACKS_MAX: usize = 65_536;
@@ -21,7 +21,7 @@ const CONTEXT_MARKER_MIN: u64 = u64::MAX - 4095;
 pub(super) type Stack = Vec<u64>;
 
 /// Collects stack samples from all threads of one process.
-pub(super) struct Sampler {
+pub(super) struct StackSampler {
     process: u32,
     image: ExecutableImage,
     program: fs::File,
@@ -29,7 +29,7 @@ pub(super) struct Sampler {
     stacks: HashMap<Stack, u64>,
 }
 
-impl Sampler {
+impl StackSampler {
     pub(super) fn start(process: u32) -> Result<Self, ProfileError> {
         let unreadable = |error| ProfileError::Unreadable(process, error);
         let (image, program) = ExecutableImage::from_pid(process).map_err(unreadable)?;
@@ -52,7 +52,11 @@ impl Sampler {
     fn thread_ids(&self) -> io::Result<Vec<i32>> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.process))?;
         let id = |task: fs::DirEntry| task.file_name().to_str()?.parse().ok();
-        Ok(tasks.flatten().filter_map(id).take(THREADS_MAX).collect())
+        Ok(tasks
+            .flatten()
+            .filter_map(id)
+            .take(SAMPLED_THREADS_MAX)
+            .collect())
     }
 
     fn sample_thread(&mut self, thread: i32) -> io::Result<()> {
@@ -90,7 +94,7 @@ impl Sampler {
         }
         // Ignore errors: a thread that exits before it is sampled has used hardly any CPU time.
         for thread in self.thread_ids().unwrap_or_default() {
-            if !self.threads.contains_key(&thread) && self.threads.len() < THREADS_MAX {
+            if !self.threads.contains_key(&thread) && self.threads.len() < SAMPLED_THREADS_MAX {
                 let _ = self.sample_thread(thread);
             }
         }

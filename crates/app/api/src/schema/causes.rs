@@ -18,7 +18,7 @@ impl OutageCause {
 impl ServiceSummary {
     /// Returns the reasons why the service is down or degraded. If the agent sent none, they are
     /// derived from the summary's other fields.
-    pub fn causes(&self) -> Vec<OutageCause> {
+    pub fn outage_causes(&self) -> Vec<OutageCause> {
         if !self.causes.is_empty() {
             return self.causes.clone();
         }

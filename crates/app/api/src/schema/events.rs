@@ -10,7 +10,8 @@ use super::{AgentStatus, Instance, InstanceStatus};
 
 /// A change of a service instance in the catalog, such as a new status.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Change {
+#[schemars(rename = "Change")]
+pub struct InstanceChange {
     /// ID of the change, such as `62fb1a04d8f2e-17`: an identifier of the agent's current run, and
     /// a sequence number within that run.
     #[serde(default)]
@@ -32,7 +33,8 @@ pub struct Change {
 
 /// The latest changes, oldest first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Changes<C = Change> {
+#[schemars(rename = "Changes")]
+pub struct InstanceChanges<C = InstanceChange> {
     /// ID of the oldest change that the agent still has.
     pub first: Option<String>,
     /// ID of the latest change.
@@ -68,7 +70,7 @@ pub struct ResetEvent {
 /// The server-sent event that carries the agent's current status.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Agent")]
-pub struct AgentEvent {
+pub struct AgentStatusEvent {
     pub now: Timestamp,
     #[serde(flatten)]
     pub status: AgentStatus,

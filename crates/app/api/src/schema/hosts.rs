@@ -50,7 +50,8 @@ pub struct Host {
     /// The host's region; missing if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub region: String,
-    /// Time of the last contact with a host that is not alive. Null if it is unknown, and while the host is alive.
+    /// Time of the last contact with a host that is not alive. Null if it is unknown, and while the
+    /// host is alive.
     #[schemars(with = "Option<Timestamp>")]
     pub last_heard: Option<String>,
     /// Latest timestamp of the host's records; null if it has none.

@@ -19,8 +19,8 @@ mod summary;
 
 pub use api_types::*;
 pub use cluster_state::status::{
-    ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
-    UnreachablePeer,
+    BlockedUdpPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus,
+    UnreachableInstance, UnreachablePeer,
 };
 pub use discovery::{SourceStatus, SubjectDiagnostics};
 pub use guest::{GuestPort, GuestStatus, PortState};
@@ -28,8 +28,8 @@ pub use health::CheckStatus;
 pub use proxy::calls::CallUnit;
 pub use sys::json::encode_text as encode;
 pub use traffic::{
-    CallerKind, CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary,
-    VersionTraffic,
+    CallerKind, CallerTraffic, HostTrafficCoverage, InstanceTraffic, ServiceTraffic,
+    TrafficSummary, VersionTraffic,
 };
 
 pub use self::{
@@ -39,7 +39,7 @@ pub use self::{
 pub(crate) use self::{condition::ConditionContext, summary::instances_by_service};
 
 /// Encodes a response as indented JSON, for endpoints that people also read.
-pub(crate) fn encode_indented(document: &impl serde::Serialize) -> String {
+pub(crate) fn to_pretty_json(document: &impl serde::Serialize) -> String {
     serde_json::to_string_pretty(document)
         .expect("invariant: documents have only plain keys and values")
 }

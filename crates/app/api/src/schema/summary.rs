@@ -92,7 +92,7 @@ impl ServiceSummary {
                 .find_map(|record| record.project())
                 .map(str::to_owned),
         };
-        summary.causes = summary.causes();
+        summary.causes = summary.outage_causes();
         summary
     }
 }

@@ -31,7 +31,7 @@ impl Cookies {
     }
 
     /// Returns the value of the `Cookie` header.
-    pub(super) fn header(&self) -> String {
+    pub(super) fn cookie_header_value(&self) -> String {
         let pairs = self.0.iter().map(|(name, value)| format!("{name}={value}"));
         pairs.collect::<Vec<_>>().join("; ")
     }
@@ -69,11 +69,11 @@ mod tests {
         let at = "2026-11-22T07:32:54.719440362Z".parse().unwrap();
         let mut cookies = Cookies::new("web-01", at);
         let session = "sidecar-session-host=\"web-01-2026-11-22 07:32:54.719440362 +0000 UTC\"";
-        assert_eq!(cookies.header(), session);
+        assert_eq!(cookies.cookie_header_value(), session);
         cookies.store("SRV=a1; Path=/; HttpOnly");
-        assert_eq!(cookies.header(), format!("{session}; SRV=a1"));
+        assert_eq!(cookies.cookie_header_value(), format!("{session}; SRV=a1"));
         cookies.store("SRV=b2; Max-Age=60");
-        assert_eq!(cookies.header(), format!("{session}; SRV=b2"));
+        assert_eq!(cookies.cookie_header_value(), format!("{session}; SRV=b2"));
         for odd in [
             "",
             "novalue",
@@ -84,7 +84,7 @@ mod tests {
             cookies.store(odd);
         }
         cookies.store("SRV=; Max-Age=0");
-        assert_eq!(cookies.header(), session);
+        assert_eq!(cookies.cookie_header_value(), session);
         for number in 0..100 {
             cookies.store(&format!("c{number}=x"));
         }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn special_characters_in_hostnames_are_removed() {
         let cookies = Cookies::new("a\"; b=c\r\nX: y", Timestamp::EPOCH);
-        let header = cookies.header();
+        let header = cookies.cookie_header_value();
         assert_eq!(header.matches('"').count(), 2, "{header}");
         assert!(!header.contains([';', '\r', '\n']), "{header}");
     }

@@ -23,7 +23,7 @@ use crate::local_state;
 use sys::{
     backoff::Backoff,
     journal::{Cursor, Lagged},
-    log::repeated_failure::RepeatedFailure,
+    log::repeated_failure::FailureStreak,
 };
 
 /// Request timeout, as in Go Sidecar.
@@ -53,7 +53,7 @@ pub(super) struct WebhookWorker {
     /// accepted it; initially the Unix epoch.
     last_sent_timestamp: Timestamp,
     /// Rate-limits the log warning about missed changes.
-    lag: RepeatedFailure,
+    lag: FailureStreak,
 }
 
 impl Drop for WebhookWorker {
@@ -87,7 +87,7 @@ impl WebhookWorker {
             cookies: Cookies::new(&settings.hostname, SystemTime::now().into()),
             status,
             last_sent_timestamp: Timestamp::EPOCH,
-            lag: RepeatedFailure::default(),
+            lag: FailureStreak::default(),
         }
     }
 
@@ -103,16 +103,16 @@ impl WebhookWorker {
         self.publish_status();
         while let Some(next) = self.changes.next().await {
             match next {
-                Ok(change) => self.deliver(change).await,
-                Err(Lagged(missed)) => self.record_missed(missed),
+                Ok(change) => self.deliver_with_retries(change).await,
+                Err(Lagged(missed)) => self.record_missed_changes(missed),
             }
         }
     }
 
-    async fn deliver(&mut self, mut change: Change) {
+    async fn deliver_with_retries(&mut self, mut change: Change) {
         let (mut failures, mut backoff) = (0, RETRY_BACKOFF);
         let mut reporter = Reporter::default();
-        while let Err(error) = self.post(&change).await {
+        while let Err(error) = self.post_change(&change).await {
             failures += 1;
             self.status.failed += 1;
             self.status.trouble = Some(error.clone());
@@ -146,13 +146,13 @@ impl WebhookWorker {
                     self.status.merged += 1;
                     newest = Some(change);
                 }
-                Err(Lagged(missed)) => self.record_missed(missed),
+                Err(Lagged(missed)) => self.record_missed_changes(missed),
             }
         }
         newest
     }
 
-    fn record_missed(&mut self, missed: u64) {
+    fn record_missed_changes(&mut self, missed: u64) {
         if self.lag.record_failure(Instant::now()) {
             warn!(
                 listener = self.name,
@@ -164,7 +164,7 @@ impl WebhookWorker {
     }
 
     /// Sends one request; fails with the reason as text.
-    async fn post(&mut self, change: &Change) -> Result<(), String> {
+    async fn post_change(&mut self, change: &Change) -> Result<(), String> {
         let view = self.settings.views_rx.borrow().clone();
         let snapshot = match local_state::is_local_url(&self.url, &view.host) {
             true => Arc::new(local_state::snapshot_for_local_client(
@@ -179,7 +179,7 @@ impl WebhookWorker {
         };
         self.last_sent_timestamp = snapshot.last_changed;
         let body = json::encode_change_event(&snapshot, &change);
-        let (client, cookie) = (&self.settings.client, self.cookies.header());
+        let (client, cookie) = (&self.settings.client, self.cookies.cookie_header_value());
         let posted = client.post_json(&self.url, &cookie, body, REQUEST_TIMEOUT);
         let response = posted.await.map_err(|error| error.to_string())?;
         for cookie in &response.cookies {

@@ -33,7 +33,7 @@ use tracing::{info, warn};
 use self::delivery::WebhookWorker;
 use discovery::WebhookUrls;
 use net::http_client::{HttpClient, without_credentials};
-use routes::View;
+use routes::RoutingView;
 use sys::journal::SharedJournal;
 
 /// Maximum number of listeners, configured or discovered; further ones are ignored and logged.
@@ -76,7 +76,7 @@ pub struct WebhookSettings {
     /// capacity misses the oldest changes, but never the latest.
     pub changes: SharedJournal<Change>,
     /// The newest catalog state, which each request carries.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// HTTP client for the requests.
     pub client: HttpClient,
     /// Channel on which each webhook's status is published, by name.
@@ -110,7 +110,7 @@ impl WebhookDispatcher {
             configured_urls: fixed,
             workers: HashMap::new(),
         };
-        dispatcher.update(WebhookUrls::new());
+        dispatcher.sync_workers_with_listeners(WebhookUrls::new());
         dispatcher
     }
 
@@ -119,10 +119,13 @@ impl WebhookDispatcher {
     ///
     /// A new listener receives nothing until the next change, because it is expected to fetch the
     /// initial state itself.
-    pub async fn run(mut self, mut listeners_rx: watch::Receiver<WebhookUrls>) {
+    pub async fn track_discovered_listeners(
+        mut self,
+        mut listeners_rx: watch::Receiver<WebhookUrls>,
+    ) {
         loop {
             let wanted = listeners_rx.borrow_and_update().clone();
-            self.update(wanted);
+            self.sync_workers_with_listeners(wanted);
             if listeners_rx.changed().await.is_err() {
                 // The sender is gone: the set of listeners is final.
                 return std::future::pending().await;
@@ -131,7 +134,7 @@ impl WebhookDispatcher {
     }
 
     /// Starts and stops workers to match the configured listeners plus `wanted`.
-    fn update(&mut self, mut wanted: WebhookUrls) {
+    fn sync_workers_with_listeners(&mut self, mut wanted: WebhookUrls) {
         wanted.extend(self.configured_urls.clone());
         self.workers.retain(|name, (url, _)| {
             let stays = wanted.get(name) == Some(url);

@@ -16,7 +16,7 @@ use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::*;
 use crate::http::tests::instance;
-use discovery::listener_url;
+use discovery::webhook_url;
 use net::{connector::Dialer, resolver::Resolver};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -71,7 +71,7 @@ impl Receiver {
     }
 
     fn url(&self) -> String {
-        listener_url(&self.address.ip().to_string(), self.address.port())
+        webhook_url(&self.address.ip().to_string(), self.address.port())
     }
 
     fn respond_with(&self, status: u16) {
@@ -89,7 +89,7 @@ struct Fixture {
     state: CatalogState,
     now: Now,
     changes: SharedJournal<Change>,
-    views_tx: watch::Sender<Arc<View>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     listeners_tx: watch::Sender<WebhookUrls>,
     status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
     _task: AbortOnDropHandle<()>,
@@ -102,9 +102,9 @@ impl Fixture {
             monotonic: std::time::Instant::now(),
         };
         let mut state = CatalogState::new("web-01", "lab");
-        state.member_up("web-01", ExpiryPolicy::Membership, now);
+        state.mark_member_up("web-01", ExpiryPolicy::Membership, now);
         let changes = SharedJournal::new(sys::journal::Journal::new(256));
-        let view = View::from_snapshot(state.snapshot().clone());
+        let view = RoutingView::from_snapshot(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
         let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let status_tx = watch::Sender::<BTreeMap<String, ListenerStatus>>::default();
@@ -117,7 +117,7 @@ impl Fixture {
             status_tx: status_tx.clone(),
         };
         let dispatcher = WebhookDispatcher::start(settings);
-        let task = tokio::spawn(dispatcher.run(listeners_rx));
+        let task = tokio::spawn(dispatcher.track_discovered_listeners(listeners_rx));
         Self {
             state,
             now,
@@ -147,12 +147,12 @@ impl Fixture {
         service.updated = self.now.wall;
         let applied = self
             .state
-            .apply(service, RecordAuthor::Own, self.now)
+            .merge_record(service, RecordAuthor::Own, self.now)
             .unwrap();
         let catalog::MergeOutcome::New(Some(change)) = applied else {
             panic!("{applied:?}")
         };
-        let view = Arc::new(View::from_snapshot(self.state.snapshot().clone()));
+        let view = Arc::new(RoutingView::from_snapshot(self.state.snapshot().clone()));
         self.views_tx.send_replace(view);
         self.changes.send_modify(|journal| journal.push(change));
     }
@@ -256,7 +256,7 @@ async fn instance_listeners_are_added_and_removed_independently() {
     fixture.served(1).await;
     // This listener never responds, so each request times out after 3 s.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let silent = listener_url("127.0.0.1", silent.local_addr().unwrap().port());
+    let silent = webhook_url("127.0.0.1", silent.local_addr().unwrap().port());
     let all = [
         ("Service(web-1)".to_owned(), first.url()),
         ("Service(silent-2)".to_owned(), silent),

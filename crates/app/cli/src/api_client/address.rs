@@ -12,7 +12,7 @@ use clap::Args;
 use hyper::header::HeaderValue;
 use net::{
     connector::Address,
-    http_client::{check_url, without_credentials},
+    http_client::{validate_url, without_credentials},
 };
 use problem::Error;
 use sys::{
@@ -33,7 +33,8 @@ pub(crate) struct ConnectionFlags {
     /// Address of the agent; default: SIDECAR_ADDR, or else the agent of this host.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub(crate) addr: Option<String>,
-    /// File with the token for agents on other hosts; default: SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE.
+    /// File with the token for agents on other hosts; default: SIDECAR_API_TOKEN or
+    /// SIDECAR_API_TOKEN_FILE.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Use TLS; the same as an address that begins with https://.
@@ -59,12 +60,12 @@ pub(crate) struct AgentEndpoint {
     /// `Debug`.
     pub(crate) token: Option<HeaderValue>,
     /// Accepted server certificates.
-    pub(crate) trust: TlsTrust,
+    pub(crate) trust: TrustedCertificates,
 }
 
 /// Accepted server certificates for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum TlsTrust {
+pub(crate) enum TrustedCertificates {
     /// The system's certificate authorities.
     System,
     /// The certificate authorities in this file.
@@ -91,7 +92,7 @@ impl AgentEndpoint {
             chosen_by: Some("--addr"),
             others: Vec::new(),
             token: None,
-            trust: TlsTrust::System,
+            trust: TrustedCertificates::System,
         }
     }
 
@@ -120,7 +121,7 @@ impl AgentEndpoint {
 impl ConnectionFlags {
     /// Returns the endpoint that the flags and variables select. `agents` are the API addresses of
     /// this host's agents.
-    pub(crate) fn endpoint(
+    pub(crate) fn select_endpoint(
         &self,
         environment: &BTreeMap<String, String>,
         agents: &[SocketAddr],
@@ -154,7 +155,7 @@ impl ConnectionFlags {
             // Send no token to this host's agent. It requires none from local clients, and the
             // current user may be unable to read its token file.
             (None, None, _) => None,
-            (None, _, Some(token)) => Some(parse_token("SIDECAR_API_TOKEN", token)),
+            (None, _, Some(token)) => Some(token_to_header_value("SIDECAR_API_TOKEN", token)),
             (None, _, None) => variable(TOKEN_FILE_VARIABLE)
                 .map(|path| read_token(TOKEN_FILE_VARIABLE, path.as_ref())),
         };
@@ -165,9 +166,9 @@ impl ConnectionFlags {
             others,
             token: token.transpose()?,
             trust: match (&self.ca, own_certificate) {
-                (Some(path), _) => TlsTrust::Authorities(path.clone()),
-                (None, Some(path)) => TlsTrust::Certificate(path.into()),
-                (None, None) => TlsTrust::System,
+                (Some(path), _) => TrustedCertificates::Authorities(path.clone()),
+                (None, Some(path)) => TrustedCertificates::Certificate(path.into()),
+                (None, None) => TrustedCertificates::System,
             },
         })
     }
@@ -180,12 +181,12 @@ fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Error> {
     let text = text.map_err(|error| Error::usage(format!("{name}: {error}")))?;
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-    parse_token(&name, first.unwrap_or_default())
+    token_to_header_value(&name, first.unwrap_or_default())
 }
 
 /// Trims and validates an API token, and converts it to a header value. Error messages never
 /// contain any part of the token.
-fn parse_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
+fn token_to_header_value(name: &str, text: &str) -> Result<HeaderValue, Error> {
     let token = invisible::trim(text);
     let expected = match HeaderValue::from_str(&format!("Bearer {token}")) {
         _ if token.is_empty() => "it is empty",
@@ -232,7 +233,7 @@ fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
         }
         Err(reason) => return Err(fail(&reason)),
     };
-    check_url(&format!("http://{}", address.authority()))
+    validate_url(&format!("http://{}", address.authority()))
         .map_err(|_| fail("its host is not a name or an address"))?;
     Ok((is_tls, address))
 }
@@ -270,7 +271,7 @@ pub(crate) fn local_connect_address(bound: SocketAddr) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use config::testing::environment;
+    use config::testing::environment_map;
 
     use super::*;
 
@@ -279,7 +280,7 @@ mod tests {
             addr: addr.map(str::to_owned),
             ..ConnectionFlags::default()
         };
-        connection.endpoint(&environment(variables), &[])
+        connection.select_endpoint(&environment_map(variables), &[])
     }
 
     fn url(addr: Option<&str>, variables: &[(&str, &str)]) -> String {
@@ -303,10 +304,10 @@ mod tests {
     #[test]
     fn only_local_agent_is_found_at_any_port() {
         let select = |bind: &str, agents: &[&str]| {
-            let variables = environment(&[("SIDECAR_HTTP_BIND", bind)]);
+            let variables = environment_map(&[("SIDECAR_HTTP_BIND", bind)]);
             let agents = Vec::from_iter(agents.iter().map(|agent| agent.parse().unwrap()));
             let endpoint = ConnectionFlags::default()
-                .endpoint(&variables, &agents)
+                .select_endpoint(&variables, &agents)
                 .unwrap();
             format!("{endpoint} {:?}", endpoint.others)
         };
@@ -345,9 +346,12 @@ mod tests {
         let variables = [("SIDECAR_API_TLS_CERT", "/a.pem")];
         let local = place(None, &variables).unwrap();
         assert_eq!(local.url(""), "https://127.0.0.1:7777");
-        assert_eq!(local.trust, TlsTrust::Certificate("/a.pem".into()));
+        assert_eq!(
+            local.trust,
+            TrustedCertificates::Certificate("/a.pem".into())
+        );
         let remote = place(Some("https://web-02"), &variables).unwrap();
-        assert_eq!(remote.trust, TlsTrust::System);
+        assert_eq!(remote.trust, TrustedCertificates::System);
     }
 
     #[test]
@@ -361,7 +365,7 @@ mod tests {
             token_file: Some(file.path().into()),
             ..ConnectionFlags::default()
         };
-        let by_flag = by_flag.endpoint(&environment(&both), &[]);
+        let by_flag = by_flag.select_endpoint(&environment_map(&both), &[]);
         for (endpoint, expected) in [
             // The local agent needs no token.
             (place(None, &both), None),

@@ -18,21 +18,21 @@ use serde::de::DeserializeOwned;
 use sys::files::user_file;
 
 use super::{
-    address::{AgentEndpoint, ConnectionFlags, TlsTrust},
+    address::{AgentEndpoint, ConnectionFlags, TrustedCertificates},
     events::Subscription,
 };
-use crate::terminal::text::printable;
+use crate::terminal::text::escape_for_terminal;
 
 /// Maximum size of a response body. A response with 100,000 instances is half as large.
-const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the response body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to read from an error response.
 const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a file with certificates, in bytes.
-const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
+const CERTIFICATE_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// API client for one agent.
 #[derive(Debug, Clone)]
@@ -82,17 +82,19 @@ impl<T: DeserializeOwned> JsonResponse<T> {
 impl AgentClient {
     /// Returns the client for the agent that the flags or the environment of this process select.
     pub(crate) fn from_connection(connection: &ConnectionFlags) -> Result<Self, Error> {
-        Self::new(connection.endpoint(&environment(), &api_beacon::published_addresses())?)
+        Self::new(
+            connection.select_endpoint(&environment(), &api_beacon::published_api_addresses())?,
+        )
     }
 
     pub(crate) fn new(endpoint: AgentEndpoint) -> Result<Self, Error> {
         let resolver = Resolver::default();
         let dialer = match &endpoint.trust {
-            TlsTrust::System => Ok(Dialer::new(resolver)),
-            TlsTrust::Authorities(path) => read_certificates(path)
+            TrustedCertificates::System => Ok(Dialer::new(resolver)),
+            TrustedCertificates::Authorities(path) => read_certificates(path)
                 .and_then(|all| Dialer::with_root_certificates(resolver, all))
                 .map_err(|reason| format!("--ca {}: {reason}", path.display())),
-            TlsTrust::Certificate(path) => read_certificates(path)
+            TrustedCertificates::Certificate(path) => read_certificates(path)
                 .and_then(|mut all| Dialer::with_pinned_certificate(resolver, all.swap_remove(0)))
                 .map_err(|reason| format!("SIDECAR_API_TLS_CERT={}: {reason}", path.display())),
         };
@@ -112,7 +114,7 @@ impl AgentClient {
         let path = "/api/v2/events?topics=changes";
         let after = after.and_then(|id| HeaderValue::from_str(id).ok());
         let response = self
-            .request(path, Method::Get, after, Duration::ZERO)
+            .send_request(path, Method::Get, after, Duration::ZERO)
             .await?;
         if response.status != 200 {
             let problem = self.unexpected_response(path, "it did not return an event stream");
@@ -180,13 +182,14 @@ impl AgentClient {
         method: Method,
         extra_timeout: Duration,
     ) -> Result<String, Error> {
-        let response = self.request(path, method, None, extra_timeout).await?;
-        self.read_body(response, BODY_BYTES_MAX, BODY_TIMEOUT).await
+        let response = self.send_request(path, method, None, extra_timeout).await?;
+        self.read_body(response, RESPONSE_BODY_BYTES_MAX, RESPONSE_BODY_TIMEOUT)
+            .await
     }
 
     /// Sends a request. Returns the head of a successful response, or an error with the agent's
     /// reason.
-    async fn request(
+    async fn send_request(
         &self,
         path: &str,
         method: Method,
@@ -199,7 +202,7 @@ impl AgentClient {
         headers.extend(endpoint.token.clone().map(|token| (AUTHORIZATION, token)));
         let (url, deadline) = (
             endpoint.url(path),
-            Deadline::after(RESPONSE_TIMEOUT + extra_timeout),
+            Deadline::after(RESPONSE_HEAD_TIMEOUT + extra_timeout),
         );
         let client = &self.client;
         let (is_command, json) = match method {
@@ -215,7 +218,7 @@ impl AgentClient {
             return Ok(response);
         }
         let error_body = self
-            .read_body(response, ERROR_BODY_BYTES_MAX, RESPONSE_TIMEOUT)
+            .read_body(response, ERROR_BODY_BYTES_MAX, RESPONSE_HEAD_TIMEOUT)
             .await?;
         let mut problem = match (status, error_message(&error_body)) {
             // The command's target does not exist (404), or is in a state that does not permit the
@@ -335,12 +338,12 @@ pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
 /// Extracts the message of a JSON error response as one printable line.
 fn error_message(document: &str) -> Option<String> {
     let value: serde_json::Value = sys::json::decode(document).ok()?;
-    Some(printable(value.get("message")?.as_str()?))
+    Some(escape_for_terminal(value.get("message")?.as_str()?))
 }
 
 /// Reads the certificates from a PEM file. Fails if it has none.
 fn read_certificates(path: &std::path::Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = user_file::read_pem(path, CERTIFICATES_BYTES_MAX);
+    let text = user_file::read_pem(path, CERTIFICATE_FILE_BYTES_MAX);
     let text = text.map_err(|error| error.to_string())?;
     pem::parse_certificates(text.as_bytes()).map_err(|error| error.to_string())
 }
@@ -353,7 +356,7 @@ mod tests {
     #[tokio::test]
     async fn queries_and_commands_send_the_token() {
         let (mut agent, mut heads_rx) =
-            scripted::start_mock_agent(ResponseScript::json("{}")).await;
+            scripted::start_mock_agent(ResponseScript::always_json("{}")).await;
         agent.endpoint.token = Some(HeaderValue::from_static("Bearer s3cret"));
         agent.get::<()>("/api/v2/hosts").await.unwrap();
         agent
@@ -370,7 +373,7 @@ mod tests {
     #[tokio::test]
     async fn rejections_have_their_exit_code_and_an_escaped_message() {
         let error_body = |status| {
-            ResponseScript::status(status, r#"{"message":"no \u001b[31m","status":"error"}"#)
+            ResponseScript::always_status(status, r#"{"message":"no \u001b[31m","status":"error"}"#)
         };
         for (status, exit) in [(401, 4), (403, 4), (421, 4), (500, 1), (404, 1)] {
             let (agent, _heads_rx) = scripted::start_mock_agent(error_body(status)).await;
@@ -381,7 +384,8 @@ mod tests {
             assert!(text.contains(&agent.endpoint.to_string()), "{text}");
         }
         let (agent, _heads_rx) =
-            scripted::start_mock_agent(ResponseScript::status(404, "404 page not found\n")).await;
+            scripted::start_mock_agent(ResponseScript::always_status(404, "404 page not found\n"))
+                .await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert!(failure.to_string().contains("no such path"), "{failure}");
     }
@@ -389,7 +393,8 @@ mod tests {
     #[tokio::test]
     async fn connection_errors_have_cause_and_remedy() {
         let (mut agent, _heads_rx) =
-            scripted::start_mock_agent(ResponseScript::raw("220 mail.example ESMTP\r\n")).await;
+            scripted::start_mock_agent(ResponseScript::always_raw("220 mail.example ESMTP\r\n"))
+                .await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert!(
@@ -412,7 +417,7 @@ mod tests {
     async fn redirects_are_not_followed_with_a_token() {
         let redirect = "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n";
         let (mut agent, mut heads_rx) =
-            scripted::start_mock_agent(ResponseScript::raw(redirect)).await;
+            scripted::start_mock_agent(ResponseScript::always_raw(redirect)).await;
         agent.endpoint.token = Some(HeaderValue::from_static("Bearer s3cret"));
         let failure = agent
             .post_without_body::<()>("/x", Duration::ZERO)
@@ -449,14 +454,14 @@ mod tests {
         let mut endpoint = AgentEndpoint::remote(net::connector::Address { host, port });
         endpoint.scheme = "https";
         let file = tempfile::NamedTempFile::new().unwrap();
-        let authorities = TlsTrust::Authorities(file.path().into());
+        let authorities = TrustedCertificates::Authorities(file.path().into());
         // With a pinned certificate the server name does not matter, but any other certificate is
         // rejected.
-        let pinned = TlsTrust::Certificate(file.path().into());
+        let pinned = TrustedCertificates::Certificate(file.path().into());
         for (trust, certificate, expected) in [
             (&authorities, root, Ok("{}")),
             (&authorities, other, Err(Exit::Unreachable)),
-            (&TlsTrust::System, root, Err(Exit::Unreachable)),
+            (&TrustedCertificates::System, root, Err(Exit::Unreachable)),
             (&pinned, leaf, Ok("{}")),
             (&pinned, root, Err(Exit::Unreachable)),
         ] {

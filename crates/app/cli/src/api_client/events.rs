@@ -40,8 +40,8 @@ impl Subscription {
 
     /// Reads more of the stream, and returns the events that are now complete. The error says why
     /// the stream has ended. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Vec<ServerSentEvent>, String> {
-        match tokio::time::timeout(IDLE_TIMEOUT, self.response.next()).await {
+    pub(crate) async fn next_events(&mut self) -> Result<Vec<ServerSentEvent>, String> {
+        match tokio::time::timeout(IDLE_TIMEOUT, self.response.next_chunk()).await {
             Ok(Ok(Some(piece))) => self.events.feed(&piece).map_err(|error| error.to_string()),
             Ok(Ok(None)) => Err("the agent closed it".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),

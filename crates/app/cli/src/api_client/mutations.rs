@@ -5,11 +5,11 @@
 use std::{fmt, time::Duration};
 
 use api::schema::{
-    DrainResponse, ExpelResponse, ForgetHostResponse, Guest, HomeChange, HostDrainResponse,
+    DrainResponse, ExpelResponse, ForgetHostResponse, Guest, HomeChangeResponse, HostDrainResponse,
     Invitation, JoinResponse, KeyChangeResponse, encode,
 };
 use catalog::HomeReason;
-use keys::store::command_proof::CommandProof;
+use keys::store::command_proof::KeyCommandProof;
 use net::percent_encoded;
 use problem::Error;
 use sys::text::values::format_duration;
@@ -57,7 +57,7 @@ pub(crate) struct DrainTimeouts {
 
 impl AgentClient {
     /// Drains or undrains an instance of the agent's host.
-    pub(crate) async fn set_drain(
+    pub(crate) async fn set_instance_drain(
         &self,
         id: &str,
         action: DrainAction,
@@ -112,7 +112,7 @@ impl AgentClient {
         host: &str,
         reason: HomeReason,
         is_forced: bool,
-    ) -> Result<JsonResponse<HomeChange>, Error> {
+    ) -> Result<JsonResponse<HomeChangeResponse>, Error> {
         let path = format!("/api/v2/homes/{}", percent_encoded(service));
         let reason = encode(&reason);
         let query = [
@@ -127,12 +127,15 @@ impl AgentClient {
     pub(crate) async fn forget_home(
         &self,
         service: &str,
-    ) -> Result<JsonResponse<HomeChange>, Error> {
+    ) -> Result<JsonResponse<HomeChangeResponse>, Error> {
         let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
         self.post_without_body(&path, HOMES_EXTRA_TIMEOUT).await
     }
 
-    pub(crate) async fn join(&self, proof: Option<CommandProof>) -> Result<JoinResponse, Error> {
+    pub(crate) async fn join_cluster(
+        &self,
+        proof: Option<KeyCommandProof>,
+    ) -> Result<JoinResponse, Error> {
         let path = path_with_proof_parameter("/api/v2/host/join", proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
             .await?
@@ -141,7 +144,7 @@ impl AgentClient {
 
     pub(crate) async fn invite_hosts(
         &self,
-        proof: Option<CommandProof>,
+        proof: Option<KeyCommandProof>,
     ) -> Result<Invitation, Error> {
         let path = path_with_proof_parameter("/api/v2/invitations", proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
@@ -149,7 +152,10 @@ impl AgentClient {
             .deserialize()
     }
 
-    pub(crate) async fn invite_guest(&self, proof: Option<CommandProof>) -> Result<Guest, Error> {
+    pub(crate) async fn invite_guest(
+        &self,
+        proof: Option<KeyCommandProof>,
+    ) -> Result<Guest, Error> {
         let path = path_with_proof_parameter("/api/v2/guests", proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
             .await?
@@ -159,7 +165,7 @@ impl AgentClient {
     pub(crate) async fn expel(
         &self,
         host: &str,
-        proof: Option<CommandProof>,
+        proof: Option<KeyCommandProof>,
     ) -> Result<JsonResponse<ExpelResponse>, Error> {
         let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
         let path = path_with_proof_parameter(&path, proof.as_ref());
@@ -173,7 +179,7 @@ impl AgentClient {
         &self,
         change: &str,
         without: &[String],
-        proof: Option<CommandProof>,
+        proof: Option<KeyCommandProof>,
     ) -> Result<KeyChangeResponse, Error> {
         let mut path =
             path_with_proof_parameter(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
@@ -188,6 +194,6 @@ impl AgentClient {
 
 /// Appends the query parameter that identifies the proof file to `path`. The caller must keep the
 /// proof until the agent has responded, because dropping it removes the file.
-fn path_with_proof_parameter(path: &str, proof: Option<&CommandProof>) -> String {
+fn path_with_proof_parameter(path: &str, proof: Option<&KeyCommandProof>) -> String {
     format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
 }

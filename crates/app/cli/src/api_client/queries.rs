@@ -7,11 +7,12 @@ use std::{
 };
 
 #[cfg(target_os = "linux")]
-use api::schema::EngineIdentity;
+use api::schema::DockerDaemonIdentity;
 use api::schema::{
-    Admissions, BuiltinProxyStats, CheckFailures, ClusterProblems, Explanation, History, Homes,
-    Hosts, Instance, InstanceDetail, InstanceStatus, Instances, Inventories, LocalStatusResponse,
-    NameLookupResponse, Overview, Routes, Services, Settings, TrafficSummary, WaitResponse,
+    Admissions, BuiltinProxyStats, ClusterProblems, Explanation, HealthCheckFailures, History,
+    Homes, Hosts, Instance, InstanceDetail, InstanceStatus, Instances, LocalStatusResponse,
+    NameLookupResponse, Overview, ProjectDataInventories, Routes, Services, Settings,
+    TrafficSummary, WaitResponse,
 };
 use net::percent_encoded;
 use problem::{Error, Exit};
@@ -31,7 +32,7 @@ const TRAFFIC_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra timeout for the agent to ask all other hosts where the data of stateful services is.
 pub(super) const HOMES_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of unhealthy instances whose check failure is fetched.
-const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
+const CHECK_FAILURES_FETCHED_MAX: usize = 8;
 
 /// A filter for instances; the default matches all.
 #[derive(Debug, Default)]
@@ -51,50 +52,50 @@ pub(crate) struct WaitCondition<'a> {
 }
 
 impl AgentClient {
-    pub(crate) async fn overview(&self) -> Result<Overview, Error> {
+    pub(crate) async fn fetch_overview(&self) -> Result<Overview, Error> {
         self.get("/api/v2/overview").await?.deserialize()
     }
 
-    pub(crate) async fn settings(&self) -> Result<Settings, Error> {
+    pub(crate) async fn fetch_settings(&self) -> Result<Settings, Error> {
         self.get("/api/v2/settings").await?.deserialize()
     }
 
     /// Fetches the status of the agent's components.
-    pub(crate) async fn local_status(&self) -> Result<LocalStatusResponse, Error> {
+    pub(crate) async fn fetch_local_status(&self) -> Result<LocalStatusResponse, Error> {
         self.get("/api/v2/local").await?.deserialize()
     }
 
-    /// Like [`Self::local_status`], but makes the agent probe its proxy process first.
-    pub(crate) async fn local_status_after_probe(&self) -> Result<LocalStatusResponse, Error> {
+    /// Like [`Self::fetch_local_status`], but makes the agent probe its proxy process first.
+    pub(crate) async fn probe_proxy_and_fetch_status(&self) -> Result<LocalStatusResponse, Error> {
         self.get_with_extra_time("/api/v2/local?probe=true", PROXY_PROBE_EXTRA_TIMEOUT)
             .await?
             .deserialize()
     }
 
     #[cfg(target_os = "linux")]
-    pub(crate) async fn docker_identity(&self) -> Result<EngineIdentity, Error> {
+    pub(crate) async fn fetch_docker_identity(&self) -> Result<DockerDaemonIdentity, Error> {
         self.get("/api/v2/engine").await?.deserialize()
     }
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
-    pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
+    pub(crate) async fn fetch_cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
         deserialize_if_supported(
             self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
                 .await,
         )
     }
 
-    pub(crate) async fn proxy(&self) -> Result<BuiltinProxyStats, Error> {
+    pub(crate) async fn fetch_builtin_proxy_stats(&self) -> Result<BuiltinProxyStats, Error> {
         self.get("/api/v2/proxy").await?.deserialize()
     }
 
-    pub(crate) async fn routes(&self) -> Result<Routes, Error> {
+    pub(crate) async fn fetch_routes(&self) -> Result<Routes, Error> {
         self.get("/api/v2/routes").await?.deserialize()
     }
 
     /// Fetches the IP address at which the agent's host serves the service ports. Fails if there is
     /// none.
-    pub(crate) async fn bind_ip(&self) -> Result<IpAddr, Error> {
+    pub(crate) async fn fetch_bind_ip(&self) -> Result<IpAddr, Error> {
         #[derive(Deserialize)]
         struct BindIpResponse {
             bind_ip: IpAddr,
@@ -103,7 +104,7 @@ impl AgentClient {
         Ok(bind_ip)
     }
 
-    pub(crate) async fn admissions(&self) -> Result<Admissions, Error> {
+    pub(crate) async fn fetch_admissions(&self) -> Result<Admissions, Error> {
         self.get("/api/v2/admissions").await?.deserialize()
     }
 
@@ -116,29 +117,29 @@ impl AgentClient {
         Ok(admissions.exclusion)
     }
 
-    pub(crate) async fn hosts(&self) -> Result<Hosts, Error> {
-        self.hosts_response().await?.deserialize()
+    pub(crate) async fn fetch_hosts(&self) -> Result<Hosts, Error> {
+        self.fetch_hosts_response().await?.deserialize()
     }
 
-    pub(crate) async fn hosts_response(&self) -> Result<JsonResponse<Hosts>, Error> {
+    pub(crate) async fn fetch_hosts_response(&self) -> Result<JsonResponse<Hosts>, Error> {
         self.get("/api/v2/hosts").await
     }
 
-    pub(crate) async fn services(&self) -> Result<Services, Error> {
-        self.services_response().await?.deserialize()
+    pub(crate) async fn fetch_services(&self) -> Result<Services, Error> {
+        self.fetch_services_response().await?.deserialize()
     }
 
-    pub(crate) async fn services_response(&self) -> Result<JsonResponse<Services>, Error> {
+    pub(crate) async fn fetch_services_response(&self) -> Result<JsonResponse<Services>, Error> {
         self.get("/api/v2/services").await
     }
 
-    pub(crate) async fn instances(&self) -> Result<Instances, Error> {
-        self.filtered_instances(InstanceFilter::default())
+    pub(crate) async fn fetch_instances(&self) -> Result<Instances, Error> {
+        self.fetch_filtered_instances(InstanceFilter::default())
             .await?
             .deserialize()
     }
 
-    pub(crate) async fn filtered_instances(
+    pub(crate) async fn fetch_filtered_instances(
         &self,
         filter: InstanceFilter<'_>,
     ) -> Result<JsonResponse<Instances>, Error> {
@@ -150,19 +151,26 @@ impl AgentClient {
         self.get(&with_query("/api/v2/instances", &query)).await
     }
 
-    pub(crate) async fn instance(&self, host: &str, id: &str) -> Result<InstanceDetail, Error> {
+    pub(crate) async fn fetch_instance_detail(
+        &self,
+        host: &str,
+        id: &str,
+    ) -> Result<InstanceDetail, Error> {
         let (host, id) = (percent_encoded(host), percent_encoded(id));
         let path = format!("/api/v2/instances/{host}/{id}");
         self.get(&path).await?.deserialize()
     }
 
     /// Fetches why the health checks of unhealthy instances failed, for those whose hosts respond.
-    pub(crate) async fn fetch_check_failures(&self, instances: &[&Instance]) -> CheckFailures {
-        let mut failures = CheckFailures::new();
+    pub(crate) async fn fetch_check_failures(
+        &self,
+        instances: &[&Instance],
+    ) -> HealthCheckFailures {
+        let mut failures = HealthCheckFailures::new();
         let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
-        for instance in unhealthy.take(CHECK_FAILURE_LOOKUPS_MAX) {
+        for instance in unhealthy.take(CHECK_FAILURES_FETCHED_MAX) {
             let (host, id) = (&instance.hostname, &instance.id);
-            let detail = self.instance(host, id).await;
+            let detail = self.fetch_instance_detail(host, id).await;
             if let Some(failure) = detail.ok().and_then(|detail| detail.failure) {
                 failures.insert((host.clone(), id.clone()), failure);
             }
@@ -176,7 +184,7 @@ impl AgentClient {
         self.get(&path).await?.deserialize()
     }
 
-    pub(crate) async fn explanation(&self, subject: &str) -> Result<Explanation, Error> {
+    pub(crate) async fn fetch_explanation(&self, subject: &str) -> Result<Explanation, Error> {
         let path = format!("/api/v2/explain/{}", encode_path_segment(subject));
         self.get_with_extra_time(&path, EXPLAIN_EXTRA_TIMEOUT)
             .await?
@@ -185,7 +193,7 @@ impl AgentClient {
 
     /// Waits until all hosts confirm that the instances selected by `selector`, a name or an ID,
     /// meet `condition`.
-    pub(crate) async fn wait(
+    pub(crate) async fn wait_for_instances(
         &self,
         selector: &str,
         condition: WaitCondition<'_>,
@@ -206,7 +214,7 @@ impl AgentClient {
             .await
     }
 
-    pub(crate) async fn history(
+    pub(crate) async fn fetch_history(
         &self,
         since: Duration,
         service: Option<&str>,
@@ -216,15 +224,17 @@ impl AgentClient {
         self.get(&with_query("/api/v2/history", &query)).await
     }
 
-    pub(crate) async fn traffic(
+    pub(crate) async fn fetch_traffic(
         &self,
         window: &str,
         service: Option<&str>,
     ) -> Result<TrafficSummary, Error> {
-        self.traffic_response(window, service).await?.deserialize()
+        self.fetch_traffic_response(window, service)
+            .await?
+            .deserialize()
     }
 
-    pub(crate) async fn traffic_response(
+    pub(crate) async fn fetch_traffic_response(
         &self,
         window: &str,
         service: Option<&str>,
@@ -236,21 +246,27 @@ impl AgentClient {
 
     /// Fetches the traffic of the last minute, without extra time for hosts that do not respond.
     #[cfg(target_os = "linux")]
-    pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Error> {
+    pub(crate) async fn fetch_last_minute_traffic(
+        &self,
+        service: &str,
+    ) -> Result<TrafficSummary, Error> {
         let path = with_query("/api/v2/traffic", &[("service", Some(service))]);
         self.get(&path).await?.deserialize()
     }
 
     /// Fetches the homes (the hosts that hold the data of stateful services); `None` if the agent
     /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
-    pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
+    pub(crate) async fn fetch_homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
         deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }
 
     /// Fetches from each host the list of a project's containers and data. Returns `None` if the
     /// agent is too old to support the request.
-    pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
+    pub(crate) async fn fetch_project_inventories(
+        &self,
+        project: &str,
+    ) -> Result<Option<ProjectDataInventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
         deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }

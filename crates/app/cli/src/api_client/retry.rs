@@ -16,7 +16,7 @@ pub(crate) struct RetryPolicy {
 impl RetryPolicy {
     /// Calls `attempt` until it succeeds or the timeout expires. An error for which `is_transient`
     /// returns false ends the retries at once. Returns the last result.
-    pub(crate) async fn run<T, E>(
+    pub(crate) async fn run_with_retries<T, E>(
         self,
         mut attempt: impl AsyncFnMut() -> Result<T, E>,
         is_transient: impl Fn(&E) -> bool,
@@ -45,7 +45,9 @@ mod tests {
         for (later, seconds) in [(Ok(()), 1), (Err("refused"), 1), (Err("away"), 3)] {
             let (start, mut next) = (Instant::now(), Err("away"));
             let attempt = async || std::mem::replace(&mut next, later);
-            let outcome = retry.run(attempt, |error| *error == "away").await;
+            let outcome = retry
+                .run_with_retries(attempt, |error| *error == "away")
+                .await;
             assert_eq!((outcome, start.elapsed().as_secs()), (later, seconds));
         }
     }

@@ -74,7 +74,7 @@ pub(crate) struct RolloutAgent<'a> {
     pub(crate) hostname: &'a str,
 }
 
-impl effects::Agent for RolloutAgent<'_> {
+impl effects::AgentApi for RolloutAgent<'_> {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         let filter = InstanceFilter {
             service: Some(service),
@@ -82,24 +82,31 @@ impl effects::Agent for RolloutAgent<'_> {
         };
         Ok(self
             .api
-            .filtered_instances(filter)
+            .fetch_filtered_instances(filter)
             .await?
             .deserialize()?
             .instances)
     }
 
     async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error> {
-        Ok(match self.api.instance(self.hostname, id).await?.check {
-            Some(check) if check.status == Status::Alive => HealthCheckResult::Passes,
-            Some(check) => check.last.map_or(HealthCheckResult::NoResult, |last| {
-                HealthCheckResult::Fails(last.summary)
-            }),
-            None => HealthCheckResult::NoResult,
-        })
+        Ok(
+            match self
+                .api
+                .fetch_instance_detail(self.hostname, id)
+                .await?
+                .check
+            {
+                Some(check) if check.status == Status::Alive => HealthCheckResult::Passes,
+                Some(check) => check.last.map_or(HealthCheckResult::NoResult, |last| {
+                    HealthCheckResult::Fails(last.summary)
+                }),
+                None => HealthCheckResult::NoResult,
+            },
+        )
     }
 
     async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error> {
-        let services = self.api.recent_traffic(service).await?.services;
+        let services = self.api.fetch_last_minute_traffic(service).await?.services;
         let instances = services.into_iter().flat_map(|service| service.instances);
         let calls = instances.map(|instance| InstanceCallStats {
             id: instance.id,
@@ -111,8 +118,8 @@ impl effects::Agent for RolloutAgent<'_> {
         Ok(calls.collect())
     }
 
-    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error> {
-        let detail = self.api.instance(self.hostname, id).await?;
+    async fn ports_that_received_calls(&self, id: &str) -> Result<BTreeSet<u16>, Error> {
+        let detail = self.api.fetch_instance_detail(self.hostname, id).await?;
         Ok(detail.called_ports.into_iter().collect())
     }
 
@@ -129,26 +136,30 @@ impl effects::Agent for RolloutAgent<'_> {
             idle: Some(idle),
         };
         self.api
-            .set_drain(id, DrainAction::Drain, times)
+            .set_instance_drain(id, DrainAction::Drain, times)
             .await?
             .deserialize()
     }
 
     async fn undrain(&self, id: &str) -> Result<(), Error> {
         self.api
-            .set_drain(id, DrainAction::Undrain, DrainTimeouts::default())
+            .set_instance_drain(id, DrainAction::Undrain, DrainTimeouts::default())
             .await?;
         Ok(())
     }
 
     async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error> {
         self.api
-            .wait(id, WaitCondition::default(), timeout)
+            .wait_for_instances(id, WaitCondition::default(), timeout)
             .await?
             .deserialize()
     }
 
-    async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error> {
+    async fn pause_routing_to_local_instances(
+        &self,
+        service: &str,
+        except: &[&str],
+    ) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
         let path = with_query(&path, &[("except", Some(&except.join(",")))]);
         self.api
@@ -157,7 +168,7 @@ impl effects::Agent for RolloutAgent<'_> {
         Ok(())
     }
 
-    async fn end_traffic_hold(&self, service: &str) -> Result<(), Error> {
+    async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.api
             .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
@@ -177,7 +188,7 @@ impl effects::Agent for RolloutAgent<'_> {
         self.api.fetch_deploy_status(project, asks_peers).await
     }
 
-    async fn acquire_lock(&self, service: &str) -> Result<DeployLockResponse, Error> {
+    async fn try_acquire_deploy_lock(&self, service: &str) -> Result<DeployLockResponse, Error> {
         let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
         self.api
             .post_without_body(&path, DEPLOY_LOCK_EXTRA_TIMEOUT)
@@ -185,7 +196,7 @@ impl effects::Agent for RolloutAgent<'_> {
             .deserialize()
     }
 
-    async fn release_lock(&self, service: &str) -> Result<(), Error> {
+    async fn release_deploy_lock(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
         self.api
             .post_without_body::<DeployLockResponse>(&path, Duration::ZERO)

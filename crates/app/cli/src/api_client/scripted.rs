@@ -20,19 +20,19 @@ pub(crate) struct ResponseScript {
 
 impl ResponseScript {
     /// Returns a script that sends the same bytes for every request.
-    pub(crate) fn raw(response: &str) -> Self {
+    pub(crate) fn always_raw(response: &str) -> Self {
         Self {
             otherwise: Some(response.to_owned()),
             ..Self::default()
         }
     }
 
-    pub(crate) fn status(status: u16, body: &str) -> Self {
-        Self::raw(&response(status, body))
+    pub(crate) fn always_status(status: u16, body: &str) -> Self {
+        Self::always_raw(&raw_http_response(status, body))
     }
 
-    pub(crate) fn json(body: &str) -> Self {
-        Self::status(200, body)
+    pub(crate) fn always_json(body: &str) -> Self {
+        Self::always_status(200, body)
     }
 
     /// Adds a JSON response for this path below `/api/v2`.
@@ -44,12 +44,13 @@ impl ResponseScript {
     /// Adds a response for this path.
     #[must_use]
     pub(crate) fn with_response(mut self, path: &str, status: u16, body: &str) -> Self {
-        self.by_path.insert(path.to_owned(), response(status, body));
+        self.by_path
+            .insert(path.to_owned(), raw_http_response(status, body));
         self
     }
 }
 
-fn response(status: u16, body: &str) -> String {
+fn raw_http_response(status: u16, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n\r\n{body}")
 }
@@ -81,7 +82,7 @@ pub(crate) async fn start_mock_agent(
             }
             let head = String::from_utf8(head).unwrap();
             let path = head.split([' ', '?']).nth(1).unwrap_or_default();
-            let unknown = response(404, r#"{"message":"not known","status":"error"}"#);
+            let unknown = raw_http_response(404, r#"{"message":"not known","status":"error"}"#);
             let text = script.by_path.get(path).or(script.otherwise.as_ref());
             let text = text.unwrap_or(&unknown).clone();
             let _ = heads_tx.send(head);
@@ -89,9 +90,9 @@ pub(crate) async fn start_mock_agent(
             let _ = stream.shutdown().await;
         }
     });
-    let variables = config::testing::environment(&[("SIDECAR_HTTP_BIND", &http_bind)]);
+    let variables = config::testing::environment_map(&[("SIDECAR_HTTP_BIND", &http_bind)]);
     let place = ConnectionFlags::default()
-        .endpoint(&variables, &[])
+        .select_endpoint(&variables, &[])
         .unwrap();
     (AgentClient::new(place).unwrap(), heads_rx)
 }

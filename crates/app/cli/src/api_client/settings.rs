@@ -8,17 +8,17 @@ use std::{
 
 use api::schema::{self, Setting};
 use config::{
-    AgentFlags, Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories,
-    environment, print, user_directories,
-    variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting},
+    AgentFlags, Config, ConfigError, ConfigPurpose, FlagValues, HIDDEN_SECRET_PLACEHOLDER,
+    UserDirectories, environment, print, user_directories,
+    variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting_name},
 };
-use keys::key_file::GossipKeys;
+use keys::key_file::GossipKeySource;
 use net::api_beacon;
 use serde::{Deserialize, Serialize};
-use sys::subprocess::command::SECRET_VARIABLES;
+use sys::subprocess::command::SECRET_ENV_VARS;
 
 use super::{address::ConnectionFlags, agent::AgentClient};
-use crate::terminal::text::printable;
+use crate::terminal::text::escape_for_terminal;
 
 /// The settings that a running agent reports.
 #[derive(Debug, Clone, Deserialize)]
@@ -27,7 +27,7 @@ pub(crate) struct AgentSettings(pub(crate) schema::Settings);
 impl AgentSettings {
     /// Fetches the settings; `None` for an older agent, which does not publish them.
     pub(crate) async fn fetch(agent: &AgentClient) -> Option<Self> {
-        agent.settings().await.ok().map(Self)
+        agent.fetch_settings().await.ok().map(Self)
     }
 
     /// Returns whether the agent runs in another network namespace than this process.
@@ -44,16 +44,17 @@ impl AgentSettings {
     ///
     /// # Errors
     /// If the agent runs another version, and has settings that this version cannot parse.
-    pub(crate) fn config(
+    pub(crate) fn to_config(
         &self,
         environment: &BTreeMap<String, String>,
     ) -> Result<Config, Vec<ConfigError>> {
         let mut variables = environment.clone();
-        variables.retain(|name, _| !is_setting(name));
-        let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN_PLACEHOLDER);
+        variables.retain(|name, _| !is_setting_name(name));
+        let has_hidden_token =
+            self.value_of("SIDECAR_API_TOKEN") == Some(HIDDEN_SECRET_PLACEHOLDER);
         for setting in &self.0.settings {
             let name = &setting.name;
-            let is_hidden = SECRET_VARIABLES.contains(&name.as_str())
+            let is_hidden = SECRET_ENV_VARS.contains(&name.as_str())
                 || (has_hidden_token && name == "SIDECAR_API_TOKEN_READS");
             if setting.source != "default" && !is_hidden {
                 variables.insert(name.clone(), setting.value.clone());
@@ -61,18 +62,22 @@ impl AgentSettings {
         }
         // Building the configuration needs the name of the agent's host, which the API does not
         // report. Use the agent's node name instead, since that defaults to the host name.
-        let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
-        let mut config =
-            Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, hostname)?;
+        let hostname = self.value_of("SIDECAR_NODE_NAME").unwrap_or_default();
+        let mut config = Config::resolve_for(
+            ConfigPurpose::Keyless,
+            &FlagValues::new(),
+            &variables,
+            hostname,
+        )?;
         config.static_file = self.absolute_path(&config.static_file);
-        if let GossipKeys::File(path) = &mut config.gossip_security.keys {
+        if let GossipKeySource::File(path) = &mut config.gossip_security.keys {
             *path = self.absolute_path(path);
         }
         config.warnings.clone_from(&self.0.warnings);
         Ok(config)
     }
 
-    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+    pub(crate) fn value_of(&self, name: &str) -> Option<&str> {
         let mut settings = self.0.settings.iter();
         Some(&settings.find(|setting| setting.name == name)?.value)
     }
@@ -101,7 +106,7 @@ impl AgentSettings {
     pub(crate) fn differing_settings(&self, own: &Config) -> Vec<&Setting> {
         let differs = |setting: &&Setting| {
             own.setting(&setting.name).is_some_and(|own| {
-                let both_set = !own.value.is_empty() && setting.value == HIDDEN_PLACEHOLDER;
+                let both_set = !own.value.is_empty() && setting.value == HIDDEN_SECRET_PLACEHOLDER;
                 own.redacted_value() != setting.value && !both_set
             })
         };
@@ -120,16 +125,16 @@ pub(crate) struct SettingsComparison {
 
 /// The running agent of this host, with its settings.
 #[derive(Debug)]
-pub(crate) struct LocalAgent {
+pub(crate) struct LocalAgentSettings {
     address: String,
     settings: AgentSettings,
 }
 
-impl LocalAgent {
+impl LocalAgentSettings {
     /// Finds this host's agent and fetches its settings. Returns `None` if no agent responds, or if
     /// it is too old to publish its settings.
     pub(crate) async fn find() -> Option<Self> {
-        let agents = api_beacon::published_addresses();
+        let agents = api_beacon::published_api_addresses();
         let mut variables = environment();
         variables.remove("SIDECAR_ADDR");
         // This process's configuration may be meant for an agent that is yet to start, with another
@@ -138,7 +143,7 @@ impl LocalAgent {
             variables.remove("SIDECAR_HTTP_BIND");
         }
         let place = ConnectionFlags::default()
-            .endpoint(&variables, &agents)
+            .select_endpoint(&variables, &agents)
             .ok()?;
         let agent = AgentClient::new(place).ok()?;
         Some(Self {
@@ -153,9 +158,9 @@ impl LocalAgent {
     /// If the configuration has a different gossip port than the agent, it is meant for a second
     /// agent, and keeps its own defaults.
     pub(crate) fn resolve_config(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
-        let config = flags
-            .resolve_with_directories(ResolvePurpose::Agent, &self.settings.user_directories());
-        let port = self.settings.value(BIND_PORT.name());
+        let config =
+            flags.resolve_with_directories(ConfigPurpose::Agent, &self.settings.user_directories());
+        let port = self.settings.value_of(BIND_PORT.name());
         let port = port.and_then(|port| port.parse().ok());
         match config {
             Ok(config) if port == Some(config.gossip_bind.port()) => Ok(config),
@@ -178,7 +183,7 @@ impl LocalAgent {
 
 impl SettingsComparison {
     /// Returns one line per difference, below a title.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub(crate) fn difference_lines(&self) -> Vec<String> {
         let verdict = match self.differing.as_slice() {
             [] => "has the same settings.",
             _ => "uses these other settings until it is restarted:",
@@ -186,7 +191,9 @@ impl SettingsComparison {
         let mut lines = vec![format!("The running agent at {} {verdict}", self.agent)];
         for setting in &self.differing {
             let (name, value, source) = (&setting.name, &setting.value, &setting.source);
-            lines.push(printable(&format!("  * {name}: {value} ({source})")));
+            lines.push(escape_for_terminal(&format!(
+                "  * {name}: {value} ({source})"
+            )));
         }
         lines
     }
@@ -194,13 +201,13 @@ impl SettingsComparison {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use config::testing::config;
+    use config::testing::config_from_variables;
 
     use super::*;
 
     /// Returns the `/api/v2/settings` response of an agent with these variables.
     pub(crate) fn document(variables: &[(&str, &str)]) -> String {
-        print::settings_response(&config(variables))
+        print::settings_response_json(&config_from_variables(variables))
     }
 
     fn settings(variables: &[(&str, &str)]) -> AgentSettings {
@@ -209,7 +216,7 @@ pub(crate) mod tests {
 
     #[test]
     fn agents_configuration_is_restored_from_its_settings() {
-        let key = crate::keygen::generate(32).unwrap();
+        let key = crate::keygen::generate_gossip_key(32).unwrap();
         let published = settings(&[
             ("SIDECAR_GOSSIP_KEY", key.as_str()),
             ("SIDECAR_PRIVATE", "true"),
@@ -221,7 +228,7 @@ pub(crate) mod tests {
             ("BIND_IP", "10.0.0.9"),
         ]);
         let shell = BTreeMap::from([("SIDECAR_SEEDS".to_owned(), "10.0.0.1".to_owned())]);
-        let restored = published.config(&shell).unwrap();
+        let restored = published.to_config(&shell).unwrap();
         assert_eq!(restored.node_name, "web-01");
         assert!(restored.gossip_security.is_private);
         assert_eq!(restored.seeds, [], "the shell's setting does not count");
@@ -243,13 +250,13 @@ pub(crate) mod tests {
             let differing = published.differing_settings(own).into_iter();
             Vec::from_iter(differing.map(|setting| setting.name.clone()))
         };
-        let same = config(&[
+        let same = config_from_variables(&[
             ("SIDECAR_SEEDS", "10.0.0.1"),
             ("SIDECAR_API_TOKEN", "fedcba9876543210fedcba9876543210"),
             ("HAPROXY_RELOAD_COMMAND", "another"),
         ]);
         assert_eq!(names(&same), [""; 0]);
-        let bare = config(&[]);
+        let bare = config_from_variables(&[]);
         let all = "SIDECAR_SEEDS SIDECAR_API_TOKEN SIDECAR_PROXY HAPROXY_RELOAD_COMMAND";
         assert_eq!(names(&bare).join(" "), all);
         let listed = format!("{:?}", published.differing_settings(&bare));

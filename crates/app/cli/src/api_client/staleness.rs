@@ -2,12 +2,12 @@
 
 use api::schema::Overview;
 
-use crate::terminal::output::print_message;
+use crate::terminal::output::print_to_stderr;
 
 /// Prints a warning on standard error if the agent's catalog may be stale.
 pub(crate) fn warn_if_stale(overview: &Overview) {
     if let Some(stale) = overview.status.staleness_warning() {
-        print_message(&stale.to_string());
+        print_to_stderr(&stale.to_string());
     }
 }
 

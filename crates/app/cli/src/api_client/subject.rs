@@ -5,14 +5,14 @@
 //! If a service and a container have the same name, the service is selected. If that container
 //! belongs to another service, a message tells the user its ID.
 
-use api::schema::{Container, NameLookupResponse};
+use api::schema::{AgentHostContainer, NameLookupResponse};
 use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 
 use super::agent::AgentClient;
-use crate::terminal::output::print_message;
+use crate::terminal::output::print_to_stderr;
 
 /// Hint for an argument that matches nothing.
-pub(crate) const LOCAL_NAMES_HINT: &str =
+pub(crate) const CONTAINER_NAME_SCOPE_HINT: &str =
     "container names work only on the container's own host, so use the ID on other hosts";
 
 /// A command-line argument, with the service and container that it names.
@@ -25,16 +25,16 @@ pub(crate) struct ResolvedArgument<'a> {
 impl<'a> ResolvedArgument<'a> {
     /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
     /// looked up.
-    pub(crate) async fn resolve(agent: &AgentClient, argument: &'a str) -> Self {
-        let subject = Self::look_up(agent, argument).await;
+    pub(crate) async fn resolve_and_warn(agent: &AgentClient, argument: &'a str) -> Self {
+        let subject = Self::resolve_silently(agent, argument).await;
         if let Some(notice) = subject.ambiguity_notice() {
-            print_message(&notice);
+            print_to_stderr(&notice);
         }
         subject
     }
 
-    /// Like [`Self::resolve`], but prints no message.
-    pub(crate) async fn look_up(agent: &AgentClient, argument: &'a str) -> Self {
+    /// Like [`Self::resolve_and_warn`], but prints no message.
+    pub(crate) async fn resolve_silently(agent: &AgentClient, argument: &'a str) -> Self {
         let mut named = NameLookupResponse::default();
         if !is_container_id(argument) && argument.parse::<u16>().is_err() {
             // Ignore errors. An older agent cannot look up containers at all, and any other failure
@@ -46,23 +46,24 @@ impl<'a> ResolvedArgument<'a> {
 
     /// Returns the container that the argument selects. Returns `None` if the argument selects a
     /// service, even if a container has the same name.
-    pub(crate) fn container(&self) -> Option<&Container> {
+    pub(crate) fn selected_container(&self) -> Option<&AgentHostContainer> {
         // The argument also counts as a service name if it equals the name of the container's
         // service. A container that has just started may have no announced instance yet.
-        let is_service =
-            |container: &Container| self.named.instances > 0 || container.service == self.argument;
+        let is_service = |container: &AgentHostContainer| {
+            self.named.instances > 0 || container.service == self.argument
+        };
         self.container_with_name()
             .filter(|container| !is_service(container))
     }
 
     /// Returns the container with this name, even if the argument selects a service.
-    pub(crate) fn container_with_name(&self) -> Option<&Container> {
+    pub(crate) fn container_with_name(&self) -> Option<&AgentHostContainer> {
         self.named.container.as_ref()
     }
 
     /// Returns the removed container that had the argument as its name. Returns `None` if the
     /// argument selects a service.
-    pub(crate) fn removed_container(&self) -> Option<&Container> {
+    pub(crate) fn removed_container(&self) -> Option<&AgentHostContainer> {
         let removed = self.named.removed.as_ref();
         removed.filter(|container| self.named.instances == 0 && container.service != self.argument)
     }
@@ -77,8 +78,8 @@ impl<'a> ResolvedArgument<'a> {
 
     /// Returns the text by which the API selects the instances: a service name, an instance ID, or
     /// an ID prefix.
-    pub(crate) fn selector(&self) -> &str {
-        match self.container() {
+    pub(crate) fn api_selector(&self) -> &str {
+        match self.selected_container() {
             Some(container) => &container.id,
             None if is_container_id(self.argument) => short_id(self.argument),
             None => self.argument,
@@ -88,15 +89,15 @@ impl<'a> ResolvedArgument<'a> {
     /// Returns the container ID that the argument selects, if any. The container need not be
     /// announced as an instance.
     pub(crate) fn container_id(&self) -> Option<&str> {
-        Some(self.selector()).filter(|selector| is_container_id(selector))
+        Some(self.api_selector()).filter(|selector| is_container_id(selector))
     }
 
-    /// Like [`Self::selector`], but if the container is not announced as an instance, returns its
-    /// name instead of its ID.
+    /// Like [`Self::api_selector`], but if the container is not announced as an instance, returns
+    /// its name instead of its ID.
     pub(crate) fn selector_or_container_name(&self) -> &str {
-        match self.container() {
-            Some(Container { status: None, .. }) => self.argument,
-            _ => self.selector(),
+        match self.selected_container() {
+            Some(AgentHostContainer { status: None, .. }) => self.argument,
+            _ => self.api_selector(),
         }
     }
 
@@ -107,7 +108,7 @@ impl<'a> ResolvedArgument<'a> {
                 "cannot tell whether {argument:?} is the name of a container: {error}"
             ));
         }
-        let Container { id, service, .. } = self.container_with_name()?;
+        let AgentHostContainer { id, service, .. } = self.container_with_name()?;
         (is_service && service != argument).then(|| {
             format!(
                 "{argument:?} is both a service and a container, so the service is used; for the \
@@ -137,7 +138,7 @@ mod tests {
             (0, Some("web"), "web", false),
             (0, None, "web", false),
         ] {
-            let container = service.map(|service| Container {
+            let container = service.map(|service| AgentHostContainer {
                 id: "5f0c3a9e1b22".to_owned(),
                 service: service.to_owned(),
                 status: None,
@@ -151,7 +152,7 @@ mod tests {
                 argument: "web",
                 named,
             };
-            let outcome = (subject.selector(), subject.ambiguity_notice().is_some());
+            let outcome = (subject.api_selector(), subject.ambiguity_notice().is_some());
             assert_eq!(outcome, (selector, is_ambiguous), "{subject:?}");
         }
     }

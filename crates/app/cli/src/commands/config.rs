@@ -9,7 +9,7 @@ use problem::{Finding, FindingStatus};
 use sys::text::pluralize;
 
 use crate::{
-    api_client::settings::{LocalAgent, SettingsComparison},
+    api_client::settings::{LocalAgentSettings, SettingsComparison},
     packaged::SystemdService,
     terminal::{finding, output::Output},
 };
@@ -35,7 +35,7 @@ pub async fn print_config(
     let has_failed = findings
         .iter()
         .any(|finding| finding.state == FindingStatus::Failed);
-    let agent = LocalAgent::find().await;
+    let agent = LocalAgentSettings::find().await;
     let outcome = match &service {
         // A failed finding is an error even if every setting has a valid value. For example, the
         // settings may hold a join line that the agent would ignore, so that it would not join its
@@ -46,7 +46,7 @@ pub async fn print_config(
             .as_ref()
             .map_or_else(|| flags.resolve(), |agent| agent.resolve_config(flags)),
     };
-    let outcome = outcome.and_then(require_reachable);
+    let outcome = outcome.and_then(require_reachable_address);
     let running = agent.zip(outcome.as_ref().ok());
     let running = running.map(|(agent, config)| agent.compare(config));
     let failure = match (&outcome, &service) {
@@ -63,7 +63,7 @@ pub async fn print_config(
     };
     let mut printed = Ok(());
     if json {
-        printed = output.json(&print::config_report_json(
+        printed = output.write_json(&print::config_report_json(
             &outcome,
             running.as_ref(),
             &findings,
@@ -76,13 +76,17 @@ pub async fn print_config(
                 .iter()
                 .map(|warning| format!("warning: {warning}")),
         );
-        lines.extend(running.iter().flat_map(SettingsComparison::lines));
+        lines.extend(
+            running
+                .iter()
+                .flat_map(SettingsComparison::difference_lines),
+        );
         lines.extend(
             findings
                 .iter()
                 .map(|step| finding::format_finding(step, output)),
         );
-        printed = output.lines(&lines);
+        printed = output.write_lines(&lines);
     }
     match failure {
         Some(failure) => Err(failure),
@@ -90,7 +94,7 @@ pub async fn print_config(
     }
 }
 
-fn require_reachable(config: Config) -> Result<Config, Vec<ConfigError>> {
+fn require_reachable_address(config: Config) -> Result<Config, Vec<ConfigError>> {
     match config.unreachable_address_error() {
         Some(error) => Err(vec![error]),
         None => Ok(config),

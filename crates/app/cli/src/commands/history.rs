@@ -15,9 +15,9 @@ use super::{drain::parse_positive_duration, projects};
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient},
     terminal::{
-        output::{Output, print_message},
+        output::{Output, print_to_stderr},
         table::Table,
-        text::{format_millis, format_timestamp_millis, short_fingerprints},
+        text::{format_millis, format_short_fingerprints, format_timestamp_millis},
     },
 };
 
@@ -40,7 +40,7 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let document = agent
-        .history(options.since, options.service.as_deref())
+        .fetch_history(options.since, options.service.as_deref())
         .await?;
     let mut history = document.deserialize()?;
     let mut text = document.text;
@@ -49,11 +49,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .as_ref()
         .filter(|_| history.events.is_empty() && history.homes.is_empty())
     {
-        let Services { services, .. } = agent.services().await?;
-        let names = projects::select_services(word, &services);
+        let Services { services, .. } = agent.fetch_services().await?;
+        let names = projects::service_names_matching(word, &services);
         for name in names.into_iter().filter(|name| name != word) {
             let of_service = agent
-                .history(options.since, Some(name))
+                .fetch_history(options.since, Some(name))
                 .await?
                 .deserialize()?;
             merge_events(&mut history.events, of_service.events);
@@ -63,13 +63,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     merge_events(&mut history.events, history.homes);
     if options.json {
-        output.json(&text)?;
+        output.write_json(&text)?;
     } else {
-        output.table(&events_table(&history.events, output))?;
+        output.write_table(&events_table(&history.events, output))?;
     }
     if !history.unanswered.is_empty() {
         let hosts = history.unanswered.join(", ");
-        print_message(&format!(
+        print_to_stderr(&format!(
             "no answer from {hosts}; the other hosts' events are complete"
         ));
     }
@@ -79,7 +79,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .filter(|_| history.events.is_empty())
     {
         Some(word) => {
-            print_message(&format!(
+            print_to_stderr(&format!(
                 "no service or project named {word:?} has an event in this \
                  period; check the name, or use a longer --since"
             ));
@@ -136,19 +136,19 @@ fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
             EventKind::Roster {
                 by, fingerprints, ..
             } => {
-                let id = short_fingerprints(&fingerprints);
+                let id = format_short_fingerprints(&fingerprints);
                 (String::new(), id, String::new(), format!("by {by}"))
             }
         };
         let (at, host) = (format_timestamp_millis(event.at), event.host.clone());
-        let summary = describe_incident(&event.incident, output);
+        let summary = describe_event(&event.incident, output);
         table.add_row([at, host, service, id, version, summary, spread, reason]);
     }
     table
 }
 
 /// Describes an event in a few words.
-fn describe_incident(incident: &EventKind, output: &Output) -> String {
+fn describe_event(incident: &EventKind, output: &Output) -> String {
     let summary = match *incident {
         EventKind::Host { state } => match state {
             HostState::Alive => "host joined",
@@ -205,7 +205,7 @@ mod tests {
             TIME                      HOST    SERVICE  ID        VERSION  EVENT              KNOWN                   REASON
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started            to web-01               -
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy  to 3 hosts after 12 ms  status 503: busy\u{1b}[2J
-            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&events_table(&events, &Output::buffer()).lines(usize::MAX).join("\n"));
+            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&events_table(&events, &Output::in_memory()).format_lines(usize::MAX).join("\n"));
         expect![[r#"
             TIME                      HOST    SERVICE  ID        VERSION  EVENT
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started
@@ -214,14 +214,14 @@ mod tests {
                 known: to 3 hosts after 12 ms; reason: status 503: busy\u{1b}[2J
             2026-02-03T12:00:02.000Z  web-02  -        -         -        host died"#]]
         .assert_eq(
-            &events_table(&events, &Output::buffer())
-                .lines(80)
+            &events_table(&events, &Output::in_memory())
+                .format_lines(80)
                 .join("\n"),
         );
         let narrow = "2026-02-03T12:00:01.000Z  web      Alive → Unhealthy".to_owned();
         assert!(
-            events_table(&events, &Output::buffer())
-                .lines(55)
+            events_table(&events, &Output::in_memory())
+                .format_lines(55)
                 .contains(&narrow)
         );
     }

@@ -1,15 +1,15 @@
 //! `sidecar home`: shows or sets a service's home, the host that has its data.
 
-use api::schema::{Home, HomeChange, Homes, Instance, encode};
+use api::schema::{Home, HomeChangeResponse, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
-use cluster_state::data_homes::older_agents_problem;
+use cluster_state::data_homes::homes_unsupported_problem;
 use problem::{Error, Exit, shell_quote};
 
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient},
     terminal::{
-        output::{Output, print_message},
+        output::{Output, print_to_stderr},
         table::Table,
         text::{abbreviated_list, format_age, printable_message},
     },
@@ -39,13 +39,13 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let Some(mut known) = agent.homes(false).await? else {
+    let Some(mut known) = agent.fetch_homes(false).await? else {
         return Err(Error::msg(
             "the agent is older than 0.5.0 and does not track which host \
              has a service's data; upgrade it",
         ));
     };
-    let all = agent.instances().await?;
+    let all = agent.fetch_instances().await?;
     let document = match (&options.service, &options.host) {
         (Some(service), Some(host)) => {
             agent
@@ -62,8 +62,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     };
     let change = document.deserialize()?;
     match options.json {
-        true => output.json(&document.text)?,
-        false => output.lines(&home_change_lines(&change, &all.instances))?,
+        true => output.write_json(&document.text)?,
+        false => output.write_lines(&home_change_lines(&change, &all.instances))?,
     }
     Ok(match change.unconfirmed.is_empty() {
         true => Exit::Ok,
@@ -95,17 +95,17 @@ async fn print_homes(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     if options.json {
-        output.json(&encode(known))?;
+        output.write_json(&encode(known))?;
         return Ok(Exit::Ok);
     }
     if known.homes.is_empty() {
-        print_message(
+        print_to_stderr(
             "no service has a home: the host with a stateful service's data \
              is recorded at its first deploy",
         );
         return Ok(Exit::Ok);
     }
-    let overview = agent.overview().await?;
+    let overview = agent.fetch_overview().await?;
     let mut table = Table::new([
         "SERVICE",
         "HOME",
@@ -139,9 +139,9 @@ async fn print_homes(
             &others.join(" "),
         ]);
     }
-    output.table(&table)?;
+    output.write_table(&table)?;
     if !known.older_agents.is_empty() {
-        print_message(&older_agents_problem(&known.older_agents).to_string());
+        print_to_stderr(&homes_unsupported_problem(&known.older_agents).to_string());
     }
     Ok(Exit::Ok)
 }
@@ -157,7 +157,7 @@ async fn runs_with_plain_compose(agent: &AgentClient, home: &Home) -> bool {
     let Some((project, name)) = home.service.rsplit_once('/') else {
         return false;
     };
-    let Ok(Some(inventories)) = agent.inventories(project).await else {
+    let Ok(Some(inventories)) = agent.fetch_project_inventories(project).await else {
         return false;
     };
     inventories.for_host(&home.host).is_some_and(|inventory| {
@@ -186,7 +186,10 @@ fn other_hosts_running(instances: &[Instance], service: &str, home: &str) -> Vec
 }
 
 /// Returns the output lines that describe a change of a service's home, and say how to undo it.
-pub(super) fn home_change_lines(change: &HomeChange, instances: &[Instance]) -> Vec<String> {
+pub(super) fn home_change_lines(
+    change: &HomeChangeResponse,
+    instances: &[Instance],
+) -> Vec<String> {
     let service = &change.service;
     let mut lines = Vec::new();
     match &change.host {
@@ -226,7 +229,7 @@ pub(super) fn home_change_lines(change: &HomeChange, instances: &[Instance]) -> 
         ));
     }
     if !change.older_agents.is_empty() {
-        let older = older_agents_problem(&change.older_agents);
+        let older = homes_unsupported_problem(&change.older_agents);
         lines.push(format!("Warning: {older}."));
     }
     lines.iter().map(|line| printable_message(line)).collect()

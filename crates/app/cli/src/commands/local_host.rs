@@ -7,18 +7,18 @@
 use std::time::Duration;
 
 use api::schema::{
-    EngineIdentity, HomeChange, Homes, HostState, Instance, Inventories, StandInDirectory,
-    WaitResponse,
+    DockerDaemonIdentity, HomeChangeResponse, Homes, HostState, Instance, ProjectDataInventories,
+    StandInDirectory, WaitResponse,
 };
 use catalog::{HomeReason, Status};
-use cluster_state::data_homes::older_agents_problem;
+use cluster_state::data_homes::homes_unsupported_problem;
 use compose::{
     console::Console, deploy::effects::is_agent_unavailable, plan::ClusterFacts,
-    preparation::Cluster,
+    preparation::ClusterClient,
 };
 use deploy_state::{DeployEvent, DesiredDeployState, ServiceStatus};
 use discovery::SourceName;
-use docker::EngineKind;
+use docker::DaemonVariant;
 use history::EventKind;
 use multi_host::{messages::HostDescription, session::machine::MemberAgent};
 use problem::{Error, Problem};
@@ -27,7 +27,7 @@ use crate::{
     api_client::{
         address::ConnectionFlags, agent::AgentClient, queries::WaitCondition, retry::RetryPolicy,
     },
-    terminal::{finding, output::print_message, text::printable_log},
+    terminal::{finding, output::print_to_stderr, text::escape_log_line_for_terminal},
 };
 
 /// Retry policy for waiting until an agent that has just started is ready.
@@ -53,21 +53,23 @@ const AGENT_RESTART_RETRY: RetryPolicy = RetryPolicy {
 const HISTORY_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) const CONSOLE: Console = Console {
-    problem: finding::print,
-    line: |line| print_message(&printable_log(line)),
+    problem: finding::print_problem_to_stderr,
+    line: |line| print_to_stderr(&escape_log_line_for_terminal(line)),
 };
 
-impl Cluster for ConnectionFlags {
-    async fn daemon_identity(&self) -> Result<EngineIdentity, Error> {
-        AgentClient::from_connection(self)?.docker_identity().await
+impl ClusterClient for ConnectionFlags {
+    async fn docker_daemon_identity(&self) -> Result<DockerDaemonIdentity, Error> {
+        AgentClient::from_connection(self)?
+            .fetch_docker_identity()
+            .await
     }
 
-    async fn cluster_facts(
+    async fn fetch_cluster_facts(
         &self,
         probes_homes: bool,
     ) -> Result<(ClusterFacts, StandInDirectory), Error> {
         let agent = AgentClient::from_connection(self)?;
-        let overview = agent.overview().await?;
+        let overview = agent.fetch_overview().await?;
         let Some(directory) = overview.proxy.stand_ins else {
             let problem = match overview.guest {
                 Some(_) => Problem::failed(
@@ -88,46 +90,49 @@ impl Cluster for ConnectionFlags {
             };
             return Err(problem.into());
         };
-        let all = agent.instances().await?;
+        let all = agent.fetch_instances().await?;
         // The agent can provide locks for one-off jobs only if it uses Docker discovery. Without
         // that, it cannot see when a job exits.
         let has_locks = directory.locks && {
-            let local = agent.local_status().await?;
+            let local = agent.fetch_local_status().await?;
             local.sources.contains_key(SourceName::Docker.as_str())
         };
-        let homes = agent.homes(probes_homes).await?;
+        let homes = agent.fetch_homes(probes_homes).await?;
         let older = match &homes {
             Some(homes) => &homes.older_agents[..],
             None => std::slice::from_ref(&overview.hostname),
         };
         let cluster = ClusterFacts {
-            older_agents: (!older.is_empty()).then(|| older_agents_problem(older)),
+            older_agents: (!older.is_empty()).then(|| homes_unsupported_problem(older)),
             has_locks,
-            engine: EngineKind::default(),
+            engine: DaemonVariant::default(),
             hostname: overview.hostname,
             is_guest: overview.guest.is_some(),
             status: overview.status,
             instances: all.instances,
-            inventories: Inventories::default(),
+            inventories: ProjectDataInventories::default(),
             homes,
         };
         Ok((cluster, directory))
     }
 
-    async fn inventories(&self, project: &str) -> Result<Inventories, Error> {
+    async fn fetch_service_inventories(
+        &self,
+        project: &str,
+    ) -> Result<ProjectDataInventories, Error> {
         let inventories = AgentClient::from_connection(self)?
-            .inventories(project)
+            .fetch_project_inventories(project)
             .await?;
         Ok(inventories.unwrap_or_default())
     }
 
-    async fn choose_home(
+    async fn set_data_home(
         &self,
         service: &str,
         host: &str,
         reason: HomeReason,
         force: bool,
-    ) -> Result<HomeChange, Error> {
+    ) -> Result<HomeChangeResponse, Error> {
         let agent = AgentClient::from_connection(self)?;
         let change = agent.set_home(service, host, reason, force).await?;
         change.deserialize()
@@ -137,21 +142,21 @@ impl Cluster for ConnectionFlags {
 impl MemberAgent for ConnectionFlags {
     async fn hostname(&self) -> Result<String, Error> {
         Ok(AgentClient::from_connection(self)?
-            .overview()
+            .fetch_overview()
             .await?
             .hostname)
     }
 
     async fn describe_membership(&self, host: &mut HostDescription) -> Result<(), Error> {
         let agent = AgentClient::from_connection(self)?;
-        let ready = async || match agent.overview().await {
+        let ready = async || match agent.fetch_overview().await {
             Ok(overview) if overview.status.ready => Ok(overview),
             other => Err(Box::new(other)),
         };
         // If the agent is still not ready, continue: the preflight check reports what it is waiting
         // for.
         let overview = AGENT_START_RETRY
-            .run(ready, |response| response.is_ok())
+            .run_with_retries(ready, |response| response.is_ok())
             .await
             .or_else(|response| *response)?;
         if overview.guest.is_some() {
@@ -163,7 +168,7 @@ impl MemberAgent for ConnectionFlags {
         host.name = overview.hostname;
         host.has_key = overview.status.encrypted != Some(false);
         for member in agent
-            .hosts()
+            .fetch_hosts()
             .await?
             .hosts
             .into_iter()
@@ -180,14 +185,14 @@ impl MemberAgent for ConnectionFlags {
 
     async fn instances(&self) -> Result<Vec<Instance>, Error> {
         Ok(AgentClient::from_connection(self)?
-            .instances()
+            .fetch_instances()
             .await?
             .instances)
     }
 
     async fn homes(&self) -> Result<Homes, Error> {
         Ok(AgentClient::from_connection(self)?
-            .homes(false)
+            .fetch_homes(false)
             .await?
             .unwrap_or_default())
     }
@@ -196,28 +201,35 @@ impl MemberAgent for ConnectionFlags {
         let agent = AgentClient::from_connection(self)?;
         let forget = async || agent.forget_home(service).await.map(drop);
         FORGET_HOME_RETRY
-            .run(forget, |error| !error.is_not_found())
+            .run_with_retries(forget, |error| !error.is_not_found())
             .await
     }
 
-    async fn was_healthy(&self, service: &str, instance: &str) -> Result<bool, Error> {
+    async fn was_instance_recently_healthy(
+        &self,
+        service: &str,
+        instance: &str,
+    ) -> Result<bool, Error> {
         let history = AgentClient::from_connection(self)?
-            .history(HISTORY_RETENTION, Some(service))
+            .fetch_history(HISTORY_RETENTION, Some(service))
             .await?;
         Ok(history.deserialize()?.events.iter().any(|entry| {
             matches!(&entry.event.incident, EventKind::Instance { id, status: Status::Alive, .. } if id == instance)
         }))
     }
 
-    async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error> {
+    async fn has_instance_received_calls(&self, service: &str, id: &str) -> Result<bool, Error> {
         let agent = AgentClient::from_connection(self)?;
         // Look for calls in two places, because each has a gap. The traffic statistics cover only
         // the last minute. `called_ports` covers the container's whole life, but is available only
         // while the container runs.
-        let traffic = agent.recent_traffic(service).await?.services;
+        let traffic = agent.fetch_last_minute_traffic(service).await?.services;
         let mut instances = traffic.iter().flat_map(|service| &service.instances);
         let has_answered = instances.any(|calls| calls.id == id && calls.total > calls.errors);
-        match agent.instance(&self.hostname().await?, id).await {
+        match agent
+            .fetch_instance_detail(&self.hostname().await?, id)
+            .await
+        {
             Err(error) if error.is_not_found() => Ok(has_answered),
             detail => Ok(has_answered || !detail?.called_ports.is_empty()),
         }
@@ -226,7 +238,7 @@ impl MemberAgent for ConnectionFlags {
     async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error> {
         let agent = AgentClient::from_connection(self)?;
         agent
-            .wait(id, WaitCondition::default(), timeout)
+            .wait_for_instances(id, WaitCondition::default(), timeout)
             .await?
             .deserialize()
     }
@@ -234,7 +246,7 @@ impl MemberAgent for ConnectionFlags {
     async fn begin_deploy(&self, project: &str, desired: DesiredDeployState) -> bool {
         let event = DeployEvent::Began(desired);
         let noted = AGENT_RESTART_RETRY
-            .run(
+            .run_with_retries(
                 async || {
                     AgentClient::from_connection(self)?
                         .record_deploy_event(project, &event)
@@ -245,7 +257,7 @@ impl MemberAgent for ConnectionFlags {
             .await;
         // An older agent lacks this endpoint.
         if let Some(error) = noted.as_ref().err().filter(|error| !error.is_not_found()) {
-            print_message(&format!(
+            print_to_stderr(&format!(
                 "the agent cannot record this deploy, so a service that fails later may go \
                  unnoticed: {error}"
             ));
@@ -273,7 +285,7 @@ impl MemberAgent for ConnectionFlags {
 
     async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error> {
         AGENT_RESTART_RETRY
-            .run(
+            .run_with_retries(
                 async || {
                     AgentClient::from_connection(self)?
                         .fetch_deploy_status(project, false)

@@ -15,7 +15,7 @@ use crate::{
     terminal::{
         output::Output,
         table::Table,
-        text::{format_age, short_fingerprints},
+        text::{format_age, format_short_fingerprints},
     },
 };
 
@@ -37,30 +37,30 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if let Some(host) = &options.forget {
         return forget_dead_host(&agent, host, options, output).await;
     }
-    let document = agent.hosts_response().await?;
+    let document = agent.fetch_hosts_response().await?;
     let mut hosts = document.deserialize()?;
     // Fetch the agent's current time: ages must be computed by the clock that produced the
     // timestamps.
-    let overview = agent.overview().await?;
+    let overview = agent.fetch_overview().await?;
     if options.json {
-        output.json(&staleness::mark_if_stale(&document.text, &overview))?;
+        output.write_json(&staleness::mark_if_stale(&document.text, &overview))?;
         staleness::warn_if_stale(&overview);
         return Ok(Exit::Ok);
     }
     let failing = FailingTraffic::fetch_with_short_timeout(&agent).await;
     // Older agents lack this endpoint.
-    let admissions = agent.admissions().await.unwrap_or_default();
+    let admissions = agent.fetch_admissions().await.unwrap_or_default();
     // List an expelled host only in the table of expulsions.
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
     hosts
         .hosts
         .retain(|host| host.state != HostState::Left || !is_expelled(&host.name));
-    output.table(&hosts_table(&hosts.hosts, &overview.now, &failing))?;
+    output.write_table(&hosts_table(&hosts.hosts, &overview.now, &failing))?;
     for table in admission_tables(&admissions) {
-        output.write("\n")?;
-        output.table(&table)?;
+        output.write_unwrapped("\n")?;
+        output.write_table(&table)?;
     }
-    failing.warn_if_incomplete();
+    failing.warn_if_stats_missing();
     staleness::warn_if_stale(&overview);
     Ok(Exit::Ok)
 }
@@ -74,7 +74,7 @@ async fn forget_dead_host(
     let document = agent.forget_host(host).await?;
     let ForgetHostResponse { name, unconfirmed } = document.deserialize()?;
     if options.json {
-        output.json(&document.text)?;
+        output.write_json(&document.text)?;
         return Ok(Exit::Ok);
     }
     let mut lines = vec![format!(
@@ -86,7 +86,7 @@ async fn forget_dead_host(
             "not confirmed by {hosts}: up-to-date agents will get the change from other hosts"
         ));
     }
-    output.lines(&lines)?;
+    output.write_lines(&lines)?;
     Ok(Exit::Ok)
 }
 
@@ -104,7 +104,7 @@ fn last_heard_text(host: &Host, now: &str) -> String {
 
 /// Returns a host's cell in the TROUBLE column. The cell shows the number of the host's instances
 /// that are down. If there are none, it names the services whose calls fail on that host.
-fn problem_cell(host: &Host, failing: &FailingTraffic) -> String {
+fn trouble_column_cell(host: &Host, failing: &FailingTraffic) -> String {
     match host.instances.down {
         0 => failing
             .describe_host_failures(&host.name)
@@ -113,7 +113,7 @@ fn problem_cell(host: &Host, failing: &FailingTraffic) -> String {
     }
 }
 
-fn locality_text(host: &Host) -> String {
+fn zone_and_region_text(host: &Host) -> String {
     let place = format!("{}/{}", host.region, host.zone);
     place.trim_matches('/').to_owned()
 }
@@ -130,12 +130,14 @@ fn version_cell(host: &Host, all: &[Host]) -> String {
 }
 
 fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
-    let problem_cells = Vec::from_iter(hosts.iter().map(|host| problem_cell(host, failing)));
+    let problem_cells = Vec::from_iter(hosts.iter().map(|host| trouble_column_cell(host, failing)));
     // Show the optional columns only if some host has a value for them. In most clusters, no host
     // does.
     let has_problems = problem_cells.iter().any(|problem| !problem.is_empty());
     let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
-    let has_places = hosts.iter().any(|host| !locality_text(host).is_empty());
+    let has_places = hosts
+        .iter()
+        .any(|host| !zone_and_region_text(host).is_empty());
 
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
@@ -154,10 +156,10 @@ fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
             host.address.clone().unwrap_or_default(),
             last_heard_text(host, now),
         ];
-        cells.extend(has_places.then(|| locality_text(host)));
+        cells.extend(has_places.then(|| zone_and_region_text(host)));
         cells.extend(host.instances.table_cells());
         cells.push(version_cell(host, hosts));
-        cells.extend(has_keys.then(|| short_fingerprints(from_ref(&host.fingerprint))));
+        cells.extend(has_keys.then(|| format_short_fingerprints(from_ref(&host.fingerprint))));
         cells.extend(has_problems.then_some(problem));
         table.add_row(cells);
     }
@@ -179,7 +181,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
             truncate_to_seconds(guest.until).to_string(),
             only.unwrap_or_else(|| "all".to_owned()),
             guest.by.clone(),
-            short_fingerprints(from_ref(&guest.fingerprint)),
+            format_short_fingerprints(from_ref(&guest.fingerprint)),
         ]);
     }
     let mut tables = Vec::from_iter(Some(guests).filter(Table::has_rows));
@@ -198,7 +200,7 @@ fn admission_tables(admissions: &Admissions) -> Vec<Table> {
     if !admissions.expulsions.is_empty() {
         let mut table = Table::new(["EXPELLED", "FINGERPRINT", "BY", "AT"]);
         for expulsion in &admissions.expulsions {
-            let keys = short_fingerprints(&expulsion.fingerprints);
+            let keys = format_short_fingerprints(&expulsion.fingerprints);
             let at = truncate_to_seconds(expulsion.at).to_string();
             table.add_row([expulsion.name.clone(), keys, expulsion.by.clone(), at]);
         }
@@ -262,7 +264,7 @@ mod tests {
             forget: None,
             json: false,
         };
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         expect![[r#"
             HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
@@ -270,10 +272,10 @@ mod tests {
             old-01         dead     go-sidecar  10.0.0.2  40 s     0      0          0        0         3     -        2 down
             quiet-01       alive    sidecar     10.0.0.3  now      0      0          0        0         0     0.3.0    calls to shop fail
             evil\u{1b}[2J  suspect  foreign     -         unknown  0      0          0        0         0     -        -
-        "#]].assert_eq(&output.text());
-        let mut output = Output::buffer();
+        "#]].assert_eq(&output.buffered_text());
+        let mut output = Output::in_memory();
         options.json = true;
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
-        assert_eq!(output.text().trim_end(), HOSTS);
+        assert_eq!(output.buffered_text().trim_end(), HOSTS);
     }
 }

@@ -42,7 +42,7 @@ use problem::{Error, Exit, Problem};
 
 use self::keys::{expel, invite, join, join_token};
 pub use self::{
-    config::print_config, deploy_command::DeployCommand, workstation::workstation_advice,
+    config::print_config, deploy_command::DeployCommand, workstation::run_on_project_host_advice,
 };
 use crate::{connect, terminal::Output};
 
@@ -93,7 +93,7 @@ pub enum ClientCommand {
 }
 
 /// Runs a long-lived command until Ctrl-C.
-async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> Result<Exit, Error> {
+async fn run_until_ctrl_c(task: impl Future<Output = Result<Exit, Error>>) -> Result<Exit, Error> {
     tokio::select! {
         outcome = task => outcome,
         interrupted = tokio::signal::ctrl_c() => match interrupted {
@@ -104,8 +104,8 @@ async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> R
 }
 
 /// Runs a command to completion. `root_command` returns the clap definition of the whole command
-/// line. `advice` is [`workstation_advice`], passed in so that the minimal build does not link the
-/// parser of `sidecar.yaml`.
+/// line. `advice` is [`run_on_project_host_advice`], passed in so that the minimal build does not
+/// link the parser of `sidecar.yaml`.
 ///
 /// # Errors
 /// If the command fails.
@@ -155,6 +155,8 @@ async fn dispatch(
         ClientCommand::Doctor(options) => doctor::run(options, agent, advice, output).await,
         ClientCommand::ServicesFile(options) => services_file::run(options, output).await,
         ClientCommand::Completions(options) => completions::print_script(options, output),
-        ClientCommand::Complete(line) => completions::complete(line, root_command(), output).await,
+        ClientCommand::Complete(line) => {
+            completions::print_completion_candidates(line, root_command(), output).await
+        }
     }
 }

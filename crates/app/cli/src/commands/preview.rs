@@ -44,7 +44,7 @@ pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String
     ];
     for (title, table) in tables.iter().filter(|(_, table)| table.has_rows()) {
         lines.extend([String::new(), title.to_string()]);
-        let rows = table.lines(output.width.saturating_sub(2));
+        let rows = table.format_lines(output.width.saturating_sub(2));
         lines.extend(rows.iter().map(|row| format!("  {row}")));
     }
     for warning in &preview.warnings {

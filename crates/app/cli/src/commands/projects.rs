@@ -27,7 +27,10 @@ pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str
 
 /// Returns the names of the services that the command-line argument `selector` selects. It is tried
 /// as a full service name first, then as a project name, and then as a Compose service name.
-pub(super) fn select_services<'a>(selector: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
+pub(super) fn service_names_matching<'a>(
+    selector: &str,
+    services: &'a [ServiceSummary],
+) -> Vec<&'a str> {
     let project = selector.strip_suffix('/').unwrap_or(selector);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
         &|service| service.name == selector,
@@ -142,7 +145,7 @@ mod tests {
             ("loki", ""),
         ] {
             assert_eq!(
-                select_services(selector, &services()).join(" "),
+                service_names_matching(selector, &services()).join(" "),
                 expected,
                 "{selector}"
             );

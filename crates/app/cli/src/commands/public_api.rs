@@ -13,16 +13,16 @@ use sys::text::values::parse_bool;
 
 use crate::{
     api_client::{agent::AgentClient, settings::AgentSettings},
-    terminal::output::print_message,
+    terminal::output::print_to_stderr,
 };
 
 /// Prints a warning if this host's agent serves its API at a public address without a token.
 pub(super) async fn warn_if_api_is_public(agent: &AgentClient) {
-    let overview = agent.overview().await.ok();
+    let overview = agent.fetch_overview().await.ok();
     if let Some((overview, settings)) = overview.zip(AgentSettings::fetch(agent).await)
         && let Some(problem) = public_api_warning(&overview, &settings)
     {
-        print_message(&format!("warning: {problem}"));
+        print_to_stderr(&format!("warning: {problem}"));
     }
 }
 
@@ -31,20 +31,23 @@ pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) 
     // Also check the agent's setting for read tokens, because an older agent does not report
     // `closed_to_public`.
     let token_reads = settings
-        .value("SIDECAR_API_TOKEN_READS")
+        .value_of("SIDECAR_API_TOKEN_READS")
         .and_then(parse_bool);
     if overview.closed_to_public || token_reads == Some(true) {
         return None;
     }
-    let bound: SocketAddr = settings.value("SIDECAR_HTTP_BIND")?.parse().ok()?;
-    let advertised = settings.value("SIDECAR_ADVERTISE_IP");
+    let bound: SocketAddr = settings.value_of("SIDECAR_HTTP_BIND")?.parse().ok()?;
+    let advertised = settings.value_of("SIDECAR_ADVERTISE_IP");
     let advertised = advertised.and_then(|ip| ip.parse().ok());
     let mut own = Vec::new();
     if !settings.is_in_other_netns() {
         let up = interfaces().into_iter().filter(|interface| interface.is_up);
         own.extend(up.flat_map(|interface| interface.addresses));
     }
-    let public = SocketAddr::new(public_address(bound.ip(), &own, advertised)?, bound.port());
+    let public = SocketAddr::new(
+        public_address_reaching_socket(bound.ip(), &own, advertised)?,
+        bound.port(),
+    );
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port()));
     let what = format!("the API answers at the public address {public} without a token");
     let problem = Problem::warning("api", what)
@@ -55,7 +58,11 @@ pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) 
 
 /// Returns a public IP address at which a socket bound to `bound` can be reached, if there is one.
 /// `own` are the addresses of the host's interfaces.
-fn public_address(bound: IpAddr, own: &[IpAddr], advertised: Option<IpAddr>) -> Option<IpAddr> {
+fn public_address_reaching_socket(
+    bound: IpAddr,
+    own: &[IpAddr],
+    advertised: Option<IpAddr>,
+) -> Option<IpAddr> {
     let bound = bound.to_canonical();
     if bound.is_loopback() {
         return None;
@@ -91,7 +98,11 @@ mod tests {
             ("127.0.0.1", "10.0.0.1", public, ""),
         ] {
             let own = Vec::from_iter(own.split(' ').filter_map(|ip| ip.parse().ok()));
-            let found = public_address(bound.parse().unwrap(), &own, advertised.parse().ok());
+            let found = public_address_reaching_socket(
+                bound.parse().unwrap(),
+                &own,
+                advertised.parse().ok(),
+            );
             assert_eq!(found, expected.parse().ok(), "{bound} {own:?} {advertised}");
         }
     }

@@ -35,7 +35,8 @@ pub(super) struct ReleaseOptions {
     /// Remove services that are no longer in the Compose file, or that no host would run.
     #[arg(long)]
     pub(super) remove_orphans: bool,
-    /// Time for a new container to become healthy; default: 60s, or as long as its health check needs.
+    /// Time for a new container to become healthy; default: 60s, or as long as its health check
+    /// needs.
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| parse_duration_up_to(DURATION_FLAG_MAX, text))]
     pub(super) timeout: Option<Duration>,
     /// Time that a new container must stay healthy; default: 5s, or its update_config.monitor.

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use api::schema::{
-    CauseCode, CheckFailures, Instance, InstanceCounts, InstanceStatus, Instances, OutageCause,
-    Overview, Port, ServiceSummary, Services,
+    CauseCode, HealthCheckFailures, Instance, InstanceCounts, InstanceStatus, Instances,
+    OutageCause, Overview, Port, ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
 use problem::{Error, Exit, ProblemCode, shell_quote};
@@ -21,7 +21,7 @@ use crate::{
         staleness,
     },
     terminal::{
-        output::{Output, print_message},
+        output::{Output, print_to_stderr},
         table::Table,
         text::format_age,
     },
@@ -77,7 +77,7 @@ impl StatusFilter {
     /// Returns whether an instance matches this filter, given that it already has the status
     /// [`Self::api_status`]. Only `Down` needs this extra test, because the API reports such
     /// instances as tombstones.
-    fn includes(self, instance: &Instance) -> bool {
+    fn matches_instance(self, instance: &Instance) -> bool {
         self != Self::Down || instance.down
     }
 }
@@ -98,7 +98,7 @@ async fn print_listing(
 ) -> Result<Exit, Error> {
     // Continue if the agent cannot provide the overview: the lists do not depend on it.
     let overview = agent
-        .overview()
+        .fetch_overview()
         .await
         .or_else(|failure| match failure.exit {
             Exit::No => Ok(Overview::default()),
@@ -110,7 +110,7 @@ async fn print_listing(
         overview: &overview,
         output,
     };
-    let outcome = listing.show().await;
+    let outcome = listing.print_services_or_instances().await;
     staleness::warn_if_stale(&overview);
     outcome.map(|()| Exit::Ok)
 }
@@ -123,7 +123,7 @@ struct ListingPrinter<'a> {
 }
 
 impl ListingPrinter<'_> {
-    async fn show(&mut self) -> Result<(), Error> {
+    async fn print_services_or_instances(&mut self) -> Result<(), Error> {
         let options = self.options;
         let has_filter = options.host.is_some() || options.status.is_some();
         if (has_filter || options.name.is_some())
@@ -131,7 +131,7 @@ impl ListingPrinter<'_> {
         {
             return Ok(());
         }
-        let document = self.agent.services_response().await?;
+        let document = self.agent.fetch_services_response().await?;
         let Services { services, .. } = document.deserialize()?;
         let Some(word) = &options.name else {
             return match has_filter {
@@ -139,7 +139,7 @@ impl ListingPrinter<'_> {
                 false => self.print_services(&document, &services, None).await,
             };
         };
-        let names = projects::select_services(word, &services);
+        let names = projects::service_names_matching(word, &services);
         let is_project = |name: &&str| {
             name.strip_prefix(word.trim_end_matches('/'))
                 .is_some_and(|rest| rest.starts_with('/'))
@@ -169,10 +169,10 @@ impl ListingPrinter<'_> {
             host: host.as_deref(),
             status: status.map(StatusFilter::api_status),
         };
-        let document = agent.filtered_instances(filter).await?;
+        let document = agent.fetch_filtered_instances(filter).await?;
         let Instances { instances: all, .. } = document.deserialize()?;
         let is_wanted = |instance: &Instance| {
-            status.is_none_or(|status| status.includes(instance))
+            status.is_none_or(|status| status.matches_instance(instance))
                 && names.is_none_or(|names| names.contains(&&*instance.name))
         };
         let mut listed = Vec::from_iter(all.iter().filter(|instance| is_wanted(instance)));
@@ -209,8 +209,8 @@ impl ListingPrinter<'_> {
                 &failing,
                 self.output,
             );
-            self.output.table(&table)?;
-            failing.warn_if_incomplete();
+            self.output.write_table(&table)?;
+            failing.warn_if_stats_missing();
         }
         Ok(true)
     }
@@ -240,7 +240,10 @@ impl ListingPrinter<'_> {
                     status: Some(InstanceStatus::Unhealthy),
                     ..InstanceFilter::default()
                 };
-                let document = agent.filtered_instances(filter).await?.deserialize()?;
+                let document = agent
+                    .fetch_filtered_instances(filter)
+                    .await?
+                    .deserialize()?;
                 unhealthy = document.instances;
             }
             Ok::<_, Error>(
@@ -259,23 +262,23 @@ impl ListingPrinter<'_> {
             return self.print_gone_count(count);
         }
         self.output
-            .table(&services_table(&listed, &down, &checks?, &failing))?;
+            .write_table(&services_table(&listed, &down, &checks?, &failing))?;
         for name in down.iter().filter(|_| names.is_none()) {
             if all.iter().all(|service| service.name != *name) {
-                print_message(&format!(
+                print_to_stderr(&format!(
                     "{name} is down: {}",
                     OutageCause::NO_INSTANCE_TEXT
                 ));
             }
         }
         warn_missing_services(agent, &listed).await;
-        failing.warn_if_incomplete();
+        failing.warn_if_stats_missing();
         Ok(())
     }
 
     fn print_gone_count(&mut self, count: usize) -> Result<(), Error> {
         self.output
-            .lines(&[format!("{count} gone; --all shows them")])
+            .write_lines(&[format!("{count} gone; --all shows them")])
     }
 
     /// Prints a JSON response, keeping only the `wanted` items of the array `list`. Unknown keys of
@@ -295,7 +298,7 @@ impl ListingPrinter<'_> {
             text = value.to_string();
         }
         self.output
-            .json(&staleness::mark_if_stale(&text, self.overview))
+            .write_json(&staleness::mark_if_stale(&text, self.overview))
     }
 }
 
@@ -307,7 +310,12 @@ async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) 
     }
     // If the agent's problems cannot be fetched, print no warnings. The table is complete without
     // them.
-    for problem in agent.local_status().await.unwrap_or_default().problems {
+    for problem in agent
+        .fetch_local_status()
+        .await
+        .unwrap_or_default()
+        .problems
+    {
         let project = problem.subject.rsplit_once('/').map(|(project, _)| project);
         if problem.code == Some(ProblemCode::MissingService)
             && listed
@@ -315,7 +323,7 @@ async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) 
                 .any(|service| service.project.as_deref() == project)
             && listed.iter().all(|service| service.name != problem.subject)
         {
-            print_message(&problem.to_string());
+            print_to_stderr(&problem.to_string());
         }
     }
 }
@@ -323,12 +331,12 @@ async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) 
 /// Takes a list of removed `instances`, and prints a warning for each of their services that is
 /// down.
 async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Result<(), Error> {
-    let Services { services, .. } = agent.services().await?;
+    let Services { services, .. } = agent.fetch_services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
         let name = &service.name;
         if instances.iter().any(|instance| instance.name == *name) {
-            let causes = format_causes(service, None, &FailingTraffic::default());
-            print_message(&format!(
+            let causes = format_outage_causes(service, None, &FailingTraffic::default());
+            print_to_stderr(&format!(
                 "{name} is down: {causes}; run `sidecar explain {}`",
                 shell_quote(name)
             ));
@@ -342,13 +350,13 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
 async fn reasons_for_instances_off_home(
     agent: &AgentClient,
     instances: &[&Instance],
-) -> Result<CheckFailures, Error> {
-    let mut reasons = CheckFailures::new();
+) -> Result<HealthCheckFailures, Error> {
+    let mut reasons = HealthCheckFailures::new();
     let has_data = |instance: &&Instance| instance.project.as_ref().is_some_and(|part| part.data);
     if !instances.iter().any(has_data) {
         return Ok(reasons);
     }
-    let Services { services, .. } = agent.services().await?;
+    let Services { services, .. } = agent.fetch_services().await?;
     for service in services
         .iter()
         .filter(|service| !service.second_copies.is_empty())
@@ -401,7 +409,7 @@ fn no_match_error(options: &Options, services: &[ServiceSummary]) -> Error {
         StatusFilter::Tombstone => " that are Gone or Down".to_owned(),
         _ => format!(" that are {status:?}"),
     }));
-    let unknown = name.filter(|name| projects::select_services(name, services).is_empty());
+    let unknown = name.filter(|name| projects::service_names_matching(name, services).is_empty());
     text.extend(unknown.map(|name| format!("; {}", unknown_name_hint(name, services))));
     Error::msg(text)
 }
@@ -437,7 +445,7 @@ fn services_table(
             .service_ports
             .union(&service.named_ports)
             .map(u16::to_string);
-        let causes = format_causes(service, checks.get(&service.name), failing);
+        let causes = format_outage_causes(service, checks.get(&service.name), failing);
         let causes = match causes.is_empty() {
             true => projects::mixed_proxy_modes_note(service).unwrap_or_default(),
             false => causes,
@@ -459,7 +467,7 @@ fn services_table(
 
 /// Returns a text that says why a service is down or degraded, or that calls to it fail. `check` is
 /// the description of one of its failed health checks.
-pub(super) fn format_causes(
+pub(super) fn format_outage_causes(
     service: &ServiceSummary,
     check: Option<&String>,
     failing: &FailingTraffic,
@@ -471,7 +479,11 @@ pub(super) fn format_causes(
         CauseCode::Unhealthy => check.to_owned(),
         _ => cause.text,
     };
-    let mut causes: Vec<String> = service.causes().into_iter().map(with_evidence).collect();
+    let mut causes: Vec<String> = service
+        .outage_causes()
+        .into_iter()
+        .map(with_evidence)
+        .collect();
     match failing.describe_service_failures(&service.name) {
         Some(calls) if has_healthy => causes.insert(0, calls),
         Some(_) if causes.is_empty() => causes.push(OutageCause::STOPPED_TEXT.to_owned()),
@@ -483,7 +495,7 @@ pub(super) fn format_causes(
 fn instances_table(
     matching: &[&Instance],
     now: &str,
-    failures: &CheckFailures,
+    failures: &HealthCheckFailures,
     failing: &FailingTraffic,
     output: &Output,
 ) -> Table {

@@ -14,24 +14,24 @@ use super::{
     services::unknown_name_hint,
     traffic::{
         self,
-        coverage::{self, StatsKind},
+        coverage::{self, ExtraStatsKind},
         format_percent,
     },
 };
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient},
     terminal::{
-        output::{Output, print_message},
+        output::{Output, print_to_stderr},
         screen::{Screen, ScreenEvent},
         table::Table,
-        text::{abbreviated_list, format_number, printable, printable_message},
+        text::{abbreviated_list, escape_for_terminal, format_number, printable_message},
         viewport::ScreenFrame,
     },
 };
 
 /// Minimum delay between two requests for traffic statistics. After a failed request, this is the
 /// exact delay.
-const REQUEST_DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_BETWEEN_FETCHES_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of projects that get a hint to switch to `http` mode, so that the table keeps
 /// most of the screen.
 const HTTP_MODE_HINTS_MAX: usize = 2;
@@ -83,9 +83,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let agent = AgentClient::from_connection(&options.connection)?;
     let name = options.name.as_deref();
     if options.json && name.is_none() {
-        let document = agent.traffic_response(&options.window, None).await?;
+        let document = agent.fetch_traffic_response(&options.window, None).await?;
         document.deserialize()?;
-        output.json(&document.text)?;
+        output.write_json(&document.text)?;
         return Ok(Exit::Ok);
     }
     let first = fetch_sample(&agent, &options.window, name).await?;
@@ -95,14 +95,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         )));
     }
     if options.json {
-        output.json(&encode(&first.summary))?;
+        output.write_json(&encode(&first.summary))?;
     } else if let Some(screen) = Screen::open() {
         run_live_view(&agent, options, first, screen).await?;
     } else {
-        output.table(&traffic_table(&first.summary, options.sort))?;
+        output.write_table(&traffic_table(&first.summary, options.sort))?;
         failure_and_missing_stats_notes(&first)
             .iter()
-            .for_each(|note| print_message(note));
+            .for_each(|note| print_to_stderr(note));
     }
     Ok(Exit::Ok)
 }
@@ -112,13 +112,13 @@ async fn fetch_sample(
     window: &str,
     name: Option<&str>,
 ) -> Result<TrafficSnapshot, Error> {
-    let mut summary = agent.traffic(window, None).await?;
-    let Services { services, .. } = agent.services().await?;
+    let mut summary = agent.fetch_traffic(window, None).await?;
+    let Services { services, .. } = agent.fetch_services().await?;
     let mut down = traffic::down_service_names(&services, &summary.services);
     let mut unknown = None;
     if let Some(name) = name {
         let selected = Vec::from_iter(
-            projects::select_services(name, &services)
+            projects::service_names_matching(name, &services)
                 .into_iter()
                 .map(str::to_owned),
         );
@@ -159,7 +159,7 @@ fn next_refresh(latest: &Result<TrafficSnapshot, Error>) -> Instant {
     let millis = latest
         .as_ref()
         .map_or(0, |sample| sample.summary.refresh_ms);
-    Instant::now() + REQUEST_DELAY_MIN.max(Duration::from_millis(millis))
+    Instant::now() + DELAY_BETWEEN_FETCHES_MIN.max(Duration::from_millis(millis))
 }
 
 /// Shows each new sample until the user quits. While the agent is unreachable, shows the error
@@ -191,7 +191,7 @@ async fn run_live_view(
                 latest = received;
                 next = Box::pin(sleep_then_fetch_sample(agent, window, name, next_refresh(&latest)));
             }
-            input = screen.next_input() => match input {
+            input = screen.next_event() => match input {
                 ScreenEvent::End | ScreenEvent::Letter(b'q') => return Ok(()),
                 ScreenEvent::Letter(b's') => sort = next_in_cycle(SortColumn::value_variants(), sort),
                 ScreenEvent::Letter(b'w') => {
@@ -275,10 +275,13 @@ fn failure_and_missing_stats_notes(
             abbreviated_list(&waiting)
         ));
     }
-    notes.extend(coverage::coverage_gap_notes(summary, StatsKind::Latency));
+    notes.extend(coverage::coverage_gap_notes(
+        summary,
+        ExtraStatsKind::Latency,
+    ));
     notes.extend_from_slice(hints);
     for (gap, names) in names_by_gap {
-        let (names, gap) = (abbreviated_list(&names), printable(gap));
+        let (names, gap) = (abbreviated_list(&names), escape_for_terminal(gap));
         notes.push(format!("* {names}: errors do not include {gap}"));
     }
     notes
@@ -398,8 +401,9 @@ mod tests {
             db         <0.01 conn/s  0 %*    -        -        8     ▁▁"#]]
         .assert_eq(&[head, rows.concat()].concat().join("\n"));
         let columns = SortColumn::value_variants().iter();
-        let first =
-            |sort: &SortColumn| traffic_table(&sample.summary, *sort).lines(80)[1][..2].to_owned();
+        let first = |sort: &SortColumn| {
+            traffic_table(&sample.summary, *sort).format_lines(80)[1][..2].to_owned()
+        };
         let expected = ["db", "sh", "sh", "we", "we", "db"];
         assert_eq!(Vec::from_iter(columns.map(first)), expected);
     }

@@ -19,11 +19,11 @@ use crate::{
         agent::AgentClient,
         queries::WaitCondition,
         retry::RetryPolicy,
-        subject::{LOCAL_NAMES_HINT, ResolvedArgument},
+        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedArgument},
     },
     terminal::{
-        output::{Colour, Output, print_message},
-        text::{abbreviated_list, format_millis, printable},
+        output::{Colour, Output, print_to_stderr},
+        text::{abbreviated_list, escape_for_terminal, format_millis},
     },
 };
 
@@ -66,27 +66,27 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     await_agent(&agent, options.timeout).await?;
-    let subject = ResolvedArgument::resolve(&agent, &options.subject).await;
+    let subject = ResolvedArgument::resolve_and_warn(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;
     let removed = subject.removed_container().filter(|_| options.gone);
-    let selector = removed.map_or_else(|| subject.selector(), |container| &container.id);
+    let selector = removed.map_or_else(|| subject.api_selector(), |container| &container.id);
     if subject.is_unknown_name() && removed.is_none() {
         suggest_full_names(&agent, &options.subject).await;
     }
     let document = tokio::select! {
-        document = agent.wait(selector, options.condition(), options.timeout) => document,
+        document = agent.wait_for_instances(selector, options.condition(), options.timeout) => document,
         id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
-            agent.wait(&id, options.condition(), until.saturating_duration_since(Instant::now())).await
+            agent.wait_for_instances(&id, options.condition(), until.saturating_duration_since(Instant::now())).await
         }
     }?;
     let waited = document.deserialize()?;
     if let Some(notice) = options.ambiguity_notice(&subject, &waited) {
-        print_message(&notice);
+        print_to_stderr(&notice);
     }
     if options.json {
-        output.json(&document.text)?;
+        output.write_json(&document.text)?;
     } else {
-        output.lines(&options.outcome_lines(&waited, output))?;
+        output.write_lines(&options.outcome_lines(&waited, output))?;
     }
     for WaitInstanceState { instance, .. } in &waited.instances {
         if options.gone && instance.is_draining() {
@@ -104,7 +104,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 /// Returns once the agent responds in any way.
 async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error> {
     let within = AGENT_START_RETRY.timeout.min(timeout);
-    let reach = async || match agent.overview().await {
+    let reach = async || match agent.fetch_overview().await {
         Err(error) if error.exit == Exit::Unreachable => Err(error),
         _ => Ok(()),
     };
@@ -112,21 +112,21 @@ async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error
         timeout: within,
         ..AGENT_START_RETRY
     }
-    .run(reach, |_| true)
+    .run_with_retries(reach, |_| true)
     .await
 }
 
 /// Prints the full `PROJECT/SERVICE` names that the user may have meant. The command still waits
 /// for the name as typed, because a service with that name may be about to start.
 async fn suggest_full_names(agent: &AgentClient, argument: &str) {
-    let Ok(Services { services, .. }) = agent.services().await else {
+    let Ok(Services { services, .. }) = agent.fetch_services().await else {
         return;
     };
-    let mut names = projects::select_services(argument, &services);
+    let mut names = projects::service_names_matching(argument, &services);
     names.retain(|name| *name != argument);
     if !names.is_empty() {
         let names = abbreviated_list(&Vec::from_iter(names.into_iter().map(str::to_owned)));
-        print_message(&format!(
+        print_to_stderr(&format!(
             "waiting for exactly the name {argument:?}; a service of a project needs its full name: {names}"
         ));
     }
@@ -137,7 +137,10 @@ async fn suggest_full_names(agent: &AgentClient, argument: &str) {
 async fn await_container(agent: &AgentClient, name: &str) -> String {
     loop {
         sleep(CONTAINER_LOOKUP_INTERVAL).await;
-        if let Some(container) = ResolvedArgument::look_up(agent, name).await.container() {
+        if let Some(container) = ResolvedArgument::resolve_silently(agent, name)
+            .await
+            .selected_container()
+        {
             return container.id.clone();
         }
     }
@@ -160,7 +163,7 @@ impl Options {
         waited: &WaitResponse,
     ) -> Option<String> {
         if waited.instances.is_empty() && subject.is_unknown_name() {
-            return Some(LOCAL_NAMES_HINT.to_owned());
+            return Some(CONTAINER_NAME_SCOPE_HINT.to_owned());
         }
         let (name, container) = (&self.subject, subject.container_with_name()?);
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
@@ -183,7 +186,7 @@ impl Options {
         // Describe the instances in the user's own words, such as `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
-        let (subject, timeout) = (printable(&subject), format_duration(self.timeout));
+        let (subject, timeout) = (escape_for_terminal(&subject), format_duration(self.timeout));
         let mut lines = Vec::new();
         let instances = waited.instances.iter();
         let mut alive = instances.filter(|waited| waited.instance.is_alive());
@@ -193,7 +196,7 @@ impl Options {
             }
             WaitOutcome::Confirmed | WaitOutcome::Unconfirmed => {
                 let names = Vec::from_iter(alive.clone().map(name_and_role));
-                let names = printable(&names.join(", "));
+                let names = escape_for_terminal(&names.join(", "));
                 lines.push(format!("{subject}: healthy instances: {names}"));
             }
             _ => {
@@ -223,7 +226,10 @@ impl Options {
         lines.extend(output.format_host_list(Colour::Green, routed, &Vec::from_iter(hosts)));
         lines.extend(output.format_host_list(Colour::Red, not_routed, &waited.unconfirmed));
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
-        if !self.gone && !waited.unconfirmed.is_empty() && instances.any(Instance::lacks_tunnel) {
+        if !self.gone
+            && !waited.unconfirmed.is_empty()
+            && instances.any(Instance::has_untunnelled_private_port)
+        {
             lines.push("without a gossip key there is no tunnel to an unpublished port: see `sidecar join-token`".to_owned());
         }
         lines.extend(output.format_host_list(Colour::Yellow, "cannot confirm:", &waited.not_asked));
@@ -241,7 +247,7 @@ fn instance_line(waited: &WaitInstanceState) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let mut line = format!("  {id} on {host} is {}", waited.instance.display_status());
     line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));
-    printable(&line)
+    escape_for_terminal(&line)
 }
 
 #[cfg(test)]
@@ -271,15 +277,15 @@ mod tests {
                   "reason":"status 503: busy\u001b[2J"}}],{rest}}}"#
         );
         let (agent, mut heads_rx) =
-            scripted::start_mock_agent(ResponseScript::json(&document)).await;
+            scripted::start_mock_agent(ResponseScript::always_json(&document)).await;
         let mut options = options(arguments);
         options.connection.addr = Some(agent.endpoint.address.to_string());
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         let exit = run(&options, &mut output).await.unwrap();
         let heads = std::iter::from_fn(|| heads_rx.try_recv().ok());
         let head = heads.last().unwrap();
         let line = head.lines().next().unwrap_or_default();
-        format!("{line}\n{}exit: {exit:?}\n", output.text())
+        format!("{line}\n{}exit: {exit:?}\n", output.buffered_text())
     }
 
     #[tokio::test]

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{Change, Hosts, InstanceStatus};
+use api::schema::{Hosts, InstanceChange, InstanceStatus};
 use clap::Args;
 use problem::{Error, Exit};
 use sys::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
-use super::until_interrupted;
+use super::run_until_ctrl_c;
 use crate::{
     api_client::{
         address::ConnectionFlags,
@@ -16,8 +16,8 @@ use crate::{
         events::{ServerSentEvent, Subscription},
     },
     terminal::{
-        output::{Colour, Output, RecurringMessages, print_message, wait_for_stdout_close},
-        text::{format_millis, format_timestamp_millis, printable},
+        output::{Colour, Output, RecurringMessages, print_to_stderr, wait_for_stdout_close},
+        text::{escape_for_terminal, format_millis, format_timestamp_millis},
         wrap::display_width,
     },
 };
@@ -44,7 +44,7 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     tokio::select! {
-        outcome = until_interrupted(options.watch(&agent, output)) => outcome,
+        outcome = run_until_ctrl_c(options.print_changes_forever(&agent, output)) => outcome,
         () = wait_for_stdout_close() => Ok(Exit::Ok),
     }
 }
@@ -52,14 +52,18 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 impl Options {
     /// Prints changes forever. Fails if the first connection fails, or if the agent rejects a later
     /// one.
-    async fn watch(&self, agent: &AgentClient, output: &mut Output) -> Result<Exit, Error> {
+    async fn print_changes_forever(
+        &self,
+        agent: &AgentClient,
+        output: &mut Output,
+    ) -> Result<Exit, Error> {
         let mut changes = agent.subscribe_to_changes(None).await?;
         // A new connection resumes after the last received event.
         let mut last_id = None;
         let mut backoff = RECONNECT_BACKOFF;
         let mut down = DownInstances::default();
         loop {
-            match changes.next().await {
+            match changes.next_events().await {
                 Ok(events) => {
                     backoff.reset();
                     for event in events {
@@ -83,16 +87,16 @@ impl Options {
     ) -> Result<(), Error> {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
-            "reset" => print_message(MISSED_CHANGES_MESSAGE),
-            "change" => match sys::json::decode::<Change>(&event.data) {
+            "reset" => print_to_stderr(MISSED_CHANGES_MESSAGE),
+            "change" => match sys::json::decode::<InstanceChange>(&event.data) {
                 Ok(change) if !is_wanted(&change.instance.name) => {}
                 // Replacing line breaks is safe: in JSON they occur only between tokens.
-                Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,
+                Ok(_) if self.json => output.write_json(&event.data.replace(['\n', '\r'], " "))?,
                 Ok(mut change) => {
                     let was_down = down.track_change(&mut change, agent).await;
-                    output.lines(&[format_change(&change, was_down, output)])?;
+                    output.write_lines(&[format_change(&change, was_down, output)])?;
                 }
-                Err(error) => print_message(&format!("cannot read a change: {error}")),
+                Err(error) => print_to_stderr(&format!("cannot read a change: {error}")),
             },
             _ => {}
         }
@@ -109,14 +113,14 @@ impl DownInstances {
     /// Marks the instance in `change` as down if its host is dead. Returns whether the instance was
     /// down before this change. The result is meaningful only if the instance's previous status was
     /// `Tombstone`.
-    async fn track_change(&mut self, change: &mut Change, agent: &AgentClient) -> bool {
+    async fn track_change(&mut self, change: &mut InstanceChange, agent: &AgentClient) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());
         if !(change.derived && instance.is_gone()) {
             return self.0.remove(&key) || change.derived;
         }
         if !self.0.contains(&key) {
-            let Hosts { hosts, .. } = agent.hosts().await.unwrap_or_default();
+            let Hosts { hosts, .. } = agent.fetch_hosts().await.unwrap_or_default();
             self.0.clear();
             for host in hosts {
                 self.0.extend(
@@ -138,7 +142,7 @@ async fn reconnect(
     backoff: &mut Backoff,
 ) -> Result<Subscription, Error> {
     let (lost, place) = (Instant::now(), &agent.endpoint);
-    print_message(&format!(
+    print_to_stderr(&format!(
         "lost the connection to {place}: {cause}; reconnecting"
     ));
     let mut notices = RecurringMessages::default();
@@ -147,7 +151,7 @@ async fn reconnect(
         match agent.subscribe_to_changes(last_id).await {
             Ok(changes) => {
                 let away = format_millis(lost.elapsed().as_secs_f64() * 1000.0);
-                print_message(&format!("reconnected after {away}"));
+                print_to_stderr(&format!("reconnected after {away}"));
                 return Ok(changes);
             }
             // A rejected client stays rejected, so do not retry.
@@ -159,24 +163,25 @@ async fn reconnect(
 
 /// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a
 /// narrow terminal, the status starts a second line.
-fn format_change(change: &Change, was_down: bool, output: &Output) -> String {
+fn format_change(change: &InstanceChange, was_down: bool, output: &Output) -> String {
     let instance = &change.instance;
     let [name, id, host] =
-        [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
-    let status = printable(output.status_text(&instance.status, instance.down));
+        [&instance.name, &instance.id, &instance.hostname].map(|cell| escape_for_terminal(cell));
+    let status = escape_for_terminal(output.status_text(&instance.status, instance.down));
     let colour = match instance.status {
         InstanceStatus::Alive => Colour::Green,
         InstanceStatus::Unhealthy | InstanceStatus::Tombstone => Colour::Red,
         _ => Colour::Yellow,
     };
     let previous = change.previous.as_ref();
-    let previous = printable(previous.map_or("new", |status| output.status_text(status, was_down)));
+    let previous =
+        escape_for_terminal(previous.map_or("new", |status| output.status_text(status, was_down)));
     let taken = match change.latency_ms {
         Some(latency) => format!("after {}", format_millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),
         None => String::new(),
     };
-    let at = printable(&format_timestamp_millis(&change.at));
+    let at = escape_for_terminal(&format_timestamp_millis(&change.at));
     let status = output.paint(colour, &status);
     let transition = format!("{previous} → {status}  {taken}");
     // Use fixed column widths, because lines are printed as they arrive and later values are
@@ -209,7 +214,7 @@ mod tests {
             format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
         let hosts = r#"{"hosts":[{"name":"web-02","down_instances":["x\u001b[2J"]}]}"#;
         let (agent, mut heads_rx) = scripted::start_mock_agent(
-            ResponseScript::raw(&response).with_v2_response("hosts", hosts),
+            ResponseScript::always_raw(&response).with_v2_response("hosts", hosts),
         )
         .await;
         let options = Options {
@@ -217,7 +222,7 @@ mod tests {
             connection: ConnectionFlags::default(),
             json,
         };
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         output.width = 200;
         let second = async {
             heads_rx.recv().await.unwrap();
@@ -231,7 +236,7 @@ mod tests {
         let head = tokio::select! {
             biased;
             head = second => head,
-            outcome = options.watch(&agent, &mut output) => panic!("{outcome:?}"),
+            outcome = options.print_changes_forever(&agent, &mut output) => panic!("{outcome:?}"),
         };
         (output, head)
     }
@@ -243,13 +248,13 @@ mod tests {
         expect![[r#"
             2026-02-03T12:00:00.123Z  web                   0123456789ab    web-01            Unknown → Alive  after 12 ms
             2026-02-03T12:00:01.000Z  db                    x\u{1b}[2J      web-02            new → Down  inferred by this agent
-        "#]].assert_eq(&output.text());
+        "#]].assert_eq(&output.buffered_text());
     }
 
     #[tokio::test]
     async fn changes_are_filtered_by_service_and_printed_as_json_lines() {
         let (output, _) = watched(true, Some("web")).await;
-        let text = output.text();
+        let text = output.buffered_text();
         let lines: Vec<&str> = text.lines().collect();
         let [line] = lines.as_slice() else {
             panic!("{text}");

@@ -7,15 +7,15 @@ use std::{
 };
 
 use compose::files::names::DEFAULT_COMPOSE_FILE_NAMES;
-use multi_host::project::Settings;
+use multi_host::project::SidecarYamlSettings;
 use net::api_beacon;
 use problem::{Problem, shell_quote};
 use sys::files::user_file;
 
 use crate::packaged::SETTINGS_FILE;
 
-const PROJECT_FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
-const PROJECT_FILE_BYTES_MAX: u64 = 16 << 20;
+const SIDECAR_YAML_FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
+const SIDECAR_YAML_BYTES_MAX: u64 = 16 << 20;
 /// The environment variables with which the user can select an agent.
 const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 
@@ -24,28 +24,28 @@ const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 ///
 /// Returns `None` if the user selected an agent, if this machine has one, or if the working
 /// directory is not in a project with a `sidecar.yaml`.
-pub fn workstation_advice() -> Option<Problem> {
+pub fn run_on_project_host_advice() -> Option<Problem> {
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let has_agent =
-        Path::new(SETTINGS_FILE).exists() || !api_beacon::published_addresses().is_empty();
+        Path::new(SETTINGS_FILE).exists() || !api_beacon::published_api_addresses().is_empty();
     if has_agent || ADDRESS_VARIABLES.iter().any(is_set) {
         return None;
     }
     let args = env::args_os().skip(1);
     let args = Vec::from_iter(args.map(|arg| arg.to_string_lossy().into_owned()));
-    run_on_host_advice(&env::current_dir().ok()?, &args)
+    ssh_command_advice(&env::current_dir().ok()?, &args)
 }
 
 /// Finds `sidecar.yaml` in the directory `start` or one of its ancestors. The search stops at the
 /// first directory with a Compose file, because a `sidecar.yaml` above that may belong to another
 /// project.
-pub(super) fn find_project_file(start: &Path) -> Option<PathBuf> {
+pub(super) fn find_sidecar_yaml(start: &Path) -> Option<PathBuf> {
     for directory in start.ancestors() {
         let first = |names: &[&str]| {
             let mut files = names.iter().map(|name| directory.join(name));
             files.find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
         };
-        let file = first(&PROJECT_FILE_NAMES);
+        let file = first(&SIDECAR_YAML_FILE_NAMES);
         if file.is_some() || first(&DEFAULT_COMPOSE_FILE_NAMES).is_some() {
             return file;
         }
@@ -53,7 +53,7 @@ pub(super) fn find_project_file(start: &Path) -> Option<PathBuf> {
     None
 }
 
-fn run_on_host_advice(directory: &Path, args: &[String]) -> Option<Problem> {
+fn ssh_command_advice(directory: &Path, args: &[String]) -> Option<Problem> {
     if args.iter().any(|arg| arg.starts_with("--addr")) {
         return None;
     }
@@ -66,10 +66,10 @@ fn run_on_host_advice(directory: &Path, args: &[String]) -> Option<Problem> {
         // addition, `join` has a secret argument that must not be printed.
         _ => return None,
     };
-    let file = find_project_file(directory)?;
+    let file = find_sidecar_yaml(directory)?;
     let name = file.file_name()?.to_string_lossy();
-    let text = user_file::read(&file, PROJECT_FILE_BYTES_MAX).ok()?;
-    let settings = Settings::parse(&name, &text);
+    let text = user_file::read(&file, SIDECAR_YAML_BYTES_MAX).ok()?;
+    let settings = SidecarYamlSettings::parse(&name, &text);
     let destination = shell_quote(&settings.hosts.first()?.0);
     // Quote each argument twice: once for the local shell, and once for the shell on the remote
     // host.
@@ -95,7 +95,7 @@ mod tests {
 
     fn command(directory: &Path, line: &str) -> Option<String> {
         let args = Vec::from_iter(line.split(' ').map(str::to_owned));
-        run_on_host_advice(directory, &args).map(|problem| problem.command)
+        ssh_command_advice(directory, &args).map(|problem| problem.command)
     }
 
     #[test]

@@ -9,18 +9,18 @@ use api::{
     schema::{DataPlaneInfo, StandInDirectory},
 };
 use cluster_state::{
-    route_ack::{AckResult, Confirmation},
+    route_ack::{Confirmation, RouteAckResult},
     writer::ConfirmRoutingRequest,
 };
 use config::Config;
-use guest::{GuestOutputs, GuestPublisher, StatusReader};
+use guest::{GuestOutputChannels, GuestPublisher, GuestStatusReader};
 use net::{api_alias::ApiAlias, api_beacon};
-use proxy::plane::Reports;
+use proxy::plane::PlaneReports;
 use sys::journal::Cursor;
 use tokio::{net::TcpListener, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
-use traffic::{ClusterTraffic, HostTraffic};
+use traffic::{ClusterTrafficCollector, HostTrafficHandle};
 
 /// The local API of `sidecar connect`, set up but not yet listening.
 #[derive(Debug)]
@@ -32,14 +32,18 @@ pub(super) struct LocalApi {
 impl LocalApi {
     pub(super) fn new(
         config: &Config,
-        outputs: &GuestOutputs,
-        status_reader: StatusReader,
-        (planes, calls): (Reports, HostTraffic),
+        outputs: &GuestOutputChannels,
+        status_reader: GuestStatusReader,
+        (planes, calls): (PlaneReports, HostTrafficHandle),
         stand_in_directory: Option<PathBuf>,
     ) -> Self {
         let views_rx = outputs.views_tx.subscribe();
         let event_log = Arc::new(EventLog::starting_now());
-        sys::task::spawn(event_log.clone().run(Cursor::new(&outputs.changes)));
+        sys::task::spawn(
+            event_log
+                .clone()
+                .record_changes_and_wake_clients(Cursor::new(&outputs.changes)),
+        );
         let (routing_tx, routing_rx) = mpsc::channel(1);
         let api = Api {
             hosts: Arc::new(HostListCache::new(
@@ -51,7 +55,7 @@ impl LocalApi {
                 problems: problem::current_problems,
                 planes,
                 calls: calls.clone(),
-                ..LocalStatus::idle()
+                ..LocalStatus::with_no_running_components()
             },
             envoy_v1: http::EnvoyV1Settings {
                 bind: GuestPublisher::BIND_ADDRESS,
@@ -60,7 +64,7 @@ impl LocalApi {
             },
             routing_tx,
             history: Default::default(),
-            traffic: ClusterTraffic {
+            traffic: ClusterTrafficCollector {
                 own: calls,
                 gossip: None,
             },
@@ -81,7 +85,7 @@ impl LocalApi {
             engine: None,
             page: Arc::new(http::WebUi::load(None)),
             profiler: None,
-            settings: config::print::settings_response(config).into(),
+            settings: config::print::settings_response_json(config).into(),
             encrypted: Arc::new(|| true),
             role: ProcessRole::Guest(status_reader),
         };
@@ -89,7 +93,7 @@ impl LocalApi {
     }
 
     /// Returns the guest's name, which is known once a member has responded.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn guest_name(&self) -> String {
         self.api.views_rx.borrow().catalog.hostname.to_string()
     }
 
@@ -114,10 +118,10 @@ impl LocalApi {
                 "{wanted} is taken: other commands reach this guest with --addr {address}"
             );
         }
-        sys::task::spawn(confirm_routes(self.name(), self.routing_rx));
+        sys::task::spawn(confirm_routes(self.guest_name(), self.routing_rx));
         sys::task::spawn(http::poll_status(self.api.clone()));
         sys::task::spawn(async move {
-            let _beacon = api_beacon::publish(address);
+            let _beacon = api_beacon::publish_api_address(address);
             http::serve(vec![listener], self.api, CancellationToken::new()).await;
         });
     }
@@ -135,9 +139,9 @@ async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<ConfirmRout
             after: Duration::ZERO,
         };
         // Ignore a failure to reply: the client may have disconnected.
-        let _ = request.applied_tx.send(AckResult {
+        let _ = request.applied_tx.send(RouteAckResult {
             confirmed: vec![own],
-            ..AckResult::default()
+            ..RouteAckResult::default()
         });
     }
 }

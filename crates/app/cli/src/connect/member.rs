@@ -11,10 +11,10 @@ use std::{
 
 use api::schema::{DataPlaneInfo, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
-use guest::{GuestOutputs, MemberPort, MemberService, PortForward};
+use guest::{ForwardablePort, ForwardableService, GuestOutputChannels, PortForward};
 use problem::{Error, Exit, Problem};
 use routes::PortKey;
-use routes::View;
+use routes::RoutingView;
 
 use crate::api_client::{
     address::{ConnectionFlags, local_connect_address},
@@ -45,7 +45,7 @@ impl LocalMemberAgent {
         if !agent.endpoint.is_this_host() {
             return Ok(None);
         }
-        let overview = match agent.overview().await {
+        let overview = match agent.fetch_overview().await {
             Err(failure) if failure.exit == Exit::Unreachable => return Ok(None),
             overview => overview?,
         };
@@ -62,13 +62,14 @@ impl LocalMemberAgent {
     pub(super) async fn keep_ports_updated(
         mut self,
         forwards: Vec<PortForward>,
-        outputs: GuestOutputs,
+        outputs: GuestOutputChannels,
     ) -> Error {
         let (mut published, started) = (None, Instant::now());
         loop {
             match self.fetch_services().await {
                 Ok(mut services) => {
-                    if let Err(failure) = self.add_addresses(&mut services, &forwards).await {
+                    if let Err(failure) = self.assign_port_addresses(&mut services, &forwards).await
+                    {
                         return failure;
                     }
                     if published.as_ref() != Some(&services) {
@@ -87,23 +88,23 @@ impl LocalMemberAgent {
         }
     }
 
-    async fn fetch_services(&self) -> Result<Vec<MemberService>, Error> {
-        let overview = self.agent.overview().await?;
+    async fn fetch_services(&self) -> Result<Vec<ForwardableService>, Error> {
+        let overview = self.agent.fetch_overview().await?;
         // Fail while the agent is still starting, so that the local ports stay as they are. A
         // starting agent reports no routes, although its proxy still serves those of the previous
         // agent.
         let mut pending = overview.status.awaited.iter();
-        if let Some(part) = pending
-            .find(|part| !["proxy", View::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str()))
-        {
+        if let Some(part) = pending.find(|part| {
+            !["proxy", RoutingView::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str())
+        }) {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem
                 .because(format!("it is waiting for: {part}"))
                 .fix("try again in a few seconds; if the problem remains, run");
             return Err(Error::new(Exit::No, problem.with_command("sidecar doctor")));
         }
-        let services = self.agent.services().await?;
-        let routes = self.agent.routes().await?;
+        let services = self.agent.fetch_services().await?;
+        let routes = self.agent.fetch_routes().await?;
         let existing = services.services.iter();
         let existing = existing.filter(|service| service.state != ServiceState::Removed);
         Ok(existing
@@ -111,19 +112,19 @@ impl LocalMemberAgent {
             .collect())
     }
 
-    async fn add_addresses(
+    async fn assign_port_addresses(
         &mut self,
-        services: &mut [MemberService],
+        services: &mut [ForwardableService],
         forwards: &[PortForward],
     ) -> Result<(), Error> {
-        for MemberService { name, ports } in services {
+        for ForwardableService { name, ports } in services {
             ports.extend(forwarded_metrics_port(name, ports, forwards));
             for port in ports {
                 let is_forwarded = forwards
                     .iter()
                     .any(|forward| forward.covers(name, port.key.1));
                 if port.is_named && is_forwarded {
-                    port.address = Some(self.shared_port_address(name, port.key).await?);
+                    port.address = Some(self.get_or_share_project_port(name, port.key).await?);
                 } else if !port.is_named && port.is_routed && (is_forwarded || forwards.is_empty())
                 {
                     let none = "this host serves no service ports: SIDECAR_PROXY is none";
@@ -135,7 +136,7 @@ impl LocalMemberAgent {
         Ok(())
     }
 
-    async fn shared_port_address(
+    async fn get_or_share_project_port(
         &mut self,
         service: &str,
         port: PortKey,
@@ -180,16 +181,17 @@ impl LocalMemberAgent {
 /// include it.
 fn forwarded_metrics_port(
     service: &str,
-    ports: &[MemberPort],
+    ports: &[ForwardablePort],
     forwards: &[PortForward],
-) -> Option<MemberPort> {
+) -> Option<ForwardablePort> {
     let named = || ports.iter().filter(|port| port.is_named);
-    let number =
-        routes::scrape_port(&|number| named().any(|port| port.key == (Protocol::Tcp, number)));
+    let number = routes::choose_prometheus_targets_port(&|number| {
+        named().any(|port| port.key == (Protocol::Tcp, number))
+    });
     let is_forwarded = forwards
         .iter()
         .any(|forward| forward.names_port_explicitly(service, number));
-    (is_forwarded && named().next().is_some()).then_some(MemberPort {
+    (is_forwarded && named().next().is_some()).then_some(ForwardablePort {
         key: (Protocol::Tcp, number),
         is_named: true,
         is_routed: true,
@@ -197,9 +199,9 @@ fn forwarded_metrics_port(
     })
 }
 
-/// Converts a service summary to a `MemberService`, whose ports have no addresses yet. A port
+/// Converts a service summary to a `ForwardableService`, whose ports have no addresses yet. A port
 /// without a route is assumed to be TCP, because only routes include the protocol.
-fn to_member_service(service: &ServiceSummary, routes: &Routes) -> MemberService {
+fn to_member_service(service: &ServiceSummary, routes: &Routes) -> ForwardableService {
     let mut ports = Vec::new();
     let kinds = [
         (
@@ -211,7 +213,7 @@ fn to_member_service(service: &ServiceSummary, routes: &Routes) -> MemberService
     ];
     for (is_named, numbers, routes) in kinds {
         for &number in numbers {
-            let port = |protocol, is_routed| MemberPort {
+            let port = |protocol, is_routed| ForwardablePort {
                 key: (protocol, number),
                 is_named,
                 is_routed,
@@ -231,7 +233,7 @@ fn to_member_service(service: &ServiceSummary, routes: &Routes) -> MemberService
             }
         }
     }
-    MemberService {
+    ForwardableService {
         name: service.name.clone(),
         ports,
     }

@@ -21,10 +21,10 @@ use std::{ffi::OsString, pin::Pin, time::Duration};
 use api::http::RETAINED_CHANGES_MAX;
 use clap::Args;
 use guest::{
-    GuestOutputs, GuestPort, GuestPublisher, GuestStatus, MemberSearch, PortForward, PortState,
-    StatusReader, Subscriber,
+    CatalogSubscriber, GuestOutputChannels, GuestPort, GuestPublisher, GuestStatus,
+    GuestStatusReader, MemberSearch, PortForward, PortState,
 };
-use keys::{guest_connection::GuestClient, trust::Rejection};
+use keys::{guest_connection::GuestClient, trust::TrustRejection};
 use net::{connector::Dialer, resolver::Resolver};
 use problem::{Error, Exit, Problem};
 use proxy::{
@@ -38,13 +38,13 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
-use traffic::{HostTraffic, Recorder};
+use traffic::{HostTrafficHandle, TrafficRecorder};
 
 use self::{
     local_api::LocalApi, member::LocalMemberAgent, program::ShutdownSignals,
     settings::GuestSettings,
 };
-use crate::terminal::{Output, output::print_message};
+use crate::terminal::{Output, output::print_to_stderr};
 
 /// How long to wait for the first contact with a cluster member if a program is given after `--`.
 /// Without such a program, `sidecar connect` waits indefinitely.
@@ -80,7 +80,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             start_guest_session(settings, forwards, proxy_shutdown.clone())?
         }
     };
-    let end = connect(options, session, &mut signals, output).await;
+    let end = run_session(options, session, &mut signals, output).await;
     // Shut the proxy down so that it resets its open connections. If the process just exited, they
     // would be closed normally, and clients would mistake truncated data for complete data.
     proxy_shutdown.cancel();
@@ -104,7 +104,7 @@ enum SessionEnd {
 struct ConnectSession {
     /// The future that keeps the local ports up to date. It completes only on failure.
     port_updater: Pin<Box<dyn Future<Output = Error> + Send>>,
-    status_reader: StatusReader,
+    status_reader: GuestStatusReader,
     role: SessionRole,
 }
 
@@ -116,7 +116,7 @@ enum SessionRole {
     Member(String),
 }
 
-async fn connect(
+async fn run_session(
     options: &Options,
     session: ConnectSession,
     signals: &mut ShutdownSignals,
@@ -135,7 +135,7 @@ async fn connect(
     };
     let first = tokio::select! {
         first = timeout(contact_timeout, status_reader.next()) => first.map_err(|_| {
-            Error::msg("no cluster member responded; check this machine's network or VPN").with_exit(Exit::Unreachable)
+            Error::msg("no cluster member responded; check this machine's network or VPN").with_exit_code(Exit::Unreachable)
         })?,
         failure = &mut following => return Err(failure),
         _ = signals.next() => return Ok(SessionEnd::Stopped(Exit::No)),
@@ -148,19 +148,19 @@ async fn connect(
     let (heading, _held) = match role {
         SessionRole::Guest(guest) => {
             let (local_api, settings) = *guest;
-            let heading = report::guest_heading(&local_api.name(), &first);
+            let heading = report::guest_heading(&local_api.guest_name(), &first);
             local_api.start(settings.config.http_bind).await;
             (heading, settings.stand_ins)
         }
         SessionRole::Member(name) => (report::member_heading(&name, &first), None),
     };
     logging::flush();
-    output.lines(&[heading])?;
-    output.table(&report::ports_table(&first.ports))?;
+    output.write_lines(&[heading])?;
+    output.write_table(&report::ports_table(&first.ports))?;
     if has_program {
-        sys::task::spawn(async move { print_message(&following.await.to_string()) });
+        sys::task::spawn(async move { print_to_stderr(&following.await.to_string()) });
         return Ok(SessionEnd::ProgramExited(
-            program::run(&options.program, signals).await,
+            program::run_child_program(&options.program, signals).await,
         ));
     }
     tokio::select! {
@@ -171,9 +171,9 @@ async fn connect(
 }
 
 /// Creates the proxy for the local ports, and the runner that feeds it routes.
-fn local_proxy(
-    mut options: builtin::BuiltinOptions,
-    outputs: &GuestOutputs,
+fn create_local_proxy(
+    mut options: builtin::BuiltinProxyOptions,
+    outputs: &GuestOutputChannels,
     shutdown: CancellationToken,
 ) -> (BuiltinPlane, PlaneRunner) {
     options.limits.drain_deadline = Duration::ZERO;
@@ -185,7 +185,7 @@ fn local_proxy(
     };
     let plane = BuiltinPlane::new(&options, GuestPublisher::BIND_ADDRESS, None);
     (
-        plane.with_secondary_address(GuestPublisher::SECONDARY_BIND_ADDRESS),
+        plane.with_secondary_bind_address(GuestPublisher::IPV6_BIND_ADDRESS),
         planes,
     )
 }
@@ -197,8 +197,12 @@ fn start_member_session(
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
 ) -> (ConnectSession, JoinHandle<()>) {
-    let outputs = GuestOutputs::new(RETAINED_CHANGES_MAX);
-    let (plane, planes) = local_proxy(builtin::BuiltinOptions::default(), &outputs, proxy_shutdown);
+    let outputs = GuestOutputChannels::new(RETAINED_CHANGES_MAX);
+    let (plane, planes) = create_local_proxy(
+        builtin::BuiltinProxyOptions::default(),
+        &outputs,
+        proxy_shutdown,
+    );
     let session = ConnectSession {
         status_reader: outputs.status_reader(plane.status()),
         role: SessionRole::Member(member.hostname.clone()),
@@ -214,28 +218,28 @@ fn start_guest_session(
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
 ) -> Result<(ConnectSession, JoinHandle<()>), Error> {
-    let outputs = GuestOutputs::new(RETAINED_CHANGES_MAX);
+    let outputs = GuestOutputChannels::new(RETAINED_CHANGES_MAX);
     let stand_in_directory = settings
         .stand_ins
         .as_ref()
         .map(|stand_ins| stand_ins.directory.clone());
-    let plane_options = builtin::BuiltinOptions {
+    let plane_options = builtin::BuiltinProxyOptions {
         limits: builtin::ProxyLimits {
             response_timeout: settings.config.proxy_response_timeout,
             ..builtin::ProxyLimits::default()
         },
         stand_in_directory: stand_in_directory.clone(),
-        ..builtin::BuiltinOptions::default()
+        ..builtin::BuiltinProxyOptions::default()
     };
-    let (plane, planes) = local_proxy(plane_options, &outputs, proxy_shutdown);
+    let (plane, planes) = create_local_proxy(plane_options, &outputs, proxy_shutdown);
     let (paths, plane_rx) = (plane.guest_tunnels(), plane.status());
     let proxy = sys::task::spawn(planes.drive(plane));
 
     let (traffic, (member_tx, calls_rx)) = (
-        HostTraffic::default(),
+        HostTrafficHandle::default(),
         mpsc::channel(QUEUED_TRAFFIC_SAMPLES_MAX),
     );
-    let recorder = Recorder {
+    let recorder = TrafficRecorder {
         views_rx: planes.views_rx.clone(),
         sources_rx: watch::channel(Default::default()).1,
         planes: planes.reports.clone(),
@@ -252,7 +256,7 @@ fn start_guest_session(
         stand_in_directory,
     );
     let guest = GuestClient::new(&settings.line).map_err(|error| Error::msg(error.to_string()))?;
-    let subscriber = Subscriber {
+    let subscriber = CatalogSubscriber {
         search: MemberSearch::new(guest, Dialer::new(Resolver::default()), settings.seeds()),
         publisher: GuestPublisher::new(&settings.line, forwards, outputs),
         tunnels: paths,
@@ -267,7 +271,7 @@ fn start_guest_session(
     Ok((session, proxy))
 }
 
-fn rejection_error(rejection: Rejection) -> Error {
+fn rejection_error(rejection: TrustRejection) -> Error {
     let problem = Problem::failed("guest", rejection.to_string())
         .fix("to get a new invitation, run this on a cluster member");
     Error::new(
@@ -303,14 +307,14 @@ fn require_usable_ports(ports: &[GuestPort], options: &Options) -> Result<(), Er
 }
 
 async fn print_changes(
-    mut status_reader: StatusReader,
+    mut status_reader: GuestStatusReader,
     mut before: GuestStatus,
     output: &mut Output,
 ) -> std::convert::Infallible {
     loop {
         let after = status_reader.next().await;
         // Ignore write errors: the ports stay open after the reader has closed the output.
-        let _ = output.lines(&report::port_change_lines(&before.ports, &after.ports));
+        let _ = output.write_lines(&report::port_change_lines(&before.ports, &after.ports));
         before = after;
     }
 }

@@ -16,7 +16,7 @@ use tokio::{
     signal::unix::{self, SignalKind, signal},
 };
 
-use crate::terminal::output::print_message;
+use crate::terminal::output::print_to_stderr;
 
 /// Exit codes that follow the shell's conventions: for a program that cannot be run, and for one
 /// that is not found. If a signal kills the program, the code is the base plus the signal's number.
@@ -49,14 +49,17 @@ impl ShutdownSignals {
 }
 
 /// Runs a program, and returns its exit code.
-pub(super) async fn run(command_line: &[OsString], signals: &mut ShutdownSignals) -> i32 {
+pub(super) async fn run_child_program(
+    command_line: &[OsString],
+    signals: &mut ShutdownSignals,
+) -> i32 {
     match run_forwarding_signals(command_line, signals).await {
         Ok(status) => {
             let of_signal = status.signal().map(|signal| EXIT_SIGNAL_BASE + signal);
             status.code().or(of_signal).unwrap_or(1)
         }
         Err(error) => {
-            print_message(&format!(
+            print_to_stderr(&format!(
                 "cannot run {}: {error}",
                 command_line[0].display()
             ));

@@ -4,25 +4,25 @@ use catalog::GuestScope;
 use guest::{GuestPort, GuestPublisher, GuestStatus, PortState};
 use keys::trust::truncate_to_seconds;
 
-use crate::terminal::{table::Table, text::printable};
+use crate::terminal::{table::Table, text::escape_for_terminal};
 
 pub(super) fn guest_heading(name: &str, status: &GuestStatus) -> String {
     let (only, until) = (
         GuestScope(status.only.clone()),
         truncate_to_seconds(status.until),
     );
-    let nothing = no_ports_suffix(status);
-    printable(&format!("{name} may use {only} until {until}{nothing}"))
+    let nothing = no_services_heading_suffix(status);
+    escape_for_terminal(&format!("{name} may use {only} until {until}{nothing}"))
 }
 
 pub(super) fn member_heading(name: &str, status: &GuestStatus) -> String {
-    let nothing = no_ports_suffix(status);
-    printable(&format!(
+    let nothing = no_services_heading_suffix(status);
+    escape_for_terminal(&format!(
         "the proxy of {name} serves these services to all users of this host{nothing}"
     ))
 }
 
-fn no_ports_suffix(status: &GuestStatus) -> &'static str {
+fn no_services_heading_suffix(status: &GuestStatus) -> &'static str {
     match status.ports.is_empty() {
         true => "; none is running",
         false => "",
@@ -58,7 +58,7 @@ pub(super) fn port_change_lines(before: &[GuestPort], after: &[GuestPort]) -> Ve
         });
     let lines = gone
         .chain(changed)
-        .map(|cells| printable(&cells.join("  ")));
+        .map(|cells| escape_for_terminal(&cells.join("  ")));
     lines.collect()
 }
 
@@ -108,7 +108,7 @@ mod tests {
         ];
         let after = [before[1].clone(), port("web", 8080, PortState::Served, "")];
         let lines = [
-            ports_table(&before).lines(usize::MAX),
+            ports_table(&before).format_lines(usize::MAX),
             port_change_lines(&before, &after),
         ]
         .concat();

@@ -6,7 +6,9 @@ use std::{
     path::PathBuf,
 };
 
-use config::{Config, Flags, ResolvePurpose, environment, invalid_config_error, user_directories};
+use config::{
+    Config, ConfigPurpose, FlagValues, environment, invalid_config_error, user_directories,
+};
 use keys::{
     guest_line::GuestJoinLine,
     token::{JoinToken, TOKEN_ENV_VAR},
@@ -18,7 +20,7 @@ const SEEDS_VARIABLE: &str = "SIDECAR_SEEDS";
 const STATE_DIR_VARIABLE: &str = "SIDECAR_STATE_DIR";
 const HTTP_BIND_VARIABLE: &str = "SIDECAR_HTTP_BIND";
 const LOG_LEVEL_VARIABLE: &str = "SIDECAR_LOGGING_LEVEL";
-const SHARED_VARIABLES: [&str; 6] = [
+const VARIABLES_SHARED_WITH_AGENT: [&str; 6] = [
     SEEDS_VARIABLE,
     STATE_DIR_VARIABLE,
     HTTP_BIND_VARIABLE,
@@ -74,8 +76,9 @@ impl GuestSettings {
         })?;
 
         let mut variables = all.clone();
-        variables
-            .retain(|name, value| SHARED_VARIABLES.contains(&name.as_str()) && !value.is_empty());
+        variables.retain(|name, value| {
+            VARIABLES_SHARED_WITH_AGENT.contains(&name.as_str()) && !value.is_empty()
+        });
         let level = if has_program { "warn" } else { "info" };
         let state_home = user_directories::user_state_directory(&all).unwrap_or_default();
         for (name, default) in [
@@ -90,8 +93,12 @@ impl GuestSettings {
         let seeds = variables.get(SEEDS_VARIABLE).into_iter().chain(&line.seeds);
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
         variables.insert(SEEDS_VARIABLE.to_owned(), seeds);
-        let config =
-            Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, "guest");
+        let config = Config::resolve_for(
+            ConfigPurpose::Keyless,
+            &FlagValues::new(),
+            &variables,
+            "guest",
+        );
         let config =
             config.map_err(|errors| Error::usage(invalid_config_error(&errors).to_string()))?;
         let directory = config

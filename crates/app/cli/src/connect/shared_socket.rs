@@ -46,7 +46,7 @@ pub(super) async fn share_socket(
     let directory = match directory.container == sys::process::container::own_container_id() {
         true => directory.path.clone(),
         false => {
-            match engine::stand_in_directory_host_path(&engine::docker_client(), directory).await {
+            match engine::resolve_stand_in_dir_on_host(&engine::docker_client(), directory).await {
                 Ok(path) => path,
                 Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
                 // This user has no access to the Docker daemon.

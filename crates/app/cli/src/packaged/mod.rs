@@ -14,7 +14,7 @@ use std::{
 
 use config::{
     AgentFlags, Config, ConfigError,
-    service::{PROBLEM_CATEGORY, RESTART_COMMAND, ServiceSettings},
+    service::{RESTART_COMMAND, SETTINGS_FILE_COMPONENT, ServiceSettings},
 };
 use net::api_beacon;
 use problem::{Finding, Problem};
@@ -63,7 +63,7 @@ impl SystemdService {
         let unit = SystemdUnit::load().await;
         unit.files.first()?;
         let (agents, is_bare) = (
-            api_beacon::published_addresses().len(),
+            api_beacon::published_api_addresses().len(),
             !flags.has_settings(),
         );
         let role = match unit.state {
@@ -78,7 +78,7 @@ impl SystemdService {
             uses_service_settings: is_bare
                 && matches!(role, ServiceRole::Running | ServiceRole::NextToStart),
             is_failing: unit.state == UnitState::Failing,
-            restart_warning: restart_warning(&unit, settings.as_ref().ok())
+            restart_warning: restart_needed_warning(&unit, settings.as_ref().ok())
                 .filter(|_| role == ServiceRole::Running),
             settings,
         })
@@ -132,7 +132,7 @@ impl SystemdService {
         problems.extend(self.restart_warning.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
             return vec![Finding::ok(
-                PROBLEM_CATEGORY,
+                SETTINGS_FILE_COMPONENT,
                 format!("the service has valid settings in {SETTINGS_FILE}"),
             )];
         }
@@ -169,22 +169,22 @@ impl SystemdService {
             .as_ref()
             .map_or(true, ServiceSettings::has_assignment_lines);
         let text = format!("{SETTINGS_FILE} applies only to sidecar.service, not to {whose}");
-        has_lines.then(|| Finding::ok(PROBLEM_CATEGORY, text))
+        has_lines.then(|| Finding::ok(SETTINGS_FILE_COMPONENT, text))
     }
 }
 
 fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem> {
-    let mut settings = ServiceSettings::from_unit(unit.variables.clone());
+    let mut settings = ServiceSettings::from_unit_variables(unit.variables.clone());
     for path in &unit.files {
         let mut content = Vec::new();
         let file = File::open(path);
         match file.and_then(|file| file.take(SETTINGS_FILE_BYTES_MAX).read_to_end(&mut content)) {
-            Ok(_) => settings.add_file(path, &content),
+            Ok(_) => settings.add_environment_file(path, &content),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
                 let what =
                     format!("cannot read {path}, so the settings of the service are not checked");
-                return Err(Problem::warning(PROBLEM_CATEGORY, what).because(error));
+                return Err(Problem::warning(SETTINGS_FILE_COMPONENT, what).because(error));
             }
         }
     }
@@ -192,7 +192,10 @@ fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem>
 }
 
 /// Returns a warning if the service's files differ from the settings of the running agent.
-fn restart_warning(unit: &SystemdUnit, settings: Option<&ServiceSettings>) -> Option<Problem> {
+fn restart_needed_warning(
+    unit: &SystemdUnit,
+    settings: Option<&ServiceSettings>,
+) -> Option<Problem> {
     let modified = unit
         .files
         .iter()
@@ -214,7 +217,7 @@ fn restart_warning(unit: &SystemdUnit, settings: Option<&ServiceSettings>) -> Op
         None => return None,
     };
     let problem = Problem::warning(
-        PROBLEM_CATEGORY,
+        SETTINGS_FILE_COMPONENT,
         "sidecar.service was not restarted after its settings changed",
     );
     Some(problem.because(cause).with_command(RESTART_COMMAND))

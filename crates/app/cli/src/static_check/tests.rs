@@ -1,4 +1,4 @@
-use config::testing::config;
+use config::testing::config_from_variables;
 use expect_test::expect;
 
 use super::*;
@@ -9,11 +9,11 @@ async fn checked(text: &str) -> (String, serde_json::Value) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("static.json");
     std::fs::write(&file, text).unwrap();
-    let config = config(&[("SIDECAR_ADVERTISE_IP", "10.77.0.1")]);
-    let outcome = preview_file(&config, file.clone()).await.unwrap();
+    let config = config_from_variables(&[("SIDECAR_ADVERTISE_IP", "10.77.0.1")]);
+    let outcome = preview_static_file(&config, file.clone()).await.unwrap();
     let document = serde_json::from_str(&outcome_to_json(&outcome).unwrap()).unwrap();
     let printed = match outcome {
-        Ok(preview) => preview_lines(&preview, &Output::buffer()).join("\n") + "\n",
+        Ok(preview) => preview_lines(&preview, &Output::in_memory()).join("\n") + "\n",
         Err(error) => error.to_string(),
     };
     (printed.replace(file.to_str().unwrap(), "FILE"), document)

@@ -8,8 +8,8 @@ use problem::{Error, Finding, FindingStatus, Problem};
 
 use super::{
     output::{Colour, Output},
-    text::{printable, printable_message},
-    wrap::{COMMAND_MARKER, display_width},
+    text::{escape_for_terminal, printable_message},
+    wrap::{SHELL_COMMAND_MARKER, display_width},
 };
 
 /// Maximum width of a problem printed on one line. A longer one gets a separate line for its cause,
@@ -21,10 +21,10 @@ pub(crate) fn format_finding(finding: &Finding, output: &Output) -> String {
     let label = format!(
         "{} {:<8}",
         status_symbol(finding.state, output),
-        printable(&finding.step)
+        escape_for_terminal(&finding.step)
     );
     if output.is_terminal() {
-        return format_as_paragraphs(&format!("{label}  "), finding, output);
+        return format_finding_for_terminal(&format!("{label}  "), finding, output);
     }
     let fix = finding.fix.as_deref().map(printable_message);
     let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
@@ -37,10 +37,10 @@ pub fn error_line(error: &Error, output: &Output) -> String {
     if !output.is_terminal() || fits_on_one_line(&line, output) {
         return line;
     }
-    format_as_paragraphs("sidecar: ", &Finding::from(*error.problem.clone()), output)
+    format_finding_for_terminal("sidecar: ", &Finding::from(*error.problem.clone()), output)
 }
 
-fn format_as_paragraphs(label: &str, finding: &Finding, output: &Output) -> String {
+fn format_finding_for_terminal(label: &str, finding: &Finding, output: &Output) -> String {
     let mut text = format!("{label}{}", text_with_cause(finding, ": "));
     if !fits_on_one_line(&text, output) {
         text = format!("{label}{}", text_with_cause(finding, "\n"));
@@ -49,8 +49,8 @@ fn format_as_paragraphs(label: &str, finding: &Finding, output: &Output) -> Stri
     let command = finding.command.as_deref().map(printable_message);
     match (fix, command) {
         (Some(fix), Some(command)) => match fix.strip_suffix(&command).unwrap_or(&fix) {
-            "" => format!("{text}\n→ try:\n{COMMAND_MARKER}{command}"),
-            action => format!("{text}\n→ {action}\n{COMMAND_MARKER}{command}"),
+            "" => format!("{text}\n→ try:\n{SHELL_COMMAND_MARKER}{command}"),
+            action => format!("{text}\n→ {action}\n{SHELL_COMMAND_MARKER}{command}"),
         },
         (Some(fix), None) => format!("{text}\n→ {fix}"),
         (None, _) => text,
@@ -78,9 +78,9 @@ pub(crate) fn status_symbol(state: FindingStatus, output: &Output) -> String {
 }
 
 /// Prints a problem to standard error. Does nothing if standard error is closed.
-pub(crate) fn print(problem: Problem) {
+pub(crate) fn print_problem_to_stderr(problem: Problem) {
     let mut errors = Output::stderr();
-    let _ = errors.lines(&[format_finding(&problem.into(), &errors)]);
+    let _ = errors.write_lines(&[format_finding(&problem.into(), &errors)]);
 }
 
 #[cfg(test)]
@@ -94,11 +94,14 @@ mod tests {
         let problem = Problem::failed("port", "closed\u{1b}").because("in use");
         let finding = problem.fix("stop it").with_command("kill 7").into();
         assert_eq!(
-            format_finding(&finding, &Output::buffer()),
+            format_finding(&finding, &Output::in_memory()),
             "✗ port     closed\\u{1b}: in use → stop it: kill 7"
         );
         let finding = Finding::ok("a", "b");
-        assert_eq!(format_finding(&finding, &Output::buffer()), "✓ a        b");
+        assert_eq!(
+            format_finding(&finding, &Output::in_memory()),
+            "✓ a        b"
+        );
     }
 
     #[test]
@@ -109,10 +112,10 @@ mod tests {
             .fix("install your key")
             .with_command("ssh-copy-id web-02")
             .into();
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         for width in [usize::MAX, 60] {
             output.width = width;
-            output.lines([&error_line(&error, &output)]).unwrap();
+            output.write_lines([&error_line(&error, &output)]).unwrap();
         }
         expect_test::expect![[r#"
             sidecar: cannot log in to web-02: permission denied; install your key: ssh-copy-id web-02
@@ -120,18 +123,18 @@ mod tests {
               → install your key:
               ssh-copy-id web-02
         "#]]
-        .assert_eq(&output.text());
+        .assert_eq(&output.buffered_text());
     }
 
     #[test]
     fn command_has_its_own_lines_on_a_terminal() {
         let problem = Problem::failed("services", "port 80 is closed").because("it is in use");
         let problem = problem.with_command("docker run -l 'Name=a b' -p 8080:80 registry/web");
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         output.width = 40;
         let findings = [problem.clone().fix("publish it").into(), problem.into()];
         let items = findings.map(|finding| format_finding(&finding, &output));
-        output.lines(&items).unwrap();
+        output.write_lines(&items).unwrap();
         expect_test::expect![[r#"
             ✗ services  port 80 is closed
                         it is in use
@@ -144,6 +147,6 @@ mod tests {
                         docker run -l 'Name=a b' \
                         -p 8080:80 registry/web
         "#]]
-        .assert_eq(&output.text());
+        .assert_eq(&output.buffered_text());
     }
 }

@@ -6,11 +6,11 @@ const ESCAPE: u8 = 0x1b;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key {
     Letter(u8),
-    Scroll(Scroll),
+    Scroll(ScrollKey),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scroll {
+pub(crate) enum ScrollKey {
     Up,
     Down,
     PageUp,
@@ -52,24 +52,24 @@ impl KeyDecoder {
 /// Maps a plain byte to a key. The scroll keys are those of `less`.
 fn decode_plain_key(byte: u8) -> Key {
     Key::Scroll(match byte {
-        b'k' => Scroll::Up,
-        b'j' => Scroll::Down,
-        b'b' => Scroll::PageUp,
-        b' ' => Scroll::PageDown,
-        b'g' => Scroll::Home,
-        b'G' => Scroll::End,
+        b'k' => ScrollKey::Up,
+        b'j' => ScrollKey::Down,
+        b'b' => ScrollKey::PageUp,
+        b' ' => ScrollKey::PageDown,
+        b'g' => ScrollKey::Home,
+        b'G' => ScrollKey::End,
         _ => return Key::Letter(byte),
     })
 }
 
-fn decode_cursor_key(parameter: Option<u8>, last: u8) -> Option<Scroll> {
+fn decode_cursor_key(parameter: Option<u8>, last: u8) -> Option<ScrollKey> {
     match (parameter, last) {
-        (_, b'A') => Some(Scroll::Up),
-        (_, b'B') => Some(Scroll::Down),
-        (Some(b'5'), b'~') => Some(Scroll::PageUp),
-        (Some(b'6'), b'~') => Some(Scroll::PageDown),
-        (_, b'H') | (Some(b'1' | b'7'), b'~') => Some(Scroll::Home),
-        (_, b'F') | (Some(b'4' | b'8'), b'~') => Some(Scroll::End),
+        (_, b'A') => Some(ScrollKey::Up),
+        (_, b'B') => Some(ScrollKey::Down),
+        (Some(b'5'), b'~') => Some(ScrollKey::PageUp),
+        (Some(b'6'), b'~') => Some(ScrollKey::PageDown),
+        (_, b'H') | (Some(b'1' | b'7'), b'~') => Some(ScrollKey::Home),
+        (_, b'F') | (Some(b'4' | b'8'), b'~') => Some(ScrollKey::End),
         _ => None,
     }
 }
@@ -84,11 +84,11 @@ mod tests {
         let bytes = b"\x1b[B\x1bOA\x1b[6~\x1b[1;5C\x1b[4~G\x1bq";
         let keys = Vec::from_iter(bytes.iter().filter_map(|byte| keyboard.feed(*byte)));
         let scrolls = [
-            Scroll::Down,
-            Scroll::Up,
-            Scroll::PageDown,
-            Scroll::End,
-            Scroll::End,
+            ScrollKey::Down,
+            ScrollKey::Up,
+            ScrollKey::PageDown,
+            ScrollKey::End,
+            ScrollKey::End,
         ];
         assert_eq!(keys[..5], scrolls.map(Key::Scroll));
         assert_eq!(keys[5..], [Key::Letter(b'q')]);

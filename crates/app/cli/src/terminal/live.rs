@@ -28,14 +28,14 @@ pub(crate) fn max_live_lines() -> usize {
 /// Replaces the live lines (the redrawn lines at the bottom of the terminal). The new lines must be
 /// free of control characters. They must also be narrower than the terminal, because a line that
 /// wraps cannot be erased.
-pub(crate) fn draw(lines: &[String]) {
+pub(crate) fn draw_live_lines(lines: &[String]) {
     let mut drawn = lock(&LIVE_LINE_COUNT);
     overwrite_lines(drawn.unwrap_or_default(), lines);
     *drawn = Some(lines.len());
 }
 
 /// Erases the live lines and stops drawing them.
-pub(crate) fn close() {
+pub(crate) fn erase_live_lines() {
     let mut drawn = lock(&LIVE_LINE_COUNT);
     overwrite_lines(drawn.take().unwrap_or_default(), &[]);
 }

@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::{
     live,
     table::Table,
-    text::{printable, printable_json, printable_message},
+    text::{escape_for_terminal, escape_json_for_terminal, printable_message},
     wrap::wrap_to_width,
 };
 
@@ -56,18 +56,18 @@ enum Sink {
 impl Output {
     /// Returns the standard output.
     pub fn stdout() -> Self {
-        Self::detect(Sink::Stdout, &io::stdout())
+        Self::with_detected_capabilities(Sink::Stdout, &io::stdout())
     }
 
     /// Returns the standard error.
     pub fn stderr() -> Self {
-        Self::detect(Sink::Stderr, &io::stderr())
+        Self::with_detected_capabilities(Sink::Stderr, &io::stderr())
     }
 
     /// Creates an output with the width and colour support of `file`. A terminal's width is
     /// `COLUMNS` if that is set, and otherwise the width that the terminal reports. A terminal gets
     /// colours unless `NO_COLOR` is set (<https://no-color.org>).
-    fn detect(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
+    fn with_detected_capabilities(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
         let variable = |name| std::env::var(name).unwrap_or_default();
         let reported = rustix::termios::tcgetwinsize(file).map(|size| size.ws_col);
         let widths = [variable("COLUMNS").parse().ok(), reported.ok()];
@@ -86,7 +86,7 @@ impl Output {
 
     /// Returns an output that collects its text in memory, formatted as for a pipe.
     #[cfg(test)]
-    pub(crate) fn buffer() -> Self {
+    pub(crate) fn in_memory() -> Self {
         Self {
             sink: Sink::Kept(String::new()),
             width: usize::MAX,
@@ -95,7 +95,7 @@ impl Output {
     }
 
     #[cfg(test)]
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn buffered_text(&self) -> String {
         match &self.sink {
             Sink::Kept(text) => text.clone(),
             sink => panic!("{sink:?} is not kept"),
@@ -140,7 +140,7 @@ impl Output {
         label: &str,
         hosts: &[String],
     ) -> Option<String> {
-        let hosts: Vec<String> = hosts.iter().map(|host| printable(host)).collect();
+        let hosts: Vec<String> = hosts.iter().map(|host| escape_for_terminal(host)).collect();
         (!hosts.is_empty()).then(|| self.paint(colour, &format!("{label} {}", hosts.join(", "))))
     }
 
@@ -149,33 +149,36 @@ impl Output {
     ///
     /// # Errors
     /// Like all methods that write, fails if the output is closed or cannot be written.
-    pub fn lines<'a, T: AsRef<str> + ?Sized + 'a>(
+    pub fn write_lines<'a, T: AsRef<str> + ?Sized + 'a>(
         &mut self,
         items: impl IntoIterator<Item = &'a T>,
     ) -> Result<(), Error> {
         let lines = |item: &T| wrap_to_width(item.as_ref(), self.width) + "\n";
-        self.write(&String::from_iter(items.into_iter().map(lines)))
+        self.write_unwrapped(&String::from_iter(items.into_iter().map(lines)))
     }
 
-    pub(crate) fn table(&mut self, table: &Table) -> Result<(), Error> {
-        self.lines(&table.lines(self.width))
+    pub(crate) fn write_table(&mut self, table: &Table) -> Result<(), Error> {
+        self.write_lines(&table.format_lines(self.width))
     }
 
     /// Writes clap's help or error text.
     pub fn write_styled(&mut self, text: &StyledStr) -> Result<(), Error> {
         match self.colours {
-            true => self.lines(text.ansi().to_string().lines()),
-            false => self.lines(text.to_string().lines()),
+            true => self.write_lines(text.ansi().to_string().lines()),
+            false => self.write_lines(text.to_string().lines()),
         }
     }
 
     /// Writes a JSON document, or one object of a stream, and ends its line.
-    pub fn json(&mut self, document: &str) -> Result<(), Error> {
-        self.write(&format!("{}\n", printable_json(document.trim_end())))
+    pub fn write_json(&mut self, document: &str) -> Result<(), Error> {
+        self.write_unwrapped(&format!(
+            "{}\n",
+            escape_json_for_terminal(document.trim_end())
+        ))
     }
 
     /// Writes already sanitised text, without wrapping it.
-    pub fn write(&mut self, text: &str) -> Result<(), Error> {
+    pub fn write_unwrapped(&mut self, text: &str) -> Result<(), Error> {
         let written = match &mut self.sink {
             Sink::Stdout => live::with_lines_hidden(|| io::stdout().write_all(text.as_bytes())),
             Sink::Stderr => live::with_lines_hidden(|| io::stderr().write_all(text.as_bytes())),
@@ -188,7 +191,7 @@ impl Output {
         let written = written.and_then(|()| io::stdout().flush());
         written.map_err(|error| match error.kind() {
             // The reader has closed the output early, as `head` does. This is not an error.
-            io::ErrorKind::BrokenPipe => Error::msg("").with_exit(Exit::Ok),
+            io::ErrorKind::BrokenPipe => Error::msg("").with_exit_code(Exit::Ok),
             _ => Error::msg(format!("cannot write the output: {error}")),
         })
     }
@@ -208,8 +211,8 @@ pub(crate) async fn wait_for_stdout_close() {
 
 /// Prints a message on standard error. Write errors are ignored, as there is no other place to
 /// report them.
-pub(crate) fn print_message(text: &str) {
-    let _ = Output::stderr().lines([&printable_message(text)]);
+pub(crate) fn print_to_stderr(text: &str) {
+    let _ = Output::stderr().write_lines([&printable_message(text)]);
 }
 
 /// Messages of a command that runs in a loop. Each is printed only once for as long as it applies.
@@ -223,6 +226,6 @@ impl RecurringMessages {
         let previous = std::mem::replace(&mut self.0, messages.into_iter().collect());
         self.0
             .difference(&previous)
-            .for_each(|text| print_message(text));
+            .for_each(|text| print_to_stderr(text));
     }
 }

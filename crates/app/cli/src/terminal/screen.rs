@@ -69,7 +69,9 @@ impl Screen {
         // Disable Ctrl-Z: a suspended process would leave the shell on the alternate screen.
         modes.special_codes[SpecialCodeIndex::VSUSP] = 0;
         tcsetattr(io::stdin(), OptionalActions::Now, &modes).ok()?;
-        Output::stdout().write(ENTER_ALTERNATE_SCREEN).ok()?;
+        Output::stdout()
+            .write_unwrapped(ENTER_ALTERNATE_SCREEN)
+            .ok()?;
         // Read keys on a plain thread, not in a blocking task. At shutdown, the runtime would wait
         // for that task, and so for one more key press.
         std::thread::spawn(move || {
@@ -98,11 +100,11 @@ impl Screen {
             .into_iter()
             .take(height);
         let text = String::from_iter(lines.map(|line| format!("{CLEAR_LINE}{line}\n")));
-        output.write(&format!("{CURSOR_HOME}{text}{CLEAR_BELOW}"))
+        output.write_unwrapped(&format!("{CURSOR_HOME}{text}{CLEAR_BELOW}"))
     }
 
     /// Waits for the next key press, terminal resize or stop signal. Cancel safe.
-    pub(crate) async fn next_input(&mut self) -> ScreenEvent {
+    pub(crate) async fn next_event(&mut self) -> ScreenEvent {
         let key = tokio::select! {
             key = self.keys_rx.recv() => key,
             _ = self.resize.recv() => return ScreenEvent::Redraw,
@@ -129,7 +131,7 @@ fn wrap_lines(items: &[String], width: usize) -> Vec<String> {
 impl Drop for Screen {
     fn drop(&mut self) {
         // Ignore errors: they mean that the terminal is gone.
-        let _ = Output::stdout().write(LEAVE_ALTERNATE_SCREEN);
+        let _ = Output::stdout().write_unwrapped(LEAVE_ALTERNATE_SCREEN);
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.modes);
     }
 }

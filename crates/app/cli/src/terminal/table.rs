@@ -1,6 +1,6 @@
 //! Formats text tables with aligned columns. No I/O.
 
-use super::{text::printable, wrap::display_width};
+use super::{text::escape_for_terminal, wrap::display_width};
 
 /// Placeholder for an empty cell, so that scripts that split on whitespace find every column.
 const EMPTY_CELL: &str = "-";
@@ -39,7 +39,7 @@ impl Table {
     pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
         let cells = cells.into_iter().map(|cell| match cell.as_ref() {
             "" => EMPTY_CELL.to_owned(),
-            cell => printable(cell),
+            cell => escape_for_terminal(cell),
         });
         self.rows.push(cells.collect());
     }
@@ -51,11 +51,11 @@ impl Table {
     /// Formats the heading and the rows, one line each if they fit into `width`. If they do not
     /// fit, empty columns are left out first. Columns that still do not fit are moved below their
     /// row, with each value preceded by its heading.
-    pub(crate) fn lines(&self, width: usize) -> Vec<String> {
+    pub(crate) fn format_lines(&self, width: usize) -> Vec<String> {
         self.lines_by_row(width).concat()
     }
 
-    /// Like [`Table::lines`], but keeps the lines of each row together. The first row is the
+    /// Like [`Table::format_lines`], but keeps the lines of each row together. The first row is the
     /// heading.
     pub(crate) fn lines_by_row(&self, width: usize) -> Vec<Vec<String>> {
         let widest = |column| {
@@ -65,7 +65,7 @@ impl Table {
                 .unwrap_or_default()
         };
         let widths = Vec::from_iter((0..self.priority.len()).map(widest));
-        let (aligned, folded) = self.split_columns(&widths, width);
+        let (aligned, folded) = self.split_fitting_and_overflow_columns(&widths, width);
         let mut rows = Vec::new();
         for (index, row) in self.rows.iter().enumerate() {
             let mut line = String::new();
@@ -86,7 +86,11 @@ impl Table {
 
     /// Returns the indexes of the columns that fit on a row's line, and of the columns that must
     /// move below it. Both lists are in left-to-right order.
-    fn split_columns(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
+    fn split_fitting_and_overflow_columns(
+        &self,
+        widths: &[usize],
+        width: usize,
+    ) -> (Vec<usize>, Vec<usize>) {
         let fit = |visible: &[usize]| {
             let needed: usize = visible
                 .iter()
@@ -96,8 +100,13 @@ impl Table {
         };
         let mut aligned = self.priority.clone();
         if !fit(&aligned) {
-            aligned
-                .retain(|column| *column == 0 || self.column_cells(*column).skip(1).any(has_value));
+            aligned.retain(|column| {
+                *column == 0
+                    || self
+                        .column_cells(*column)
+                        .skip(1)
+                        .any(is_neither_empty_nor_zero)
+            });
         }
         let count = (2..=aligned.len()).rfind(|count| fit(&aligned[..*count]));
         let mut folded = aligned.split_off(count.unwrap_or(1));
@@ -110,7 +119,10 @@ impl Table {
     /// `folded` holds the indices of their columns.
     fn overflow_column_lines(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
-        for &column in folded.iter().filter(|column| has_value(&row[**column])) {
+        for &column in folded
+            .iter()
+            .filter(|column| is_neither_empty_nor_zero(&row[**column]))
+        {
             let value = format!("{}: {}", self.rows[0][column].to_lowercase(), row[column]);
             match lines.last_mut() {
                 Some(line) if display_width(line) + COLUMN_GAP + display_width(&value) <= width => {
@@ -127,7 +139,7 @@ impl Table {
     }
 }
 
-fn has_value(cell: &str) -> bool {
+fn is_neither_empty_nor_zero(cell: &str) -> bool {
     cell != EMPTY_CELL && cell != "0"
 }
 
@@ -141,7 +153,7 @@ mod tests {
         table.add_row(["a", "80"]);
         table.add_row(["red\u{1b}[31m", ""]);
         let expected = r"NAME           PORT|a              80|red\u{1b}[31m  -";
-        assert_eq!(table.lines(usize::MAX).join("|"), expected);
+        assert_eq!(table.format_lines(usize::MAX).join("|"), expected);
     }
 
     #[test]
@@ -149,7 +161,7 @@ mod tests {
         let mut table = Table::new(["NAME", "GONE", "MODE", "REASON"]);
         table.add_row(["web", "0", "http", "status 503"]);
         table.add_row(["db", "0", "tcp", ""]);
-        let texts = [28, 27, 21, 1].map(|width| table.lines(width).join("|"));
+        let texts = [28, 27, 21, 1].map(|width| table.format_lines(width).join("|"));
         expect_test::expect![[r#"
             NAME  GONE  MODE  REASON|web   0     http  status 503|db    0     tcp   -
             NAME  MODE  REASON|web   http  status 503|db    tcp   -

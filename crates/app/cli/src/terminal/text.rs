@@ -7,20 +7,20 @@ pub(crate) use sys::text::format_timestamp_millis;
 
 /// Maximum number of characters printed from one untrusted text. A name from the network could
 /// otherwise be as long as a whole catalog record.
-const PRINTED_CHARS_MAX: usize = 400;
+const UNTRUSTED_TEXT_CHARS_MAX: usize = 400;
 /// Maximum number of names that a message lists before it only counts the rest.
 const LISTED_NAMES_MAX: usize = 5;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such
 /// as `\u{1b}`. The result is on one line and of bounded length.
-pub(crate) fn printable(text: &str) -> String {
-    escape_and_truncate(text, PRINTED_CHARS_MAX)
+pub(crate) fn escape_for_terminal(text: &str) -> String {
+    escape_and_truncate(text, UNTRUSTED_TEXT_CHARS_MAX)
 }
 
-/// Like [`printable`], for a whole line of a program's log. Keeps tabs, and strips the escape
-/// sequences that colour or erase text. The states of a progress bar, separated by carriage
+/// Like [`escape_for_terminal`], for a whole line of a program's log. Keeps tabs, and strips the
+/// escape sequences that colour or erase text. The states of a progress bar, separated by carriage
 /// returns, are joined with spaces.
-pub(crate) fn printable_log(line: &str) -> String {
+pub(crate) fn escape_log_line_for_terminal(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -40,7 +40,7 @@ pub(crate) fn printable_log(line: &str) -> String {
 
 /// Escapes the control characters that JSON allows in strings (DEL and C1). They occur only in
 /// strings, so the document keeps its meaning.
-pub(crate) fn printable_json(document: &str) -> String {
+pub(crate) fn escape_json_for_terminal(document: &str) -> String {
     let mut escaped = String::with_capacity(document.len());
     for char in document.chars() {
         if char.is_control() && !matches!(char, '\n' | '\t' | '\r') {
@@ -55,7 +55,10 @@ pub(crate) fn printable_json(document: &str) -> String {
 /// Lists the first few names, escaped for the terminal, followed by the number of names that were
 /// left out.
 pub(crate) fn abbreviated_list(names: &[String]) -> String {
-    sys::text::format_list_up_to(names.iter().map(|name| printable(name)), LISTED_NAMES_MAX)
+    sys::text::format_list_up_to(
+        names.iter().map(|name| escape_for_terminal(name)),
+        LISTED_NAMES_MAX,
+    )
 }
 
 /// Formats a number with two or more significant digits.
@@ -69,7 +72,7 @@ pub(crate) fn format_number(value: f64) -> String {
 }
 
 /// Returns the abbreviated fingerprints, separated by commas.
-pub(crate) fn short_fingerprints(fingerprints: &[String]) -> String {
+pub(crate) fn format_short_fingerprints(fingerprints: &[String]) -> String {
     let short =
         |text: &String| String::from_iter(text.chars().take(catalog::Fingerprint::SHORT_DIGITS));
     Vec::from_iter(fingerprints.iter().map(short)).join(",")
@@ -83,7 +86,7 @@ mod tests {
     fn log_line_loses_its_control_sequences() {
         // Compose 2.26 begins each line with the first of these escape sequences.
         let line = "\u{1b}[2Kdb-1 | \u{1b}[1;31mfailed\u{1b}[0m\tin 2 s";
-        assert_eq!(printable_log(line), "db-1 | failed\tin 2 s");
+        assert_eq!(escape_log_line_for_terminal(line), "db-1 | failed\tin 2 s");
     }
 
     #[test]
@@ -98,18 +101,18 @@ mod tests {
             ("ab\u{202e}cd", r"ab\u{202e}cd"),
             ("a\u{200b}b", r"a\u{200b}b"),
         ] {
-            assert_eq!(printable(text), expected);
+            assert_eq!(escape_for_terminal(text), expected);
         }
         assert_eq!(
-            printable(&"x".repeat(1000)).chars().count(),
-            PRINTED_CHARS_MAX + 1
+            escape_for_terminal(&"x".repeat(1000)).chars().count(),
+            UNTRUSTED_TEXT_CHARS_MAX + 1
         );
     }
 
     #[test]
     fn escaped_json_keeps_its_meaning() {
         let document = "{\n  \"a\": \"\u{9b}31m \u{7f} \\u001b ü\"\n}";
-        let escaped = printable_json(document);
+        let escaped = escape_json_for_terminal(document);
         assert!(!escaped.contains(['\u{9b}', '\u{7f}']));
         let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
         assert_eq!(value(&escaped), value(document));
@@ -137,7 +140,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn printable_text_has_no_control_character(text in "\\PC{0,20}|.{0,20}|[\\x00-\\xff]{0,20}") {
-            proptest::prop_assert!(!printable(&text).chars().any(|char| char.is_control() || problem::printable::is_format_char(char)));
+            proptest::prop_assert!(!escape_for_terminal(&text).chars().any(|char| char.is_control() || problem::printable::is_unicode_format_char(char)));
         }
     }
 }

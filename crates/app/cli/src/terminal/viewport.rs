@@ -1,6 +1,6 @@
 //! The part of a long list that fits a terminal. No I/O.
 
-use super::keyboard::Scroll;
+use super::keyboard::ScrollKey;
 
 /// Content of a screen, in lines that fit its width.
 #[derive(Debug, Default)]
@@ -16,19 +16,19 @@ pub(crate) struct ScreenFrame {
 pub(crate) struct Viewport {
     first: usize,
     /// Number of rows shown in the last frame.
-    page: usize,
+    visible_row_count: usize,
 }
 
 impl Viewport {
     /// Moves the scroll position. The next frame clamps it to the rows that exist then.
-    pub(crate) fn scroll(&mut self, scroll: Scroll) {
+    pub(crate) fn scroll(&mut self, scroll: ScrollKey) {
         self.first = match scroll {
-            Scroll::Up => self.first.saturating_sub(1),
-            Scroll::Down => self.first.saturating_add(1),
-            Scroll::PageUp => self.first.saturating_sub(self.page),
-            Scroll::PageDown => self.first.saturating_add(self.page),
-            Scroll::Home => 0,
-            Scroll::End => usize::MAX,
+            ScrollKey::Up => self.first.saturating_sub(1),
+            ScrollKey::Down => self.first.saturating_add(1),
+            ScrollKey::PageUp => self.first.saturating_sub(self.visible_row_count),
+            ScrollKey::PageDown => self.first.saturating_add(self.visible_row_count),
+            ScrollKey::Home => 0,
+            ScrollKey::End => usize::MAX,
         };
     }
 
@@ -47,15 +47,19 @@ impl Viewport {
             .saturating_sub(rows_that_fit(rows.iter().rev(), lines_available));
         self.first = self.first.min(last_page);
         let rest = &rows[self.first..];
-        self.page = rows_that_fit(rest.iter(), lines_available).min(rest.len());
+        self.visible_row_count = rows_that_fit(rest.iter(), lines_available).min(rest.len());
         lines.extend(
-            rest[..self.page]
+            rest[..self.visible_row_count]
                 .iter()
                 .flatten()
                 .take(lines_available)
                 .cloned(),
         );
-        let (first, last, all) = (self.first + 1, self.first + self.page, rows.len());
+        let (first, last, all) = (
+            self.first + 1,
+            self.first + self.visible_row_count,
+            rows.len(),
+        );
         lines.push(format!(
             "rows {first} to {last} of {all}   ↑ ↓ space: scroll"
         ));
@@ -110,12 +114,12 @@ mod tests {
         let mut viewport = Viewport::default();
         let rows = ["a", "bB", "c", "d", "e", "fF"];
         let scrolls = [
-            Scroll::Up,
-            Scroll::PageDown,
-            Scroll::End,
-            Scroll::Down,
-            Scroll::Up,
-            Scroll::Home,
+            ScrollKey::Up,
+            ScrollKey::PageDown,
+            ScrollKey::End,
+            ScrollKey::Down,
+            ScrollKey::Up,
+            ScrollKey::Home,
         ];
         let drawings = scrolls.map(|scroll| {
             viewport.scroll(scroll);

@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthChar as _;
 
 /// Marker at the start of a paragraph that is a shell command. External text cannot contain it, as
 /// control characters are escaped.
-pub(crate) const COMMAND_MARKER: char = '\u{1}';
+pub(crate) const SHELL_COMMAND_MARKER: char = '\u{1}';
 /// Line ending that makes a shell continue the command on the next line.
 const SHELL_CONTINUATION: &str = " \\";
 
@@ -14,7 +14,7 @@ const SHELL_CONTINUATION: &str = " \\";
 ///
 /// Each paragraph after the first starts a new line at the hanging indent. Text between backticks
 /// stays on one line if it fits. Otherwise it is broken like a shell command (see
-/// [`COMMAND_MARKER`]): between shell words, with a backslash.
+/// [`SHELL_COMMAND_MARKER`]): between shell words, with a backslash.
 pub(crate) fn wrap_to_width(item: &str, width: usize) -> String {
     if width == usize::MAX || (display_width(item) <= width && !item.contains('\n')) {
         return item.to_owned();
@@ -28,7 +28,7 @@ pub(crate) fn wrap_to_width(item: &str, width: usize) -> String {
         if index > 0 {
             filler.start_line(0);
         }
-        match paragraph.strip_prefix(COMMAND_MARKER) {
+        match paragraph.strip_prefix(SHELL_COMMAND_MARKER) {
             Some(command) => filler.push_command(command),
             None => filler.push_prose(paragraph),
         }
@@ -81,7 +81,7 @@ impl LineFiller {
             let needed = display_width(word.trim_end());
             let is_long_command =
                 word.trim_end().contains(' ') && self.indent + needed > self.width;
-            if !self.fits(needed) {
+            if !self.fits_on_line(needed) {
                 self.start_line(if is_long_command { 0 } else { needed });
             }
             if is_long_command {
@@ -95,7 +95,7 @@ impl LineFiller {
     fn push_command(&mut self, command: &str) {
         for (index, word) in shell_words(command).enumerate() {
             let needed = display_width(word.trim_end()) + SHELL_CONTINUATION.len();
-            if !self.fits(needed) && word != " " {
+            if !self.fits_on_line(needed) && word != " " {
                 self.text.extend((index > 0).then_some('\\'));
                 self.start_line(needed);
             }
@@ -103,7 +103,7 @@ impl LineFiller {
         }
     }
 
-    fn fits(&self, needed: usize) -> bool {
+    fn fits_on_line(&self, needed: usize) -> bool {
         let line = self.text.rsplit('\n').next().unwrap_or_default();
         needed == 0 || display_width(line) + needed <= self.width
     }
@@ -208,7 +208,7 @@ mod tests {
             words in prop::collection::vec(r#"[a-c '"\\$#`]{0,8}"#, 1..20),
             width in 1_usize..100,
         ) {
-            let item = format!("step  text\n{COMMAND_MARKER}{}", shell_words::join(&words));
+            let item = format!("step  text\n{SHELL_COMMAND_MARKER}{}", shell_words::join(&words));
             let text = wrap_to_width(&item, width);
             let (_, command) = text.split_once("text\n").unwrap();
             prop_assert_eq!(shell_words::split(&command.replace("\\\n", "")).unwrap(), words);

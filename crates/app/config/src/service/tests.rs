@@ -18,7 +18,7 @@ fn token() -> String {
 
 fn settings(content: &[u8]) -> ServiceSettings {
     let mut settings = ServiceSettings::default();
-    settings.add_file("file", content);
+    settings.add_environment_file("file", content);
     settings
 }
 
@@ -50,7 +50,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
                 .replace("OTHER", &other)
                 .as_bytes(),
         );
-        assert!(settings.attempted_key_location().is_some(), "{text}");
+        assert!(settings.attempted_gossip_key_location().is_some(), "{text}");
         let outcome = settings.resolve("web-01", &|_| Ok(None));
         let problems = settings.problems(outcome.as_ref().err().map_or(&[], Vec::as_slice));
         let printed = format!(
@@ -109,7 +109,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
 fn file_of_the_package_has_no_mistake_and_no_key() {
     let settings = settings(include_bytes!("../../../../../packaging/sidecar.default"));
     assert!(!settings.has_assignment_lines());
-    assert_eq!(settings.attempted_key_location(), None);
+    assert_eq!(settings.attempted_gossip_key_location(), None);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn other_settings_are_named_by_their_line() {
 #[test]
 fn changes_since_the_start_include_secrets_and_removed_lines() {
     let settings = settings(b"SIDECAR_ZONE=a\nSIDECAR_API_TOKEN=new");
-    let running = crate::testing::environment(&[
+    let running = crate::testing::environment_map(&[
         ("SIDECAR_ZONE", "a"),
         ("SIDECAR_API_TOKEN", "old"),
         ("SIDECAR_REGION", "b"),
@@ -152,7 +152,7 @@ fn shell_variables_and_misspelt_settings_are_no_join_lines() {
         let settings = settings(line.as_bytes());
         let problems = settings.problems(&[]);
         assert_eq!(
-            (problems.len(), settings.attempted_key_location()),
+            (problems.len(), settings.attempted_gossip_key_location()),
             (1, None),
             "{problems:?}"
         );

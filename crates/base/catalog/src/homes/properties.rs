@@ -63,12 +63,13 @@ fn arbitrary_event() -> impl Strategy<Value = Event> {
 #[derive(Debug)]
 struct RecordedDecision {
     home: &'static str,
-    /// The earlier decisions that the deciding host knew, as indexes into `Cluster::decisions`.
+    /// The earlier decisions that the deciding host knew, as indexes into
+    /// `SimulatedCluster::decisions`.
     known: BTreeSet<usize>,
 }
 
 #[derive(Debug, Default)]
-struct Cluster {
+struct SimulatedCluster {
     tables: [Homes; HOSTS.len()],
     sides: [u8; HOSTS.len()],
     clocks: [u32; HOSTS.len()],
@@ -77,8 +78,8 @@ struct Cluster {
     known: [BTreeSet<usize>; HOSTS.len()],
 }
 
-impl Cluster {
-    fn after_events(events: &[Event], has_clocks: bool) -> Self {
+impl SimulatedCluster {
+    fn simulate_events(events: &[Event], has_clocks: bool) -> Self {
         let mut cluster = Self::default();
         for event in events {
             match *event {
@@ -172,7 +173,7 @@ impl Cluster {
 proptest! {
     #[test]
     fn connected_hosts_agree_on_the_latest_decision(events in vec(arbitrary_event(), 0..60), at in 0..HOSTS.len(), heals in any::<bool>()) {
-        let mut cluster = Cluster::after_events(&events, true);
+        let mut cluster = SimulatedCluster::simulate_events(&events, true);
         if heals {
             cluster.sides = [0; HOSTS.len()];
         }
@@ -192,8 +193,8 @@ proptest! {
     }
 
     #[test]
-    fn clocks_decide_nothing(events in vec(arbitrary_event(), 0..60)) {
-        let [right, wrong] = [false, true].map(|has_clocks| Cluster::after_events(&events, has_clocks));
+    fn outcome_is_independent_of_clocks(events in vec(arbitrary_event(), 0..60)) {
+        let [right, wrong] = [false, true].map(|has_clocks| SimulatedCluster::simulate_events(&events, has_clocks));
         for (right, wrong) in right.tables.iter().zip(&wrong.tables) {
             prop_assert_eq!(right.host_of(DB_SERVICE_NAME), wrong.host_of(DB_SERVICE_NAME));
             prop_assert_eq!(right.get(DB_SERVICE_NAME).map(Home::conflicting_hosts), wrong.get(DB_SERVICE_NAME).map(Home::conflicting_hosts));
@@ -202,7 +203,7 @@ proptest! {
 
     #[test]
     fn different_decisions_in_a_partition_are_reported(before in vec(arbitrary_event(), 0..30), moves in vec(0..3_usize, 1..4)) {
-        let mut cluster = Cluster::after_events(&before, true);
+        let mut cluster = SimulatedCluster::simulate_events(&before, true);
         cluster.sides = [0; HOSTS.len()];
         cluster.decide(0, 3, HomeReason::Command);
         cluster.sync_with_reachable(0);

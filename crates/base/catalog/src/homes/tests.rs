@@ -97,7 +97,7 @@ fn host_of_another_cluster_does_not_bring_its_namesake() {
 fn full_table_refuses_a_service_until_a_home_is_forgotten() {
     let occasion = occasion(HomeReason::Command, 1);
     let mut homes = Homes::default();
-    for number in 0..HOMES_MAX {
+    for number in 0..SERVICES_WITH_HOME_MAX {
         let service = format!("p{number}/db");
         homes
             .record_decision(&service, Some("a"), occasion)
@@ -109,7 +109,7 @@ fn full_table_refuses_a_service_until_a_home_is_forgotten() {
     );
     homes.record_decision("p7/db", None, occasion).unwrap();
     homes.record_decision(DB, Some("a"), occasion).unwrap();
-    assert_eq!(homes.iter().count(), HOMES_MAX);
+    assert_eq!(homes.iter().count(), SERVICES_WITH_HOME_MAX);
 }
 
 #[test]

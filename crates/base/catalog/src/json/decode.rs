@@ -40,7 +40,9 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
 ///
 /// # Errors
 /// When the document itself is not a JSON object of servers.
-pub fn decode_state(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>, DecodeError> {
+pub fn decode_state_records(
+    bytes: &[u8],
+) -> Result<Vec<Result<Service, DecodeError>>, DecodeError> {
     let document = parse_json_lossy(bytes)?;
     let Some(servers) = find_field(expect_object("state", &document)?, "Servers") else {
         return Ok(Vec::new());
@@ -145,7 +147,7 @@ fn timestamp_field(
 fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
     let map = expect_object("Service", value)?;
     let mut ports = port_list_field(map, "Ports", PortAccess::Public)?;
-    let tags = ports.as_mut().and_then(Tags::take_from_ports);
+    let tags = ports.as_mut().and_then(Tags::take_from_gossip_ports);
     let tags = tags.unwrap_or_else(|| tags_from_field(map));
     if let Some(private) = port_list_field(map, "PrivatePorts", PortAccess::Local)? {
         ports.get_or_insert_default().extend(private);

@@ -58,18 +58,18 @@ impl Serialize for Port {
 /// Serializes the record in the API's format.
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        RecordJson(self, Audience::Client).serialize(serializer)
+        RecordJson(self, JsonAudience::Client).serialize(serializer)
     }
 }
 
 /// Who the JSON is for, which determines how private ports are written; see [`crate::port`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Audience {
+enum JsonAudience {
     Client,
     Peer,
 }
 
-struct RecordJson<'a>(&'a Service, Audience);
+struct RecordJson<'a>(&'a Service, JsonAudience);
 
 impl Serialize for RecordJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -77,7 +77,7 @@ impl Serialize for RecordJson<'_> {
         let (mut ports, mut private) = (Vec::new(), Vec::new());
         for port in service.port_list() {
             let mut port = Cow::Borrowed(port);
-            if reader == Audience::Peer {
+            if reader == JsonAudience::Peer {
                 if let Some(Cow::Owned(entry)) = port.to_gossip_entry() {
                     port = Cow::Owned(entry);
                 }
@@ -90,7 +90,9 @@ impl Serialize for RecordJson<'_> {
                 false => ports.push(port),
             }
         }
-        let tags_entry = service.tags_entry().filter(|_| reader == Audience::Peer);
+        let tags_entry = service
+            .tags_gossip_entry()
+            .filter(|_| reader == JsonAudience::Peer);
         ports.extend(tags_entry.as_ref().map(Cow::Borrowed));
         let mut fields = serializer.serialize_map(None)?;
         fields.serialize_entry("ID", &service.id)?;
@@ -101,7 +103,7 @@ impl Serialize for RecordJson<'_> {
         fields.serialize_entry("Ports", &service.ports.as_ref().map(|_| ports))?;
         fields.serialize_entry("Updated", &service.updated)?;
         fields.serialize_entry("ProxyMode", &service.proxy_mode)?;
-        fields.serialize_entry("Status", &service.status.as_wire())?;
+        fields.serialize_entry("Status", &service.status.to_wire_number())?;
         if let Some(weight) = service.weight {
             fields.serialize_entry("Weight", &weight)?;
         }
@@ -121,7 +123,7 @@ impl Serialize for RecordJson<'_> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct StateJson<'a> {
-    servers: BTreeMap<&'a str, ServerJson<'a>>,
+    servers: BTreeMap<&'a str, HostRecordsJson<'a>>,
     last_changed: Timestamp,
     cluster_name: &'a str,
     hostname: &'a str,
@@ -129,15 +131,15 @@ struct StateJson<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ServerJson<'a> {
+struct HostRecordsJson<'a> {
     name: &'a str,
     services: BTreeMap<&'a str, RecordJson<'a>>,
     last_updated: Timestamp,
     last_changed: Timestamp,
 }
 
-fn state_json(snapshot: &Snapshot, reader: Audience) -> StateJson<'_> {
-    let include_derived = reader == Audience::Client;
+fn state_json(snapshot: &Snapshot, reader: JsonAudience) -> StateJson<'_> {
+    let include_derived = reader == JsonAudience::Client;
     let hosts = snapshot.hosts.values();
     let hosts = hosts.filter(|host| include_derived || host.records_as_written().next().is_some());
     let servers = hosts.map(|host| {
@@ -150,7 +152,7 @@ fn state_json(snapshot: &Snapshot, reader: Audience) -> StateJson<'_> {
             };
             Some((&**id, RecordJson(record, reader)))
         });
-        let server = ServerJson {
+        let server = HostRecordsJson {
             name: &host.name,
             services: records.collect(),
             last_updated: host.last_updated,
@@ -171,13 +173,13 @@ fn state_json(snapshot: &Snapshot, reader: Audience) -> StateJson<'_> {
 struct ServicesJson<'a> {
     services: BTreeMap<&'a str, Vec<&'a Arc<Service>>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    cluster_members: BTreeMap<&'a str, ClusterMember<'a>>,
+    cluster_members: BTreeMap<&'a str, ClusterMemberJson<'a>>,
     cluster_name: &'a str,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ClusterMember<'a> {
+struct ClusterMemberJson<'a> {
     name: &'a str,
     last_updated: Timestamp,
     service_count: usize,
@@ -185,14 +187,14 @@ struct ClusterMember<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ChangeJson<'a> {
+struct WebhookBodyJson<'a> {
     state: StateJson<'a>,
-    change_event: ChangeEvent<'a>,
+    change_event: ChangeEventJson<'a>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ChangeEvent<'a> {
+struct ChangeEventJson<'a> {
     service: &'a Service,
     previous_status: u8,
     time: Timestamp,
@@ -200,19 +202,19 @@ struct ChangeEvent<'a> {
 
 /// Encodes one record as compact JSON: the payload of a gossip message.
 pub fn encode_service(service: &Service) -> String {
-    to_compact_json(&RecordJson(service, Audience::Peer))
+    to_compact_json(&RecordJson(service, JsonAudience::Peer))
 }
 
 /// Encodes the whole state, as snapshots show it, as compact JSON for `/api/state.json`.
 pub fn encode_state(snapshot: &Snapshot) -> String {
-    to_compact_json(&state_json(snapshot, Audience::Client))
+    to_compact_json(&state_json(snapshot, JsonAudience::Client))
 }
 
 /// Encodes the whole state as compact JSON for a memberlist push/pull, with each record as its own
 /// host wrote it. Omits tombstones that this host only inferred, so that no peer mistakes them for
 /// real records.
 pub fn encode_push_pull_state(snapshot: &Snapshot) -> String {
-    to_compact_json(&state_json(snapshot, Audience::Peer))
+    to_compact_json(&state_json(snapshot, JsonAudience::Peer))
 }
 
 /// Encodes the instances grouped by service name as compact JSON, without an enclosing object: one
@@ -223,10 +225,10 @@ pub fn encode_services_by_name(snapshot: &Snapshot) -> String {
 
 /// Encodes the instances by service name, and the cluster's members, as indented JSON for
 /// `/api/services.json`.
-pub fn encode_services(snapshot: &Snapshot) -> String {
+pub fn encode_services_and_members(snapshot: &Snapshot) -> String {
     let members = snapshot.members.keys().map(|name| {
         let host = snapshot.hosts.get(name);
-        let member = ClusterMember {
+        let member = ClusterMemberJson {
             name,
             last_updated: host.map_or(Timestamp::EPOCH, |host| host.last_updated),
             service_count: host.map_or(0, |host| host.services().len()),
@@ -256,11 +258,11 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
 
 /// Encodes a webhook's request body as compact JSON: the whole state and the change that led to it.
 pub fn encode_change_event(snapshot: &Snapshot, change: &Change) -> String {
-    to_compact_json(&ChangeJson {
-        state: state_json(snapshot, Audience::Client),
-        change_event: ChangeEvent {
+    to_compact_json(&WebhookBodyJson {
+        state: state_json(snapshot, JsonAudience::Client),
+        change_event: ChangeEventJson {
             service: &change.service,
-            previous_status: change.previous.as_wire(),
+            previous_status: change.previous.to_wire_number(),
             time: change.time,
         },
     })

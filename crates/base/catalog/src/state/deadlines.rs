@@ -23,7 +23,7 @@ pub(super) struct Deadlines {
 
 impl Deadlines {
     /// Returns whether this host is down and its entry has not expired yet.
-    pub(super) fn is_down(&self, host: &str) -> bool {
+    pub(super) fn is_host_down(&self, host: &str) -> bool {
         self.by_key.contains_key(&(host.into(), None))
     }
 
@@ -35,7 +35,12 @@ impl Deadlines {
 
     /// Sets when the record `id` expires or, if `id` is `None`, when the down host is forgotten. If
     /// `at` is `None`, clears the deadline.
-    pub(super) fn set(&mut self, host: &Arc<str>, id: Option<&Arc<str>>, at: Option<Instant>) {
+    pub(super) fn set_deadline(
+        &mut self,
+        host: &Arc<str>,
+        id: Option<&Arc<str>>,
+        at: Option<Instant>,
+    ) {
         let key = (host.clone(), id.cloned());
         let before = self.by_key.get(&key).copied();
         if before == at {
@@ -59,7 +64,7 @@ impl Deadlines {
     /// Removes and returns the soonest deadline if it has passed.
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(Instant, DeadlineKey)> {
         let (at, (host, id)) = self.due.first().filter(|(at, _)| *at <= now)?.clone();
-        self.set(&host, id.as_ref(), None);
+        self.set_deadline(&host, id.as_ref(), None);
         Some((at, (host, id)))
     }
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::{CatalogState, FUTURE_CLOCK_SKEW_MAX, Now};
-use crate::{DEPARTED_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_HOSTS_MAX};
+use crate::{DEPARTED_HOST_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_HOSTS_MAX};
 
 impl CatalogState {
     /// Merges a departed-host entry from this agent, from stored state, or from a peer. Ignores it
     /// if the host is a member, if a later entry is known, or if its times are impossible.
-    pub fn merge_departed(&mut self, mut host: DepartedHost, now: Now) {
+    pub fn merge_departed_host(&mut self, mut host: DepartedHost, now: Now) {
         let latest = host.last_heard.unwrap_or(host.since).max(host.since);
         let is_impossible = latest > now.wall.plus(FUTURE_CLOCK_SKEW_MAX);
         let is_member = self.view.members.contains_key(&*host.name);
@@ -28,7 +28,7 @@ impl CatalogState {
         if !host.is_dead() {
             self.unmark_host_silent(&host.name);
         }
-        host.normalise();
+        host.normalise_instances();
         let departed = &mut self.view.departed;
         departed.insert_mut(host.name.as_str().into(), Arc::new(host));
         if departed.size() > DEPARTED_HOSTS_MAX {
@@ -41,8 +41,8 @@ impl CatalogState {
         self.view.version += 1;
     }
 
-    /// Forgets the hosts that died or left more than [`DEPARTED_LIFESPAN`] ago.
-    pub fn expire_departed(&mut self, now: Now) {
+    /// Forgets the hosts that died or left more than [`DEPARTED_HOST_LIFESPAN`] ago.
+    pub fn expire_departed_hosts(&mut self, now: Now) {
         for (name, host) in &self.view.departed.clone() {
             if is_expired(host, now.wall) {
                 self.view.departed.remove_mut(name);
@@ -52,14 +52,14 @@ impl CatalogState {
     }
 
     /// Removes all departed-host entries.
-    pub fn clear_departed(&mut self) {
+    pub fn clear_departed_hosts(&mut self) {
         self.view.departed = rpds::RedBlackTreeMapSync::new_sync();
         self.view.version += 1;
     }
 }
 
 fn is_expired(host: &DepartedHost, now: Timestamp) -> bool {
-    host.since.plus(DEPARTED_LIFESPAN) <= now
+    host.since.plus(DEPARTED_HOST_LIFESPAN) <= now
 }
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::{Departure, ExpiryPolicy, Service, json};
+    use crate::{DepartureKind, ExpiryPolicy, Service, json};
 
     fn time(seconds: u64) -> Timestamp {
         Timestamp::EPOCH.plus(Duration::from_secs(1_800_000_000 + seconds))
@@ -93,7 +93,7 @@ mod tests {
             name: name.to_owned(),
             address: ([10, 0, 0, 2], 7946).into(),
             kind: None,
-            departure: Departure::Dead,
+            departure: DepartureKind::Dead,
             since: time(since),
             last_heard: last_heard.map(time),
             instances: vec![instance(name, "2"), instance(name, "1")],
@@ -102,16 +102,16 @@ mod tests {
 
     fn left(name: &str, since: u64) -> DepartedHost {
         DepartedHost {
-            departure: Departure::Left,
+            departure: DepartureKind::Left,
             ..dead(name, Some(since), since)
         }
     }
 
     fn merged(hosts: impl IntoIterator<Item = DepartedHost>) -> CatalogState {
         let mut state = CatalogState::new("a", "lab");
-        state.member_up("a", ExpiryPolicy::Membership, at(0));
+        state.mark_member_up("a", ExpiryPolicy::Membership, at(0));
         for host in hosts {
-            state.merge_departed(host, at(1000));
+            state.merge_departed_host(host, at(1000));
         }
         state
     }
@@ -132,7 +132,7 @@ mod tests {
         let mut state = merged([serde_json::from_str(&stored).unwrap()]);
         assert_eq!(down(&state), ["1", "2"]);
         assert_eq!(state.snapshot().services().count(), 0);
-        state.member_up("b", ExpiryPolicy::Membership, at(1000));
+        state.mark_member_up("b", ExpiryPolicy::Membership, at(1000));
         assert_eq!(state.snapshot().services_including_departed().count(), 0);
     }
 
@@ -173,11 +173,11 @@ mod tests {
         let leavers = (0..300).map(|number| left(&format!("left-{number}"), 10 + number));
         let mut state = merged([dead("b", Some(5), 9)].into_iter().chain(leavers));
         assert_eq!(state.snapshot().departed.size(), DEPARTED_HOSTS_MAX);
-        let end = 9 + DEPARTED_LIFESPAN.as_secs();
-        state.expire_departed(at(end - 1));
+        let end = 9 + DEPARTED_HOST_LIFESPAN.as_secs();
+        state.expire_departed_hosts(at(end - 1));
         assert_eq!(down(&state), ["1", "2"]);
-        state.expire_departed(at(end));
-        state.merge_departed(dead("b", Some(5), 9), at(end));
+        state.expire_departed_hosts(at(end));
+        state.merge_departed_host(dead("b", Some(5), 9), at(end));
         assert!(down(&state).is_empty());
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 
 use super::deadlines::Deadlines;
 use crate::{
-    Digest, HOST_TOMBSTONES_MAX, HostRecords, Service, Status, Timestamp,
+    Digest, HostRecords, Service, Status, TOMBSTONES_PER_HOST_MAX, Timestamp,
     claims::ClaimIndex,
     digest::IdentityHash,
     entry::{HostMembership, RecordEntry, RecordValidity, with_status},
@@ -31,7 +31,7 @@ pub(super) struct HostUpdate<'a> {
 impl HostUpdate<'_> {
     /// Stores `record`, replacing any previous record of the same instance. Callers may also pass
     /// the record that is already stored, to recompute its deadline and how snapshots show it.
-    pub(super) fn put(
+    pub(super) fn store_record(
         &mut self,
         record: Arc<Service>,
         validity: RecordValidity,
@@ -47,25 +47,32 @@ impl HostUpdate<'_> {
         let deadline = new
             .time_to_deadline(self.membership)
             .map(|span| received + span);
-        self.deadlines.set(&self.host.name, Some(&id), deadline);
+        self.deadlines
+            .set_deadline(&self.host.name, Some(&id), deadline);
         self.host.last_updated = self.host.last_updated.max(updated);
         if let Some(old) = &old {
-            self.remove_tombstone(old);
+            self.unindex_tombstone(old);
         }
         if new.record.is_tombstone() || validity == RecordValidity::Overdue {
             self.host.tombstones.insert_mut((updated, id.clone()));
         }
-        self.replace(&id, old.as_ref(), new);
-        while self.host.tombstones.size() > HOST_TOMBSTONES_MAX
+        self.store_entry(&id, old.as_ref(), new);
+        while self.host.tombstones.size() > TOMBSTONES_PER_HOST_MAX
             && let Some((updated, id)) = self.host.tombstones.first().cloned()
         {
-            self.host.dropped_until = self.host.dropped_until.max(Some(updated));
-            self.forget(&id);
+            self.host.newest_dropped_tombstone =
+                self.host.newest_dropped_tombstone.max(Some(updated));
+            self.forget_record(&id);
         }
     }
 
     /// Stores an entry, records the change for readers, and updates the digests and indexes.
-    pub(super) fn replace(&mut self, id: &Arc<str>, old: Option<&RecordEntry>, new: RecordEntry) {
+    pub(super) fn store_entry(
+        &mut self,
+        id: &Arc<str>,
+        old: Option<&RecordEntry>,
+        new: RecordEntry,
+    ) {
         let visible = old.map(RecordEntry::visible_record);
         if visible.is_none_or(|visible| visible.differs_ignoring_timestamp(new.visible_record())) {
             self.changed
@@ -78,13 +85,13 @@ impl HostUpdate<'_> {
         }
     }
 
-    fn remove_tombstone(&mut self, entry: &RecordEntry) {
+    fn unindex_tombstone(&mut self, entry: &RecordEntry) {
         let key = (entry.record.updated, Arc::from(&*entry.record.id));
         self.host.tombstones.remove_mut(&key);
     }
 
     /// Removes a record as if it had never been received.
-    pub(super) fn forget(&mut self, id: &Arc<str>) {
+    pub(super) fn forget_record(&mut self, id: &Arc<str>) {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
@@ -94,8 +101,8 @@ impl HostUpdate<'_> {
             self.changed.push((tombstone, Some(record.clone())));
         }
         self.update_counts_and_indexes(&old.record, Some(&old), None);
-        self.deadlines.set(&self.host.name, Some(id), None);
-        self.remove_tombstone(&old);
+        self.deadlines.set_deadline(&self.host.name, Some(id), None);
+        self.unindex_tombstone(&old);
         RecentChange::push(self.recent, &self.host.name, id, self.host.entries.size());
         self.host.entries.remove_mut(id);
     }
@@ -116,18 +123,18 @@ impl HostUpdate<'_> {
     ) {
         let [shown_before, shown] =
             [old, new].map(|entry| entry.map(|entry| &**entry.visible_record()));
-        self.claims.replace(shown_before, shown);
-        self.host.update_load(old, new);
+        self.claims.replace_instance_claims(shown_before, shown);
+        self.host.update_instance_and_port_counts(old, new);
         let identity = IdentityHash::new(&record.hostname, &record.id);
         let [was, is] = [old, new].map(|entry| entry.map(|entry| &entry.record));
         if !matches!((was, is), (Some(was), Some(is)) if Arc::ptr_eq(was, is)) {
             let (was, is) = (was.map(AsRef::as_ref), is.map(AsRef::as_ref));
-            self.host.digest.replace(identity, was, is);
+            self.host.digest.replace_record(identity, was, is);
         }
         let before = old.map_or(0, |old| old.digest_hash(identity, self.before));
         let now = new.map_or(0, |new| new.digest_hash(identity, self.membership));
         if before != now {
-            Arc::make_mut(self.digest).replace(identity, before, now);
+            Arc::make_mut(self.digest).replace_record_hash(identity, before, now);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{CatalogState, Change, Now, host_update::HostUpdate};
 use crate::{
-    HOST_INSTANCES_MAX, HostLoad, HostRecords, Service,
+    HostLoad, HostRecords, LIVE_INSTANCES_PER_HOST_MAX, Service,
     entry::{HostMembership, RecordEntry},
     load::{first_beyond_port_limit, port_limit_rank},
 };
@@ -13,7 +13,7 @@ impl CatalogState {
     /// Brings every host within its limits on instances and ports, and shows hidden ports again if
     /// they now fit. The task that owns the state calls this before it publishes a snapshot. Only
     /// hosts that have reached a limit are visited.
-    pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
+    pub fn enforce_per_host_limits(&mut self, now: Now) -> Vec<Change> {
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.hosts_at_limit) {
             let Some(host) = self.view.hosts.get(&name) else {
@@ -24,20 +24,23 @@ impl CatalogState {
             // returns. Surplus instances are dropped only from other hosts, never from the local
             // one.
             let has_surplus =
-                host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
+                host.load.instances > LIVE_INSTANCES_PER_HOST_MAX && name != self.view.hostname;
             if membership == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
                 self.hosts_at_limit
-                    .extend(host.is_at_limit().then_some(name));
+                    .extend(host.is_at_instance_or_port_limit().then_some(name));
                 continue;
             }
-            changes.extend(
-                self.update_host(&name, (membership, membership), now.wall, |update| {
+            changes.extend(self.update_host_records(
+                &name,
+                (membership, membership),
+                now.wall,
+                |update| {
                     if has_surplus {
                         update.drop_surplus_instances();
                     }
-                    update.apply_port_limit();
-                }),
-            );
+                    update.recompute_hidden_ports();
+                },
+            ));
         }
         changes
     }
@@ -47,15 +50,15 @@ impl CatalogState {
         let hosts = self.hosts_at_limit.iter();
         let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
         let loads = hosts.map(|host| (&*host.name, host.load));
-        loads.filter(|(_, load)| load.is_full() || !load.has_capacity_for(0))
+        loads.filter(|(_, load)| load.is_at_instance_limit() || !load.has_capacity_for_ports(0))
     }
 }
 
 impl HostRecords {
     /// Whether the host has reached a limit, or still has instances with hidden ports.
-    pub(super) fn is_at_limit(&self) -> bool {
-        self.load.is_full()
-            || !self.load.has_capacity_for(0)
+    pub(super) fn is_at_instance_or_port_limit(&self) -> bool {
+        self.load.is_at_instance_limit()
+            || !self.load.has_capacity_for_ports(0)
             || self.first_over_port_limit.is_some()
     }
 
@@ -69,7 +72,7 @@ impl HostRecords {
     /// records. The highest IDs are dropped first, so storing `record` would be pointless.
     pub(super) fn lacks_capacity_for(&self, record: &Service) -> bool {
         let is_beyond = |last: &Arc<str>| **last < *record.id;
-        self.load.is_full()
+        self.load.is_at_instance_limit()
             && !record.is_tombstone()
             && self.highest_live_id().is_some_and(is_beyond)
     }
@@ -82,36 +85,40 @@ impl HostRecords {
 
     /// Updates the host's instance and port counts for a changed entry, and notes whether the set
     /// of instances with hidden ports must be recomputed.
-    pub(super) fn update_load(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
+    pub(super) fn update_instance_and_port_counts(
+        &mut self,
+        old: Option<&RecordEntry>,
+        new: Option<&RecordEntry>,
+    ) {
         let [old, new] = [old, new].map(|entry| entry?.live_record().map(AsRef::as_ref));
         if old.map(port_limit_rank) == new.map(port_limit_rank) {
             return;
         }
         if let Some(old) = old {
-            self.load.remove(old.port_list().len());
+            self.load.remove_instance(old.port_list().len());
         }
         if let Some(new) = new {
-            self.load.add(new.port_list().len());
+            self.load.add_instance(new.port_list().len());
         }
         let mut ranks = old.into_iter().chain(new).map(port_limit_rank);
         self.needs_port_limit_check |= match &self.first_over_port_limit {
             Some(cut) => ranks.any(|changed| changed <= port_limit_rank(cut)),
-            None => !self.load.has_capacity_for(0),
+            None => !self.load.has_capacity_for_ports(0),
         };
     }
 }
 
 impl HostUpdate<'_> {
     fn drop_surplus_instances(&mut self) {
-        while self.host.load.instances > HOST_INSTANCES_MAX
+        while self.host.load.instances > LIVE_INSTANCES_PER_HOST_MAX
             && let Some(id) = self.host.highest_live_id().cloned()
         {
-            self.forget(&id);
+            self.forget_record(&id);
         }
     }
 
     /// Recomputes which instances have their ports hidden. Visits all records.
-    fn apply_port_limit(&mut self) {
+    fn recompute_hidden_ports(&mut self) {
         let entries = self.host.entries.clone();
         let live = entries.values().filter_map(RecordEntry::live_record);
         self.host.first_over_port_limit = first_beyond_port_limit(live.collect()).cloned();
@@ -119,7 +126,7 @@ impl HostUpdate<'_> {
         for (id, old) in &entries {
             let hides_ports = self.host.hides_ports_of(&old.record);
             if old.live_record().is_some() && old.hides_ports() != hides_ports {
-                self.replace(id, Some(old), old.with_ports_hidden(hides_ports));
+                self.store_entry(id, Some(old), old.with_ports_hidden(hides_ports));
             }
         }
     }

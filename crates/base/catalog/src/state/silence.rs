@@ -8,7 +8,7 @@ use crate::{SILENT_HOST_GRACE_PERIOD, Service, SilenceStage, SilentHost, Status}
 
 impl CatalogState {
     /// Starts the grace period of a member that has stopped responding at `address`; see
-    /// [`SilentHost`]. Must be called before [`CatalogState::member_down`].
+    /// [`SilentHost`]. Must be called before [`CatalogState::mark_member_down`].
     pub fn mark_host_silent(&mut self, name: &str, address: SocketAddr, now: Now) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
@@ -40,8 +40,10 @@ impl CatalogState {
 
     /// Advances the grace period of hosts that were just declared dead: confirms a death that was
     /// not refuted in time, and drops hosts whose grace period has ended.
-    pub(super) fn advance_silent_hosts(&mut self, now: Now) {
-        self.unmark_silent_hosts(|host| host.since + SILENT_HOST_GRACE_PERIOD <= now.monotonic);
+    pub(super) fn advance_silence_stages(&mut self, now: Now) {
+        self.unmark_silent_hosts_where(|host| {
+            host.since + SILENT_HOST_GRACE_PERIOD <= now.monotonic
+        });
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
         for host in hosts.filter(|host| host.deadline() <= now.monotonic) {
             Arc::make_mut(host).stage = SilenceStage::Confirmed;
@@ -49,7 +51,7 @@ impl CatalogState {
         }
     }
 
-    pub(super) fn unmark_silent_hosts(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
+    pub(super) fn unmark_silent_hosts_where(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
         let silent = self.view.silent.clone();
         for (name, _) in silent.iter().filter(|(_, host)| is_over(host)) {
             self.unmark_host_silent(name);

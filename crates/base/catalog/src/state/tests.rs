@@ -3,7 +3,7 @@ mod properties;
 
 use super::*;
 use crate::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
-use crate::{Buckets, recent::RecentChange, service::tests::service};
+use crate::{BucketSet, recent::RecentChange, service::tests::service};
 
 fn now(seconds: u64) -> Now {
     // A fixed base keeps every test in one monotonic frame.
@@ -21,7 +21,7 @@ fn at(seconds: u64) -> i128 {
 
 /// Applies a valid record of a peer.
 fn apply(state: &mut CatalogState, record: Service, now: Now) -> MergeOutcome {
-    state.apply(record, RecordAuthor::Peer, now).unwrap()
+    state.merge_record(record, RecordAuthor::Peer, now).unwrap()
 }
 
 /// Applies a record of a peer at the time of its timestamp.
@@ -38,7 +38,7 @@ fn receive(
 /// A state in which the agent `a` is a member, with the instance `1` alive since second 5.
 fn with_member() -> CatalogState {
     let mut state = CatalogState::new("me", "c");
-    state.member_up("a", ExpiryPolicy::Membership, now(1));
+    state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
     receive(&mut state, "a", "1", Alive, 5);
     state
 }
@@ -57,11 +57,12 @@ fn newer_wins_at_nanosecond_precision() {
     assert_eq!(change.previous, Unknown);
     let older = service("a", "1", at(5) - 1, Unhealthy);
     assert_eq!(
-        state.apply(older, RecordAuthor::Peer, now(5)),
+        state.merge_record(older, RecordAuthor::Peer, now(5)),
         Ok(MergeOutcome::Known)
     );
     let newer = service("a", "1", at(5) + 1, Unhealthy);
-    let Ok(MergeOutcome::New(Some(change))) = state.apply(newer, RecordAuthor::Peer, now(5)) else {
+    let Ok(MergeOutcome::New(Some(change))) = state.merge_record(newer, RecordAuthor::Peer, now(5))
+    else {
         panic!()
     };
     assert_eq!((change.previous, change.service.status), (Alive, Unhealthy));
@@ -88,7 +89,8 @@ fn changed_port_is_a_change() {
     receive(&mut state, "a", "1", Alive, 5);
     let mut moved = service("a", "1", at(6), Alive);
     moved.ports.as_mut().unwrap()[0].port = 40000;
-    let Ok(MergeOutcome::New(Some(change))) = state.apply(moved, RecordAuthor::Peer, now(6)) else {
+    let Ok(MergeOutcome::New(Some(change))) = state.merge_record(moved, RecordAuthor::Peer, now(6))
+    else {
         panic!()
     };
     assert_eq!(change.previous, Alive);
@@ -100,7 +102,7 @@ fn only_the_own_host_ends_draining() {
         let mut state = CatalogState::new("me", "c");
         for (seconds, status) in [(5, Draining), (6, Alive)] {
             let record = service("a", "1", at(seconds), status);
-            state.apply(record, author, now(seconds)).unwrap();
+            state.merge_record(record, author, now(seconds)).unwrap();
         }
         assert_eq!(status_of(&state, "a", "1"), Some(expected));
     }
@@ -114,7 +116,7 @@ fn draining_is_sticky_only_for_refreshing_hosts() {
         (ExpiryPolicy::Membership, Alive),
     ] {
         let mut state = CatalogState::new("me", "c");
-        state.member_up("a", upkeep, now(1));
+        state.mark_member_up("a", upkeep, now(1));
         for (seconds, status) in [(5, Draining), (6, Alive)] {
             receive(&mut state, "a", "1", status, seconds);
         }
@@ -126,10 +128,10 @@ fn draining_is_sticky_only_for_refreshing_hosts() {
 fn impossible_stamps_are_rejected() {
     let mut state = CatalogState::new("me", "c");
     let stale = service("a", "1", at(0), Alive);
-    let result = state.apply(stale, RecordAuthor::Peer, now(20_000));
+    let result = state.merge_record(stale, RecordAuthor::Peer, now(20_000));
     assert!(matches!(result, Err(RecordRejection::Stale(_))));
     let future = service("a", "1", at(20_601), Alive);
-    let result = state.apply(future, RecordAuthor::Peer, now(20_000));
+    let result = state.merge_record(future, RecordAuthor::Peer, now(20_000));
     assert!(matches!(result, Err(RecordRejection::Future(_))));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
@@ -138,13 +140,13 @@ fn impossible_stamps_are_rejected() {
 fn dead_host_shows_tombstones_until_it_returns() {
     let mut state = with_member();
     receive(&mut state, "a", "2", Unhealthy, 5);
-    let gone = state.member_down("a", now(6));
+    let gone = state.mark_member_down("a", now(6));
     assert_eq!(gone.len(), 2);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    assert_eq!(state.record("a", "1").unwrap().status, Alive);
+    assert_eq!(state.stored_record("a", "1").unwrap().status, Alive);
     assert!(!state.snapshot().members.contains_key("a"));
     assert!(!crate::json::encode_push_pull_state(state.snapshot()).contains("\"a\""));
-    let back = state.member_up("a", ExpiryPolicy::Membership, now(100));
+    let back = state.mark_member_up("a", ExpiryPolicy::Membership, now(100));
     assert_eq!(back.len(), 2);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     assert_eq!(status_of(&state, "a", "2"), Some(Unhealthy));
@@ -153,7 +155,7 @@ fn dead_host_shows_tombstones_until_it_returns() {
 #[test]
 fn late_record_of_a_dead_host_stays_hidden() {
     let mut state = CatalogState::new("me", "c");
-    state.member_down("a", now(1));
+    state.mark_member_down("a", now(1));
     apply(&mut state, service("a", "1", at(1), Alive), now(2));
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
 }
@@ -163,17 +165,17 @@ fn records_and_tombstones_expire_by_time_of_receipt() {
     let mut state = CatalogState::new("me", "c");
     // The origin's clock is 30 s behind; only the time since receipt counts.
     apply(&mut state, service("a", "1", at(70), Alive), now(100));
-    assert!(state.expire(now(179)).is_empty());
+    assert!(state.process_expired_deadlines(now(179)).is_empty());
     assert_eq!(state.next_expiry(), Some(now(180).monotonic));
-    assert_eq!(state.expire(now(180)).len(), 1);
+    assert_eq!(state.process_expired_deadlines(now(180)).len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    assert!(state.expire(now(181)).is_empty());
+    assert!(state.process_expired_deadlines(now(181)).is_empty());
     apply(&mut state, service("a", "1", at(175), Alive), now(182));
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     apply(&mut state, service("a", "1", at(178), Tombstone), now(183));
-    state.expire(now(183 + 3 * 3600 - 1));
+    state.process_expired_deadlines(now(183 + 3 * 3600 - 1));
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    state.expire(now(183 + 3 * 3600));
+    state.process_expired_deadlines(now(183 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
 }
@@ -183,9 +185,9 @@ fn expired_record_is_forgotten_by_time_of_receipt() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 100);
     // A late call expires the record once; the tombstone still counts from the receipt.
-    assert_eq!(state.expire(now(1000)).len(), 1);
+    assert_eq!(state.process_expired_deadlines(now(1000)).len(), 1);
     assert_eq!(state.next_expiry(), Some(now(100 + 3 * 3600).monotonic));
-    state.expire(now(100 + 3 * 3600));
+    state.process_expired_deadlines(now(100 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
 
@@ -195,40 +197,40 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
     assert_eq!(state.next_expiry(), None);
     let day = 86_400;
     // Longer ago than the lifespan of a tombstone: a short absence must not cost the records.
-    state.member_down("a", now(day));
+    state.mark_member_down("a", now(day));
     assert_eq!(state.next_expiry(), Some(now(day + 3 * 3600).monotonic));
-    state.expire(now(day + 1));
-    let changes = state.member_up("a", ExpiryPolicy::Membership, now(day + 2));
+    state.process_expired_deadlines(now(day + 1));
+    let changes = state.mark_member_up("a", ExpiryPolicy::Membership, now(day + 2));
     assert_eq!(changes.len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
-    state.member_down("a", now(2 * day));
-    state.expire(now(2 * day + 3 * 3600));
+    state.mark_member_down("a", now(2 * day));
+    state.process_expired_deadlines(now(2 * day + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
     assert_eq!(state.next_expiry(), None);
-    assert_eq!(state.snapshot().digest.root(), 0);
+    assert_eq!(state.snapshot().digest.root_hash(), 0);
 }
 
 #[test]
 fn switch_to_refresh_upkeep_starts_the_lifespan() {
     let mut state = with_member();
-    state.member_up("a", ExpiryPolicy::Refresh, now(1000));
-    assert_eq!(state.expire(now(1079)), []);
-    assert_eq!(state.expire(now(1080)).len(), 1);
+    state.mark_member_up("a", ExpiryPolicy::Refresh, now(1000));
+    assert_eq!(state.process_expired_deadlines(now(1079)), []);
+    assert_eq!(state.process_expired_deadlines(now(1080)).len(), 1);
 }
 
 #[test]
 fn down_state_of_a_host_without_records_expires() {
     let mut state = CatalogState::new("me", "c");
-    state.member_up("a", ExpiryPolicy::Membership, now(1));
-    state.member_down("a", now(5));
-    state.expire(now(5 + 3 * 3600 - 1));
+    state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
+    state.mark_member_down("a", now(5));
+    state.process_expired_deadlines(now(5 + 3 * 3600 - 1));
     receive(&mut state, "a", "1", Alive, 3 * 3600);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    state.expire(now(6 * 3600 - 1));
+    state.process_expired_deadlines(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.host_membership("a"), HostMembership::Down);
-    state.expire(now(6 * 3600));
+    state.process_expired_deadlines(now(6 * 3600));
     assert!(!state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.host_membership("a"), HostMembership::Unknown);
 }
@@ -237,13 +239,13 @@ fn down_state_of_a_host_without_records_expires() {
 fn digests_exclude_derived_tombstones() {
     let (mut one, mut other) = (CatalogState::new("me", "c"), CatalogState::new("you", "c"));
     for state in [&mut one, &mut other] {
-        state.member_up("a", ExpiryPolicy::Membership, now(1));
-        state.member_up("go", ExpiryPolicy::Refresh, now(1));
+        state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
+        state.mark_member_up("go", ExpiryPolicy::Refresh, now(1));
         receive(state, "a", "1", Alive, 5);
         receive(state, "go", "1", Alive, 5);
     }
     let digest = |state: &CatalogState| state.snapshot().digest.clone();
-    assert_ne!(digest(&one).root(), 0);
+    assert_ne!(digest(&one).root_hash(), 0);
     assert_eq!(digest(&one), digest(&other));
 
     // Refreshing a Go host's record leaves the digest unchanged; refreshing an agent's record
@@ -259,9 +261,9 @@ fn digests_exclude_derived_tombstones() {
 
     // Tombstones do not count, nor does a host that is down.
     receive(&mut one, "a", "1", Tombstone, 67);
-    other.member_down("a", now(67));
+    other.mark_member_down("a", now(67));
     assert_eq!(digest(&one), digest(&other));
-    let buckets: Buckets = (0..crate::BUCKET_COUNT).collect();
+    let buckets: BucketSet = (0..crate::BUCKET_COUNT).collect();
     let names = |state: &CatalogState| -> Vec<String> {
         let records = state.snapshot().records_in_buckets(&buckets);
         records.map(|record| record.hostname.clone()).collect()
@@ -274,8 +276,8 @@ fn digests_exclude_derived_tombstones() {
 fn draining_records_live_ten_minutes() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Draining, 5);
-    assert!(state.expire(now(604)).is_empty());
-    assert_eq!(state.expire(now(605)).len(), 1);
+    assert!(state.process_expired_deadlines(now(604)).is_empty());
+    assert_eq!(state.process_expired_deadlines(now(605)).len(), 1);
 }
 
 #[test]
@@ -302,7 +304,7 @@ fn snapshots_share_untouched_hosts() {
 fn forgotten_future_records_leave_no_trace() {
     let mut state = CatalogState::new("a", "c");
     for host in ["a", "b"] {
-        state.member_up(host, ExpiryPolicy::Membership, now(1));
+        state.mark_member_up(host, ExpiryPolicy::Membership, now(1));
         receive(&mut state, host, "1", Alive, 5);
     }
     let digest = state.snapshot().digest.clone();
@@ -314,10 +316,10 @@ fn forgotten_future_records_leave_no_trace() {
     }
     // A record of a host that is not a member: it also has a deadline to clear.
     assert!(state.next_expiry().is_some());
-    assert_eq!(state.forget_newer_than(now(500).wall, now(6)), []);
+    assert_eq!(state.forget_records_newer_than(now(500).wall, now(6)), []);
     let last_changed = state.snapshot().last_changed;
 
-    let changes = state.forget_newer_than(now(499).wall, now(6));
+    let changes = state.forget_records_newer_than(now(499).wall, now(6));
     assert_eq!(changes.len(), 3);
     for (change, host) in changes.iter().zip(["a", "b", "c"]) {
         let record = &change.service;
@@ -349,14 +351,14 @@ fn forget_others_keeps_own_records_and_membership() {
         ("go", ExpiryPolicy::Refresh),
         ("down", ExpiryPolicy::Membership),
     ] {
-        state.member_up(host, upkeep, now(1));
+        state.mark_member_up(host, upkeep, now(1));
     }
     for host in ["me", "peer", "go", "down", "stranger"] {
         for (id, status) in [("1", Alive), ("2", Tombstone)] {
             receive(&mut state, host, id, status, 5);
         }
     }
-    state.member_down("down", now(6));
+    state.mark_member_down("down", now(6));
     let changes = state.forget_other_hosts("me", now(7));
     // The host that was down has no second change.
     let changed = changes.iter().map(|change| &*change.service.hostname);
@@ -378,7 +380,7 @@ fn forget_others_keeps_own_records_and_membership() {
 #[test]
 fn forget_others_keeps_the_own_down_state() {
     let mut state = CatalogState::new("me", "c");
-    state.member_down("me", now(1));
+    state.mark_member_down("me", now(1));
     state.forget_other_hosts("me", now(2));
     assert_eq!(state.host_membership("me"), HostMembership::Down);
 }
@@ -387,10 +389,10 @@ fn forget_others_keeps_the_own_down_state() {
 fn live_records_of_agents_have_no_deadline() {
     let record = |host: &str| service(host, "1", at(5), Alive);
     let (mut one, mut other) = (CatalogState::new("me", "c"), CatalogState::new("me", "c"));
-    one.member_up("a", ExpiryPolicy::Membership, now(1));
+    one.mark_member_up("a", ExpiryPolicy::Membership, now(1));
     apply(&mut one, record("a"), now(5));
     apply(&mut other, record("a"), now(50));
-    other.member_up("a", ExpiryPolicy::Membership, now(60));
+    other.mark_member_up("a", ExpiryPolicy::Membership, now(60));
     assert_eq!(one.deadlines, other.deadlines);
     assert_eq!(one.deadlines, Deadlines::default());
     assert_eq!(one.view.hosts["a"].entries, other.view.hosts["a"].entries);
@@ -401,22 +403,22 @@ fn applied_record_is_not_copied() {
     let mut state = CatalogState::new("me", "c");
     let record = Arc::new(service("a", "1", at(5), Alive));
     state
-        .apply(record.clone(), RecordAuthor::Peer, now(5))
+        .merge_record(record.clone(), RecordAuthor::Peer, now(5))
         .unwrap();
-    assert!(Arc::ptr_eq(state.record("a", "1").unwrap(), &record));
+    assert!(Arc::ptr_eq(state.stored_record("a", "1").unwrap(), &record));
 }
 
 #[test]
 fn dead_host_has_one_deadline_for_all_records() {
     let mut state = CatalogState::new("me", "c");
-    state.member_up("a", ExpiryPolicy::Refresh, now(1));
+    state.mark_member_up("a", ExpiryPolicy::Refresh, now(1));
     for id in ["1", "2", "3"] {
         receive(&mut state, "a", id, Alive, 5);
     }
-    state.member_down("a", now(10));
+    state.mark_member_down("a", now(10));
     let forgotten = 10 + 3 * 3600;
     assert_eq!(state.next_expiry(), Some(now(forgotten).monotonic));
-    assert_eq!(state.expire(now(forgotten)), []);
+    assert_eq!(state.process_expired_deadlines(now(forgotten)), []);
     assert_eq!(state.next_expiry(), None);
     assert!(state.snapshot().hosts.is_empty());
 }
@@ -434,8 +436,8 @@ fn clone_for_another_host_shares_all_records() {
 #[test]
 fn records_older_than_evicted_tombstones_need_confirmation() {
     let mut state = CatalogState::new("me", "c");
-    state.member_up("a", ExpiryPolicy::Membership, now(5));
-    let tombstones = i128::try_from(HOST_TOMBSTONES_MAX).unwrap();
+    state.mark_member_up("a", ExpiryPolicy::Membership, now(5));
+    let tombstones = i128::try_from(TOMBSTONES_PER_HOST_MAX).unwrap();
     receive(&mut state, "a", "old", Alive, 5);
     for number in 0..tombstones + 10 {
         let gone = service("a", &format!("{number}"), at(6) + number, Tombstone);
@@ -445,7 +447,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
         ));
     }
     let host = &state.snapshot().hosts["a"];
-    assert_eq!(host.services().len(), HOST_TOMBSTONES_MAX + 1);
+    assert_eq!(host.services().len(), TOMBSTONES_PER_HOST_MAX + 1);
     assert_eq!(status_of(&state, "a", "old"), Some(Alive));
     let limit = Timestamp::from_unix_nanos(at(6) + 9);
     assert_eq!(state.snapshot().newest_dropped_tombstone("a"), Some(limit));
@@ -453,7 +455,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
     // The tombstone of this record was dropped.
     let buried = service("a", "3", at(6) + 2, Alive);
     assert_eq!(
-        state.apply(buried.clone(), RecordAuthor::Peer, now(7)),
+        state.merge_record(buried.clone(), RecordAuthor::Peer, now(7)),
         Err(RecordRejection::Unconfirmed(buried.updated))
     );
     let again = service("a", "3", at(6) + 3, Tombstone);
@@ -462,14 +464,14 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
     receive(&mut state, "a", "3", Alive, 7);
     let confirmed = service("a", "4", at(5), Alive);
     state
-        .apply(confirmed, RecordAuthor::Origin, now(7))
+        .merge_record(confirmed, RecordAuthor::Origin, now(7))
         .unwrap();
     for id in ["3", "4", "old"] {
         assert_eq!(status_of(&state, "a", id), Some(Alive));
     }
 
     // Once the timestamps are known to be wrong, the limit is forgotten, too.
-    state.forget_newer_than(Timestamp::from_unix_nanos(at(6)), now(8));
+    state.forget_records_newer_than(Timestamp::from_unix_nanos(at(6)), now(8));
     assert_eq!(state.snapshot().newest_dropped_tombstone("a"), None);
 }
 

@@ -8,7 +8,7 @@ use hyper::{Method, StatusCode};
 use net::percent_encoded;
 use serde_json::{Value, json};
 
-use super::{DockerClient, container_path, image_path};
+use super::{DockerClient, container_api_path, image_api_path};
 use crate::{
     RestartPolicy,
     error::EngineError,
@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum size of a response body, in bytes. It is large because the response to creating a volume
 /// echoes the volume's labels.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+const MUTATION_RESPONSE_BYTES_MAX: usize = 8 << 20;
 
 impl DockerClient {
     /// Creates a container, and returns its ID. If `name` is empty, Docker generates one.
@@ -48,19 +48,19 @@ impl DockerClient {
     }
 
     /// Starts a container. Does nothing if it is already running.
-    pub async fn start(&self, id: &str) -> Result<(), EngineError> {
-        self.change_state(id, "/start").await
+    pub async fn start_container(&self, id: &str) -> Result<(), EngineError> {
+        self.request_start_or_stop(id, "/start").await
     }
 
     /// Stops a container with its own stop signal and grace period. Does nothing if it has already
     /// exited.
-    pub async fn stop(&self, id: &str) -> Result<(), EngineError> {
-        self.change_state(id, "/stop").await
+    pub async fn stop_container(&self, id: &str) -> Result<(), EngineError> {
+        self.request_start_or_stop(id, "/stop").await
     }
 
     /// Gives a container another name, also in the DNS of its networks.
-    pub async fn rename(&self, id: &str, name: &str) -> Result<(), EngineError> {
-        let path = container_path(id, &format!("/rename?name={}", percent_encoded(name)));
+    pub async fn rename_container(&self, id: &str, name: &str) -> Result<(), EngineError> {
+        let path = container_api_path(id, &format!("/rename?name={}", percent_encoded(name)));
         self.post(&path, RequestBody::None).await.map(drop)
     }
 
@@ -71,41 +71,45 @@ impl DockerClient {
         policy: &RestartPolicy,
     ) -> Result<(), EngineError> {
         let update = RequestBody::Json(json!({ "RestartPolicy": policy }));
-        self.post(&container_path(id, "/update"), update)
+        self.post(&container_api_path(id, "/update"), update)
             .await
             .map(drop)
     }
 
     /// Removes a container if it exists, running or not. Its volumes stay.
-    pub async fn remove(&self, id: &str) -> Result<(), EngineError> {
-        self.delete(&container_path(id, "?force=1")).await
+    pub async fn remove_container(&self, id: &str) -> Result<(), EngineError> {
+        self.delete_if_exists(&container_api_path(id, "?force=1"))
+            .await
     }
 
-    /// Like [`DockerClient::remove`], but also removes the container's anonymous volumes. Named
-    /// volumes stay.
+    /// Like [`DockerClient::remove_container`], but also removes the container's anonymous volumes.
+    /// Named volumes stay.
     pub async fn remove_with_anonymous_volumes(&self, id: &str) -> Result<(), EngineError> {
-        self.delete(&container_path(id, "?force=1&v=1")).await
+        self.delete_if_exists(&container_api_path(id, "?force=1&v=1"))
+            .await
     }
 
     /// Runs a command in a container, and waits for it to exit. Its output and exit code are
     /// discarded.
-    pub async fn exec(&self, id: &str, exec: &ExecCommand) -> Result<(), EngineError> {
+    pub async fn exec_in_container(&self, id: &str, exec: &ExecCommand) -> Result<(), EngineError> {
         let response = self
             .post(
-                &container_path(id, "/exec"),
+                &container_api_path(id, "/exec"),
                 RequestBody::Json(exec.to_request_body()),
             )
             .await?;
         let created: IdResponse = serde_json::from_slice(&response)?;
         let path = format!("/exec/{}/start", percent_encoded(&created.id));
         let attached = RequestBody::Json(json!({ "Detach": false }));
-        let mut output = self.send(Method::POST, &path, attached).await?;
-        while output.next().await?.is_some() {}
+        let mut output = self
+            .send_without_timeout(Method::POST, &path, attached)
+            .await?;
+        while output.next_chunk().await?.is_some() {}
         Ok(())
     }
 
     /// Makes an image of a container's files, with one more label. The container is not paused.
-    pub async fn commit(
+    pub async fn commit_container_to_image(
         &self,
         id: &str,
         repository: &str,
@@ -142,20 +146,26 @@ impl DockerClient {
     }
 
     /// Adds a tag to an image.
-    pub async fn tag(&self, image: &str, repository: &str, tag: &str) -> Result<(), EngineError> {
+    pub async fn tag_image(
+        &self,
+        image: &str,
+        repository: &str,
+        tag: &str,
+    ) -> Result<(), EngineError> {
         let [repository, tag] = [repository, tag].map(percent_encoded);
-        let path = image_path(image, &format!("/tag?repo={repository}&tag={tag}"));
+        let path = image_api_path(image, &format!("/tag?repo={repository}&tag={tag}"));
         self.post(&path, RequestBody::None).await.map(drop)
     }
 
     /// Untags an image if it exists. Its layers stay while a container uses them.
     pub async fn remove_image(&self, name: &str) -> Result<(), EngineError> {
-        self.delete(&image_path(name, "?force=1")).await
+        self.delete_if_exists(&image_api_path(name, "?force=1"))
+            .await
     }
 
     /// Removes an image if it exists. Fails if a container or another image uses it.
     pub async fn remove_unused_image(&self, id: &str) -> Result<(), EngineError> {
-        self.delete(&image_path(id, "")).await
+        self.delete_if_exists(&image_api_path(id, "")).await
     }
 
     /// Creates an empty volume, unless it exists.
@@ -173,19 +183,19 @@ impl DockerClient {
 
     /// Removes a volume if it exists. Fails if a container uses it.
     pub async fn remove_volume(&self, name: &str) -> Result<(), EngineError> {
-        self.delete(&format!("/volumes/{}", percent_encoded(name)))
+        self.delete_if_exists(&format!("/volumes/{}", percent_encoded(name)))
             .await
     }
 
     /// Removes a network if it exists. Fails if a running container is connected to it.
     pub async fn remove_network(&self, name: &str) -> Result<(), EngineError> {
-        self.delete(&format!("/networks/{}", percent_encoded(name)))
+        self.delete_if_exists(&format!("/networks/{}", percent_encoded(name)))
             .await
     }
 
-    async fn change_state(&self, id: &str, action: &str) -> Result<(), EngineError> {
+    async fn request_start_or_stop(&self, id: &str, action: &str) -> Result<(), EngineError> {
         match self
-            .post(&container_path(id, action), RequestBody::None)
+            .post(&container_api_path(id, action), RequestBody::None)
             .await
         {
             Err(EngineError::Status { status, .. }) if status == StatusCode::NOT_MODIFIED => Ok(()),
@@ -194,18 +204,26 @@ impl DockerClient {
     }
 
     async fn post(&self, path: &str, content: RequestBody) -> Result<Bytes, EngineError> {
-        let response = self.send(Method::POST, path, content).await?;
-        response.read_body(RESPONSE_BYTES_MAX).await
+        let response = self
+            .send_without_timeout(Method::POST, path, content)
+            .await?;
+        response.read_body(MUTATION_RESPONSE_BYTES_MAX).await
     }
 
-    async fn delete(&self, path: &str) -> Result<(), EngineError> {
-        match self.send(Method::DELETE, path, RequestBody::None).await {
+    async fn delete_if_exists(&self, path: &str) -> Result<(), EngineError> {
+        match self
+            .send_without_timeout(Method::DELETE, path, RequestBody::None)
+            .await
+        {
             Err(EngineError::NotFound { .. }) => Ok(()),
-            response => response?.read_body(RESPONSE_BYTES_MAX).await.map(drop),
+            response => response?
+                .read_body(MUTATION_RESPONSE_BYTES_MAX)
+                .await
+                .map(drop),
         }
     }
 
-    async fn send(
+    async fn send_without_timeout(
         &self,
         method: Method,
         path: &str,

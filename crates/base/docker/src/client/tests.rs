@@ -37,7 +37,7 @@ fn client(script: &'static str) -> DockerClient {
 
 async fn process_of(client: &DockerClient) -> i32 {
     client
-        .inspect_full("web")
+        .inspect_container("web")
         .await
         .unwrap()
         .name()
@@ -49,7 +49,7 @@ async fn process_of(client: &DockerClient) -> i32 {
 async fn one_process_serves_all_clones_also_after_an_error() {
     let client = client(ENGINE);
     let first = process_of(&client).await;
-    let error = client.inspect_full("gone").await.unwrap_err();
+    let error = client.inspect_container("gone").await.unwrap_err();
     assert!(matches!(error, EngineError::NotFound { .. }), "{error}");
     assert_eq!(process_of(&client.clone()).await, first);
 }
@@ -64,15 +64,15 @@ async fn process_has_a_group_of_its_own() {
 #[tokio::test]
 async fn connection_that_has_ended_unnoticed_fails_no_change() {
     let client = client(ENGINE);
-    client.inspect_full("last").await.unwrap();
-    client.stop("web").await.unwrap();
+    client.inspect_container("last").await.unwrap();
+    client.stop_container("web").await.unwrap();
 }
 
 #[tokio::test]
 async fn connection_that_has_ended_unnoticed_fails_no_read() {
     let client = client(ENGINE);
     let first = process_of(&client).await;
-    client.inspect_full("last").await.unwrap();
+    client.inspect_container("last").await.unwrap();
     assert_ne!(process_of(&client).await, first);
 }
 
@@ -80,10 +80,10 @@ async fn connection_that_has_ended_unnoticed_fails_no_read() {
 async fn read_takes_no_ping() {
     let client = client(ENGINE);
     for _ in 0..3 {
-        assert_eq!(client.inspect_full("pings").await.unwrap().name(), "0");
+        assert_eq!(client.inspect_container("pings").await.unwrap().name(), "0");
     }
-    client.start("web").await.unwrap();
-    assert_eq!(client.inspect_full("pings").await.unwrap().name(), "1");
+    client.start_container("web").await.unwrap();
+    assert_eq!(client.inspect_container("pings").await.unwrap().name(), "1");
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn slow_or_cancelled_request_delays_no_other() {
     let first = process_of(&client).await;
     let second = tokio::select! {
         biased;
-        outcome = client.stop("slow") => panic!("{outcome:?}"),
+        outcome = client.stop_container("slow") => panic!("{outcome:?}"),
         second = process_of(&client) => second,
     };
     assert_ne!(second, first);
@@ -101,14 +101,21 @@ async fn slow_or_cancelled_request_delays_no_other() {
 
 #[tokio::test]
 async fn container_that_is_removed_after_the_listing_is_left_out() {
-    assert_eq!(client(ENGINE).inspect_matching(&[]).await.unwrap().len(), 1);
+    assert_eq!(
+        client(ENGINE)
+            .inspect_matching_containers(&[])
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
 }
 
 #[tokio::test]
 async fn change_that_is_done_already_succeeds() {
     let client = client(ENGINE);
-    client.start("web").await.unwrap();
-    client.remove("gone").await.unwrap();
+    client.start_container("web").await.unwrap();
+    client.remove_container("gone").await.unwrap();
 }
 
 #[tokio::test]
@@ -133,6 +140,9 @@ async fn failure_of_the_program_is_reported_in_its_words() {
             "cannot run docker: No such file or directory (os error 2)",
         ),
     ] {
-        assert_eq!(client.info().await.unwrap_err().to_string(), expected);
+        assert_eq!(
+            client.daemon_info().await.unwrap_err().to_string(),
+            expected
+        );
     }
 }

@@ -95,7 +95,7 @@ struct NetworkAttachment {
     #[serde(rename = "IPv6Gateway")]
     ipv6_gateway: Option<String>,
     #[serde(rename = "IPAMConfig")]
-    fixed: Option<FixedAddresses>,
+    fixed: Option<StaticAddressConfig>,
     #[serde(rename = "Aliases")]
     aliases: Option<Vec<String>>,
     #[serde(rename = "Links")]
@@ -103,7 +103,7 @@ struct NetworkAttachment {
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct FixedAddresses {
+struct StaticAddressConfig {
     #[serde(rename = "IPv4Address")]
     ipv4: Option<String>,
     #[serde(rename = "IPv6Address")]
@@ -130,7 +130,7 @@ impl Container {
     }
 
     /// The first argument of the container's command.
-    pub fn first_argument(&self) -> Option<&str> {
+    pub fn first_command_argument(&self) -> Option<&str> {
         self.command.as_deref()?.split(' ').nth(1)
     }
 
@@ -323,7 +323,7 @@ impl Container {
     /// Returns a copy of this container as it appears when it shares the network namespace of
     /// `owner`. The copy gets the owner's networks, and those of the owner's ports for which this
     /// container has a `ServicePort_` label. The owner's other ports belong to other containers.
-    pub fn in_network_of(&self, owner: &Self) -> Self {
+    pub fn with_network_of(&self, owner: &Self) -> Self {
         let is_named =
             |port: &&PublishedPort| self.service_port_label(port.container_port()).is_some();
         Self {
@@ -335,7 +335,7 @@ impl Container {
 
     /// Result of Docker's health check: `None` without a check, `Some(None)` while it is starting.
     /// Podman's listings never contain it.
-    pub fn health(&self) -> Option<Option<bool>> {
+    pub fn healthcheck_result(&self) -> Option<Option<bool>> {
         let (_, note) = self.status.as_deref()?.rsplit_once('(')?;
         match note {
             "healthy)" => Some(Some(true)),
@@ -346,7 +346,7 @@ impl Container {
     }
 
     /// The names of the container's networks, each with its address there, if it has one.
-    pub fn networks(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+    pub fn network_names_and_addresses(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         let networks = self.network_settings.iter();
         let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
         networks.map(|(name, attachment)| {
@@ -360,15 +360,16 @@ impl Container {
 
     /// The container's own addresses in all networks.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.subnets().map(|(_, address)| address.addr())
+        self.addresses_with_prefix()
+            .map(|(_, address)| address.addr())
     }
 
     /// Returns the container's addresses with their prefix lengths, each with the name of its
     /// network.
-    pub fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
+    pub fn addresses_with_prefix(&self) -> impl Iterator<Item = (&str, IpNet)> {
         self.network_settings
             .iter()
-            .flat_map(NetworkSettings::subnets)
+            .flat_map(NetworkSettings::addresses_with_prefix)
     }
 
     /// Whether the container can reach `ip`: it is in one of the container's subnets, or a network
@@ -383,7 +384,9 @@ impl Container {
             IpAddr::V6(_) => attachment.ipv6_gateway.as_deref(),
         });
         gateways.any(|gateway| !gateway.is_empty())
-            || self.subnets().any(|(_, subnet)| subnet.contains(&ip))
+            || self
+                .addresses_with_prefix()
+                .any(|(_, subnet)| subnet.contains(&ip))
     }
 
     /// Returns a copy in which these ports are exposed but not published.
@@ -422,11 +425,12 @@ impl Container {
 impl NetworkSettings {
     /// The container's current addresses in all networks.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.subnets().map(|(_, subnet)| subnet.addr())
+        self.addresses_with_prefix()
+            .map(|(_, subnet)| subnet.addr())
     }
 
     /// The static addresses that the container is configured with.
-    pub fn fixed_addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn static_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let fixed = self.attachments().flat_map(|attachment| &attachment.fixed);
         let addresses = fixed.flat_map(|fixed| [&fixed.ipv4, &fixed.ipv6]);
         addresses.filter_map(|address| address.as_ref()?.parse().ok())
@@ -452,8 +456,8 @@ impl NetworkSettings {
         self.networks.iter().flat_map(BTreeMap::values).flatten()
     }
 
-    /// See [`Container::subnets`].
-    fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
+    /// See [`Container::addresses_with_prefix`].
+    fn addresses_with_prefix(&self) -> impl Iterator<Item = (&str, IpNet)> {
         self.networks
             .iter()
             .flatten()
@@ -509,7 +513,7 @@ impl PublishedPort {
     }
 
     /// The port's protocol, such as `tcp` or `udp`.
-    pub fn kind(&self) -> &str {
+    pub fn protocol_name(&self) -> &str {
         self.kind.as_deref().unwrap_or_default()
     }
 

@@ -32,9 +32,9 @@ pub struct ContainerInspect {
     #[serde(default, deserialize_with = "null_as_default")]
     pub restart_count: u64,
     #[serde(default, deserialize_with = "null_as_default")]
-    pub state: State,
+    pub state: ContainerRunState,
     #[serde(default, deserialize_with = "null_as_default")]
-    pub config: Config,
+    pub config: ContainerConfig,
     #[serde(default, deserialize_with = "null_as_default")]
     pub network_settings: NetworkSettings,
     #[serde(default, deserialize_with = "null_as_default")]
@@ -46,7 +46,7 @@ pub struct ContainerInspect {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct State {
+pub struct ContainerRunState {
     #[serde(default, deserialize_with = "null_as_default")]
     pub status: ContainerState,
     /// Whether the container is running. Also true while it is paused or restarting.
@@ -59,7 +59,7 @@ pub struct State {
     #[serde(default, deserialize_with = "null_as_default")]
     pub finished_at: String,
     #[serde(default, deserialize_with = "null_as_default")]
-    pub health: Health,
+    pub health: HealthCheckState,
     /// PID of the main process, in the daemon's PID namespace.
     pub pid: Option<u32>,
     #[serde(rename = "OOMKilled")]
@@ -68,21 +68,21 @@ pub struct State {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Health {
+pub struct HealthCheckState {
     #[serde(default, deserialize_with = "null_as_default")]
     pub status: HealthState,
-    log: Option<Vec<HealthResult>>,
+    log: Option<Vec<HealthCheckLogEntry>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct HealthResult {
+struct HealthCheckLogEntry {
     output: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Config {
+pub struct ContainerConfig {
     /// The image reference with which the container was created.
     pub image: Option<String>,
     /// The environment variables, as `NAME=value`. They may be secrets.
@@ -105,7 +105,7 @@ pub struct Config {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct HostConfig {
     #[serde(default, deserialize_with = "null_as_default")]
-    port_bindings: BTreeMap<String, Option<Vec<HostPort>>>,
+    port_bindings: BTreeMap<String, Option<Vec<HostPortBinding>>>,
     pub(super) publish_all_ports: Option<bool>,
     pub(super) network_mode: Option<String>,
     pub(super) auto_remove: Option<bool>,
@@ -115,7 +115,7 @@ pub(super) struct HostConfig {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct HostPort {
+pub(super) struct HostPortBinding {
     pub(super) host_ip: Option<String>,
     pub(super) host_port: Option<String>,
 }
@@ -141,7 +141,7 @@ impl ContainerInspect {
     /// Returns each published container port with its host port or port range. The host port is
     /// empty if Docker chooses it.
     pub fn published_ports(&self) -> impl Iterator<Item = (&str, &str)> {
-        let bindings = self.host_config.bindings();
+        let bindings = self.host_config.host_port_bindings();
         bindings.map(|(port, binding)| (port, binding.host_port.as_deref().unwrap_or_default()))
     }
 
@@ -154,9 +154,9 @@ impl ContainerInspect {
     }
 }
 
-impl Health {
+impl HealthCheckState {
     /// Whether the check has run at least once.
-    pub fn has_result(&self) -> bool {
+    pub fn has_run_at_least_once(&self) -> bool {
         self.log.as_ref().is_some_and(|log| !log.is_empty())
     }
 
@@ -168,9 +168,9 @@ impl Health {
     }
 }
 
-impl Config {
+impl ContainerConfig {
     /// The interval of the container's health check; Docker's default of 30 s if none is set.
-    pub fn check_interval(&self) -> Duration {
+    pub fn healthcheck_interval(&self) -> Duration {
         let nanos = self.healthcheck["Interval"]
             .as_u64()
             .filter(|nanos| *nanos > 0);
@@ -184,7 +184,7 @@ impl Config {
 
 impl HostConfig {
     /// Returns each container port, such as `80/tcp`, with a host port that it is bound to.
-    pub(super) fn bindings(&self) -> impl Iterator<Item = (&str, &HostPort)> {
+    pub(super) fn host_port_bindings(&self) -> impl Iterator<Item = (&str, &HostPortBinding)> {
         self.port_bindings.iter().flat_map(|(private, bindings)| {
             let bindings = bindings.iter().flatten();
             bindings.map(|binding| (private.as_str(), binding))

@@ -61,9 +61,9 @@ pub enum EventAction {
     /// A container was renamed.
     Renamed(String),
     /// A container's Docker health check has a new result.
-    Health(String),
+    HealthChanged(String),
     /// A container joined or left a network.
-    Network(String),
+    NetworkChanged(String),
     /// A process of a container was OOM-killed, not necessarily its main process.
     OutOfMemory(String),
     /// The daemon reloaded its configuration.
@@ -84,7 +84,7 @@ struct RawEvent {
     #[serde(rename = "Action")]
     action: Option<String>,
     #[serde(rename = "Actor")]
-    actor: Option<RawActor>,
+    actor: Option<RawEventActor>,
     #[serde(rename = "timeNano")]
     at: Option<i64>,
     /// The event's action, sent instead of `Action` by daemons before API 1.22.
@@ -94,14 +94,14 @@ struct RawEvent {
 }
 
 #[derive(Default, Deserialize)]
-struct RawActor {
+struct RawEventActor {
     #[serde(rename = "ID")]
     id: Option<String>,
     #[serde(rename = "Attributes")]
     attributes: Option<BTreeMap<String, Value>>,
 }
 
-impl RawActor {
+impl RawEventActor {
     fn attribute(&self, name: &str) -> Option<&str> {
         self.attributes.as_ref()?.get(name)?.as_str()
     }
@@ -117,14 +117,14 @@ impl RawActor {
 /// Parses one line of the event stream.
 pub(crate) fn parse_event(line: &[u8]) -> EngineEvent {
     let (at, action) = match serde_json::from_slice::<RawEvent>(line) {
-        Ok(event) => (event.at, event_action(event)),
+        Ok(event) => (event.at, classify_event(event)),
         Err(_) if line.iter().all(u8::is_ascii_whitespace) => (None, EventAction::Other),
         Err(error) => (None, EventAction::Unreadable(error.to_string())),
     };
     EngineEvent { action, at }
 }
 
-fn event_action(event: RawEvent) -> EventAction {
+fn classify_event(event: RawEvent) -> EventAction {
     let action = event.action.or(event.status).unwrap_or_default();
     let actor = event.actor.unwrap_or_default();
     let id = actor.id.clone().or(event.id).unwrap_or_default();
@@ -139,7 +139,9 @@ fn event_action(event: RawEvent) -> EventAction {
             // For a network event, Docker reports the network as the actor, whereas Podman reports
             // the container.
             let container = actor.attribute("container").or(actor.id.as_deref());
-            return container.map_or(EventAction::Other, |id| EventAction::Network(id.to_owned()));
+            return container.map_or(EventAction::Other, |id| {
+                EventAction::NetworkChanged(id.to_owned())
+            });
         }
         (Some("daemon"), "reload") => return EventAction::Reloaded,
         (Some("volume"), _) if is_placement_volume => return EventAction::PlacementChanged,
@@ -171,7 +173,7 @@ fn event_action(event: RawEvent) -> EventAction {
             let signal = actor.attribute("signal").and_then(parse_signal);
             EventAction::Signalled { id, signal }
         }
-        (_, action) if action.starts_with("health_status") => EventAction::Health(id),
+        (_, action) if action.starts_with("health_status") => EventAction::HealthChanged(id),
         _ => return EventAction::Other,
     };
     if !names_container {

@@ -32,7 +32,7 @@ impl HostAddress {
     }
 
     /// Whether the binding accepts connections to `address`, an address of the host.
-    pub fn covers(self, address: IpAddr) -> bool {
+    pub fn accepts_connections_to(self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         match self {
             Self::All => true,
@@ -70,7 +70,7 @@ mod tests {
             ("10.0.0.2", false, false),
         ] {
             let host = HostAddress::parse(listed).unwrap();
-            let covers = |address: &str| host.covers(address.parse().unwrap());
+            let covers = |address: &str| host.accepts_connections_to(address.parse().unwrap());
             assert_eq!(covers("10.0.0.1"), ipv4, "{listed}");
             assert_eq!(covers("fd00::1"), ipv6, "{listed}");
         }

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::description::Config;
+use super::description::ContainerConfig;
 
 /// A Docker image, as returned by a list or inspect request.
 #[derive(Debug, Deserialize)]
@@ -13,7 +13,7 @@ pub struct Image {
     repo_tags: Option<Vec<String>>,
     /// The image's digests, as `REPOSITORY@DIGEST`, one for each registry that has the image.
     pub repo_digests: Option<Vec<String>>,
-    config: Option<Config>,
+    config: Option<ContainerConfig>,
 }
 
 impl Image {
@@ -31,7 +31,7 @@ impl Image {
         self.repo_tags.iter().any(|tags| !tags.is_empty())
     }
 
-    pub(crate) fn into_names(self) -> Vec<String> {
+    pub(crate) fn into_repo_tags(self) -> Vec<String> {
         self.repo_tags.unwrap_or_default()
     }
 }

@@ -23,14 +23,14 @@ pub struct DaemonInfo {
 /// The ways in which a daemon may differ from standard Docker running as root, such as being
 /// Podman.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct EngineKind {
+pub struct DaemonVariant {
     pub is_podman: bool,
     pub is_rootless: bool,
 }
 
 impl DaemonInfo {
-    pub fn kind(&self) -> EngineKind {
-        EngineKind {
+    pub fn kind(&self) -> DaemonVariant {
+        DaemonVariant {
             is_podman: self.is_podman,
             is_rootless: self.is_rootless(),
         }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     HealthState, HostAddress, PublishedPort,
-    description::{ContainerInspect, Health, HostPort},
+    description::{ContainerInspect, HealthCheckState, HostPortBinding},
 };
 use crate::signal::parse_signal;
 
@@ -26,7 +26,7 @@ pub struct ContainerDetails {
     /// no limit.
     pub stop_timeout: Option<i64>,
     /// Result of the Docker health check, if the container has one.
-    pub health: Option<EngineHealth>,
+    pub health: Option<DockerHealthResult>,
     /// The image reference with which the container was created.
     pub image: Option<String>,
     /// The ports that the container publishes on fixed host ports, even while it is not running.
@@ -55,7 +55,7 @@ pub struct ContainerDetails {
 
 /// Result of a container's Docker health check (`HEALTHCHECK`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct EngineHealth {
+pub struct DockerHealthResult {
     /// Whether the health check passes; `None` while the container is starting and there is no
     /// result yet.
     pub healthy: Option<bool>,
@@ -69,13 +69,13 @@ pub struct PortBinding {
     pub host: HostAddress,
     pub(super) protocol: Protocol,
     /// The range of host ports, from which Docker picks one.
-    pub(super) numbers: RangeInclusive<u16>,
+    pub(super) host_ports: RangeInclusive<u16>,
 }
 
 impl PortBinding {
     /// Parses the host binding of a container port such as `80/tcp`. Returns `None` if Docker
     /// chooses the host port at random.
-    fn from_host_port(private: &str, binding: &HostPort) -> Option<Self> {
+    fn from_host_port(private: &str, binding: &HostPortBinding) -> Option<Self> {
         let (_, protocol) = private.split_once('/').unwrap_or((private, "tcp"));
         let numbers = binding.host_port.as_deref()?;
         let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
@@ -83,13 +83,15 @@ impl PortBinding {
         Some(Self {
             host: HostAddress::parse(binding.host_ip.as_deref().unwrap_or_default())?,
             protocol: Protocol::parse(protocol)?,
-            numbers: first..=last.parse().ok()?,
+            host_ports: first..=last.parse().ok()?,
         })
     }
 
-    pub fn ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+    pub fn candidate_host_ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
         let protocol = self.protocol;
-        self.numbers.clone().map(move |number| (protocol, number))
+        self.host_ports
+            .clone()
+            .map(move |number| (protocol, number))
     }
 }
 
@@ -105,12 +107,12 @@ impl From<ContainerInspect> for ContainerDetails {
             let time = time.parse::<jiff::Timestamp>().ok()?;
             i64::try_from(time.as_nanosecond()).ok()
         };
-        let bindings = || host_config.bindings();
+        let bindings = || host_config.host_port_bindings();
         let port_bindings = bindings()
             .filter_map(|(private, binding)| PortBinding::from_host_port(private, binding));
         let fixed = bindings().filter_map(|(private, binding)| {
-            let public =
-                PortBinding::from_host_port(private, binding).map(|fixed| *fixed.numbers.start());
+            let public = PortBinding::from_host_port(private, binding)
+                .map(|fixed| *fixed.host_ports.start());
             PublishedPort::for_stopped_container(private, binding.host_ip.clone(), public)
         });
         let publishes_all = host_config.publish_all_ports == Some(true);
@@ -140,13 +142,13 @@ impl From<ContainerInspect> for ContainerDetails {
             }),
             stop_timeout: config.stop_timeout,
             image: config.image,
-            health: EngineHealth::from_health(&state.health),
+            health: DockerHealthResult::from_health(&state.health),
         }
     }
 }
 
-impl EngineHealth {
-    fn from_health(health: &Health) -> Option<Self> {
+impl DockerHealthResult {
+    fn from_health(health: &HealthCheckState) -> Option<Self> {
         let healthy = match health.status {
             HealthState::Healthy => Some(true),
             HealthState::Unhealthy => Some(false),

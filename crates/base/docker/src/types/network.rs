@@ -22,13 +22,13 @@ pub struct Network {
     #[serde(default, rename = "Internal")]
     pub is_internal: bool,
     #[serde(rename = "IPAM")]
-    addresses: Option<NetworkAddresses>,
-    containers: Option<HashMap<String, NetworkMember>>,
+    addresses: Option<IpamConfig>,
+    containers: Option<HashMap<String, AttachedContainer>>,
     labels: Option<Labels>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct NetworkMember {
+struct AttachedContainer {
     #[serde(rename = "IPv4Address")]
     ipv4: Option<String>,
     #[serde(rename = "IPv6Address")]
@@ -37,7 +37,7 @@ struct NetworkMember {
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct NetworkAddresses {
+struct IpamConfig {
     config: Option<Vec<IpamPool>>,
 }
 
@@ -80,10 +80,10 @@ impl Network {
 
     /// The network's subnets, such as `172.17.0.0/16`.
     pub fn subnets(&self) -> impl Iterator<Item = &str> {
-        self.pools().filter_map(|pool| pool.subnet.as_deref())
+        self.ipam_pools().filter_map(|pool| pool.subnet.as_deref())
     }
 
-    pub fn pools(&self) -> impl Iterator<Item = &IpamPool> {
+    pub fn ipam_pools(&self) -> impl Iterator<Item = &IpamPool> {
         self.addresses
             .iter()
             .flat_map(|ipam| &ipam.config)

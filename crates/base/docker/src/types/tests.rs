@@ -45,7 +45,8 @@ fn create_event_has_the_service_ports_of_its_labels() {
 #[test]
 fn parses_docker_and_podman_events() {
     use EventAction::{
-        Exited, Health, Network, Other, OutOfMemory, Paused, Renamed, Resumed, Started,
+        Exited, HealthChanged, NetworkChanged, Other, OutOfMemory, Paused, Renamed, Resumed,
+        Started,
     };
     let id = || "ab".to_owned();
     let action_of = |line: Value| parse_event(line.to_string().as_bytes()).action;
@@ -59,8 +60,8 @@ fn parses_docker_and_podman_events() {
         ("unpause", Resumed(id())),
         ("rename", Renamed(id())),
         ("oom", OutOfMemory(id())),
-        ("health_status", Health(id())),
-        ("health_status: unhealthy", Health(id())),
+        ("health_status", HealthChanged(id())),
+        ("health_status: unhealthy", HealthChanged(id())),
         ("cleanup", Other),
         ("init", Other),
         ("exec_die", Other),
@@ -94,8 +95,18 @@ fn parses_docker_and_podman_events() {
 
     // The actor of a network event is the network in Docker, and the container in Podman.
     for (action, actor, attributes, expected) in [
-        ("connect", "n", json!({"container": "ab"}), Network(id())),
-        ("disconnect", "ab", json!({"name": "web"}), Network(id())),
+        (
+            "connect",
+            "n",
+            json!({"container": "ab"}),
+            NetworkChanged(id()),
+        ),
+        (
+            "disconnect",
+            "ab",
+            json!({"name": "web"}),
+            NetworkChanged(id()),
+        ),
         ("destroy", "ab", json!(null), Other),
     ] {
         let actor = json!({"ID": actor, "Attributes": attributes});
@@ -137,7 +148,7 @@ fn reads_health_from_the_listed_status() {
     ] {
         let container: Container =
             serde_json::from_value(json!({"Id": "aa", "Status": status})).unwrap();
-        assert_eq!(container.health(), health, "{status}");
+        assert_eq!(container.healthcheck_result(), health, "{status}");
     }
 }
 
@@ -168,7 +179,7 @@ fn parses_full_and_empty_inspections() {
         running_since: Some(1_000_000_005),
         stop_signal: Some(3),
         stop_timeout: Some(30),
-        health: Some(EngineHealth {
+        health: Some(DockerHealthResult {
             healthy: Some(false),
             output: "refused".into(),
         }),
@@ -177,12 +188,12 @@ fn parses_full_and_empty_inspections() {
             PortBinding {
                 host: HostAddress::One([10, 0, 0, 1].into()),
                 protocol: Protocol::Udp,
-                numbers: 53..=54,
+                host_ports: 53..=54,
             },
             PortBinding {
                 host: HostAddress::All,
                 protocol: Protocol::Tcp,
-                numbers: 10_379..=10_379,
+                host_ports: 10_379..=10_379,
             },
         ],
         ports: vec![
@@ -248,8 +259,8 @@ fn parses_podman_listing() {
     assert_eq!(ports, [("", Some(18081)), ("127.0.0.1", Some(18080))]);
     assert_eq!(container.display_name(), "portx");
     assert_eq!(container.label("ServiceName"), Some("portx"));
-    assert_eq!(container.health(), None);
-    let networks: Vec<_> = container.networks().collect();
+    assert_eq!(container.healthcheck_result(), None);
+    let networks: Vec<_> = container.network_names_and_addresses().collect();
     assert_eq!(networks, [("podman", Some("10.88.0.2"))]);
 }
 

@@ -6,7 +6,7 @@ use super::container::Labels;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Volumes {
+pub(crate) struct VolumeListResponse {
     pub(crate) volumes: Option<Vec<Volume>>,
 }
 

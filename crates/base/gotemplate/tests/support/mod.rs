@@ -56,7 +56,7 @@ impl Object for Service {
         self.fields.field(name)
     }
 
-    fn call(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
+    fn call_method(&self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         match (method, arguments) {
             ("IsAlive", []) => Some(Ok((self.json["Status"] == 0).into())),
             ("PortForServicePort", [Value::Int(port), Value::String(kind)]) => {
@@ -67,8 +67,8 @@ impl Object for Service {
         }
     }
 
-    fn print(&self) -> String {
-        self.fields.print()
+    fn to_go_string(&self) -> String {
+        self.fields.to_go_string()
     }
 }
 
@@ -98,10 +98,10 @@ fn check_args(file: &Json) -> (Value, Functions<'static>) {
     };
     let hostname = text(&file["service"]["Hostname"]);
     let functions = Functions::new()
-        .with("host", &[], |_| Ok("10.20.0.11".into()))
-        .with("container", &[], move |_| Ok(hostname.clone()))
-        .with("tcp", &[ParameterType::Int64], find("tcp"))
-        .with("udp", &[ParameterType::Int64], find("udp"));
+        .with_function("host", &[], |_| Ok("10.20.0.11".into()))
+        .with_function("container", &[], move |_| Ok(hostname.clone()))
+        .with_function("tcp", &[ParameterType::Int64], find("tcp"))
+        .with_function("udp", &[ParameterType::Int64], find("udp"));
     (Value::object(Service::read(&file["service"])), functions)
 }
 
@@ -124,13 +124,13 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
         ParameterType::Object("*main.Service"),
     ];
     let functions = Functions::new()
-        .with("now", &[], move |_| Ok(now.into()))
-        .with("bindIP", &[], |_| Ok("192.168.168.168".into()))
-        .with("getMode", &[ParameterType::String], |arguments| {
+        .with_function("now", &[], move |_| Ok(now.into()))
+        .with_function("bindIP", &[], |_| Ok("192.168.168.168".into()))
+        .with_function("getMode", &[ParameterType::String], |arguments| {
             let is_web = arguments[0].as_str() == Some("web");
             Ok(if is_web { "http" } else { "tcp" }.into())
         })
-        .with("getPorts", &[ParameterType::String], |arguments| {
+        .with_function("getPorts", &[ParameterType::String], |arguments| {
             let ports = match arguments[0].as_str().unwrap() {
                 "web" => vec![("10100", "32790".into()), ("9000", "32791".into())],
                 "Team/DB_main.1" => vec![("10200", "5432".into())],
@@ -138,13 +138,13 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
             };
             Ok(Value::map(ports, "".into()))
         })
-        .with("portFor", &with_service, |arguments| {
+        .with_function("portFor", &with_service, |arguments| {
             let service: &Service = arguments[1].downcast().unwrap();
             let number = arguments[0].as_str().unwrap().parse().ok();
             let port = number.and_then(|number| service.ports_of(number).next());
             Ok(port.map_or_else(|| "-1".into(), |port| port["Port"].to_string().into()))
         })
-        .with("ipFor", &with_service, |arguments| {
+        .with_function("ipFor", &with_service, |arguments| {
             let service: &Service = arguments[1].downcast().unwrap();
             let Ok(number) = arguments[0].as_str().unwrap().parse() else {
                 return Ok("-1".into());
@@ -152,7 +152,7 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
             let ip = service.ports_of(number).next().map(|port| &port["IP"]);
             Ok(text(ip.unwrap_or_else(|| &service.json["Hostname"])))
         })
-        .with("sanitizeName", &[ParameterType::String], |arguments| {
+        .with_function("sanitizeName", &[ParameterType::String], |arguments| {
             let is_invalid = |char| !matches!(char, 'a'..='z' | '0'..='9' | '-');
             let name = arguments[0].as_str().unwrap();
             Ok(name.replace(is_invalid, "-").into())

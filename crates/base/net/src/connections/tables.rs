@@ -25,7 +25,7 @@ const SHORT_ID_CHARS: usize = 12;
 
 /// Selects the sockets that represent the connections to one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SocketFilter {
+pub(super) enum ConnectionSocketFilter {
     /// Sockets of this host that are connected to the address.
     Outgoing(SocketAddr),
     /// Sockets that a process on this host accepted at the address.
@@ -47,7 +47,9 @@ struct ProcessScan {
 
 /// Returns, for each port, the filter that selects its connections; `None` if they are in no socket
 /// table that this process can read.
-pub(super) fn socket_filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>> {
+pub(super) fn socket_filters_for_ports(
+    ports: &[InstancePort],
+) -> Vec<Option<ConnectionSocketFilter>> {
     let scan = scan_processes();
     ports
         .iter()
@@ -56,20 +58,20 @@ pub(super) fn socket_filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>
 }
 
 impl ProcessScan {
-    fn filter_for_port(&self, port: &InstancePort) -> Option<SocketFilter> {
+    fn filter_for_port(&self, port: &InstancePort) -> Option<ConnectionSocketFilter> {
         let address = port.address;
-        if port.is_relayed {
-            return Some(SocketFilter::Outgoing(address));
+        if port.is_reached_only_via_proxy {
+            return Some(ConnectionSocketFilter::Outgoing(address));
         }
         if let Some(process) = self.containers.get(&port.id) {
-            return Some(SocketFilter::Container(*process));
+            return Some(ConnectionSocketFilter::Container(*process));
         }
         let accepts = |bound: &SocketAddr| {
             *bound == address || (bound.ip().is_unspecified() && bound.port() == address.port())
         };
         let is_here =
             self.listeners.iter().any(accepts) && bind_address::host_has_address(address.ip());
-        is_here.then_some(SocketFilter::Accepted(address))
+        is_here.then_some(ConnectionSocketFilter::Accepted(address))
     }
 }
 
@@ -84,7 +86,7 @@ fn scan_processes() -> ProcessScan {
     for process in process_ids().take(SCANNED_PROCESSES_MAX) {
         let is_apart = network_namespace_id(&process.to_string())
             .is_some_and(|other| Some(other) != own_network);
-        if is_apart && let Some(id) = container_of(process) {
+        if is_apart && let Some(id) = container_id_of_process(process) {
             let first = scan.containers.entry(id).or_insert(process);
             *first = older_process(*first, process);
         }
@@ -128,7 +130,7 @@ fn network_namespace_id(process: &str) -> Option<u64> {
 /// Returns the local and remote port of each TCP connection of a process. Returns nothing if the
 /// process is in another network namespace. If its file descriptors cannot be read, as for a binary
 /// with file capabilities, returns all connections in the namespace.
-pub fn ports_of_process(process: u32) -> Vec<(u16, u16)> {
+pub fn connection_ports_of_process(process: u32) -> Vec<(u16, u16)> {
     let other = network_namespace_id(&process.to_string());
     if other.is_none() || other != network_namespace_id("self") {
         return Vec::new();
@@ -143,7 +145,7 @@ pub fn ports_of_process(process: u32) -> Vec<(u16, u16)> {
 }
 
 /// Returns the short container ID from a process's cgroup path.
-fn container_of(process: u32) -> Option<String> {
+fn container_id_of_process(process: u32) -> Option<String> {
     let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;
     let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
     let id = numbers.find(|number| number.len() == CONTAINER_ID_CHARS)?;
@@ -151,11 +153,11 @@ fn container_of(process: u32) -> Option<String> {
 }
 
 pub(super) fn read_connections(
-    filters: &[Option<SocketFilter>],
+    filters: &[Option<ConnectionSocketFilter>],
 ) -> Vec<Option<Vec<OpenConnection>>> {
     let of_host = read_sockets("self");
-    let of_port = |filter: &Option<SocketFilter>| match (*filter)? {
-        filter @ SocketFilter::Container(process) => {
+    let of_port = |filter: &Option<ConnectionSocketFilter>| match (*filter)? {
+        filter @ ConnectionSocketFilter::Container(process) => {
             Some(filter.matching_connections(&read_sockets(&process.to_string())?))
         }
         filter => Some(filter.matching_connections(of_host.as_ref()?)),
@@ -163,7 +165,7 @@ pub(super) fn read_connections(
     filters.iter().map(of_port).collect()
 }
 
-impl SocketFilter {
+impl ConnectionSocketFilter {
     fn matching_connections(self, sockets: &[SocketEntry]) -> Vec<OpenConnection> {
         let listening = sockets.iter().filter(|socket| socket.state == STATE_LISTEN);
         let ports = BTreeSet::from_iter(listening.map(|socket| socket.local.port()));
@@ -202,12 +204,12 @@ fn read_sockets(process: &str) -> Option<Vec<SocketEntry>> {
     let mut tables = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
     // A kernel without IPv6 has no second table.
     tables.extend(fs::read_to_string(format!("/proc/{process}/net/tcp6")));
-    Some(distinct_sockets(&tables))
+    Some(parse_distinct_sockets(&tables))
 }
 
 /// Parses socket tables and drops duplicates. The kernel emits a table in chunks, and repeats lines
 /// if sockets are opened between two chunks.
-fn distinct_sockets(tables: &str) -> Vec<SocketEntry> {
+fn parse_distinct_sockets(tables: &str) -> Vec<SocketEntry> {
     let mut seen = BTreeSet::new();
     let sockets = tables
         .lines()
@@ -240,7 +242,7 @@ mod tests {
         let port = |ip: [u8; 4], is_relayed| InstancePort {
             id: "0f".to_owned(),
             address: (ip, number).into(),
-            is_relayed,
+            is_reached_only_via_proxy: is_relayed,
         };
         let (here, elsewhere) = ([127, 0, 0, 1], [192, 0, 2, 1]);
         let ports = [port(here, false), port(here, true), port(elsewhere, false)];
@@ -265,7 +267,7 @@ mod tests {
             7: 0100007F:0050 0100007F:9C40 01 00000000:00000000 00:00000000 00000000 0 0 41
             8: 0100007F:0050 0100007F:9C41 01 00000000:00000000 00:00000000 00000000 0 0 42
             9: 0100007F:0050 0100007F:9C40 01 00000000:00000000 00:00000000 00000000 0 0 41";
-        let sockets = distinct_sockets(table).into_iter();
+        let sockets = parse_distinct_sockets(table).into_iter();
         assert_eq!(Vec::from_iter(sockets.map(|socket| socket.inode)), [41, 42]);
     }
 
@@ -285,7 +287,7 @@ mod tests {
             state,
             inode: 0,
         });
-        let open = SocketFilter::Container(1)
+        let open = ConnectionSocketFilter::Container(1)
             .matching_connections(&sockets)
             .into_iter();
         let clients = Vec::from_iter(open.map(|connection| connection.client.to_string()));

@@ -199,7 +199,7 @@ async fn redirect_to_an_unsupported_scheme_fails() {
 
 #[tokio::test]
 async fn invalid_http_is_an_error() {
-    let fields = "x-more: and more\r\n".repeat(2 * HEAD_BYTES_MAX / 18);
+    let fields = "x-more: and more\r\n".repeat(2 * RESPONSE_HEAD_BYTES_MAX / 18);
     let endless = format!("HTTP/1.1 200 OK\r\n{fields}");
     for (garbage, is_other) in [
         ("220 mail.example ESMTP\r\n", true),
@@ -226,7 +226,10 @@ async fn silent_server_times_out() {
     else {
         panic!("another error than a timeout")
     };
-    assert_eq!((late.doing, late.limit), ("waiting for the answer", AMPLE));
+    assert_eq!(
+        (late.operation, late.limit),
+        ("waiting for the answer", AMPLE)
+    );
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
 }
 
@@ -246,7 +249,7 @@ async fn refused_connection_error_names_the_address() {
 #[tokio::test]
 #[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn large_and_endless_bodies_do_not_delay_the_status() {
-    let (url, _heads) = serve(&[ok(&"x".repeat(8 * BODY_BYTES_MAX))]).await;
+    let (url, _heads) = serve(&[ok(&"x".repeat(8 * RESPONSE_BODY_BYTES_MAX))]).await;
     let response = get(&url).await.unwrap();
     assert_eq!(response.status, 200);
     assert_eq!(response.body_preview.len(), BODY_PREVIEW_BYTES_MAX);

@@ -14,13 +14,13 @@ use rustix::thread::{UnshareFlags, gettid};
 
 use super::rtnetlink::{
     IFA_ADDRESS, IFA_LOCAL, IFF_UP, IFLA_INFO_KIND, IFLA_LINKINFO, IFLA_MASTER, RTA_GATEWAY,
-    RTM_NEWADDR, RTM_NEWLINK, RTN_UNICAST, interfaces, link_header, send_change_request,
+    RTM_NEWADDR, RTM_NEWLINK, RTN_UNICAST, encode_link_header, interfaces, send_change_request,
 };
 use crate::{
     half_open,
     linux::netlink::{
         self, AF_INET, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NetlinkError,
-        attributes::AttributeWriter, exchange_on_socket, protocols::NETLINK_ROUTE,
+        attributes::AttributeWriter, protocols::NETLINK_ROUTE, send_request_on_socket,
     },
 };
 
@@ -55,7 +55,7 @@ impl BridgeTestClient {
     ///
     /// # Errors
     /// Usually missing privileges: this process needs the capabilities `NET_ADMIN` and `SYS_ADMIN`.
-    pub fn probe(
+    pub fn probe_reachable_targets(
         self,
         targets: Vec<SocketAddr>,
         limit: Duration,
@@ -65,7 +65,7 @@ impl BridgeTestClient {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            Ok(runtime.block_on(half_open::probe_all(&targets, limit)))
+            Ok(runtime.block_on(half_open::listening_addresses_among(&targets, limit)))
         });
         client
             .join()
@@ -81,7 +81,7 @@ impl BridgeTestClient {
         )]
         rustix::thread::unshare(UnshareFlags::NEWNET).map_err(io::Error::from)?;
         let create = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        exchange_on_socket(
+        send_request_on_socket(
             &host,
             (RTM_NEWLINK, create),
             &self.veth_pair_request(),
@@ -94,7 +94,7 @@ impl BridgeTestClient {
         let own = own
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
             .index;
-        send_change_request(RTM_NEWLINK, 0, &link_header(own, IFF_UP))?;
+        send_change_request(RTM_NEWLINK, 0, &encode_link_header(own, IFF_UP))?;
 
         let mut address = vec![AF_INET, self.prefix_bits, 0, 0];
         address.extend(own.to_ne_bytes());
@@ -125,10 +125,10 @@ impl BridgeTestClient {
     /// thread's network namespace. The end in the namespace starts down, because it cannot be
     /// brought up until the pair exists.
     fn veth_pair_request(self) -> Vec<u8> {
-        let mut peer = link_header(0, 0);
+        let mut peer = encode_link_header(0, 0);
         let thread = gettid().as_raw_pid().to_ne_bytes();
         AttributeWriter::new(&mut peer).put_bytes(IFLA_NET_NS_PID, &thread);
-        let mut pair = link_header(0, IFF_UP);
+        let mut pair = encode_link_header(0, IFF_UP);
         let mut attributes = AttributeWriter::new(&mut pair);
         attributes.put_bytes(IFLA_MASTER, &self.bridge.to_ne_bytes());
         attributes.put_nested(IFLA_LINKINFO, |info| {

@@ -9,7 +9,8 @@ use super::rtnetlink::{family_and_prefix_length, read_u32};
 use crate::{
     address_ownership::bridge_port_by_index,
     linux::netlink::{
-        NLM_F_DUMP, attributes::AttributeReader, exchange, protocols::NETLINK_ROUTE, read_ip,
+        NLM_F_DUMP, attributes::AttributeReader, parse_ip_bytes, protocols::NETLINK_ROUTE,
+        send_request,
     },
 };
 
@@ -29,7 +30,7 @@ const AF_BRIDGE: u8 = 7;
 pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
     let (family, _) = family_and_prefix_length(ip);
     let (bridge, link_address) = find_neighbour(family, |interface, neighbour| {
-        let is_wanted = read_ip(neighbour.get_bytes(NDA_DST)?)? == ip;
+        let is_wanted = parse_ip_bytes(neighbour.get_bytes(NDA_DST)?)? == ip;
         let link_address = neighbour.get_bytes(NDA_LLADDR).filter(|_| is_wanted)?;
         Some((interface, link_address.to_vec()))
     })?;
@@ -53,7 +54,7 @@ fn find_neighbour<T>(
     let mut request = [0; NDMSG_BYTES];
     request[0] = family;
     let mut found = None;
-    let outcome = exchange(
+    let outcome = send_request(
         NETLINK_ROUTE,
         (RTM_GETNEIGH, NLM_F_DUMP),
         &request,

@@ -15,7 +15,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use super::{stand_in, unix_socket::is_trusted};
+use super::{stand_in, unix_socket::is_own_user_or_root};
 
 /// Name of the agent's socket in the directory that stand-ins mount.
 pub const SOCKET_NAME: &str = "locks.sock";
@@ -84,15 +84,15 @@ impl AgentQuery {
     pub async fn send(&self, directory: &Path) -> io::Result<AgentReply> {
         let mut agent = stand_in::connect_at(&directory.join(SOCKET_NAME))?;
         agent.write_all(self.to_string().as_bytes()).await?;
-        receive(&mut agent, AgentReply::parse).await
+        receive_message(&mut agent, AgentReply::parse).await
     }
 
     /// Reads the query from a newly accepted connection. Rejects the query unless the peer runs as
     /// root or as the agent's user.
     pub async fn receive(container: &mut UnixStream) -> io::Result<Self> {
-        let request = receive(container, Self::parse).await?;
+        let request = receive_message(container, Self::parse).await?;
         let user = container.peer_cred()?.uid();
-        if !is_trusted(user) {
+        if !is_own_user_or_root(user) {
             let reason = format!("user {user} of the host is neither root nor the agent's user");
             AgentReply::Failed(reason).send(container).await?;
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -149,7 +149,7 @@ pub fn listen(directory: &Path) -> io::Result<UnixListener> {
     stand_in::listen_with_name(directory, SOCKET_NAME)
 }
 
-async fn receive<T>(peer: &mut UnixStream, parse: fn(&str) -> Option<T>) -> io::Result<T> {
+async fn receive_message<T>(peer: &mut UnixStream, parse: fn(&str) -> Option<T>) -> io::Result<T> {
     let mut buffer = vec![0; MESSAGE_BYTES_MAX];
     match peer.read(&mut buffer).await? {
         0 => Err(io::Error::other("it has closed the connection")),

@@ -54,21 +54,21 @@ pub fn connect(protocol: isize) -> io::Result<Socket> {
 ///
 /// # Errors
 /// If socket I/O fails, or the kernel rejects the request.
-pub fn exchange(
+pub fn send_request(
     protocol: isize,
     (kind, flags): (u16, u16),
     content: &[u8],
     take: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
-    exchange_on_socket(&connect(protocol)?, (kind, flags), content, take)
+    send_request_on_socket(&connect(protocol)?, (kind, flags), content, take)
 }
 
-/// Like [`exchange`], but over an existing socket, which stays in the network namespace in which it
-/// was opened.
+/// Like [`send_request`], but over an existing socket, which stays in the network namespace in
+/// which it was opened.
 ///
 /// # Errors
-/// As [`exchange`].
-pub fn exchange_on_socket(
+/// As [`send_request`].
+pub fn send_request_on_socket(
     socket: &Socket,
     (kind, flags): (u16, u16),
     content: &[u8],
@@ -162,15 +162,15 @@ impl<'a> Iterator for Messages<'a> {
 }
 
 /// Encodes an IP address as the value of a netlink attribute.
-pub fn ip_bytes(ip: IpAddr) -> Vec<u8> {
+pub fn encode_ip_bytes(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     }
 }
 
-/// Inverse of [`ip_bytes`].
-pub fn read_ip(bytes: &[u8]) -> Option<IpAddr> {
+/// Inverse of [`encode_ip_bytes`].
+pub fn parse_ip_bytes(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),

@@ -11,7 +11,7 @@ use std::{
 };
 
 /// Delay between attempts to take the lock.
-pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+pub const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of characters of the project name that fit into the socket name.
 const PROJECT_NAME_CHARS_MAX: usize = 80;
 
@@ -35,11 +35,11 @@ pub fn try_lock(name: &str) -> Result<Option<UnixDatagram>, LockHeld> {
 
 /// Signals to the agent that a deploy is changing the project's containers, until the returned
 /// socket is dropped.
-pub fn mark_rollout(project: &str) -> Option<UnixDatagram> {
+pub fn mark_rollout_in_progress(project: &str) -> Option<UnixDatagram> {
     try_lock(&lock_name("rollout", project)).ok()?
 }
 
-/// Whether a deploy is changing the project's containers; see [`mark_rollout`].
+/// Whether a deploy is changing the project's containers; see [`mark_rollout_in_progress`].
 pub fn is_rollout_in_progress(project: &str) -> bool {
     let address = SocketAddr::from_abstract_name(lock_name("rollout", project));
     address

@@ -33,7 +33,7 @@ fn link_settings_directory() -> PathBuf {
 ///
 /// # Errors
 /// If the settings file or the interface cannot be created, for example without root.
-pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
+pub fn register_zone(zone: &str, server: SocketAddr) -> io::Result<()> {
     if !Path::new("/lib/systemd/systemd").exists() {
         return Ok(());
     }
@@ -47,7 +47,7 @@ pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
     );
     let file = link_settings_directory().join(INTERFACE_INDEX.to_string());
     if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
-        unregister();
+        unregister_zone();
         fs::create_dir_all(link_settings_directory())?;
         // systemd-resolved must own the directory, because it stores the settings of other
         // interfaces there.
@@ -60,11 +60,12 @@ pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
         fs::write(&file, settings)?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
     }
-    rtnetlink::add_dummy(INTERFACE_NAME, INTERFACE_INDEX, server.ip()).map_err(io::Error::other)
+    rtnetlink::add_dummy_interface(INTERFACE_NAME, INTERFACE_INDEX, server.ip())
+        .map_err(io::Error::other)
 }
 
 /// Removes the interface and its settings, if they exist.
-pub fn unregister() {
+pub fn unregister_zone() {
     if rtnetlink::delete_link(INTERFACE_INDEX).is_err() {
         return;
     }

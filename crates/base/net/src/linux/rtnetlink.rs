@@ -10,9 +10,9 @@ use std::{
 use super::netlink::{
     AF_INET, AF_INET6, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
-    exchange, ip_bytes,
+    encode_ip_bytes, parse_ip_bytes,
     protocols::NETLINK_ROUTE,
-    read_ip,
+    send_request,
 };
 use crate::interface::{Interface, LOOPBACK_INDEX, NextHop};
 
@@ -75,10 +75,10 @@ const RTN_LOCAL: u8 = 2;
 pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
     let mut interfaces = BTreeMap::new();
     let every = [0; LINK_HEADER_BYTES];
-    exchange(NETLINK_ROUTE, (RTM_GETLINK, NLM_F_DUMP), &every, |link| {
-        interfaces.extend(read_interface(link));
+    send_request(NETLINK_ROUTE, (RTM_GETLINK, NLM_F_DUMP), &every, |link| {
+        interfaces.extend(parse_link_message(link));
     })?;
-    for address in all_addresses()? {
+    for address in dump_interface_addresses()? {
         let Some(interface) = interfaces.get_mut(&address.interface) else {
             continue;
         };
@@ -95,25 +95,30 @@ pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
 /// # Errors
 /// If the netlink request fails.
 pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
-    Ok(all_addresses()?.iter().map(|address| address.ip).collect())
+    Ok(dump_interface_addresses()?
+        .iter()
+        .map(|address| address.ip)
+        .collect())
 }
 
 /// Asks for the route to `destination`, as `ip route get` does.
 pub(crate) fn next_hop_to(destination: SocketAddr) -> Result<NextHop, NetlinkError> {
-    Ok(route_to(destination, read_next_hop)?.unwrap_or(NextHop::Unknown))
+    Ok(query_route(destination, parse_next_hop)?.unwrap_or(NextHop::Unknown))
 }
 
 /// Returns the source address of the route to `destination`.
 pub(crate) fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
     let read = |route: &[u8]| {
-        read_ip(AttributeReader::new(route.get(ROUTE_HEADER_BYTES..)?).get_bytes(RTA_PREFSRC)?)
+        parse_ip_bytes(
+            AttributeReader::new(route.get(ROUTE_HEADER_BYTES..)?).get_bytes(RTA_PREFSRC)?,
+        )
     };
-    route_to((destination, 0).into(), read).ok()?
+    query_route((destination, 0).into(), read).ok()?
 }
 
 /// Looks up the route to `destination`, and parses the kernel's reply with `read`. Returns `None`
 /// if there is no route.
-fn route_to<T>(
+fn query_route<T>(
     destination: SocketAddr,
     read: impl Fn(&[u8]) -> Option<T>,
 ) -> Result<Option<T>, NetlinkError> {
@@ -123,7 +128,7 @@ fn route_to<T>(
     let mut request = vec![family, prefix_bits];
     request.resize(ROUTE_HEADER_BYTES, 0);
     let mut attributes = AttributeWriter::new(&mut request);
-    attributes.put_bytes(RTA_DST, &ip_bytes(ip));
+    attributes.put_bytes(RTA_DST, &encode_ip_bytes(ip));
     // An IPv6 link-local address is ambiguous, because every interface has a route to it. Pass its
     // scope ID as the output interface.
     if let SocketAddr::V6(scoped) = destination
@@ -132,7 +137,7 @@ fn route_to<T>(
         attributes.put_bytes(RTA_OIF, &scoped.scope_id().to_ne_bytes());
     }
     let mut parsed = None;
-    let outcome = exchange(
+    let outcome = send_request(
         NETLINK_ROUTE,
         (RTM_GETROUTE, NLM_F_ACK),
         &request,
@@ -150,7 +155,7 @@ fn route_to<T>(
     }
 }
 
-fn read_next_hop(route: &[u8]) -> Option<NextHop> {
+fn parse_next_hop(route: &[u8]) -> Option<NextHop> {
     let (header, attributes) = route.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
     let interface = attributes.get_bytes(RTA_OIF).and_then(read_u32);
@@ -182,26 +187,26 @@ impl InterfaceAddress {
     }
 }
 
-fn all_addresses() -> Result<Vec<InterfaceAddress>, NetlinkError> {
+fn dump_interface_addresses() -> Result<Vec<InterfaceAddress>, NetlinkError> {
     let mut addresses = Vec::new();
     let every = [0; ADDRESS_HEADER_BYTES];
-    exchange(
+    send_request(
         NETLINK_ROUTE,
         (RTM_GETADDR, NLM_F_DUMP),
         &every,
         |address| {
-            addresses.extend(read_address(address));
+            addresses.extend(parse_address_message(address));
         },
     )?;
     Ok(addresses)
 }
 
-fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
+fn parse_address_message(message: &[u8]) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split_first_chunk::<ADDRESS_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
     // On a point-to-point link, `IFA_LOCAL` is this host's address and `IFA_ADDRESS` is the peer's.
     let ip = attributes.get_bytes(IFA_LOCAL);
-    let ip = read_ip(ip.or_else(|| attributes.get_bytes(IFA_ADDRESS))?)?;
+    let ip = parse_ip_bytes(ip.or_else(|| attributes.get_bytes(IFA_ADDRESS))?)?;
     Some(InterfaceAddress {
         interface: read_u32(&header[4..])?,
         ip,
@@ -213,7 +218,7 @@ fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
 }
 
 /// Parses a netlink link message into an interface, with its index, flags, name, kind and bridge.
-fn read_interface(link: &[u8]) -> Option<(u32, Interface)> {
+fn parse_link_message(link: &[u8]) -> Option<(u32, Interface)> {
     let (header, attributes) = link.split_first_chunk::<LINK_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
     let text = |bytes: Option<&[u8]>| {
@@ -250,9 +255,13 @@ pub fn add_to_loopback(address: IpAddr) -> Result<(), NetlinkError> {
 }
 
 /// Creates a dummy interface with this address, unless it exists.
-pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), NetlinkError> {
+pub(crate) fn add_dummy_interface(
+    name: &str,
+    index: u32,
+    address: IpAddr,
+) -> Result<(), NetlinkError> {
     let add = |kind| {
-        let mut message = link_header(index, IFF_UP);
+        let mut message = encode_link_header(index, IFF_UP);
         let mut attributes = AttributeWriter::new(&mut message);
         attributes.put_string(IFLA_IFNAME, name);
         attributes.put_nested(IFLA_LINKINFO, |info| info.put_string(IFLA_INFO_KIND, kind));
@@ -265,7 +274,7 @@ pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), N
 
 /// Removes an interface.
 pub(crate) fn delete_link(index: u32) -> Result<(), NetlinkError> {
-    send_change_request(RTM_DELLINK, 0, &link_header(index, 0))
+    send_change_request(RTM_DELLINK, 0, &encode_link_header(index, 0))
 }
 
 /// Sends a modifying request, and waits for the kernel's acknowledgement.
@@ -274,21 +283,21 @@ pub(super) fn send_change_request(
     flags: u16,
     message: &[u8],
 ) -> Result<(), NetlinkError> {
-    exchange(NETLINK_ROUTE, (kind, NLM_F_ACK | flags), message, |_| {})
+    send_request(NETLINK_ROUTE, (kind, NLM_F_ACK | flags), message, |_| {})
 }
 
 /// Encodes a `struct ifinfomsg` that sets `flags` on the interface `index`. If `index` is 0, the
 /// kernel assigns an index to the new interface.
-pub(super) fn link_header(index: u32, flags: u32) -> Vec<u8> {
+pub(super) fn encode_link_header(index: u32, flags: u32) -> Vec<u8> {
     [0, index, flags, flags].map(u32::to_ne_bytes).concat()
 }
 
 fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
     // Skips duplicate address detection, which would delay binding an IPv6 address for a moment.
-    let mut message = address_header(address, IFA_F_NODAD, index);
+    let mut message = encode_address_header(address, IFA_F_NODAD, index);
     let mut attributes = AttributeWriter::new(&mut message);
-    attributes.put_bytes(IFA_ADDRESS, &ip_bytes(address));
-    attributes.put_bytes(IFA_LOCAL, &ip_bytes(address));
+    attributes.put_bytes(IFA_ADDRESS, &encode_ip_bytes(address));
+    attributes.put_bytes(IFA_LOCAL, &encode_ip_bytes(address));
     create_if_missing(RTM_NEWADDR, &message)
 }
 
@@ -308,7 +317,7 @@ fn create_if_missing(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
 /// If the kernel denies the request.
 pub fn check_address_privilege() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
-    let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, UNUSED_INTERFACE_INDEX);
+    let message = encode_address_header(IpAddr::from([127, 0, 0, 1]), 0, UNUSED_INTERFACE_INDEX);
     match send_change_request(RTM_DELADDR, 0, &message) {
         // The request got past the privilege check, and only failed because the interface does not
         // exist.
@@ -328,7 +337,7 @@ pub(super) fn family_and_prefix_length(address: IpAddr) -> (u8, u8) {
     }
 }
 
-fn address_header(address: IpAddr, flags: u8, interface: u32) -> Vec<u8> {
+fn encode_address_header(address: IpAddr, flags: u8, interface: u32) -> Vec<u8> {
     let (family, prefix_bits) = family_and_prefix_length(address);
     let mut header = vec![family, prefix_bits, flags, 0];
     header.extend(interface.to_ne_bytes());
@@ -342,12 +351,12 @@ mod tests {
     #[test]
     fn address_of_a_point_to_point_link_is_the_local_one() {
         let (local, peer) = ("10.8.0.2".parse().unwrap(), "10.8.0.1".parse().unwrap());
-        let mut message = address_header(local, 0, 7);
-        let address = |message: &[u8]| read_address(message).map(|address| address.ip);
+        let mut message = encode_address_header(local, 0, 7);
+        let address = |message: &[u8]| parse_address_message(message).map(|address| address.ip);
         assert_eq!(address(&message), None);
-        AttributeWriter::new(&mut message).put_bytes(IFA_ADDRESS, &ip_bytes(peer));
+        AttributeWriter::new(&mut message).put_bytes(IFA_ADDRESS, &encode_ip_bytes(peer));
         assert_eq!(address(&message), Some(peer));
-        AttributeWriter::new(&mut message).put_bytes(IFA_LOCAL, &ip_bytes(local));
+        AttributeWriter::new(&mut message).put_bytes(IFA_LOCAL, &encode_ip_bytes(local));
         assert_eq!(address(&message), Some(local));
     }
 

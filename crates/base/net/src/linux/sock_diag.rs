@@ -16,8 +16,8 @@ use std::{
 use crate::{
     linux::netlink::{
         AF_INET, AF_INET6, Messages, NLM_F_ACK, NLM_F_DUMP, NetlinkError, Socket,
-        attributes::AttributeReader, connect, exchange, ip_bytes, protocols::NETLINK_SOCK_DIAG,
-        read_ip, write_message,
+        attributes::AttributeReader, connect, encode_ip_bytes, parse_ip_bytes,
+        protocols::NETLINK_SOCK_DIAG, send_request, write_message,
     },
     port_owner::{process_ids, process_name, socket_inodes},
 };
@@ -30,12 +30,12 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 /// Socket filter of a request: protocol number, bitmask of extensions, and bitmask of socket
 /// states.
-pub type SocketSelection = (u8, u8, u32);
+pub type SocketQueryFilter = (u8, u8, u32);
 /// Filters for listening TCP sockets and unconnected UDP sockets.
-const TCP_LISTEN: SocketSelection = (6, 0, 1 << 10);
-const UDP_UNCONNECTED: SocketSelection = (17, 0, 1 << 7);
+const LISTENING_TCP_SOCKETS: SocketQueryFilter = (6, 0, 1 << 10);
+const UNCONNECTED_UDP_SOCKETS: SocketQueryFilter = (17, 0, 1 << 7);
 /// TCP sockets in the ESTABLISHED or SYN_RECV state.
-const TCP_ESTABLISHED_OR_SYN_RECV: SocketSelection = (6, 0, (1 << 1) | (1 << 3));
+const TCP_ESTABLISHED_OR_SYN_RECV: SocketQueryFilter = (6, 0, (1 << 1) | (1 << 3));
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub type SocketId = [u8; 48];
 /// Offsets in `inet_diag_sockid`: source address, destination address, interface and cookie.
@@ -70,21 +70,22 @@ pub fn addresses_without_acceptor(
     if addresses.is_empty() {
         return Ok(addresses);
     }
-    let listening = listening_sockets(protocol)?;
+    let listening = listener_inodes_by_address(protocol)?;
     // Inode of the socket that accepts connections to this address of the host.
     let inode = |address: &SocketAddr| {
         let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         let mut ips = [address.ip()].into_iter().chain(any);
         ips.find_map(|ip| listening.get(&SocketAddr::new(ip, address.port())))
     };
-    let accepted = inodes_with_acceptor(addresses.iter().filter_map(inode).copied().collect());
+    let accepted =
+        inodes_open_outside_dockerd(addresses.iter().filter_map(inode).copied().collect());
     addresses.retain(|address| inode(address).is_none_or(|inode| !accepted.contains(inode)));
     Ok(addresses)
 }
 
 /// Returns the subset of the `wanted` socket inodes that are open in a process other than
 /// [`DOCKERD_PROCESS_NAME`].
-fn inodes_with_acceptor(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
+fn inodes_open_outside_dockerd(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
     let mut owned = BTreeSet::new();
     for process in process_ids().filter(|process| process_name(*process) != DOCKERD_PROCESS_NAME) {
         owned.extend(socket_inodes(process).filter(|inode| wanted.remove(inode)));
@@ -124,12 +125,16 @@ pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     // For UDP, swap source and destination: the kernel looks the socket up by the addresses of a
     // packet that the socket would receive.
     let (number, (family, identity)) = match protocol {
-        Protocol::Tcp => (TCP_LISTEN.0, encode_socket_id(from, to)),
-        Protocol::Udp => (UDP_UNCONNECTED.0, encode_socket_id(to, from)),
+        Protocol::Tcp => (LISTENING_TCP_SOCKETS.0, encode_socket_id(from, to)),
+        Protocol::Udp => (UNCONNECTED_UDP_SOCKETS.0, encode_socket_id(to, from)),
     };
     let mut message = Vec::with_capacity(DIAG_RESPONSE_BYTES_MAX);
     write_message(&mut message, (SOCK_DIAG_BY_FAMILY, 0), 0, |bytes| {
-        bytes.extend(encode_request(family, (number, 0, u32::MAX), &identity));
+        bytes.extend(encode_diag_request(
+            family,
+            (number, 0, u32::MAX),
+            &identity,
+        ));
     });
     CACHED_NETLINK_SOCKET.with_borrow_mut(|kept| {
         // Take the netlink socket out of the cache, and put it back only on success. After a
@@ -144,7 +149,7 @@ pub fn socket_cgroup_id(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     let response = Messages(&message).find(|response| response.kind == SOCK_DIAG_BY_FAMILY)?;
     // If the connection no longer exists, the kernel may return a listening socket on the client's
     // port instead. Ignore such a response. Its second byte is the socket's state.
-    if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(TCP_LISTEN.2) {
+    if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(LISTENING_TCP_SOCKETS.2) {
         return None;
     }
     let id = read_attributes(response.content)?.get_bytes(INET_DIAG_CGROUP_ID)?;
@@ -160,7 +165,7 @@ fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> (u8, SocketI
         (SOURCE_ADDRESS_OFFSET, source),
         (DESTINATION_ADDRESS_OFFSET, destination),
     ] {
-        let ip = ip_bytes(address.ip());
+        let ip = encode_ip_bytes(address.ip());
         identity[offset..offset + ip.len()].copy_from_slice(&ip);
     }
     identity[COOKIE_OFFSET..].fill(0xff);
@@ -168,10 +173,12 @@ fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> (u8, SocketI
 }
 
 /// Returns the inodes of all listening sockets by their addresses.
-pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>, NetlinkError> {
+pub fn listener_inodes_by_address(
+    protocol: Protocol,
+) -> Result<BTreeMap<SocketAddr, u64>, NetlinkError> {
     let selection = match protocol {
-        Protocol::Tcp => TCP_LISTEN,
-        Protocol::Udp => UDP_UNCONNECTED,
+        Protocol::Tcp => LISTENING_TCP_SOCKETS,
+        Protocol::Udp => UNCONNECTED_UDP_SOCKETS,
     };
     let mut inodes = BTreeMap::new();
     list_sockets(selection, &[], |socket| {
@@ -181,8 +188,8 @@ pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>
 }
 
 /// Returns whether a UDP socket is bound to this local address, directly or by a wildcard.
-pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
-    let sockets = listening_sockets(Protocol::Udp).unwrap_or_default();
+pub(crate) fn is_udp_address_bound(address: SocketAddr) -> bool {
+    let sockets = listener_inodes_by_address(Protocol::Udp).unwrap_or_default();
     sockets.keys().any(|bound| {
         let ip = bound.ip().to_canonical();
         let covers = ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4());
@@ -192,7 +199,7 @@ pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
 
 /// Returns whether this host has a TCP connection with local port `to` and remote port `from`,
 /// established or half-open.
-pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
+pub(crate) fn has_tcp_connection_between_ports(from: u16, to: u16) -> bool {
     let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
     let mut is_seen = false;
     let listed = list_sockets(TCP_ESTABLISHED_OR_SYN_RECV, &[], |socket| {
@@ -204,22 +211,26 @@ pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
 /// Calls `on_message` with the `inet_diag_msg` of each socket that matches `selection`.
 /// `attributes` are encoded netlink attributes that ask the kernel for additional data.
 pub fn list_sockets(
-    selection: SocketSelection,
+    selection: SocketQueryFilter,
     attributes: &[u8],
     mut on_message: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
     let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
     for family in [AF_INET, AF_INET6] {
-        let request = [&encode_request(family, selection, &[0; 48]), attributes].concat();
-        exchange(NETLINK_SOCK_DIAG, kind, &request, &mut on_message)?;
+        let request = [
+            &encode_diag_request(family, selection, &[0; 48]),
+            attributes,
+        ]
+        .concat();
+        send_request(NETLINK_SOCK_DIAG, kind, &request, &mut on_message)?;
     }
     Ok(())
 }
 
 /// Queries the kernel about the connection `stream`, whatever its TCP state, and calls `on_message`
 /// with the resulting `inet_diag_msg`.
-pub fn query_connection(
-    selection: SocketSelection,
+pub fn query_socket_of_stream(
+    selection: SocketQueryFilter,
     stream: &TcpStream,
     on_message: impl FnMut(&[u8]),
 ) -> io::Result<()> {
@@ -230,14 +241,14 @@ pub fn query_connection(
         identity[INTERFACE_OFFSET..COOKIE_OFFSET].copy_from_slice(&interface.get().to_ne_bytes());
     }
     let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_ACK);
-    let request = encode_request(family, selection, &identity);
-    exchange(NETLINK_SOCK_DIAG, kind, &request, on_message).map_err(io::Error::other)
+    let request = encode_diag_request(family, selection, &identity);
+    send_request(NETLINK_SOCK_DIAG, kind, &request, on_message).map_err(io::Error::other)
 }
 
 /// Closes a TCP socket of any process, in any state.
 pub fn destroy_tcp_socket(family: u8, identity: &SocketId) -> Result<(), NetlinkError> {
-    let request = encode_request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
-    exchange(
+    let request = encode_diag_request(family, (LISTENING_TCP_SOCKETS.0, 0, u32::MAX), identity);
+    send_request(
         NETLINK_SOCK_DIAG,
         (SOCK_DESTROY, NLM_F_ACK),
         &request,
@@ -246,9 +257,9 @@ pub fn destroy_tcp_socket(family: u8, identity: &SocketId) -> Result<(), Netlink
 }
 
 /// Encodes a `struct inet_diag_req_v2`.
-fn encode_request(
+fn encode_diag_request(
     family: u8,
-    (protocol, extensions, states): SocketSelection,
+    (protocol, extensions, states): SocketQueryFilter,
     identity: &SocketId,
 ) -> Vec<u8> {
     let head = [family, protocol, extensions, 0];
@@ -287,7 +298,7 @@ fn read_address_and_inode(message: &[u8]) -> Option<(SocketAddr, u64)> {
 /// byte offsets within the `inet_diag_sockid`.
 fn read_address_at(message: &[u8], port: usize, ip: usize) -> Option<SocketAddr> {
     let (family, identity) = read_socket_id(message)?;
-    let ip = read_ip(&identity[ip..ip + if family == AF_INET { 4 } else { 16 }])?;
+    let ip = parse_ip_bytes(&identity[ip..ip + if family == AF_INET { 4 } else { 16 }])?;
     Some((ip, u16::from_be_bytes(*identity[port..].first_chunk()?)).into())
 }
 

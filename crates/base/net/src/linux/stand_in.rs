@@ -26,22 +26,22 @@ use super::unix_socket::{receive_descriptors, send_descriptors};
 pub const PROTOCOL_VERSION: u32 = 1;
 /// File name of the proxy's socket. Stand-ins mount its directory rather than the socket itself,
 /// because each new proxy replaces the socket.
-pub const SOCKET_NAME: &str = "proxy.sock";
+pub const PROXY_SOCKET_FILE_NAME: &str = "proxy.sock";
 /// Maximum number of ports that a stand-in opens, including ports that only earlier instances of
 /// its service used.
-pub const PORTS_MAX: usize = 256;
+pub const PORTS_PER_STAND_IN_MAX: usize = 256;
 /// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
 /// not an error.
 pub const PORT_NOT_REQUESTED_REASON: &str = "it is not asked for";
 /// Word in a stand-in's hello message that announces support for [`Message::Close`]. Older proxies
 /// take the word for an invalid port and skip it.
-const CAN_CLOSE_TOKEN: &str = "can-close";
+const SUPPORTS_CLOSE_TOKEN: &str = "can-close";
 /// Prefix of a word that names a partner service, which is a service that shares a host name with
 /// the stand-in's service. Such words appear in hello messages and on a stand-in's command line.
-pub const PARTNER_PREFIX: &str = "partner=";
+pub const PARTNER_TOKEN_PREFIX: &str = "partner=";
 /// Maximum number of partners that a stand-in lists. A partner is another service that shares a
 /// host name with the stand-in's service.
-pub const PARTNER_SERVICES_MAX: usize = 8;
+pub const LISTED_PARTNER_SERVICES_MAX: usize = 8;
 /// Maximum length of a message, in bytes. It fits a hello with the longest service name and all
 /// ports. The list of partner services comes last in a hello, and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
@@ -90,8 +90,8 @@ pub fn format_port((protocol, number): (Protocol, u16)) -> String {
 }
 
 /// Parses a word such as `partner=shop/replica`.
-pub fn parse_partner(word: &str) -> Option<String> {
-    word.strip_prefix(PARTNER_PREFIX).map(str::to_owned)
+pub fn parse_partner_token(word: &str) -> Option<String> {
+    word.strip_prefix(PARTNER_TOKEN_PREFIX).map(str::to_owned)
 }
 
 /// Makes a listening socket drop SYN packets, which clients then retransmit. Newer kernels require
@@ -99,26 +99,26 @@ pub fn parse_partner(word: &str) -> Option<String> {
 ///
 /// A connection whose handshake completes meanwhile inherits the filter, so the filter must drop
 /// nothing but SYNs.
-pub fn drop_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
+pub fn start_dropping_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
     // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293,
     // 3.1).
     const OP_LOAD_BYTE: u16 = 0x30;
     const OP_JUMP_IF_SET: u16 = 0x45;
     const OP_RETURN: u16 = 0x06;
-    const FLAGS_OFFSET: u32 = 13;
+    const TCP_FLAGS_OFFSET: u32 = 13;
     const SYN: u32 = 0x02;
 
     SockRef::from(&listener).attach_filter(&[
-        SockFilter::new(OP_LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(OP_LOAD_BYTE, 0, 0, TCP_FLAGS_OFFSET),
         SockFilter::new(OP_JUMP_IF_SET, 0, 1, SYN),
         SockFilter::new(OP_RETURN, 0, 0, 0),
         SockFilter::new(OP_RETURN, 0, 0, u32::MAX),
     ])
 }
 
-/// Removes the filter that [`drop_syns`] attached, so that the listener accepts connections again.
-/// Needs no capability.
-pub fn accept_syns(listener: BorrowedFd<'_>) {
+/// Removes the filter that [`start_dropping_syns`] attached, so that the listener accepts
+/// connections again. Needs no capability.
+pub fn stop_dropping_syns(listener: BorrowedFd<'_>) {
     // Detaching fails only if the socket has no filter, so the error is ignored.
     let _ = SockRef::from(&listener).detach_filter();
 }
@@ -132,13 +132,16 @@ impl Message {
             "stand-in" => Self::Hello {
                 version: words.next()?.parse().ok()?,
                 service: words.next()?.to_owned(),
-                can_close: words.clone().any(|word| word == CAN_CLOSE_TOKEN),
+                can_close: words.clone().any(|word| word == SUPPORTS_CLOSE_TOKEN),
                 partners: words
                     .clone()
-                    .filter_map(parse_partner)
-                    .take(PARTNER_SERVICES_MAX)
+                    .filter_map(parse_partner_token)
+                    .take(LISTED_PARTNER_SERVICES_MAX)
                     .collect(),
-                ports: words.filter_map(parse_port).take(PORTS_MAX).collect(),
+                ports: words
+                    .filter_map(parse_port)
+                    .take(PORTS_PER_STAND_IN_MAX)
+                    .collect(),
             },
             "open" => Self::Open(parse_port(words.next()?)?),
             "close" => Self::Close(parse_port(words.next()?)?),
@@ -163,14 +166,14 @@ impl fmt::Display for Message {
             } => {
                 write!(f, "stand-in {version} {service}")?;
                 if *can_close {
-                    write!(f, " {CAN_CLOSE_TOKEN}")?;
+                    write!(f, " {SUPPORTS_CLOSE_TOKEN}")?;
                 }
                 for port in ports {
                     write!(f, " {}", format_port(*port))?;
                 }
                 partners
                     .iter()
-                    .try_for_each(|partner| write!(f, " {PARTNER_PREFIX}{partner}"))
+                    .try_for_each(|partner| write!(f, " {PARTNER_TOKEN_PREFIX}{partner}"))
             }
             Self::Open(port) => write!(f, "open {}", format_port(*port)),
             Self::Close(port) => write!(f, "close {}", format_port(*port)),
@@ -184,7 +187,7 @@ impl fmt::Display for Message {
 
 /// Opens the proxy's socket, atomically replacing that of an earlier proxy.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
-    listen_with_name(directory, SOCKET_NAME)
+    listen_with_name(directory, PROXY_SOCKET_FILE_NAME)
 }
 
 pub(super) fn listen_with_name(directory: &Path, name: &str) -> io::Result<UnixListener> {
@@ -192,7 +195,7 @@ pub(super) fn listen_with_name(directory: &Path, name: &str) -> io::Result<UnixL
     let fresh = directory.join(name).with_extension("new");
     // Remove any leftover from a process that was killed before the rename below.
     let _ = std::fs::remove_file(&fresh);
-    let socket = packet_socket()?;
+    let socket = new_seqpacket_socket()?;
     socket.bind(&SockAddr::unix(&fresh)?)?;
     socket.listen(LISTEN_BACKLOG)?;
     // Make the socket world-writable, as root without capabilities cannot open another user's
@@ -204,12 +207,12 @@ pub(super) fn listen_with_name(directory: &Path, name: &str) -> io::Result<UnixL
 }
 
 pub(super) fn connect_at(path: &Path) -> io::Result<UnixStream> {
-    let socket = packet_socket()?;
+    let socket = new_seqpacket_socket()?;
     socket.connect(&SockAddr::unix(path)?)?;
     UnixStream::from_std(OwnedFd::from(socket).into())
 }
 
-fn packet_socket() -> io::Result<Socket> {
+fn new_seqpacket_socket() -> io::Result<Socket> {
     Socket::new(Domain::UNIX, Type::SEQPACKET.nonblocking(), None)
 }
 
@@ -220,7 +223,7 @@ pub struct StandInChannel(pub UnixStream);
 impl StandInChannel {
     /// Connects to the proxy whose socket is in this directory.
     pub fn connect(directory: &Path) -> io::Result<Self> {
-        connect_at(&directory.join(SOCKET_NAME)).map(Self)
+        connect_at(&directory.join(PROXY_SOCKET_FILE_NAME)).map(Self)
     }
 
     pub async fn send(&self, message: &Message, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {
@@ -249,13 +252,13 @@ impl StandInChannel {
 
     /// Whether the peer has closed its socket, rather than only shut down its write half. Tests
     /// this by sending a message that the peer ignores.
-    pub fn is_closed(&self) -> bool {
+    pub fn has_peer_closed(&self) -> bool {
         let sent = SockRef::from(&self.0).send(b"ping");
         sent.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
     }
 
     /// Shuts down the write half, and waits until the peer has done the same.
-    pub async fn shut_down_and_wait(&self) {
+    pub async fn shut_down_and_wait_for_peer(&self) {
         // The shutdown fails only if the peer is already gone, so the error is ignored.
         let _ = SockRef::from(&self.0).shutdown(std::net::Shutdown::Write);
         while self.receive().await.is_ok() {}

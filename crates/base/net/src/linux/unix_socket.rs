@@ -12,16 +12,17 @@ use rustix::net::{
 };
 
 /// Maximum number of file descriptors sent in one message. Linux accepts up to 253 (`SCM_MAX_FD`).
-pub const DESCRIPTORS_MAX: usize = 128;
+pub const DESCRIPTORS_PER_MESSAGE_MAX: usize = 128;
 
-/// Sends `bytes` (a single byte, or one packet) over a Unix socket, with up to [`DESCRIPTORS_MAX`]
-/// file descriptors attached.
+/// Sends `bytes` (a single byte, or one packet) over a Unix socket, with up to
+/// [`DESCRIPTORS_PER_MESSAGE_MAX`] file descriptors attached.
 pub fn send_descriptors(
     to: BorrowedFd<'_>,
     bytes: &[u8],
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut space =
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_PER_MESSAGE_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
         return Err(io::Error::other("a batch of sockets is too large"));
@@ -42,7 +43,8 @@ pub fn receive_descriptors(
     from: BorrowedFd<'_>,
     buffer: &mut [u8],
 ) -> io::Result<(usize, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut space =
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_PER_MESSAGE_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = recvmsg(
         from,
@@ -64,6 +66,6 @@ pub fn receive_descriptors(
 
 /// Returns whether the peer's user is trusted: this user, or root. Any process can connect to an
 /// abstract socket, so each side checks the other.
-pub fn is_trusted(user: u32) -> bool {
+pub fn is_own_user_or_root(user: u32) -> bool {
     user == 0 || user == rustix::process::geteuid().as_raw()
 }

@@ -23,7 +23,7 @@ use sys::process::descriptors;
 
 /// Timeout per name server in the first round of queries. It is short, so that a dead first server
 /// does not use up a health check's time. Slow servers get the full timeout in later rounds.
-const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a UDP response from a name server, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
@@ -55,14 +55,14 @@ pub(super) async fn query(
     name: &Name,
     kind: RecordType,
 ) -> Result<QueryAnswer, QueryError> {
-    static NEXT_SERVER: AtomicUsize = AtomicUsize::new(0);
+    static NEXT_SERVER_INDEX: AtomicUsize = AtomicUsize::new(0);
     let mut servers: Vec<(SocketAddr, String)> = settings
         .servers
         .iter()
         .map(|server| (*server, String::new()))
         .collect();
     if settings.rotates {
-        let rotation = NEXT_SERVER.fetch_add(1, Ordering::Relaxed);
+        let rotation = NEXT_SERVER_INDEX.fetch_add(1, Ordering::Relaxed);
         servers.rotate_left(rotation % settings.servers.len());
     }
     let mut message = Message::query();
@@ -72,7 +72,7 @@ pub(super) async fn query(
     let mut local_error = None;
     for round in 0..settings.attempts {
         let limit = match round {
-            0 if settings.attempts > 1 => settings.timeout.min(FIRST_ROUND_TIMEOUT),
+            0 if settings.attempts > 1 => settings.timeout.min(FIRST_ATTEMPT_TIMEOUT),
             _ => settings.timeout,
         };
         is_timeout = false;
@@ -82,7 +82,7 @@ pub(super) async fn query(
             .iter_mut()
             .filter(|server| round == 0 || server.1.is_empty())
         {
-            match timeout(limit, exchange(*server, &message, settings.is_tcp_only)).await {
+            match timeout(limit, query_server(*server, &message, settings.is_tcp_only)).await {
                 Ok(Ok(response)) => match response.metadata.response_code {
                     ResponseCode::NoError | ResponseCode::NXDomain => {
                         return Ok(extract_answer(response, name, kind));
@@ -141,10 +141,14 @@ fn extract_answer(response: Message, name: &Name, kind: RecordType) -> QueryAnsw
     }
 }
 
-async fn exchange(server: SocketAddr, query: &Message, is_tcp_only: bool) -> io::Result<Message> {
+async fn query_server(
+    server: SocketAddr,
+    query: &Message,
+    is_tcp_only: bool,
+) -> io::Result<Message> {
     let bytes = query.to_vec().map_err(io::Error::other)?;
     if !is_tcp_only {
-        let response = exchange_udp(server, query, &bytes).await?;
+        let response = query_server_over_udp(server, query, &bytes).await?;
         if !response.metadata.truncation {
             return Ok(response);
         }
@@ -159,7 +163,11 @@ async fn exchange(server: SocketAddr, query: &Message, is_tcp_only: bool) -> io:
     parse_response(&response, query).ok_or_else(|| io::Error::other("invalid answer"))
 }
 
-async fn exchange_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Result<Message> {
+async fn query_server_over_udp(
+    server: SocketAddr,
+    query: &Message,
+    bytes: &[u8],
+) -> io::Result<Message> {
     let socket = UdpSocket::bind(unspecified_source_for(server.ip())).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;

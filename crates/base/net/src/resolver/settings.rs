@@ -12,9 +12,9 @@ use crate::interfaces::interfaces;
 
 /// The limits that libc applies to resolv.conf: the number of name servers, and the options
 /// `timeout`, `attempts` and `ndots`. The search list has had no limit since glibc 2.26.
-const SERVERS_MAX: usize = 3;
-const TIMEOUT_SECS_MAX: u32 = 30;
-const ATTEMPTS_MAX: u32 = 5;
+const NAME_SERVERS_MAX: usize = 3;
+const QUERY_TIMEOUT_SECS_MAX: u32 = 30;
+const QUERY_ATTEMPTS_MAX: u32 = 5;
 const NDOTS_MAX: u32 = 15;
 
 /// The settings of name resolution.
@@ -43,7 +43,7 @@ impl ResolvConf {
         for error in errors {
             tracing::debug!(%error, "skipping a part of /etc/resolv.conf");
         }
-        let servers = config.nameservers.iter().take(SERVERS_MAX);
+        let servers = config.nameservers.iter().take(NAME_SERVERS_MAX);
         let mut servers: Vec<_> = servers.map(|ip| name_server_address(ip, port)).collect();
         if servers.is_empty() {
             servers.push((Ipv4Addr::LOCALHOST, port).into());
@@ -59,8 +59,8 @@ impl ResolvConf {
                 .filter_map(|domain| Name::from_ascii(domain).ok())
                 .collect(),
             dots: config.ndots.min(NDOTS_MAX) as usize,
-            timeout: Duration::from_secs(config.timeout.clamp(1, TIMEOUT_SECS_MAX).into()),
-            attempts: config.attempts.clamp(1, ATTEMPTS_MAX),
+            timeout: Duration::from_secs(config.timeout.clamp(1, QUERY_TIMEOUT_SECS_MAX).into()),
+            attempts: config.attempts.clamp(1, QUERY_ATTEMPTS_MAX),
             rotates: config.rotate,
             is_tcp_only: config.use_vc,
             is_v4_only: config.no_aaaa,

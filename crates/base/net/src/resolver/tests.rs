@@ -184,11 +184,15 @@ async fn tracked_name_keeps_its_address_while_only_the_other_family_is_answered(
     assert_eq!(lookup(&resolver, "db.lab").await, "::1");
 
     let address = IpAddr::from([10, 0, 0, 7]);
-    let mut tracker = NameTracker::new(resolver, Duration::from_secs(60));
-    tracker.insert("db.lab", Some(address));
+    let mut tracker = DnsNameTracker::new(resolver, Duration::from_secs(60));
+    tracker.start_tracking("db.lab", Some(address));
     tracker.changed().await;
-    assert!(tracker.addresses().eq([("db.lab".to_owned(), address)]));
-    assert_eq!(tracker.errors().count(), 1);
+    assert!(
+        tracker
+            .selected_addresses()
+            .eq([("db.lab".to_owned(), address)])
+    );
+    assert_eq!(tracker.failed_lookups().count(), 1);
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 /// Tracks the current address of each name in a set.
 #[derive(Debug)]
-pub struct NameTracker {
+pub struct DnsNameTracker {
     resolver: Resolver,
     interval: Duration,
     /// Any address of the preferred family (IPv4 or IPv6); only its family matters.
@@ -49,7 +49,7 @@ struct LookupResult {
     result: Result<ResolvedAddresses, ResolveError>,
 }
 
-impl NameTracker {
+impl DnsNameTracker {
     /// Creates a tracker that repeats each lookup after `interval`.
     pub fn new(resolver: Resolver, interval: Duration) -> Self {
         let (lookups_tx, lookups_rx) = mpsc::channel(CONCURRENT_LOOKUPS_MAX);
@@ -76,23 +76,23 @@ impl NameTracker {
         self.names.retain(|name, _| names.contains(name.as_str()));
         for name in names {
             if !self.names.contains_key(*name) {
-                self.insert(name, None);
+                self.start_tracking(name, None);
             }
         }
     }
 
     /// Starts to follow a name, with its last known address.
-    pub fn insert(&mut self, name: &str, address: Option<IpAddr>) {
+    pub fn start_tracking(&mut self, name: &str, address: Option<IpAddr>) {
         let tracked = TrackedName {
             address,
             resolved: Vec::new(),
             error: None,
-            _task: self.spawn_lookups(name.to_owned()),
+            _task: self.spawn_periodic_lookup(name.to_owned()),
         };
         self.names.insert(name.to_owned(), tracked);
     }
 
-    fn spawn_lookups(&self, name: String) -> AbortOnDropHandle<()> {
+    fn spawn_periodic_lookup(&self, name: String) -> AbortOnDropHandle<()> {
         let (resolver, interval) = (self.resolver.clone(), self.interval);
         let (slots, lookups_tx) = (self.slots.clone(), self.lookups_tx.clone());
         AbortOnDropHandle::new(sys::task::spawn(async move {
@@ -100,7 +100,7 @@ impl NameTracker {
                 // The lookup needs no extra timeout, as the timeouts in resolv.conf already limit
                 // it. A shorter timeout would cancel the lookup before it tried the second name
                 // server.
-                let result = resolver.addresses(&name).await;
+                let result = resolver.resolve_addresses(&name).await;
                 drop(slot);
                 let name = name.clone();
                 if lookups_tx
@@ -137,9 +137,9 @@ impl NameTracker {
             let has_route = |address| source_address_for(address).is_some();
             let (address, error) = match result {
                 Ok(addresses)
-                    if tracked
-                        .address
-                        .is_some_and(|current| ip_family_lookup_failed(&addresses, current)) =>
+                    if tracked.address.is_some_and(|current| {
+                        lookup_failed_for_family_of(&addresses, current)
+                    }) =>
                 {
                     let reason = "the name servers answer only for the other address family";
                     (tracked.address, Some(reason.to_owned()))
@@ -159,7 +159,7 @@ impl NameTracker {
     }
 
     /// Returns each tracked name that has an address, with its selected address.
-    pub fn addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
+    pub fn selected_addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
     }
@@ -193,14 +193,14 @@ impl NameTracker {
     }
 
     /// The names whose latest lookup failed, with the reason.
-    pub fn errors(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn failed_lookups(&self) -> impl Iterator<Item = (&str, &str)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.as_str(), tracked.error.as_deref()?)))
     }
 }
 
 /// Returns whether the query for the family of `address` has failed.
-fn ip_family_lookup_failed(addresses: &ResolvedAddresses, address: IpAddr) -> bool {
+fn lookup_failed_for_family_of(addresses: &ResolvedAddresses, address: IpAddr) -> bool {
     addresses.is_partial
         && addresses
             .ips
@@ -252,8 +252,8 @@ mod tests {
         let listed: [IpAddr; 4] =
             ["10.0.0.3", "fd00::1", "10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
         let [third, _, first, second] = listed;
-        let mut tracker = NameTracker::new(Resolver::default(), Duration::from_secs(60));
-        tracker.insert("not a name", Some(second));
+        let mut tracker = DnsNameTracker::new(Resolver::default(), Duration::from_secs(60));
+        tracker.start_tracking("not a name", Some(second));
         tracker.names.get_mut("not a name").unwrap().resolved = listed.into();
         for expected in [[third, first], [first, second], [second, third]] {
             assert_eq!(tracker.alternative_addresses("not a name"), expected);
@@ -264,16 +264,29 @@ mod tests {
     #[tokio::test]
     async fn failed_lookup_keeps_the_last_address_until_the_name_is_removed() {
         let (minute, address) = (Duration::from_secs(60), "10.0.0.7".parse().unwrap());
-        let mut tracker = NameTracker::new(Resolver::default(), minute);
+        let mut tracker = DnsNameTracker::new(Resolver::default(), minute);
         // Neither an invalid name nor an IP address needs a DNS server.
-        tracker.insert("not a name", Some(address));
+        tracker.start_tracking("not a name", Some(address));
         tracker.changed().await;
-        assert_eq!(tracker.errors().count(), 1);
-        assert!(tracker.addresses().eq([("not a name".to_owned(), address)]));
+        assert_eq!(tracker.failed_lookups().count(), 1);
+        assert!(
+            tracker
+                .selected_addresses()
+                .eq([("not a name".to_owned(), address)])
+        );
 
         tracker.set_names(&BTreeSet::from(["10.0.0.7", "nor is this"]));
         tracker.wait_for_first_results(minute).await;
-        assert!(tracker.addresses().eq([("10.0.0.7".to_owned(), address)]));
-        assert!(tracker.errors().map(|(name, _)| name).eq(["nor is this"]));
+        assert!(
+            tracker
+                .selected_addresses()
+                .eq([("10.0.0.7".to_owned(), address)])
+        );
+        assert!(
+            tracker
+                .failed_lookups()
+                .map(|(name, _)| name)
+                .eq(["nor is this"])
+        );
     }
 }

@@ -28,7 +28,7 @@ fn verify(
     trusted: &str,
     sent: &[&str],
     host: &str,
-    names: NameCheck,
+    names: ServerNameCheck,
     now: UnixTime,
 ) -> Result<(), Error> {
     let verifier = TrustedCertVerifier::new(vec![vector(trusted)], names).unwrap();
@@ -40,7 +40,7 @@ fn verify(
 
 /// Verifies at the current time, and summarises the result in one word.
 fn result(trusted: &str, sent: &[&str], name: &str) -> &'static str {
-    let names = NameCheck::AlternativeOrCommon;
+    let names = ServerNameCheck::AlternativeOrCommon;
     match verify(trusted, sent, name, names, UnixTime::now()) {
         Ok(()) => "valid",
         Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => "name",
@@ -109,12 +109,12 @@ fn period_and_name_of_a_trusted_certificate_are_checked() {
     let verify = |names, now| verify("server", &["server"], HOST, names, now);
     let error_at = |seconds| {
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
-        verify(NameCheck::AlternativeOrCommon, now).unwrap_err()
+        verify(ServerNameCheck::AlternativeOrCommon, now).unwrap_err()
     };
     assert_eq!(error_at(1), CertificateError::NotValidYet.into());
     // The year 2200.
     assert_eq!(error_at(7_258_118_400), CertificateError::Expired.into());
-    assert!(verify(NameCheck::Alternative, UnixTime::now()).is_err());
+    assert!(verify(ServerNameCheck::Alternative, UnixTime::now()).is_err());
 }
 
 /// A handshake with a server that has the certificate `v1`, and this key.
@@ -129,7 +129,7 @@ async fn handshake(key: &str, version: &'static SupportedProtocolVersion) -> Res
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(resolver);
-    let client = client_config(vec![vector("v1")], NameCheck::AlternativeOrCommon);
+    let client = client_config(vec![vector("v1")], ServerNameCheck::AlternativeOrCommon);
     let connector = TlsConnector::from(Arc::new(client.unwrap().with_no_client_auth()));
     let (near, far) = duplex(1 << 16);
     let acceptor = TlsAcceptor::from(Arc::new(server));
@@ -169,7 +169,7 @@ fn ssl_cert_variables_replace_the_default_paths() {
                 at(name).into()
             }
         };
-        let named = CertPaths::from_variables(|variable| match variable {
+        let named = CertPaths::from_env_variables(|variable| match variable {
             "SSL_CERT_FILE" => Some(value(file)),
             "SSL_CERT_DIR" => Some(value(directory)),
             _ => None,
@@ -201,7 +201,7 @@ fn ssl_cert_variables_replace_the_default_paths() {
 
 #[test]
 fn pinned_certificate_is_the_only_one_accepted() {
-    let (names, now) = (NameCheck::Pinned, UnixTime::now());
+    let (names, now) = (ServerNameCheck::Pinned, UnixTime::now());
     let accepts = |pinned, sent| verify(pinned, &[sent], "elsewhere", names, now).is_ok();
     assert!(accepts("localhost", "localhost"));
     assert!(!accepts("localhost", "server") && !accepts("authority", "localhost"));

@@ -61,7 +61,7 @@ impl DraftFile {
     }
 
     /// Writes the content, and waits until it is on disk.
-    pub fn write(&mut self, mut content: &[u8]) -> io::Result<()> {
+    pub fn write_and_sync(&mut self, mut content: &[u8]) -> io::Result<()> {
         self.copy_from(&mut content)?;
         self.sync()
     }
@@ -76,9 +76,9 @@ impl DraftFile {
         self.file.sync_all()
     }
 
-    /// Renames the draft to `target`. Until [`sync_directory_of`] has returned, a crash can bring
-    /// back the old file.
-    pub fn persist(mut self, target: &Path) -> io::Result<()> {
+    /// Renames the draft to `target`. Until [`sync_parent_directory`] has returned, a crash can
+    /// bring back the old file.
+    pub fn rename_to(mut self, target: &Path) -> io::Result<()> {
         fs::rename(&self.path, target)?;
         self.is_in_place = true;
         Ok(())
@@ -96,7 +96,7 @@ impl Drop for DraftFile {
 
 /// Syncs the parent directory of `path`, which makes a rename durable. Does nothing if this process
 /// may not read the directory.
-pub fn sync_directory_of(path: &Path) -> io::Result<()> {
+pub fn sync_parent_directory(path: &Path) -> io::Result<()> {
     match File::open(path.with_file_name(".")) {
         Ok(directory) => directory.sync_all(),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -116,13 +116,13 @@ mod tests {
         let draft = || {
             let mut draft =
                 DraftFile::create(target.with_extension("new"), DEFAULT_FILE_MODE).unwrap();
-            draft.write(b"new").unwrap();
+            draft.write_and_sync(b"new").unwrap();
             draft
         };
         drop(draft());
         assert_eq!(fs::read(&target).unwrap(), b"old");
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
-        draft().persist(&target).unwrap();
+        draft().rename_to(&target).unwrap();
         assert_eq!(fs::read(&target).unwrap(), b"new");
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
     }

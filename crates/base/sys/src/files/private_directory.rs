@@ -63,14 +63,14 @@ pub fn is_unwritable(path: &Path) -> bool {
 /// If it exists and is not private.
 pub fn exists(path: &Path) -> Result<bool, DirectoryError> {
     match fs::symlink_metadata(path) {
-        Ok(metadata) => require_private(&metadata, geteuid().as_raw()).map(|()| true),
+        Ok(metadata) => check_owner_and_mode(&metadata, geteuid().as_raw()).map(|()| true),
         Err(_) => Ok(false),
     }
 }
 
 /// Returns whether `path` is writable, and its nearest existing parent belongs to this process's
 /// user or to root. Any other owner of the parent could replace the directory.
-pub fn has_usable_parent(path: &Path) -> bool {
+pub fn is_writable_with_trusted_parent(path: &Path) -> bool {
     let mut parents = path.ancestors().skip(1);
     let parent = parents.find_map(|parent| fs::metadata(parent).ok());
     let owners = [0, geteuid().as_raw()];
@@ -87,7 +87,7 @@ pub fn create(path: &Path) -> Result<(), DirectoryError> {
         .recursive(true)
         .mode(PRIVATE_DIRECTORY_MODE)
         .create(path)?;
-    require_private(&fs::symlink_metadata(path)?, geteuid().as_raw())
+    check_owner_and_mode(&fs::symlink_metadata(path)?, geteuid().as_raw())
 }
 
 /// Creates the directory if it is missing, and locks it until the file is dropped.
@@ -104,7 +104,7 @@ pub fn lock(path: &Path) -> Result<File, DirectoryError> {
     }
 }
 
-fn require_private(metadata: &Metadata, expected: u32) -> Result<(), DirectoryError> {
+fn check_owner_and_mode(metadata: &Metadata, expected: u32) -> Result<(), DirectoryError> {
     match (metadata.uid(), metadata.mode() & 0o777) {
         _ if !metadata.is_dir() => Err(DirectoryError::NotDirectory),
         (found, _) if found != expected => Err(DirectoryError::Owner { found, expected }),
@@ -123,7 +123,7 @@ mod tests {
     fn directory_is_created_private_and_has_one_holder() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("state/agent");
-        assert!(has_usable_parent(&path) && !exists(&path).unwrap());
+        assert!(is_writable_with_trusted_parent(&path) && !exists(&path).unwrap());
         let _lock = lock(&path).unwrap();
         assert!(exists(&path).unwrap() && exists(path.parent().unwrap()).unwrap());
         assert!(matches!(lock(&path), Err(DirectoryError::Locked)));
@@ -138,7 +138,7 @@ mod tests {
         assert!(matches!(lock(&link), Err(DirectoryError::NotDirectory)));
 
         let metadata = fs::metadata(&path).unwrap();
-        let foreign = require_private(&metadata, metadata.uid() + 1);
+        let foreign = check_owner_and_mode(&metadata, metadata.uid() + 1);
         assert!(matches!(foreign, Err(DirectoryError::Owner { .. })));
 
         fs::set_permissions(&path, fs::Permissions::from_mode(0o750)).unwrap();
@@ -150,6 +150,8 @@ mod tests {
 
     #[test]
     fn file_is_no_usable_parent() {
-        assert!(!has_usable_parent(Path::new("/dev/null/sidecar")));
+        assert!(!is_writable_with_trusted_parent(Path::new(
+            "/dev/null/sidecar"
+        )));
     }
 }

@@ -27,7 +27,7 @@ pub async fn read(path: &Path) -> io::Result<Zeroizing<String>> {
 }
 
 /// Lines with content, numbered from 1. Skips blank lines and those that begin with `#`.
-pub fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+pub fn non_comment_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = text.lines().enumerate();
     let lines = lines.map(|(index, line)| (index + 1, invisible::trim(line)));
     lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
@@ -49,7 +49,7 @@ pub async fn watch_and_reload(
     {
         let text = read(&path).await;
         if text.is_err() {
-            watcher.mark_changed();
+            watcher.force_change_on_next_poll();
         }
         reporter.set(on_change(text).err());
     }

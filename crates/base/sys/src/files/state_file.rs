@@ -36,7 +36,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     backoff::Backoff,
-    files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_directory_of},
+    files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_parent_directory},
     json, lock,
     task::run_blocking_work,
 };
@@ -56,14 +56,14 @@ pub struct StateFile {
     /// Maximum number of bytes that are read.
     pub bytes_max: u64,
     /// How an outdated or corrupt copy of the file is treated.
-    pub kind: RetentionPolicy,
+    pub kind: OldCopyPolicy,
     /// Describes what is lost if the agent starts without the file. Used in warnings.
     pub consequence_if_lost: &'static str,
 }
 
 /// How an outdated or corrupt copy of a state file is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RetentionPolicy {
+pub enum OldCopyPolicy {
     /// If a write fails, the outdated copy of the file stays on disk until it can be replaced.
     Plain,
     /// An outdated copy of the file is worse than no file. If a write fails, the old copy is
@@ -127,25 +127,25 @@ impl StateFile {
     pub fn write(self, directory: &Path, content: &[u8], backup: Option<&str>) -> io::Result<()> {
         let path = directory.join(self.name);
         let beside = |suffix| directory.join(format!("{}.{suffix}", self.name));
-        let mode = if self.kind == RetentionPolicy::Secret {
+        let mode = if self.kind == OldCopyPolicy::Secret {
             0o600
         } else {
             DEFAULT_FILE_MODE
         };
         let replace = || {
             let mut draft = DraftFile::create(beside("new"), mode)?;
-            draft.write(content)?;
+            draft.write_and_sync(content)?;
             if let Some(suffix) = backup {
                 ignore_not_found(fs::rename(&path, beside(suffix)))?;
             }
-            draft.persist(&path)?;
-            sync_directory_of(&path)
+            draft.rename_to(&path)?;
+            sync_parent_directory(&path)
         };
         match replace() {
             // The disk may be full. Delete the outdated file and try again, as the freed space may
             // be enough for the new one.
             Err(_)
-                if self.kind == RetentionPolicy::MustBeFresh
+                if self.kind == OldCopyPolicy::MustBeFresh
                     && backup.is_none()
                     && fs::remove_file(&path).is_ok() =>
             {
@@ -191,7 +191,7 @@ fn format_version_of(content: &[u8]) -> u64 {
 
 /// Whether a file was copied from another host, as on a cloned machine. `writer` is the host name
 /// and address stored in the file. If only one of the two differs, it is still the same host.
-pub fn is_from_other_host(writer: &(String, IpAddr), name: &str, ip: IpAddr) -> bool {
+pub fn was_written_by_other_host(writer: &(String, IpAddr), name: &str, ip: IpAddr) -> bool {
     writer.0 != name && writer.1 != ip
 }
 
@@ -277,19 +277,19 @@ impl StateDirectory {
         let error = match file.read(&shared.path, parse) {
             // The directory is not writable, so the previous agent probably could not update the
             // file either. Treat the file as out of date.
-            Ok(_) if !shared.was_writable && file.kind == RetentionPolicy::MustBeFresh => {
+            Ok(_) if !shared.was_writable && file.kind == OldCopyPolicy::MustBeFresh => {
                 return None;
             }
             Ok(stored) => return stored,
             Err(error) => error,
         };
         match error.downcast::<NewerFormatError>() {
-            Ok(later) => shared.set_aside_newer_file(file, &later),
+            Ok(later) => shared.rename_newer_format_file(file, &later),
             Err(error) => {
                 let path = shared.path.join(file.name);
                 warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.consequence_if_lost);
-                if file.kind == RetentionPolicy::Secret {
-                    self.back_up_on_next_write(file, "unreadable");
+                if file.kind == OldCopyPolicy::Secret {
+                    self.keep_backup_on_next_write(file, "unreadable");
                 }
             }
         }
@@ -301,14 +301,14 @@ impl StateDirectory {
         self.load(file, |content| {
             serde_json::from_slice(content).map_err(|error| match file.kind {
                 // The parser's message may quote a secret.
-                RetentionPolicy::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
-                RetentionPolicy::Plain | RetentionPolicy::MustBeFresh => error.into(),
+                OldCopyPolicy::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
+                OldCopyPolicy::Plain | OldCopyPolicy::MustBeFresh => error.into(),
             })
         })
     }
 
     /// Makes the next write of `file` keep the current copy, renamed with `suffix`.
-    pub fn back_up_on_next_write(&self, file: StateFile, suffix: &str) {
+    pub fn keep_backup_on_next_write(&self, file: StateFile, suffix: &str) {
         if let Some(shared) = &self.0 {
             lock(&shared.pending)
                 .backups
@@ -353,7 +353,7 @@ impl StateDirectory {
         let mut backoff = WRITE_RETRY_BACKOFF;
         while let Some(shared) = self.0.clone() {
             shared.failed.notified().await;
-            sleep_until(backoff.start_next_delay()).await;
+            sleep_until(backoff.schedule_next_attempt()).await;
             run_blocking_work(move || shared.flush(&mut lock(&shared.pending))).await;
         }
     }
@@ -362,7 +362,7 @@ impl StateDirectory {
 impl StateDirectoryInner {
     /// Renames a file that a newer agent wrote in a format that this one cannot read. Reports that
     /// as a problem until the agent exits.
-    fn set_aside_newer_file(&self, file: StateFile, later: &NewerFormatError) {
+    fn rename_newer_format_file(&self, file: StateFile, later: &NewerFormatError) {
         let path = self.path.join(file.name);
         let beside = |suffix: &str| self.path.join(format!("{}.{suffix}", file.name));
         let mut suffix = format!("version-{}", later.found);
@@ -457,7 +457,7 @@ mod tests {
 
     use super::*;
 
-    fn file(kind: RetentionPolicy) -> StateFile {
+    fn file(kind: OldCopyPolicy) -> StateFile {
         StateFile {
             name: "file",
             version: 1,
@@ -487,7 +487,7 @@ mod tests {
         let path = parent.path().join("state");
         let (directory, secret) = (
             StateDirectory::open(&path, true),
-            file(RetentionPolicy::Secret),
+            file(OldCopyPolicy::Secret),
         );
         assert_eq!(directory.load(secret, text), None);
         assert!(directory.save(secret, "one".into()) && directory.save(secret, "two".into()));
@@ -500,8 +500,8 @@ mod tests {
     #[test]
     fn outdated_file_is_removed_if_it_cannot_be_replaced() {
         for (kind, left) in [
-            (RetentionPolicy::MustBeFresh, None),
-            (RetentionPolicy::Plain, Some("old")),
+            (OldCopyPolicy::MustBeFresh, None),
+            (OldCopyPolicy::Plain, Some("old")),
         ] {
             let path = tempfile::tempdir().unwrap();
             let directory = StateDirectory::open(path.path(), true);
@@ -522,7 +522,7 @@ mod tests {
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
         let obstacle = path.path().join("file.new");
         fs::create_dir(&obstacle).unwrap();
-        directory.save(file(RetentionPolicy::Plain), "one".into());
+        directory.save(file(OldCopyPolicy::Plain), "one".into());
         assert!(!directory.flush_and_check_writable());
         fs::remove_dir(obstacle).unwrap();
         assert!(directory.flush_and_check_writable());
@@ -535,7 +535,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, secret) = (
             StateDirectory::open(path.path(), true),
-            file(RetentionPolicy::Secret),
+            file(OldCopyPolicy::Secret),
         );
         let path = |name| path.path().join(name);
         fs::write(path("file"), b"\xff").unwrap();
@@ -570,7 +570,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, plain) = (
             StateDirectory::open(path.path(), true),
-            file(RetentionPolicy::Plain),
+            file(OldCopyPolicy::Plain),
         );
         assert!(directory.save_json(plain, &Document { port: 80 }).await);
         let saved = directory.load(plain, text).unwrap();
@@ -584,9 +584,9 @@ mod tests {
     #[test]
     fn files_of_a_later_version_are_kept_and_reported() {
         for kind in [
-            RetentionPolicy::Plain,
-            RetentionPolicy::MustBeFresh,
-            RetentionPolicy::Secret,
+            OldCopyPolicy::Plain,
+            OldCopyPolicy::MustBeFresh,
+            OldCopyPolicy::Secret,
         ] {
             let path = tempfile::tempdir().unwrap();
             let downgrades = [
@@ -619,10 +619,10 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, current) = (
             StateDirectory::open(path.path(), true),
-            file(RetentionPolicy::MustBeFresh),
+            file(OldCopyPolicy::MustBeFresh),
         );
         assert!(directory.save(current, "old".into()));
-        directory.back_up_on_next_write(current, "version-2");
+        directory.keep_backup_on_next_write(current, "version-2");
         fs::create_dir(path.path().join("file.new")).unwrap();
         assert!(!directory.save(current, "new".into()));
         assert_eq!(directory.load(current, text).unwrap(), "old");
@@ -641,7 +641,7 @@ mod tests {
         let path = parent.path().join("state");
         let (directory, plain) = (
             StateDirectory::open(&path, true),
-            file(RetentionPolicy::Plain),
+            file(OldCopyPolicy::Plain),
         );
         tokio::spawn(directory.clone().retry_failed_writes());
         fs::remove_dir(&path).unwrap();

@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 /// When it cannot be read; with the kind [`io::ErrorKind::InvalidData`] when it is larger than
 /// `bytes_max` or is not text.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
-    read_with(decode, path, bytes_max)
+    read_with_decoder(decode, path, bytes_max)
 }
 
 /// Reads a PEM file with certificates or keys. It need not be valid UTF-8, because tools write
@@ -25,11 +25,11 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
 /// # Errors
 /// As [`read`], except that invalid UTF-8 is tolerated.
 pub fn read_pem(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
-    read_with(decode_pem, path, bytes_max)
+    read_with_decoder(decode_pem_text, path, bytes_max)
 }
 
-fn read_with(
-    decode: impl Fn(&[u8]) -> Result<Cow<'_, str>, TextError>,
+fn read_with_decoder(
+    decode: impl Fn(&[u8]) -> Result<Cow<'_, str>, TextDecodeError>,
     path: &Path,
     bytes_max: u64,
 ) -> io::Result<Zeroizing<String>> {
@@ -55,7 +55,7 @@ pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<Str
 
 /// Why a file cannot be decoded as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TextError {
+pub enum TextDecodeError {
     /// UTF-16 without a byte-order mark, or with an incomplete character.
     #[error("it is saved as UTF-16 without a byte-order mark; save it as UTF-8")]
     Utf16,
@@ -69,7 +69,7 @@ pub enum TextError {
 
 /// Removes the quoted value, which may be a secret, from a serde error message. Keeps the "expected
 /// …" part that follows the value.
-pub fn redact_value(message: &str) -> String {
+pub fn redact_value_in_serde_error(message: &str) -> String {
     let Some((unexpected, expected)) = message.rsplit_once(", expected ") else {
         return message.to_owned();
     };
@@ -81,18 +81,18 @@ pub fn redact_value(message: &str) -> String {
 ///
 /// # Errors
 /// When it is neither UTF-8 nor marked UTF-16.
-pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     let read: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         // UTF-8 text has no NUL bytes, whereas UTF-16 has one in every ASCII character.
-        [0, _, ..] | [_, 0, ..] => return Err(TextError::Utf16),
+        [0, _, ..] | [_, 0, ..] => return Err(TextDecodeError::Utf16),
         _ => {
             let text = str::from_utf8(bytes);
             let text = text.map_err(|error| {
                 let valid = &bytes[..error.valid_up_to()];
                 let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-                TextError::Invalid { line }
+                TextDecodeError::Invalid { line }
             })?;
             return Ok(text.strip_prefix('\u{feff}').unwrap_or(text).into());
         }
@@ -102,13 +102,13 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
         char::decode_utf16(pairs.iter().map(|pair| read(*pair))).collect();
     match text {
         Ok(text) if rest.is_empty() => Ok(text.into()),
-        _ => Err(TextError::Utf16),
+        _ => Err(TextDecodeError::Utf16),
     }
 }
 
-fn decode_pem(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+fn decode_pem_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     match decode(bytes) {
-        Err(TextError::Invalid { .. }) => Ok(String::from_utf8_lossy(bytes)),
+        Err(TextDecodeError::Invalid { .. }) => Ok(String::from_utf8_lossy(bytes)),
         text => text,
     }
 }
@@ -166,17 +166,17 @@ mod tests {
             ),
             ("missing field `b`", "missing field `b`"),
         ] {
-            assert_eq!(redact_value(message), expected);
+            assert_eq!(redact_value_in_serde_error(message), expected);
         }
     }
 
     #[test]
     fn other_encodings_are_named() {
         for (saved, error) in [
-            (&b"[\0{\0"[..], TextError::Utf16),
-            (b"\0[\0{", TextError::Utf16),
-            (b"\xff\xfe[\0{", TextError::Utf16),
-            (b"a\ngr\xfcn", TextError::Invalid { line: 2 }),
+            (&b"[\0{\0"[..], TextDecodeError::Utf16),
+            (b"\0[\0{", TextDecodeError::Utf16),
+            (b"\xff\xfe[\0{", TextDecodeError::Utf16),
+            (b"a\ngr\xfcn", TextDecodeError::Invalid { line: 2 }),
         ] {
             assert_eq!(decode(saved), Err(error), "{saved:?}");
         }

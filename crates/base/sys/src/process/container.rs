@@ -23,7 +23,8 @@ pub fn id_from_mountinfo(mounts: &str) -> Option<&str> {
             if fields.next()? != *file {
                 return None;
             }
-            // Take the last ID in the path, because the Docker daemon may itself run in a container.
+            // Take the last ID in the path, because the Docker daemon may itself run in a
+            // container.
             source.rsplit('/').find(is_id)
         })
     })

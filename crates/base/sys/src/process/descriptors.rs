@@ -24,7 +24,7 @@ pub fn is_resource_exhaustion(error: &io::Error) -> bool {
 }
 
 /// Whether [`is_resource_exhaustion`] holds for the error or for one of its sources.
-pub fn is_caused_by_exhaustion(error: &(dyn Error + 'static)) -> bool {
+pub fn is_caused_by_resource_exhaustion(error: &(dyn Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
     causes.any(|cause| cause.downcast_ref().is_some_and(is_resource_exhaustion))
 }
@@ -46,7 +46,11 @@ mod tests {
             (Errno::TIMEDOUT, false),
         ] {
             let error = DialError(errno.into());
-            assert_eq!(is_caused_by_exhaustion(&error), expected, "{errno:?}");
+            assert_eq!(
+                is_caused_by_resource_exhaustion(&error),
+                expected,
+                "{errno:?}"
+            );
         }
     }
 }

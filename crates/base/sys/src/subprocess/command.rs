@@ -18,10 +18,10 @@ use crate::subprocess::{oom_score, reaper::ProcessReaper};
 
 /// Environment variables of the agent with secret values, which are never shown and never passed to
 /// commands.
-pub const SECRET_VARIABLES: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
+pub const SECRET_ENV_VARS: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
 
 /// Maximum length of a program's output that is kept, in bytes; the rest is read and dropped.
-const OUTPUT_BYTES_MAX: usize = 4 * 1024;
+const CAPTURED_OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
 /// Reason why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ pub async fn run(
     limit: Duration,
     orphans: &ProcessReaper,
 ) -> Result<String, CommandError> {
-    run_with(words, limit, orphans, drop).await
+    run_with_start_hook(words, limit, orphans, drop).await
 }
 
 /// Like [`run`], but the child does not inherit this process's protection from the OOM killer.
@@ -86,17 +86,17 @@ pub async fn run_without_oom_protection(
     limit: Duration,
     orphans: &ProcessReaper,
 ) -> Result<String, CommandError> {
-    run_with(words, limit, orphans, oom_score::remove_oom_protection).await
+    run_with_start_hook(words, limit, orphans, oom_score::remove_oom_protection).await
 }
 
-async fn run_with(
+async fn run_with_start_hook(
     words: &[String],
     limit: Duration,
     orphans: &ProcessReaper,
     after_start: fn(u32),
 ) -> Result<String, CommandError> {
     let program = words.first().cloned().unwrap_or_default();
-    let (mut group, mut output) = match spawn_with_output(words, orphans) {
+    let (mut group, mut output) = match spawn_with_piped_output(words, orphans) {
         Ok(started) => started,
         Err(cause) => return Err(CommandError::Start { program, cause }),
     };
@@ -145,7 +145,7 @@ impl ProcessGroup {
     /// secrets.
     pub fn start(command: &mut Command, orphans: &ProcessReaper) -> io::Result<Self> {
         command.process_group(0).stdin(Stdio::null());
-        for secret in SECRET_VARIABLES {
+        for secret in SECRET_ENV_VARS {
             command.env_remove(secret);
         }
         let child = command.spawn()?;
@@ -171,7 +171,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-fn spawn_with_output(
+fn spawn_with_piped_output(
     words: &[String],
     orphans: &ProcessReaper,
 ) -> io::Result<(ProcessGroup, CommandOutput)> {
@@ -226,7 +226,7 @@ impl CommandOutput {
             match self.pipe.try_read(&mut buffer) {
                 Ok(0) => self.is_open = false,
                 Ok(count) => {
-                    let capacity_left = OUTPUT_BYTES_MAX - self.kept.len();
+                    let capacity_left = CAPTURED_OUTPUT_BYTES_MAX - self.kept.len();
                     self.kept
                         .extend_from_slice(&buffer[..count.min(capacity_left)]);
                     continue;
@@ -305,7 +305,7 @@ mod tests {
         let line = "/bin/sh -c 'head -c 1000000 /dev/zero | tr \"\\\\0\" x; exit 1'";
         let error = run_line(line.to_owned()).await.unwrap_err();
         assert!(matches!(error, CommandError::Failed { .. }), "{error}");
-        assert_eq!(error.output(), "x".repeat(OUTPUT_BYTES_MAX));
+        assert_eq!(error.output(), "x".repeat(CAPTURED_OUTPUT_BYTES_MAX));
     }
 
     #[tokio::test]

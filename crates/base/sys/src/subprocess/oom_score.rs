@@ -5,7 +5,7 @@ use std::fs;
 
 /// Maximum number of processes whose OOM score is reset for one command. A child that has just
 /// started has few descendants.
-const VISITED_PROCESSES_MAX: usize = 64;
+const DESCENDANTS_TO_RESET_MAX: usize = 64;
 
 /// Resets the OOM score adjustment of a child that has just started, and of its descendants, so
 /// that they lose the agent's protection from the OOM killer.
@@ -18,7 +18,7 @@ pub(super) fn remove_oom_protection(child: u32) {
         return;
     }
     let mut pending = vec![child.to_string()];
-    for _ in 0..VISITED_PROCESSES_MAX {
+    for _ in 0..DESCENDANTS_TO_RESET_MAX {
         let Some(pid) = pending.pop() else { return };
         // The process may already have exited.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");

@@ -52,7 +52,10 @@ pub async fn output_with_timeout(
 
 /// Runs a command with this input, and blocks until it exits. On failure, the error contains its
 /// stderr.
-pub fn run_blocking(command: &mut std::process::Command, input: &str) -> io::Result<Output> {
+pub fn run_blocking_with_input(
+    command: &mut std::process::Command,
+    input: &str,
+) -> io::Result<Output> {
     let program = command.get_program().display().to_string();
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command
@@ -64,11 +67,12 @@ pub fn run_blocking(command: &mut std::process::Command, input: &str) -> io::Res
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
-    failure_message(&program, &output).map_or(Ok(output), |text| Err(io::Error::other(text)))
+    summarize_failure_stderr(&program, &output)
+        .map_or(Ok(output), |text| Err(io::Error::other(text)))
 }
 
 /// Summarises the stderr of a failed `docker` or Compose call in one line; `None` on success.
-pub fn failure_message(program: &str, output: &Output) -> Option<String> {
+pub fn summarize_failure_stderr(program: &str, output: &Output) -> Option<String> {
     // Prefixes of Compose's progress lines, which are not errors.
     const COMPOSE_PROGRESS_PREFIXES: [&str; 4] =
         [" Container ", " Network ", " Volume ", " DRY-RUN"];

@@ -36,7 +36,7 @@ pub fn split(line: &str) -> Result<Vec<String>, SplitError> {
 }
 
 /// The first word of `line` that has a meaning only to a shell, such as `||`, `2>&1` or `$HOME`.
-pub fn find_shell_only_word(line: &str) -> Option<String> {
+pub fn find_shell_syntax(line: &str) -> Option<String> {
     let words = parse_words(line).ok()?;
     let syntax = words.into_iter().find(|word| word.is_shell_syntax());
     syntax.map(|word| word.text)
@@ -214,7 +214,7 @@ mod tests {
             ("/bin/check -w >5 -r ^ok$ '$HOME'", None),
             ("it's", None),
         ] {
-            assert_eq!(find_shell_only_word(line).as_deref(), syntax, "{line}");
+            assert_eq!(find_shell_syntax(line).as_deref(), syntax, "{line}");
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use problem::printable::is_format_char;
+use problem::printable::is_unicode_format_char;
 
 /// An invisible character in a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl fmt::Display for InvisibleChar {
 /// Whether a character is a format character, or a blank outside ASCII, such as a non-breaking
 /// space.
 pub fn is_invisible(char: char) -> bool {
-    is_format_char(char) || (!char.is_ascii() && char.is_whitespace())
+    is_unicode_format_char(char) || (!char.is_ascii() && char.is_whitespace())
 }
 
 /// Removes blanks and invisible characters at both edges.
@@ -46,7 +46,7 @@ pub fn find(text: &str) -> Option<InvisibleChar> {
 ///
 /// # Errors
 /// Returns the first invisible character and its line number, counted from 1.
-pub fn check_lines(text: &str) -> Result<(), (usize, InvisibleChar)> {
+pub fn reject_outside_comments(text: &str) -> Result<(), (usize, InvisibleChar)> {
     for (number, line) in (1..).zip(text.lines()) {
         let Some(invisible) = find(line) else {
             continue;
@@ -85,10 +85,10 @@ mod tests {
     #[test]
     fn invisible_characters_are_allowed_in_comments_only() {
         for text in ["a: b\n", "#\u{a0}note\na: b #\u{a0}note", ""] {
-            assert_eq!(check_lines(text), Ok(()), "{text:?}");
+            assert_eq!(reject_outside_comments(text), Ok(()), "{text:?}");
         }
-        let (line, invisible) = check_lines("a:\n\u{a0}\u{a0}b: c").unwrap_err();
+        let (line, invisible) = reject_outside_comments("a:\n\u{a0}\u{a0}b: c").unwrap_err();
         assert_eq!((line, invisible.position), (2, 1));
-        assert!(check_lines("a: b\u{200b} # note").is_err());
+        assert!(reject_outside_comments("a: b\u{200b} # note").is_err());
     }
 }

@@ -22,7 +22,7 @@ pub fn format_list(items: impl IntoIterator<Item: Display>) -> String {
 
 /// Like [`format_list`], but lists up to `listed_max` items.
 pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, listed_max: usize) -> String {
-    let (named, others) = split_off_excess(items, listed_max);
+    let (named, others) = truncate_with_overflow_note(items, listed_max);
     let parts = [named.join(", ")].into_iter().chain(others);
     Vec::from_iter(parts).join(" ")
 }
@@ -31,12 +31,12 @@ pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, listed_max: us
 /// Unlike [`format_list_up_to`], this function does not join the items, so it suits items that are
 /// whole sentences.
 pub fn truncate_list(items: impl IntoIterator<Item: Display>, listed_max: usize) -> Vec<String> {
-    let (mut named, others) = split_off_excess(items, listed_max);
+    let (mut named, others) = truncate_with_overflow_note(items, listed_max);
     named.extend(others);
     named
 }
 
-fn split_off_excess(
+fn truncate_with_overflow_note(
     items: impl IntoIterator<Item: Display>,
     listed_max: usize,
 ) -> (Vec<String>, Option<String>) {

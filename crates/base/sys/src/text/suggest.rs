@@ -1,6 +1,6 @@
 //! "Did you mean": suggestions for misspelled words, by edit distance. Pure.
 //!
-//! [`Vocabulary`] and [`is_typo`] are strict, since an unknown label or variable may be meant for
+//! [`KnownWords`] and [`is_typo`] are strict, since an unknown label or variable may be meant for
 //! another program. [`similar_names`] is lenient, for a name that is certainly wrong.
 //! [`nearest_name`] always returns the best match, however distant.
 
@@ -8,7 +8,7 @@ use strsim::osa_distance as distance;
 
 /// Maximum length of a word that is compared with the known words, in characters. The limit keeps
 /// extremely long input from wasting time.
-pub const WORD_CHARS_MAX: usize = 40;
+pub const COMPARED_WORD_CHARS_MAX: usize = 40;
 /// Maximum edit distance: letters missing, superfluous, wrong or swapped.
 const EDIT_DISTANCE_MAX: usize = 2;
 /// Maximum number of suggestions for an unknown name.
@@ -20,12 +20,12 @@ const SUBSTRING_MATCH_CHARS_MIN: usize = 3;
 /// A set of known words, normalised once so that many possibly misspelled words can be compared
 /// with them.
 #[derive(Debug)]
-pub struct Vocabulary<'a>(Vec<(String, &'a str)>);
+pub struct KnownWords<'a>(Vec<(String, &'a str)>);
 
-impl<'a> Vocabulary<'a> {
+impl<'a> KnownWords<'a> {
     /// The correct word closest to `word`; `None` if none is near.
     pub fn closest(&self, word: &str) -> Option<&'a str> {
-        if word.chars().count() > WORD_CHARS_MAX {
+        if word.chars().count() > COMPARED_WORD_CHARS_MAX {
             return None;
         }
         let word = normalize(word);
@@ -36,7 +36,7 @@ impl<'a> Vocabulary<'a> {
     }
 }
 
-impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
+impl<'a> FromIterator<&'a str> for KnownWords<'a> {
     fn from_iter<T: IntoIterator<Item = &'a str>>(words: T) -> Self {
         Self(
             words
@@ -49,7 +49,9 @@ impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
 
 /// Returns the name most similar to `word`, however much it differs. The first one wins a tie.
 pub fn nearest_name<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
-    let word = normalize(&String::from_iter(word.chars().take(WORD_CHARS_MAX)));
+    let word = normalize(&String::from_iter(
+        word.chars().take(COMPARED_WORD_CHARS_MAX),
+    ));
     let names = names.iter().map(String::as_str);
     names.min_by_key(|name| distance(&word, &normalize(name)))
 }
@@ -78,7 +80,7 @@ pub fn similar_names<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
                 && (candidate.contains(&wanted) || wanted.contains(&candidate));
             (distance * 3 <= length
                 || contains
-                || sorted_parts(&wanted) == sorted_parts(&candidate))
+                || sorted_name_parts(&wanted) == sorted_name_parts(&candidate))
             .then_some((distance, *name))
         })
         .collect();
@@ -89,7 +91,7 @@ pub fn similar_names<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Returns the parts of a name such as `orders-db` in alphabetical order.
-fn sorted_parts(name: &str) -> Vec<&str> {
+fn sorted_name_parts(name: &str) -> Vec<&str> {
     let mut parts: Vec<&str> = name.split(['-', '_', '.', '/']).collect();
     parts.sort_unstable();
     parts
@@ -108,12 +110,12 @@ pub fn is_typo(written: &str, correct: &str) -> bool {
     let allowed = EDIT_DISTANCE_MAX.min(correct.chars().count() / 5);
     // Check the cheap lower bound first. Speed matters, because at startup the agent compares every
     // environment variable with all the names that it knows.
-    distance_lower_bound(written, correct) <= allowed && distance(written, correct) <= allowed
+    edit_distance_lower_bound(written, correct) <= allowed && distance(written, correct) <= allowed
 }
 
 /// Returns a lower bound of the edit distance, by counting the letters that one word has and the
 /// other lacks. This is about 100 times faster than computing the exact distance.
-fn distance_lower_bound(written: &str, correct: &str) -> usize {
+fn edit_distance_lower_bound(written: &str, correct: &str) -> usize {
     let mut surplus = [0_i32; 256];
     written
         .bytes()
@@ -133,7 +135,7 @@ mod tests {
     #[test]
     fn nearest_word_is_suggested_within_the_maximum_distance() {
         let vocabulary = ["SIDECAR_SEEDS", "SIDECAR_PROXY", "SIDECAR_BIND_IP"];
-        let vocabulary = Vocabulary::from_iter(vocabulary);
+        let vocabulary = KnownWords::from_iter(vocabulary);
         let closest = |word| vocabulary.closest(word);
         assert_eq!(closest("SIDECAR_SEED"), Some("SIDECAR_SEEDS"));
         assert_eq!(closest("SIDECR_PROXI"), Some("SIDECAR_PROXY"));
@@ -168,7 +170,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn lower_bound_never_exceeds_the_edit_distance(one in "[a-d]{0,8}", other in "[a-d]{0,8}") {
-            proptest::prop_assert!(distance_lower_bound(&one, &other) <= distance(&one, &other));
+            proptest::prop_assert!(edit_distance_lower_bound(&one, &other) <= distance(&one, &other));
         }
     }
 }

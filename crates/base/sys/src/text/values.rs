@@ -34,14 +34,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
             "h" => 3_600_000_000_000,
             _ => return None,
         };
-        total = total.checked_add(scale_to_duration(number, unit_nanos)?)?;
+        total = total.checked_add(decimal_to_duration(number, unit_nanos)?)?;
         rest = tail;
     }
     Some(total)
 }
 
 /// Returns `number`, with an optional fraction, times `unit_nanos` nanoseconds.
-fn scale_to_duration(number: &str, unit_nanos: u64) -> Option<Duration> {
+fn decimal_to_duration(number: &str, unit_nanos: u64) -> Option<Duration> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() {
         return None;

@@ -23,21 +23,22 @@ use std::{
 use catalog::{Protocol, ProxyMode, Service};
 use futures_util::future::{BoxFuture, OptionFuture};
 
-use routes::{InterceptionMode, PortKey, View};
+use routes::{InterceptionMode, PortKey, RoutingView};
 use tokio::time::{Instant, sleep_until};
 
 use self::syn_socket::{SynSocket, WATCHED_PORTS_MAX};
 use proxy::{
     builtin::ListenState,
     calls::{
-        CallSample, CallSource, CallUnit, CounterReadContext, SourceCallCounts, UndetectableErrors,
+        CallCountsSample, CallSource, CallUnit, CounterReadContext, SourceCallCounts,
+        UndetectableErrors,
     },
-    plane::{Counters, PlaneRunner},
+    plane::{PlaneCounters, PlaneRunner},
 };
 use sys::lock;
 
-/// Minimum delay between two scans of the catalog. The delay is also at least `DELAY_TO_SCAN_TIME_RATIO`
-/// times the last scan's duration, so scans take at most 2% of the time.
+/// Minimum delay between two scans of the catalog. The delay is also at least
+/// `DELAY_TO_SCAN_TIME_RATIO` times the last scan's duration, so scans take at most 2% of the time.
 const CATALOG_SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
 const DELAY_TO_SCAN_TIME_RATIO: u32 = 50;
 /// Maximum number of per-client counters kept between two reads of the counts. Beyond it,
@@ -96,7 +97,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
         };
         match request {
             Some(Ok((client, port))) => {
-                if !is_served(&planes, port) {
+                if !is_port_served(&planes, port) {
                     let client = Some(client).filter(|ip| *ip != bind && !ip.is_loopback());
                     let served_routes = planes.reports.served_routes().routes;
                     lock(&closed.0).count_refused_connection(
@@ -113,7 +114,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
             None => {}
         }
         let (began, view) = (Instant::now(), planes.views_rx.borrow_and_update().clone());
-        let mut ports = closed_ports(&view, bind);
+        let mut ports = find_ports_without_route(&view, bind);
         let observed = ports.iter().filter(|(_, port)| port.is_observed);
         let numbers = Vec::from_iter(observed.map(|((_, number), _)| *number));
         syn_socket = match syn_socket {
@@ -138,7 +139,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
 /// Returns whether a data plane handles connections to the port: either the port has gained a route
 /// since the last catalog scan, or the built-in proxy still listens there to respond with 503. That
 /// data plane counts the connection, so this module must not count it again.
-fn is_served(planes: &PlaneRunner, port: u16) -> bool {
+fn is_port_served(planes: &PlaneRunner, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
     let builtin = planes.reports.builtin_status().unwrap_or_default();
     let status = builtin.ports.get(&port);
@@ -146,7 +147,7 @@ fn is_served(planes: &PlaneRunner, port: u16) -> bool {
 }
 
 /// Returns the ServicePorts that appear in the catalog's service records but have no route.
-fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
+fn find_ports_without_route(view: &RoutingView, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
     let mut owners = BTreeMap::<PortKey, &Service>::new();
     for record in view.catalog.services().filter(|_| view.is_routing) {
         for port in record.port_list() {
@@ -183,7 +184,7 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
         let is_observed =
             is_dedicated && key.0 == Protocol::Tcp && !is_diverted && observed < WATCHED_PORTS_MAX;
         observed += usize::from(is_observed);
-        let unit = match (key.0, owner.mode()) {
+        let unit = match (key.0, owner.parsed_proxy_mode()) {
             (Protocol::Tcp, Some(ProxyMode::Http | ProxyMode::Ws)) => CallUnit::Requests,
             _ => CallUnit::Connections,
         };
@@ -252,15 +253,15 @@ impl RefusedConnectionCounts {
     }
 }
 
-impl Counters for RefusedConnectionCounter {
+impl PlaneCounters for RefusedConnectionCounter {
     /// Returns the refused connections since the last call. Every service with a closed port gets
     /// an entry, even if it had no calls.
-    fn take_calls<'a>(
+    fn take_call_counts<'a>(
         &'a self,
         _: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>> {
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         let counts = &mut *lock(&self.0);
-        let mut sample = CallSample::default();
+        let mut sample = CallCountsSample::default();
         counts.entries = 0;
         sample.calls.extend(
             std::mem::take(&mut counts.refused_connections)

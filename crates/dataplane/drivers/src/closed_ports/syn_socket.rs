@@ -13,13 +13,13 @@ use tokio::net::UdpSocket;
 pub(super) const WATCHED_PORTS_MAX: usize = 256;
 /// Number of bytes to read from each packet: enough for the longest IPv4 header and the fixed part
 /// of the TCP header.
-const HEADER_BYTES: usize = 80;
+const IP_AND_TCP_HEADER_BYTES: usize = 80;
 /// Byte offsets of two fields in a TCP header, followed by the bits of its SYN and ACK flags (RFC
 /// 9293, 3.1).
 const DESTINATION_PORT_OFFSET: usize = 2;
 const TCP_FLAGS_OFFSET: usize = 13;
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
+const TCP_FLAG_SYN: u8 = 0x02;
+const TCP_FLAG_ACK: u8 = 0x10;
 
 /// Raw socket that receives TCP connection requests (SYN).
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl SynSocket {
 
     /// Waits for the next SYN, and returns its source address and destination port. Cancel safe.
     pub(super) async fn next_syn(&self) -> io::Result<(IpAddr, u16)> {
-        let mut packet = [0; HEADER_BYTES];
+        let mut packet = [0; IP_AND_TCP_HEADER_BYTES];
         loop {
             let (length, client): (_, SocketAddr) = self.socket.recv_from(&mut packet).await?;
             if let Some(port) = syn_destination_port(&packet[..length], client.ip()) {
@@ -81,7 +81,8 @@ fn syn_destination_port(packet: &[u8], client: IpAddr) -> Option<u16> {
         IpAddr::V6(_) => packet,
     };
     let port = segment.get(DESTINATION_PORT_OFFSET..)?.first_chunk()?;
-    (segment.get(TCP_FLAGS_OFFSET)? & (SYN | ACK) == SYN).then(|| u16::from_be_bytes(*port))
+    (segment.get(TCP_FLAGS_OFFSET)? & (TCP_FLAG_SYN | TCP_FLAG_ACK) == TCP_FLAG_SYN)
+        .then(|| u16::from_be_bytes(*port))
 }
 
 /// Returns a classic BPF filter that passes only SYNs to the watched ports. It drops most other
@@ -107,14 +108,19 @@ fn build_syn_filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
     let mut program = vec![
         SockFilter::new(find_segment, 0, 0, 0),
         SockFilter::new(OP_LOAD_BYTE, 0, 0, TCP_FLAGS_OFFSET as u32),
-        SockFilter::new(OP_AND, 0, 0, (SYN | ACK).into()),
-        SockFilter::new(OP_JUMP_IF_EQUAL, 1, 0, SYN.into()),
+        SockFilter::new(OP_AND, 0, 0, (TCP_FLAG_SYN | TCP_FLAG_ACK).into()),
+        SockFilter::new(OP_JUMP_IF_EQUAL, 1, 0, TCP_FLAG_SYN.into()),
         SockFilter::new(OP_RETURN, 0, 0, 0),
         SockFilter::new(OP_LOAD_HALF_WORD, 0, 0, DESTINATION_PORT_OFFSET as u32),
     ];
     for port in ports {
         program.push(SockFilter::new(OP_JUMP_IF_EQUAL, 0, 1, (*port).into()));
-        program.push(SockFilter::new(OP_RETURN, 0, 0, HEADER_BYTES as u32));
+        program.push(SockFilter::new(
+            OP_RETURN,
+            0,
+            0,
+            IP_AND_TCP_HEADER_BYTES as u32,
+        ));
     }
     program.push(SockFilter::new(OP_RETURN, 0, 0, 0));
     program

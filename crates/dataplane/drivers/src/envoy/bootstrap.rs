@@ -13,7 +13,7 @@ const XDS_CLUSTER_NAME: &str = "sidecar";
 
 /// Parameters of the Envoy bootstrap file.
 #[derive(Debug, Clone)]
-pub struct Bootstrap {
+pub struct BootstrapConfig {
     /// The node ID that Envoy reports to the xDS server. It is used only for display.
     pub node: String,
     /// Name of the sidecar gossip cluster; for display only.
@@ -26,7 +26,7 @@ pub struct Bootstrap {
     pub admin: Option<SocketAddr>,
 }
 
-impl Bootstrap {
+impl BootstrapConfig {
     /// Returns the file as JSON. Envoy reads it if the file name ends with `.json` or `.yaml`.
     pub fn to_json(&self) -> Value {
         let api_type = if self.sotw { "GRPC" } else { "DELTA_GRPC" };

@@ -16,13 +16,15 @@ use routes::{Route, Routes};
 use serde::Deserialize;
 
 use super::{
-    names::{is_grpc, route_of_cluster},
+    names::{is_grpc_cluster, route_of_cluster},
     outcomes::CallOutcomes,
 };
-use proxy::calls::{CallSample, CallUnit, CounterDeltas, SourceCallCounts, UndetectableErrors};
+use proxy::calls::{
+    CallCountsSample, CallUnit, CounterDeltas, SourceCallCounts, UndetectableErrors,
+};
 
-/// Regular expression for the names of the Envoy cluster statistics that [`Stats::take_calls`]
-/// reads.
+/// Regular expression for the names of the Envoy cluster statistics that
+/// [`StatsResponse::calls_since_last_reading`] reads.
 const STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
@@ -30,15 +32,15 @@ pub(super) type StatDeltaTracker = CounterDeltas<(String, Option<Duration>)>;
 
 /// Response of `/stats?format=json`.
 #[derive(Debug, Deserialize)]
-pub(super) struct Stats {
-    stats: Vec<Stat>,
+pub(super) struct StatsResponse {
+    stats: Vec<StatsEntry>,
 }
 
 /// One entry of Envoy's `/stats` response: a counter, a gauge, or the single entry that holds all
 /// histograms.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Stat {
+struct StatsEntry {
     name: String,
     value: u64,
     histograms: Histograms,
@@ -54,12 +56,12 @@ struct Histograms {
 struct Histogram {
     name: String,
     #[serde(default)]
-    totals: Vec<Bucket>,
+    totals: Vec<HistogramBucket>,
 }
 
 /// A histogram bucket. Bounds are in milliseconds.
 #[derive(Debug, Deserialize)]
-struct Bucket {
+struct HistogramBucket {
     lower_bound: f64,
     width: f64,
     count: u64,
@@ -67,7 +69,7 @@ struct Bucket {
 
 /// Returns the admin URL path that requests the statistics. `with_buckets` also asks for histogram
 /// buckets, which makes Envoy before 1.27 reject the request.
-pub(super) fn stats_path(with_buckets: bool) -> String {
+pub(super) fn stats_url_path(with_buckets: bool) -> String {
     let buckets = if with_buckets {
         "&histogram_buckets=detailed"
     } else {
@@ -79,15 +81,15 @@ pub(super) fn stats_path(with_buckets: bool) -> String {
     )
 }
 
-impl Stats {
+impl StatsResponse {
     /// Returns the calls since the `last` reading, and updates `last`. `outcomes` adds the
     /// per-endpoint results, if Envoy's `/clusters` could be read.
-    pub(super) fn take_calls(
+    pub(super) fn calls_since_last_reading(
         self,
         last: &mut StatDeltaTracker,
         outcomes: Option<CallOutcomes>,
         routes: &Routes,
-    ) -> CallSample {
+    ) -> CallCountsSample {
         let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
         for stat in self.stats {
             for Histogram { name, totals } in stat.histograms.details {
@@ -104,7 +106,7 @@ impl Stats {
             }
         }
         cap_protocol_error_counts(&mut counters);
-        include_cancelled_grpc(&mut counters);
+        count_cancelled_grpc_as_completed(&mut counters);
         let mut clusters = BTreeMap::<u16, [SourceCallCounts; 2]>::new();
         for ((name, time), count) in last.update_and_diff(counters).into_iter().chain(gauges) {
             let Some((cluster, stat)) = split_stat_name(&name) else {
@@ -127,7 +129,8 @@ impl Stats {
                 (CallUnit::Requests, "rq_time") => (0, 0, 0),
                 _ => continue,
             };
-            let calls = &mut clusters.entry(port).or_default()[usize::from(is_grpc(cluster))];
+            let calls =
+                &mut clusters.entry(port).or_default()[usize::from(is_grpc_cluster(cluster))];
             calls.total += total;
             calls.errors += errors;
             calls.open += open;
@@ -172,7 +175,7 @@ impl Stats {
                 ..counts
             }));
         }
-        CallSample { calls, instances }
+        CallCountsSample { calls, instances }
     }
 }
 
@@ -192,14 +195,14 @@ fn cap_protocol_error_counts(counters: &mut BTreeMap<(String, Option<Duration>),
 
 /// Adds the gRPC calls that were cancelled before their response to the completed calls. Otherwise
 /// they would not be counted at all, and a hung service would seem to have no callers.
-fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
+fn count_cancelled_grpc_as_completed(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
     const STARTED_CALL_COUNTERS: [&str; 3] =
         ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
     let mut begun = BTreeMap::<_, u64>::new();
     for ((name, _), count) in &*counters {
         if let Some((cluster, stat)) = split_stat_name(name)
-            && is_grpc(cluster)
+            && is_grpc_cluster(cluster)
             && STARTED_CALL_COUNTERS.contains(&stat)
         {
             let key = (format!("cluster.{cluster}.upstream_rq_completed"), None);
@@ -219,7 +222,7 @@ fn call_unit_of(route: &Route) -> CallUnit {
     }
 }
 
-impl Bucket {
+impl HistogramBucket {
     /// Returns the midpoint of the bucket's range. Envoy rounds times down to whole milliseconds,
     /// so every bucket is treated as at least 1 ms wide.
     fn midpoint(&self) -> Option<Duration> {
@@ -250,8 +253,8 @@ mod tests {
         let stat = |(name, value): &(&str, u64)| json!({"name": format!("cluster.{name}"), "value": value});
         let histograms = json!({"histograms": histograms});
         let stats = counters.iter().map(stat).chain([histograms]);
-        let stats = Stats::deserialize(json!({"stats": Value::from_iter(stats)})).unwrap();
-        stats.take_calls(last, None, &routes).calls
+        let stats = StatsResponse::deserialize(json!({"stats": Value::from_iter(stats)})).unwrap();
+        stats.calls_since_last_reading(last, None, &routes).calls
     }
 
     #[test]

@@ -30,7 +30,7 @@ impl DrainingEndpoints {
         for difference in snapshot.changes_since(&older) {
             let [before, after] = [difference.before, difference.after].map(|service| {
                 let service = service.filter(|service| service.status == Status::Draining);
-                service.map(endpoints).unwrap_or_default()
+                service.map(endpoints_of_instance).unwrap_or_default()
             });
             if before == after {
                 continue;
@@ -67,7 +67,7 @@ impl DrainingEndpoints {
     }
 }
 
-fn endpoints(service: &Arc<Service>) -> Vec<(ServiceKey, Endpoint)> {
+fn endpoints_of_instance(service: &Arc<Service>) -> Vec<(ServiceKey, Endpoint)> {
     let addresses = routes::public_tcp_addresses(service).into_iter();
     addresses
         .map(|(port, address)| {

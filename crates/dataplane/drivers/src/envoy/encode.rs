@@ -40,13 +40,13 @@ use envoy_types::pb::{
 };
 use prost::{Message, Name};
 
-use super::{messages::*, names::grpc_cluster_of, service_settings::ServiceSettings};
+use super::{messages::*, names::grpc_cluster_name, service_settings::ServiceSettings};
 
 /// Connect timeout for endpoints, as in Go Sidecar.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// TCP keepalive: idle time before the first probe, probe interval, and number of probes. An idle
 /// connection to a lost host closes within 22 s.
-const KEEPALIVE_IDLE_INTERVAL_PROBES: (u32, u32, u32) = (10, 3, 4);
+const TCP_KEEPALIVE_IDLE_INTERVAL_COUNT: (u32, u32, u32) = (10, 3, 4);
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged. An instance that stops reading
 /// for this long is also treated as lost.
 const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(25);
@@ -83,7 +83,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
                 let key = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
                 (
                     key.to_owned(),
-                    pack_as::<upstreams::http::v3::HttpProtocolOptions>(options),
+                    pack_as_any::<upstreams::http::v3::HttpProtocolOptions>(options),
                 )
             })
             .collect(),
@@ -92,7 +92,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
 }
 
 fn keepalive_options() -> UpstreamConnectionOptions {
-    let (idle, interval, probes) = KEEPALIVE_IDLE_INTERVAL_PROBES;
+    let (idle, interval, probes) = TCP_KEEPALIVE_IDLE_INTERVAL_COUNT;
     UpstreamConnectionOptions {
         tcp_keepalive: Some(TcpKeepalive {
             keepalive_probes: uint32_value(Some(probes)),
@@ -246,20 +246,18 @@ pub(super) fn listener(
         match mode {
             ProxyMode::Tcp => (
                 "envoy.filters.network.tcp_proxy",
-                pack_as::<tcp_proxy::v3::TcpProxy>(TcpProxy {
+                pack_as_any::<tcp_proxy::v3::TcpProxy>(TcpProxy {
                     stat_prefix: "ingress_tcp".to_owned(),
                     cluster: name.to_owned(),
                     idle_timeout: service_settings.idle_timeout.map(to_proto_duration),
                 }),
             ),
-            ProxyMode::Http | ProxyMode::Ws => {
-                (
-                    "envoy.filters.network.http_connection_manager",
-                    pack_as::<http_connection_manager::v3::HttpConnectionManager>(
-                        connection_manager(encoding, name, service, at, mode, service_settings),
-                    ),
-                )
-            }
+            ProxyMode::Http | ProxyMode::Ws => (
+                "envoy.filters.network.http_connection_manager",
+                pack_as_any::<http_connection_manager::v3::HttpConnectionManager>(
+                    connection_manager(encoding, name, service, at, mode, service_settings),
+                ),
+            ),
         };
     Listener {
         name: name.to_owned(),
@@ -298,7 +296,7 @@ fn connection_manager(
                 .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
-    let grpc_route = route(&grpc_cluster_of(name), grpc_header_matchers());
+    let grpc_route = route(&grpc_cluster_name(name), grpc_header_matchers());
     // Envoy requires a virtual host to have a name, so use the listener's name if the service's
     // name is empty.
     let host = if service.is_empty() { name } else { service };
@@ -317,7 +315,7 @@ fn connection_manager(
         stat_prefix: "ingress_http".to_owned(),
         http_filters: vec![Filter {
             name: "envoy.filters.http.router".to_owned(),
-            typed_config: Some(pack_as::<Router>(Empty {})),
+            typed_config: Some(pack_as_any::<Router>(Empty {})),
         }],
         route_config: Some(routes),
         // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
@@ -358,7 +356,7 @@ fn grpc_header_matchers() -> Vec<HeaderMatcher> {
 
 /// Packs one of this crate's trimmed messages as an `Any`, under the type URL of the full Envoy
 /// message `Whole`.
-fn pack_as<Whole: Name>(message: impl Message) -> Any {
+fn pack_as_any<Whole: Name>(message: impl Message) -> Any {
     Any {
         type_url: Whole::type_url(),
         value: message.encode_to_vec(),

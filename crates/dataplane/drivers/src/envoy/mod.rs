@@ -36,18 +36,18 @@ use std::{
 };
 
 use futures_util::future::OptionFuture;
-use net::resolver::{NameTracker, Resolver};
+use net::resolver::{DnsNameTracker, Resolver};
 use problem::{Problem, Reporter};
-use routes::View;
+use routes::RoutingView;
 use tokio::time::Instant;
 
 pub use self::traffic::AdminClient;
 use self::{resources::ResourceBuilder, server::XdsServer, service_settings::SettingsFile};
-pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedResourceStatus, StreamStatus};
-use proxy::plane::{NextCheckTime, Plane, PlaneDetail, Report};
+pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedResourceStatus, XdsStreamStatus};
+use proxy::plane::{NextCheckTime, Plane, PlaneReport, PlaneSpecificStatus};
 
 /// How long after startup Envoy may take to connect before a problem is reported.
-const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const ENVOY_CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that new endpoints are held back for the first DNS lookup of their host's name.
@@ -79,7 +79,7 @@ pub struct EnvoyPlane {
     resource_builder: ResourceBuilder,
     /// Resolves the endpoints' host names if `ENVOY_USE_HOSTNAMES` is set. If a name does not
     /// resolve, its endpoints keep the addresses from the catalog.
-    hosts: Option<NameTracker>,
+    hosts: Option<DnsNameTracker>,
     lookup_reporter: Reporter,
     settings_file: Option<SettingsFile>,
     is_main_plane: bool,
@@ -100,12 +100,12 @@ impl EnvoyPlane {
                 .with_builtin_fallback(settings.is_main_plane),
             hosts: settings
                 .hostnames
-                .map(|resolver| NameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
+                .map(|resolver| DnsNameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
             lookup_reporter: Reporter::default(),
             settings_file: settings.settings_file.map(SettingsFile::new),
             is_main_plane: settings.is_main_plane,
             published: None,
-            connect_deadline: Instant::now() + CONNECT_GRACE_PERIOD,
+            connect_deadline: Instant::now() + ENVOY_CONNECT_GRACE_PERIOD,
             reporter: Reporter::default(),
         }
     }
@@ -125,7 +125,7 @@ impl EnvoyPlane {
 
     /// Returns a problem if no Envoy has connected in time. If Envoy is not the main data plane, no
     /// Envoy has to connect. Only a failure to open the xDS port is reported then, as a warning.
-    fn connection_problem(&self) -> Option<Problem> {
+    fn envoy_not_connected_problem(&self) -> Option<Problem> {
         if !self.is_main_plane {
             return self.server.problem.clone().map(Problem::into_warning);
         }
@@ -143,25 +143,25 @@ impl EnvoyPlane {
 
     fn publish_resources(&mut self, routes_version: u64) {
         if let Some(hosts) = &mut self.hosts {
-            hosts.set_names(&self.resource_builder.hostnames());
+            hosts.set_names(&self.resource_builder.instance_hostnames());
             self.resource_builder
-                .set_host_addresses(Arc::new(hosts.addresses().collect()));
+                .set_host_addresses(Arc::new(hosts.selected_addresses().collect()));
             let problems = hosts
-                .errors()
-                .map(|(name, reason)| lookup_problem(name, reason));
+                .failed_lookups()
+                .map(|(name, reason)| dns_lookup_problem(name, reason));
             self.lookup_reporter.set(problems);
         }
         self.server
             .status
             .set_resource_counts(|kind| self.resource_builder.count(kind));
         self.published = Some(routes_version);
-        self.push_to_server(routes_version);
+        self.send_resources_to_xds_server(routes_version);
     }
 
     /// Passes the resources to the xDS server. They are not encoded until the first Envoy connects.
-    fn push_to_server(&mut self, routes_version: u64) {
+    fn send_resources_to_xds_server(&mut self, routes_version: u64) {
         if self.server.status.has_streams() {
-            self.resource_builder.start_encoding();
+            self.resource_builder.enable_protobuf_encoding();
         }
         if let Some(resources) = self.resource_builder.resources() {
             self.server.publish(routes_version, resources);
@@ -169,7 +169,7 @@ impl EnvoyPlane {
     }
 }
 
-fn lookup_problem(name: &str, reason: &str) -> Problem {
+fn dns_lookup_problem(name: &str, reason: &str) -> Problem {
     Problem::warning("envoy", format!("cannot resolve the hostname {name}"))
         .about(name)
         .because(reason)
@@ -179,7 +179,7 @@ fn lookup_problem(name: &str, reason: &str) -> Problem {
 impl Plane for EnvoyPlane {
     const NAME: &'static str = "envoy";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         if self.published.is_none() {
             self.reload_settings_if_changed().await;
         }
@@ -192,7 +192,7 @@ impl Plane for EnvoyPlane {
         };
         self.resource_builder.update_routes(routes, &view.catalog);
         if let Some(hosts) = &mut self.hosts {
-            hosts.set_names(&self.resource_builder.hostnames());
+            hosts.set_names(&self.resource_builder.instance_hostnames());
             hosts.wait_for_first_results(FIRST_DNS_LOOKUP_TIMEOUT).await;
         }
         self.publish_resources(routes.number);
@@ -201,7 +201,7 @@ impl Plane for EnvoyPlane {
 
     async fn check_and_repair(&mut self) -> NextCheckTime {
         self.server.listen().await;
-        self.reporter.set(self.connection_problem());
+        self.reporter.set(self.envoy_not_connected_problem());
         let routes = self.published?;
         if self.reload_settings_if_changed().await {
             self.publish_resources(routes);
@@ -214,19 +214,19 @@ impl Plane for EnvoyPlane {
         drop(self.server);
     }
 
-    fn report(&self) -> Report {
+    fn report(&self) -> PlaneReport {
         let status = &self.server.status;
-        Report {
+        PlaneReport {
             served: self.is_main_plane.then(|| status.served_routes()),
             error: self.server.problem.clone().filter(|_| self.is_main_plane),
-            detail: PlaneDetail::Envoy(Arc::new(status.current())),
+            detail: PlaneSpecificStatus::Envoy(Arc::new(status.current())),
         }
     }
 
     async fn wait_for_event(&mut self) -> NextCheckTime {
-        let lookup = OptionFuture::from(self.hosts.as_mut().map(NameTracker::changed));
+        let lookup = OptionFuture::from(self.hosts.as_mut().map(DnsNameTracker::changed));
         tokio::select! {
-            () = self.server.status.progress.notified() => self.push_to_server(self.published?),
+            () = self.server.status.progress.notified() => self.send_resources_to_xds_server(self.published?),
             Some(()) = lookup => self.publish_resources(self.published?),
         }
         None

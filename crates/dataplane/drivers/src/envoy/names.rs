@@ -11,23 +11,27 @@ pub(super) type ServiceKey = (u16, String);
 const GRPC_SUFFIX: &str = ":grpc";
 
 /// Returns the name of the cluster for the gRPC requests of a listener.
-pub(super) fn grpc_cluster_of(listener: &str) -> Arc<str> {
+pub(super) fn grpc_cluster_name(listener: &str) -> Arc<str> {
     format!("{listener}{GRPC_SUFFIX}").into()
 }
 
 /// Returns the name of the listener that uses a cluster.
-pub(super) fn listener_of(cluster: &str) -> &str {
+pub(super) fn listener_name_for_cluster(cluster: &str) -> &str {
     cluster.strip_suffix(GRPC_SUFFIX).unwrap_or(cluster)
 }
 
 /// Returns the ServicePort in a resource's name.
-pub(super) fn port_of(name: &str) -> Option<u16> {
-    listener_of(name).rsplit_once(':')?.1.parse().ok()
+pub(super) fn port_from_resource_name(name: &str) -> Option<u16> {
+    listener_name_for_cluster(name)
+        .rsplit_once(':')?
+        .1
+        .parse()
+        .ok()
 }
 
 /// Returns whether one of the agent's clusters is for gRPC requests. All other cluster names end
 /// with a ServicePort.
-pub(super) fn is_grpc(cluster: &str) -> bool {
+pub(super) fn is_grpc_cluster(cluster: &str) -> bool {
     cluster.ends_with("grpc")
 }
 
@@ -44,7 +48,7 @@ pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<
     let route = routes
         .by_port
         .get(&port)
-        .filter(|route| !route.needs_builtin())?;
+        .filter(|route| !route.needs_builtin_proxy())?;
     (alphanumeric_only(service) == alphanumeric_only(&route.service)).then_some((port, route))
 }
 

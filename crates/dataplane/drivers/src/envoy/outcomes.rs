@@ -16,8 +16,8 @@ use std::{
 use catalog::{Protocol, ProxyMode};
 use routes::Routes;
 
-use super::names::{is_grpc, route_of_cluster};
-use proxy::calls::{InstanceCallCounts, InstanceName, counter_increase};
+use super::names::{is_grpc_cluster, route_of_cluster};
+use proxy::calls::{InstanceCallCounts, InstanceIdentifier, counter_increase};
 
 /// Counters of one endpoint in one cluster.
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,7 +52,7 @@ pub(super) struct PortErrorCounts {
 
 /// Envoy's per-endpoint counters at the last read, from which the increases are computed.
 #[derive(Debug, Default)]
-pub(super) struct LastEndpointCounts {
+pub(super) struct EndpointOutcomeTracker {
     /// Each endpoint's counters, and how many abandoned requests were already reported. `None`
     /// before the first reading.
     counts: Option<HashMap<(String, SocketAddr), (EndpointCounts, u64)>>,
@@ -61,13 +61,13 @@ pub(super) struct LastEndpointCounts {
 
 impl EndpointCounts {
     /// Number of requests without an outcome: abandoned ones, and those still waiting.
-    fn unanswered(self) -> u64 {
+    fn unanswered_request_count(self) -> u64 {
         (self.requests + self.failed_connects).saturating_sub(self.successes + self.errors)
     }
 }
 
-impl LastEndpointCounts {
-    pub(super) fn take_outcomes(
+impl EndpointOutcomeTracker {
+    pub(super) fn outcomes_since_last_reading(
         &mut self,
         endpoints: CountsByEndpoint,
         routes: &Routes,
@@ -76,7 +76,7 @@ impl LastEndpointCounts {
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
                 // The first reading only sets the baseline, as its counts may be arbitrarily old.
-                None => (now, now.unanswered()),
+                None => (now, now.unanswered_request_count()),
                 Some(counts) => {
                     let known = counts.get(&key).copied();
                     // If the counter went down, the endpoint was re-created or Envoy restarted:
@@ -86,7 +86,10 @@ impl LastEndpointCounts {
                         .unwrap_or_default()
                 }
             };
-            let at_least = now.unanswered().saturating_sub(now.active).max(reported);
+            let at_least = now
+                .unanswered_request_count()
+                .saturating_sub(now.active)
+                .max(reported);
             kept.insert(key.clone(), (now, at_least));
             let (cluster, address) = key;
             let Some((port, route)) = route_of_cluster(&cluster, routes) else {
@@ -98,7 +101,7 @@ impl LastEndpointCounts {
             if route.mode == ProxyMode::Tcp {
                 total = counter_increase(now.connections, earlier.connections);
                 errors = counter_increase(now.failed_connects, earlier.failed_connects);
-            } else if is_grpc(&cluster) {
+            } else if is_grpc_cluster(&cluster) {
                 outcome.grpc_errors += errors;
             } else {
                 let given_up = at_least - reported;
@@ -107,7 +110,7 @@ impl LastEndpointCounts {
                 errors += given_up;
             }
             if (total > 0 || errors > 0)
-                && let Some(name) = InstanceName::at_address_across_readings(
+                && let Some(name) = InstanceIdentifier::at_address_if_unambiguous(
                     [&self.routes, routes],
                     (Protocol::Tcp, port),
                     address,
@@ -139,7 +142,7 @@ mod tests {
         routes
             .by_port
             .insert(80, route("web", ProxyMode::Http, &[address]).into());
-        let mut last = LastEndpointCounts::default();
+        let mut last = EndpointOutcomeTracker::default();
         for (case, [requests, active, successes], given_up) in [
             ("before the agent, with a stream", [9, 1, 5], 0),
             ("the stream ends", [9, 0, 5], 0),
@@ -155,8 +158,10 @@ mod tests {
                 successes,
                 ..EndpointCounts::default()
             };
-            let outcomes =
-                last.take_outcomes([(("web:80".to_owned(), address), counts)].into(), &routes);
+            let outcomes = last.outcomes_since_last_reading(
+                [(("web:80".to_owned(), address), counts)].into(),
+                &routes,
+            );
             assert_eq!(outcomes.by_port[&80].abandoned, given_up, "{case}");
             let errors: u64 = outcomes.instances.iter().map(|calls| calls.errors).sum();
             assert_eq!(errors, given_up, "{case}");

@@ -33,7 +33,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     draining::DrainingEndpoints,
     encode::{self, EndpointLbSettings, ListenerEncoding},
-    names::{ServiceKey, grpc_cluster_of},
+    names::{ServiceKey, grpc_cluster_name},
     service_settings::SettingsByService,
 };
 use proxy::is_own_listener;
@@ -41,7 +41,7 @@ use routes::{Endpoint, PortPlacement, Route, Routes};
 
 /// Number of resource updates whose change lists are kept. An xDS stream that is further behind has
 /// to compare all resources.
-const CHANGE_HISTORY_MAX: usize = 64;
+const KEPT_CHANGE_SETS_MAX: usize = 64;
 
 /// Type of an xDS resource. The variants are in the order in which new resources are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -131,7 +131,7 @@ impl Resource {
 
     /// Returns the variant of this resource that uses `encoding`, or this resource itself if it has
     /// no such variant.
-    pub(super) fn in_encoding(self: &Arc<Self>, encoding: ListenerEncoding) -> &Arc<Self> {
+    pub(super) fn variant_for_encoding(self: &Arc<Self>, encoding: ListenerEncoding) -> &Arc<Self> {
         let former = self.legacy.iter().find(|(other, _)| *other == encoding);
         former.map_or(self, |(_, resource)| resource)
     }
@@ -144,7 +144,7 @@ type ChangeSet = Arc<Vec<(ResourceType, Arc<str>)>>;
 #[derive(Debug, Clone, Default)]
 pub struct Resources {
     /// Version number, incremented with every update of the resources.
-    pub number: u64,
+    pub version: u64,
     by_kind: [RedBlackTreeMapSync<Arc<str>, Arc<Resource>>; 3],
     /// The change lists of the latest updates, newest last.
     change_sets: VecDeque<ChangeSet>,
@@ -172,13 +172,13 @@ impl Resources {
         &self,
         number: u64,
     ) -> Option<impl Iterator<Item = &(ResourceType, Arc<str>)>> {
-        let behind = usize::try_from(self.number.checked_sub(number)?).ok()?;
+        let behind = usize::try_from(self.version.checked_sub(number)?).ok()?;
         let first = self.change_sets.len().checked_sub(behind)?;
         Some(self.change_sets.range(first..).flat_map(|step| step.iter()))
     }
 
     /// Adds, replaces or removes resources. Returns whether anything has changed.
-    pub(super) fn apply(
+    pub(super) fn apply_changes(
         &mut self,
         changes: impl IntoIterator<Item = (ResourceType, Arc<str>, Option<Resource>)>,
     ) -> bool {
@@ -198,9 +198,9 @@ impl Resources {
         if step.is_empty() {
             return false;
         }
-        self.number += 1;
+        self.version += 1;
         self.change_sets.push_back(Arc::new(step));
-        if self.change_sets.len() > CHANGE_HISTORY_MAX {
+        if self.change_sets.len() > KEPT_CHANGE_SETS_MAX {
             self.change_sets.pop_front();
         }
         true
@@ -209,14 +209,14 @@ impl Resources {
 
 /// Which xDS resources exist for one service at one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct ResourceSet {
+struct ResourcePresence {
     has_cluster: bool,
     has_grpc: bool,
     /// Proxy mode of the Envoy listener; `None` if there is no listener.
     listener: Option<ProxyMode>,
 }
 
-impl ResourceSet {
+impl ResourcePresence {
     fn count(self, kind: ResourceType) -> usize {
         match kind {
             ResourceType::Cluster | ResourceType::Endpoints => {
@@ -240,10 +240,10 @@ pub struct ResourceBuilder {
     /// Resolved address of each host name. Empty unless `ENVOY_USE_HOSTNAMES` is set.
     hosts: Arc<HashMap<String, IpAddr>>,
     /// The set of resources of each service and port that has any.
-    resource_sets: HashMap<ServiceKey, ResourceSet>,
+    resource_sets: HashMap<ServiceKey, ResourcePresence>,
     /// Total number of resources of each type.
     counts: [usize; 3],
-    /// The encoded resources; `None` until [`Self::start_encoding`].
+    /// The encoded resources; `None` until [`Self::enable_protobuf_encoding`].
     resources: Option<Resources>,
 }
 
@@ -274,14 +274,15 @@ impl ResourceBuilder {
 
     /// Encodes all resources now, and makes later updates encode their changes too. Until this
     /// call, resources are only counted. Calling it again has no effect.
-    pub fn start_encoding(&mut self) {
+    pub fn enable_protobuf_encoding(&mut self) {
         if self.resources.is_none() {
             self.resources = Some(Resources::default());
-            self.rebuild(self.all_keys());
+            self.rebuild_services(self.all_service_keys());
         }
     }
 
-    /// Returns the current resources; `None` until [`Self::start_encoding`] has been called.
+    /// Returns the current resources; `None` until [`Self::enable_protobuf_encoding`] has been
+    /// called.
     pub fn resources(&self) -> Option<&Resources> {
         self.resources.as_ref()
     }
@@ -302,7 +303,7 @@ impl ResourceBuilder {
             }
         }
         self.routes = routes.clone();
-        self.rebuild(touched)
+        self.rebuild_services(touched)
     }
 
     /// Applies new settings of services. Returns whether resources have changed.
@@ -311,7 +312,7 @@ impl ResourceBuilder {
             return false;
         }
         self.service_settings = service_settings.clone();
-        self.rebuild(self.all_keys())
+        self.rebuild_services(self.all_service_keys())
     }
 
     /// Sets the resolved IP address of each host name. Returns whether any resource has changed.
@@ -326,43 +327,43 @@ impl ResourceBuilder {
             .collect();
         touched.extend(self.draining.keys().cloned());
         self.hosts = hosts;
-        self.rebuild(touched)
+        self.rebuild_services(touched)
     }
 
     /// Returns the host names of all instances.
-    pub(super) fn hostnames(&self) -> BTreeSet<&str> {
+    pub(super) fn instance_hostnames(&self) -> BTreeSet<&str> {
         let routed = self.routes.by_port.values();
-        let routed = routed.filter(|route| !self.needs_builtin(route));
+        let routed = routed.filter(|route| !self.is_served_by_builtin_proxy(route));
         let routed = routed.flat_map(|route| route.instances());
         let all = routed.chain(self.draining.endpoints());
         all.map(|endpoint| endpoint.hostname.as_str()).collect()
     }
 
-    fn needs_builtin(&self, route: &Route) -> bool {
-        self.has_fallback && route.needs_builtin()
+    fn is_served_by_builtin_proxy(&self, route: &Route) -> bool {
+        self.has_fallback && route.needs_builtin_proxy()
     }
 
-    fn all_keys(&self) -> BTreeSet<ServiceKey> {
+    fn all_service_keys(&self) -> BTreeSet<ServiceKey> {
         let routed = self.routes.by_port.iter();
         let routed = routed.map(|(port, route)| (*port, route.service.clone()));
         routed.chain(self.draining.keys().cloned()).collect()
     }
 
-    fn rebuild(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
+    fn rebuild_services(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
         let mut changes = Vec::new();
         for key in keys {
-            let (resource_set, endpoints) = self.resource_set(&key);
+            let (resource_set, endpoints) = self.decide_resources_and_endpoints(&key);
             if self.resources.is_some() {
-                changes.extend(self.encode(&key, resource_set, &endpoints));
+                changes.extend(self.encode_service_resources(&key, resource_set, &endpoints));
             }
-            self.record_resource_set(key, resource_set);
+            self.record_resource_presence(key, resource_set);
         }
         let resources = self.resources.as_mut();
-        resources.is_some_and(|resources| resources.apply(changes))
+        resources.is_some_and(|resources| resources.apply_changes(changes))
     }
 
     /// Stores which resources a service has at a port, and updates the totals.
-    fn record_resource_set(&mut self, key: ServiceKey, resource_set: ResourceSet) {
+    fn record_resource_presence(&mut self, key: ServiceKey, resource_set: ResourcePresence) {
         let before = self.resource_sets.remove(&key).unwrap_or_default();
         for kind in ResourceType::ALL {
             self.counts[kind.index()] += resource_set.count(kind);
@@ -375,20 +376,21 @@ impl ResourceBuilder {
 
     /// Decides which xDS resources should exist for one service at one port. Also returns the
     /// service's endpoints at that port.
-    fn resource_set(
+    fn decide_resources_and_endpoints(
         &self,
         key: &ServiceKey,
-    ) -> (ResourceSet, BTreeMap<SocketAddr, EndpointLbSettings>) {
+    ) -> (ResourcePresence, BTreeMap<SocketAddr, EndpointLbSettings>) {
         let (port, service) = key;
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
-        let builtin_route = route.filter(|route| self.needs_builtin(route));
+        let builtin_route = route.filter(|route| self.is_served_by_builtin_proxy(route));
         let own_route = route.filter(|_| builtin_route.is_none());
         let endpoints = match builtin_route {
             Some(route) => self.builtin_proxy_endpoints(*port, route),
-            None => self.endpoints(*port, route, self.draining.get(key)),
+            None => self.endpoint_lb_settings(*port, route, self.draining.get(key)),
         };
-        let has_cluster = !endpoints.is_empty() || own_route.is_some_and(|route| route.is_vacant());
+        let has_cluster =
+            !endpoints.is_empty() || own_route.is_some_and(|route| route.has_no_endpoints());
         // If the route is gone, keep an existing gRPC cluster: open connections of the removed
         // listener still use it.
         let has_grpc = has_cluster
@@ -406,7 +408,7 @@ impl ResourceBuilder {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.is_draining))
         };
-        let resource_set = ResourceSet {
+        let resource_set = ResourcePresence {
             has_cluster,
             has_grpc,
             listener: own_route.map(|route| route.mode).filter(has_listener),
@@ -416,14 +418,14 @@ impl ResourceBuilder {
 
     /// Encodes the xDS resources of a service at a port. A resource that should not exist is
     /// returned as `None`, which removes it.
-    fn encode(
+    fn encode_service_resources(
         &self,
         (port, service): &ServiceKey,
-        resource_set: ResourceSet,
+        resource_set: ResourcePresence,
         endpoints: &BTreeMap<SocketAddr, EndpointLbSettings>,
     ) -> [(ResourceType, Arc<str>, Option<Resource>); 5] {
         let name: Arc<str> = format!("{service}:{port}").into();
-        let grpc_name = grpc_cluster_of(&name);
+        let grpc_name = grpc_cluster_name(&name);
         let service_settings = self.service_settings.for_service(service);
         let listener = resource_set.listener.map(|mode| {
             let address = SocketAddr::new(self.bind, *port);
@@ -482,7 +484,7 @@ impl ResourceBuilder {
     /// Returns a port's endpoints keyed by address, because Envoy identifies endpoints only by
     /// address. Instances that share an address become one endpoint with their largest weight. As
     /// in all data planes, an endpoint with the listener's own address is left out.
-    fn endpoints(
+    fn endpoint_lb_settings(
         &self,
         port: u16,
         route: Option<&Arc<Route>>,

@@ -31,12 +31,12 @@ use tracing::debug;
 
 use super::{
     resources::{Resource, ResourceType, Resources},
-    status::SharedStatus,
-    subscription::{Protocol, Request, Response, Subscription, truncate_message},
+    status::SharedXdsStatus,
+    subscription::{Protocol, Request, Response, Subscription, truncate_nack_message},
 };
 
 /// Maximum number of concurrent streams. Each Envoy has one.
-const STREAMS_MAX: usize = 256;
+const XDS_STREAMS_MAX: usize = 256;
 /// Maximum number of HTTP/2 streams per connection. Envoy uses one stream, and opens another only
 /// to replace it.
 const STREAMS_PER_CONNECTION_MAX: u32 = 16;
@@ -46,10 +46,10 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Capacity of the response queue. At most one response per resource type is outstanding, so it
 /// never fills up.
 const RESPONSE_QUEUE_CAPACITY: usize = 8;
-/// Idle time after which the server sends an HTTP/2 ping to detect a vanished Envoy. `PING_TIMEOUT`
-/// is how long it waits for the answer.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Idle time after which the server sends an HTTP/2 ping to detect a vanished Envoy.
+/// `KEEPALIVE_PING_TIMEOUT` is how long it waits for the answer.
+const KEEPALIVE_PING_INTERVAL: Duration = Duration::from_secs(30);
+const KEEPALIVE_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Channel on which all xDS streams receive the current resources. It holds `None` until the first
 /// resources are published.
@@ -59,7 +59,7 @@ pub(super) type ResourcesReceiver = watch::Receiver<Option<Arc<Resources>>>;
 #[derive(Debug)]
 pub(super) struct XdsServer {
     pub(super) address: SocketAddr,
-    pub(super) status: Arc<SharedStatus>,
+    pub(super) status: Arc<SharedXdsStatus>,
     /// Why the xDS port could not be opened; `None` if there was no failure.
     pub(super) problem: Option<Problem>,
     node: String,
@@ -87,25 +87,25 @@ impl XdsServer {
         let listener = match TcpListener::bind(self.address).await {
             Ok(listener) => listener,
             Err(error) => {
-                let explain = || AgentPort::Xds.bind_problem(self.address, &error);
+                let explain = || AgentPort::Xds.bind_failure_problem(self.address, &error);
                 self.problem.get_or_insert_with(explain);
-                return self.status.set_listening(Err(error.to_string()));
+                return self.status.set_listen_result(Err(error.to_string()));
             }
         };
         self.problem = None;
-        self.status.set_listening(Ok(self.address));
+        self.status.set_listen_result(Ok(self.address));
         let service = AggregatedDiscoveryServiceServer::new(XdsService {
             node: self.node.clone(),
             resources_rx: self.resources_tx.subscribe(),
             status: self.status.clone(),
         });
         let routes = Routes::new(service.max_decoding_message_size(REQUEST_BYTES_MAX));
-        let mut protocols = http_server::default_protocols().http2_only();
+        let mut protocols = http_server::http1_and_http2_config().http2_only();
         protocols
             .http2()
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT);
+            .keep_alive_interval(KEEPALIVE_PING_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_PING_TIMEOUT);
         let server = http_server::serve(
             listener,
             routes.into_axum_router(),
@@ -119,7 +119,7 @@ impl XdsServer {
     /// which they were built.
     pub(super) fn publish(&self, routes_version: u64, resources: &Resources) {
         if self.status.set_latest_versions(routes_version, resources) {
-            debug!(number = resources.number, "resources for Envoy");
+            debug!(number = resources.version, "resources for Envoy");
             let resources = Arc::new(resources.clone());
             self.resources_tx.send_replace(Some(resources));
         }
@@ -130,14 +130,14 @@ impl XdsServer {
 struct XdsService {
     node: String,
     resources_rx: ResourcesReceiver,
-    status: Arc<SharedStatus>,
+    status: Arc<SharedXdsStatus>,
 }
 
-type Responses<T> = ReceiverStream<Result<T, Status>>;
+type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 
 #[tonic::async_trait]
 impl AggregatedDiscoveryService for XdsService {
-    type StreamAggregatedResourcesStream = Responses<DiscoveryResponse>;
+    type StreamAggregatedResourcesStream = ResponseStream<DiscoveryResponse>;
 
     async fn stream_aggregated_resources(
         &self,
@@ -146,7 +146,7 @@ impl AggregatedDiscoveryService for XdsService {
         self.open_stream(call.into_inner())
     }
 
-    type DeltaAggregatedResourcesStream = Responses<DeltaDiscoveryResponse>;
+    type DeltaAggregatedResourcesStream = ResponseStream<DeltaDiscoveryResponse>;
 
     async fn delta_aggregated_resources(
         &self,
@@ -160,10 +160,10 @@ impl XdsService {
     fn open_stream<Q: XdsRequest>(
         &self,
         requests: Streaming<Q>,
-    ) -> Result<TonicResponse<Responses<Q::Response>>, Status> {
-        let Some(number) = self.status.add_stream(Q::PROTOCOL, STREAMS_MAX) else {
+    ) -> Result<TonicResponse<ResponseStream<Q::Response>>, Status> {
+        let Some(number) = self.status.add_stream(Q::PROTOCOL, XDS_STREAMS_MAX) else {
             return Err(Status::resource_exhausted(format!(
-                "{STREAMS_MAX} streams are open already"
+                "{XDS_STREAMS_MAX} streams are open already"
             )));
         };
         let (responses_tx, responses_rx) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
@@ -184,7 +184,7 @@ struct XdsStream {
     number: u64,
     /// Name of this agent's host.
     node: String,
-    status: Arc<SharedStatus>,
+    status: Arc<SharedXdsStatus>,
     subscription: Subscription,
     resources_rx: ResourcesReceiver,
 }
@@ -203,7 +203,7 @@ impl XdsStream {
     ) {
         self.resources_rx.mark_changed();
         loop {
-            while let Some(response) = self.subscription.poll(Instant::now().into_std()) {
+            while let Some(response) = self.subscription.poll_response(Instant::now().into_std()) {
                 self.status
                     .increment_counter(response.kind, |status| &mut status.responses);
                 let response = Q::encode_response(response, &self.node);
@@ -211,8 +211,9 @@ impl XdsStream {
                     return;
                 }
             }
-            self.status.update_stream(self.number, &self.subscription);
-            let deadline = self.subscription.deadline().map(Instant::from_std);
+            self.status
+                .update_stream_status(self.number, &self.subscription);
+            let deadline = self.subscription.next_poll_time().map(Instant::from_std);
             tokio::select! {
                 () = responses_tx.closed() => return,
                 changed = self.resources_rx.changed() => {
@@ -221,7 +222,7 @@ impl XdsStream {
                     }
                     let newest = self.resources_rx.borrow_and_update().clone();
                     if let Some(newest) = newest {
-                        self.subscription.update(&newest);
+                        self.subscription.set_resources(&newest);
                     }
                 }
                 request = requests.message() => match request {
@@ -232,7 +233,7 @@ impl XdsStream {
                         return;
                     }
                 },
-                () = sys::task::sleep_until_some(deadline) => {}
+                () = sys::task::sleep_until_or_forever(deadline) => {}
             }
         }
     }
@@ -242,7 +243,7 @@ impl XdsStream {
         if let Some(node) = node {
             debug!(node = node.id, "an Envoy has identified itself");
             self.status
-                .set_node_id(self.number, truncate_message(&node.id));
+                .set_node_id(self.number, truncate_nack_message(&node.id));
         }
         let Some(kind) = ResourceType::from_type_url(&type_url) else {
             debug!(
@@ -275,13 +276,13 @@ trait XdsRequest: Send + 'static {
     fn encode_response(response: Response, node: &str) -> Self::Response;
 }
 
-fn control_plane(node: &str) -> Option<ControlPlane> {
+fn control_plane_identity(node: &str) -> Option<ControlPlane> {
     Some(ControlPlane {
         identifier: node.to_owned(),
     })
 }
 
-fn pack_resource(kind: ResourceType, resource: &Resource) -> Any {
+fn resource_to_any(kind: ResourceType, resource: &Resource) -> Any {
     Any {
         type_url: kind.type_url(),
         value: resource.encoded.clone(),
@@ -312,11 +313,11 @@ impl XdsRequest for DiscoveryRequest {
         DiscoveryResponse {
             version_info: response.version,
             resources: resources
-                .map(|resource| pack_resource(response.kind, resource))
+                .map(|resource| resource_to_any(response.kind, resource))
                 .collect(),
             type_url: response.kind.type_url(),
             nonce: response.nonce,
-            control_plane: control_plane(node),
+            control_plane: control_plane_identity(node),
             ..DiscoveryResponse::default()
         }
     }
@@ -342,7 +343,7 @@ impl XdsRequest for DeltaDiscoveryRequest {
         let resources = response.resources.iter().map(|resource| DeltaResource {
             name: resource.name.to_string(),
             version: resource.version.clone(),
-            resource: Some(pack_resource(response.kind, resource)),
+            resource: Some(resource_to_any(response.kind, resource)),
             ..DeltaResource::default()
         });
         DeltaDiscoveryResponse {
@@ -350,7 +351,7 @@ impl XdsRequest for DeltaDiscoveryRequest {
             removed_resources: response.removed.iter().map(ToString::to_string).collect(),
             type_url: response.kind.type_url(),
             nonce: response.nonce,
-            control_plane: control_plane(node),
+            control_plane: control_plane_identity(node),
             ..DeltaDiscoveryResponse::default()
         }
     }

@@ -18,7 +18,7 @@ use sys::{
 };
 
 /// Maximum size of the per-service settings file, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const SETTINGS_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Wildcard key: its settings apply to all services that are not listed.
 const ALL_SERVICES_KEY: &str = "*";
 
@@ -93,10 +93,10 @@ impl SettingsByService {
     /// # Errors
     /// The first problem, with line and column.
     pub fn parse(text: &str) -> Result<Self, String> {
-        invisible::check_lines(text)
+        invisible::reject_outside_comments(text)
             .map_err(|(line, invisible)| format!("line {line}: {invisible}"))?;
-        let service_settings: Self =
-            sys::json::decode(text).map_err(|error| user_file::redact_value(&error.to_string()))?;
+        let service_settings: Self = sys::json::decode(text)
+            .map_err(|error| user_file::redact_value_in_serde_error(&error.to_string()))?;
         for (service, settings) in &service_settings.0 {
             let detection = settings.outlier_detection.clone().unwrap_or_default();
             if detection
@@ -155,7 +155,7 @@ impl SettingsFile {
         if self.fingerprint.replace(fingerprint) == Some(fingerprint) {
             return None;
         }
-        let settings = match user_file::read_async(&self.path, FILE_BYTES_MAX).await {
+        let settings = match user_file::read_async(&self.path, SETTINGS_FILE_BYTES_MAX).await {
             Ok(content) => SettingsByService::parse(&content),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(SettingsByService::default()),
             Err(error) => Err(error.to_string()),

@@ -12,21 +12,21 @@ use tokio::sync::Notify;
 
 use proxy::plane::{
     ServedRoutes,
-    status::envoy::{CountsByResourceType, EnvoyStatus, RejectedResourceStatus, StreamStatus},
+    status::envoy::{CountsByResourceType, EnvoyStatus, RejectedResourceStatus, XdsStreamStatus},
 };
 
 use super::{
-    names::port_of,
+    names::port_from_resource_name,
     resources::{ResourceType, Resources},
     subscription::{Protocol, Rejection, Subscription},
 };
 
 /// Maximum number of rejected xDS resources that the status lists.
-const REJECTED_RESOURCES_MAX: usize = 1024;
+const LISTED_REJECTIONS_MAX: usize = 1024;
 
 /// The xDS server's status, shared with the tasks of all its streams, which update it.
 #[derive(Debug, Default)]
-pub(super) struct SharedStatus {
+pub(super) struct SharedXdsStatus {
     content: Mutex<XdsServerState>,
     /// Notified when the served routes may have changed.
     pub(super) progress: Notify,
@@ -47,13 +47,13 @@ struct XdsServerState {
 
 #[derive(Debug, Default)]
 struct StreamState {
-    status: StreamStatus,
+    status: XdsStreamStatus,
     /// The resources version for which the client has acknowledged or rejected every change.
     settled_at: Option<u64>,
     rejected: Vec<Rejection>,
 }
 
-impl SharedStatus {
+impl SharedXdsStatus {
     fn lock(&self) -> MutexGuard<'_, XdsServerState> {
         sys::lock(&self.content)
     }
@@ -69,7 +69,8 @@ impl SharedStatus {
             && settled_at.flatten() >= Some(resources)
         {
             let rejected = streams.flat_map(|stream| &stream.rejected);
-            let ports = rejected.filter_map(|rejection| Some((Tcp, port_of(&rejection.name)?)));
+            let ports = rejected
+                .filter_map(|rejection| Some((Tcp, port_from_resource_name(&rejection.name)?)));
             served.missing_ports = ports.collect();
             served.routes = routes;
         }
@@ -99,15 +100,12 @@ impl SharedStatus {
                 .values()
                 .map(|stream| stream.status.clone())
                 .collect(),
-            rejected: rejected
-                .into_values()
-                .take(REJECTED_RESOURCES_MAX)
-                .collect(),
+            rejected: rejected.into_values().take(LISTED_REJECTIONS_MAX).collect(),
             ..content.status.clone()
         }
     }
 
-    pub(super) fn set_listening(&self, at: Result<SocketAddr, String>) {
+    pub(super) fn set_listen_result(&self, at: Result<SocketAddr, String>) {
         let mut content = self.lock();
         content.status.listening = at.as_ref().ok().copied();
         content.status.trouble = at.err();
@@ -118,7 +116,7 @@ impl SharedStatus {
     pub(super) fn set_resource_counts(&self, count: impl Fn(ResourceType) -> usize) {
         let status = &mut self.lock().status;
         status.routing = true;
-        status.resources = per_resource_type(count);
+        status.resources = map_by_resource_type(count);
     }
 
     /// Whether an Envoy is connected.
@@ -132,8 +130,8 @@ impl SharedStatus {
         let before = self
             .lock()
             .newest
-            .replace((routes_version, resources.number));
-        before.is_none_or(|(_, number)| number != resources.number)
+            .replace((routes_version, resources.version));
+        before.is_none_or(|(_, number)| number != resources.version)
     }
 
     /// Registers a new stream and returns its number; `None` if `max` streams are open.
@@ -145,13 +143,13 @@ impl SharedStatus {
         }
         let number = content.next;
         content.next += 1;
-        let status = StreamStatus {
+        let status = XdsStreamStatus {
             protocol: match protocol {
                 Protocol::Sotw => "sotw",
                 Protocol::Delta => "delta",
             },
-            held: per_resource_type(|_| 0),
-            ..StreamStatus::default()
+            held: map_by_resource_type(|_| 0),
+            ..XdsStreamStatus::default()
         };
         let stream = StreamState {
             status,
@@ -183,13 +181,13 @@ impl SharedStatus {
         *counter(status).entry(kind.as_str()).or_default() += 1;
     }
 
-    pub(super) fn update_stream(&self, number: u64, subscription: &Subscription) {
+    pub(super) fn update_stream_status(&self, number: u64, subscription: &Subscription) {
         let settled = subscription.has_nothing_outstanding();
-        let settled_at = subscription.answered_resources_version();
-        let counts = per_resource_type(|kind| subscription.client_resource_count(kind));
+        let settled_at = subscription.last_settled_version();
+        let counts = map_by_resource_type(|kind| subscription.known_client_state_count(kind));
         let rejected = subscription
             .rejections()
-            .take(REJECTED_RESOURCES_MAX)
+            .take(LISTED_REJECTIONS_MAX)
             .collect();
         let mut content = self.lock();
         if let Some(stream) = content.streams.get_mut(&number) {
@@ -200,7 +198,7 @@ impl SharedStatus {
     }
 }
 
-fn per_resource_type<T>(value: impl Fn(ResourceType) -> T) -> BTreeMap<&'static str, T> {
+fn map_by_resource_type<T>(value: impl Fn(ResourceType) -> T) -> BTreeMap<&'static str, T> {
     ResourceType::ALL
         .map(|kind| (kind.as_str(), value(kind)))
         .into()

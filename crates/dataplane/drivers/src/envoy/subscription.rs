@@ -31,14 +31,14 @@ use xxhash_rust::xxh3::Xxh3;
 use self::type_state::{ClientResourceState, ResourceChange, ResourceTypeState};
 use super::{
     encode::ListenerEncoding,
-    names::{grpc_cluster_of, listener_of, port_of},
+    names::{grpc_cluster_name, listener_name_for_cluster, port_from_resource_name},
     resources::{Resource, ResourceType, Resources},
 };
 
 /// Suffix that the agent appends to the version of a state-of-the-world listener response. It tells
 /// a later agent that this Envoy has its listeners in [`ListenerEncoding::Current`].
-const CURRENT_ENCODING_SUFFIX: &str = "-2";
-/// Length of a version hash, without [`CURRENT_ENCODING_SUFFIX`].
+const CURRENT_ENCODING_VERSION_SUFFIX: &str = "-2";
+/// Length of a version hash, without [`CURRENT_ENCODING_VERSION_SUFFIX`].
 const VERSION_HASH_DIGITS: usize = 16;
 /// Maximum length, in bytes, of the error message in a NACK from Envoy. Longer messages are
 /// truncated.
@@ -115,7 +115,7 @@ pub struct Subscription {
     resources: Option<Arc<Resources>>,
     kinds: [ResourceTypeState; 3],
     nonces: u64,
-    /// Time of the last [`Self::poll`].
+    /// Time of the last [`Self::poll_response`].
     polled: Option<Instant>,
 }
 
@@ -151,17 +151,17 @@ impl Subscription {
     /// Returns the [`Resources::number`] of the current resources if the client has accepted or
     /// rejected all of them. Returns `None` while changes are outstanding, or before the client has
     /// subscribed.
-    pub fn answered_resources_version(&self) -> Option<u64> {
+    pub fn last_settled_version(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
         let is_complete =
             is_subscribed(ResourceType::Cluster) && is_subscribed(ResourceType::Listener);
-        (is_complete && self.has_nothing_outstanding()).then_some(resources.number)
+        (is_complete && self.has_nothing_outstanding()).then_some(resources.version)
     }
 
     /// Returns for how many resources of this type the agent knows the client's state: either the
     /// version that the client has, or that it has none.
-    pub fn client_resource_count(&self, kind: ResourceType) -> usize {
+    pub fn known_client_state_count(&self, kind: ResourceType) -> usize {
         self.kinds[kind.index()].client.len()
     }
 
@@ -171,9 +171,9 @@ impl Subscription {
     }
 
     /// Replaces the resources to serve, and marks those that changed for sending.
-    pub fn update(&mut self, resources: &Arc<Resources>) {
+    pub fn set_resources(&mut self, resources: &Arc<Resources>) {
         let previous = self.resources.replace(resources.clone());
-        let changed = previous.and_then(|previous| resources.changed_since(previous.number));
+        let changed = previous.and_then(|previous| resources.changed_since(previous.version));
         if let Some(changed) = changed {
             for (kind, name) in changed {
                 let state = &mut self.kinds[kind.index()];
@@ -219,20 +219,20 @@ impl Subscription {
     }
 
     /// Returns the next response, if there is one. Call it until it returns `None`.
-    pub fn poll(&mut self, now: Instant) -> Option<Response> {
+    pub fn poll_response(&mut self, now: Instant) -> Option<Response> {
         self.polled = Some(now);
         ResourceType::ALL
             .into_iter()
             .find_map(|kind| self.next_response(kind, now))
     }
 
-    /// Returns when to call [`Self::poll`] again if no other event occurs. Valid after `poll` has
-    /// returned `None`.
-    pub fn deadline(&self) -> Option<Instant> {
+    /// Returns when to call [`Self::poll_response`] again if no other event occurs. Valid after
+    /// `poll_response` has returned `None`.
+    pub fn next_poll_time(&self) -> Option<Instant> {
         let kinds = self.kinds.iter();
         // Skip deadlines that had already passed at the last poll. Their resources could not be
         // sent then, so only a new event can unblock them.
-        let deadlines = kinds.flat_map(ResourceTypeState::deadlines);
+        let deadlines = kinds.flat_map(ResourceTypeState::send_deadlines);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
 
@@ -271,7 +271,7 @@ impl Subscription {
                 state.waiting.remove(name);
             }
             if kind == ResourceType::Cluster {
-                self.resend_endpoints(&changes);
+                self.mark_endpoints_for_resend(&changes);
             }
             return Some(self.build_response(kind, changes));
         }
@@ -279,7 +279,7 @@ impl Subscription {
 
     /// Marks the endpoints of the clusters in `changes` for resending. After a cluster update,
     /// Envoy waits for that cluster's endpoints even if they have not changed.
-    fn resend_endpoints(&mut self, changes: &[ResourceChange]) {
+    fn mark_endpoints_for_resend(&mut self, changes: &[ResourceChange]) {
         let [clusters, endpoints, _] = &mut self.kinds;
         for (name, resource) in changes {
             if resource.is_none() {
@@ -333,7 +333,7 @@ impl Subscription {
         {
             ListenerEncoding::V0_3
         } else {
-            default_encoding(state)
+            default_listener_encoding(state)
         };
         for name in candidates {
             let client = state.client.get(name);
@@ -344,17 +344,20 @@ impl Subscription {
                 .get(kind, name)
                 .filter(|_| state.is_subscribed_to(name));
             let target = target.map(|current| {
-                let former = ListenerEncoding::LEGACY.map(|encoding| current.in_encoding(encoding));
+                let former =
+                    ListenerEncoding::LEGACY.map(|encoding| current.variant_for_encoding(encoding));
                 former
                     .into_iter()
                     .find(is_held)
-                    .unwrap_or_else(|| current.in_encoding(encoding))
+                    .unwrap_or_else(|| current.variant_for_encoding(encoding))
             });
             match target {
                 Some(resource) => {
                     let is_current =
                         client.and_then(ClientResourceState::version) == Some(&resource.version);
-                    if (is_current && !state.uncertain.contains(name)) || state.rejects(resource) {
+                    if (is_current && !state.uncertain.contains(name))
+                        || state.is_rejected_by_client(resource)
+                    {
                         settled.push(name.clone());
                         continue;
                     }
@@ -363,11 +366,11 @@ impl Subscription {
                     }
                     match self.decide_addition(kind, name, resources) {
                         SendDecision::Allowed => due.push((name.clone(), Some(resource.clone()))),
-                        SendDecision::Wait if state.has_waited_too_long(name, now) => {
+                        SendDecision::Wait if state.is_dependency_wait_expired(name, now) => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
                         SendDecision::Wait => {
-                            pending_listener_ports.extend(port_of(name));
+                            pending_listener_ports.extend(port_from_resource_name(name));
                             later.push(name.clone());
                         }
                         SendDecision::Blocked => settled.push(name.clone()),
@@ -384,7 +387,7 @@ impl Subscription {
                         continue;
                     }
                     match self.decide_removal(kind, name) {
-                        SendDecision::Wait if !state.has_waited_too_long(name, now) => {
+                        SendDecision::Wait if !state.is_dependency_wait_expired(name, now) => {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),
@@ -396,7 +399,8 @@ impl Subscription {
             // Delay the removal of a listener until the new listener on the same port can be sent.
             due.retain(|(name, resource)| {
                 let stays = resource.is_none()
-                    && port_of(name).is_some_and(|port| pending_listener_ports.contains(&port));
+                    && port_from_resource_name(name)
+                        .is_some_and(|port| pending_listener_ports.contains(&port));
                 if stays {
                     later.push(name.clone());
                 }
@@ -437,10 +441,11 @@ impl Subscription {
         if clusters.rejected.contains_key(name) || endpoints.rejected.contains_key(name) {
             return SendDecision::Blocked;
         }
-        let is_ready = |name: &str| clusters.client_surely_has(name) && endpoints.client_has(name);
+        let is_ready =
+            |name: &str| clusters.client_has_and_keeps_resource(name) && endpoints.client_has(name);
         // If the client has rejected the gRPC cluster, the listener is not blocked for good. It is
         // sent anyway once it has waited for `DEPENDENCY_WAIT_MAX`.
-        let grpc = grpc_cluster_of(name);
+        let grpc = grpc_cluster_name(name);
         let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {
             SendDecision::Allowed
@@ -452,7 +457,7 @@ impl Subscription {
     fn decide_removal(&self, kind: ResourceType, name: &str) -> SendDecision {
         let [clusters, _, listeners] = &self.kinds;
         let (before, name) = match kind {
-            ResourceType::Cluster => (listeners, listener_of(name)),
+            ResourceType::Cluster => (listeners, listener_name_for_cluster(name)),
             ResourceType::Endpoints => (clusters, name),
             ResourceType::Listener => return SendDecision::Allowed,
         };
@@ -489,11 +494,11 @@ impl Subscription {
                         None => all.remove(name),
                     };
                 }
-                let mut version = version_of(all.values());
+                let mut version = hash_resource_versions(all.values());
                 if kind == ResourceType::Listener
-                    && default_encoding(state) == ListenerEncoding::Current
+                    && default_listener_encoding(state) == ListenerEncoding::Current
                 {
-                    version.push_str(CURRENT_ENCODING_SUFFIX);
+                    version.push_str(CURRENT_ENCODING_VERSION_SUFFIX);
                 }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
@@ -516,7 +521,7 @@ impl Subscription {
 }
 
 /// Returns the [`Response::version`] for these resources, which are ordered by name.
-fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String {
+fn hash_resource_versions<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String {
     let mut hash = Xxh3::new();
     for resource in resources {
         hash.update(resource.name.as_bytes());
@@ -529,14 +534,14 @@ fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String 
 /// resources of this type.
 fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
     let all = resources.all(kind);
-    version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))
+    hash_resource_versions(all.map(|current| current.variant_for_encoding(ListenerEncoding::V0_3)))
 }
 
 /// Returns the encoding for listeners that the client is not known to have already.
 ///
 /// If a state-of-the-world client first reported a version hash without a suffix, sidecar 0.6.0 or
 /// earlier configured it, so it gets a legacy encoding. All other clients get the current encoding.
-fn default_encoding(state: &ResourceTypeState) -> ListenerEncoding {
+fn default_listener_encoding(state: &ResourceTypeState) -> ListenerEncoding {
     match state.first_version.len() {
         VERSION_HASH_DIGITS => ListenerEncoding::V0_4,
         _ => ListenerEncoding::Current,
@@ -544,7 +549,7 @@ fn default_encoding(state: &ResourceTypeState) -> ListenerEncoding {
 }
 
 /// Truncates an Envoy's error message.
-pub(super) fn truncate_message(message: &str) -> &str {
+pub(super) fn truncate_nack_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(NACK_MESSAGE_BYTES_MAX)]
 }
 

@@ -18,22 +18,22 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    calls::{self, StatDeltaTracker, Stats},
+    calls::{self, StatDeltaTracker, StatsResponse},
     names::route_of_cluster,
-    outcomes::{CountsByEndpoint, EndpointCounts, LastEndpointCounts},
+    outcomes::{CountsByEndpoint, EndpointCounts, EndpointOutcomeTracker},
 };
 use proxy::{
-    calls::{CallSample, CounterReadContext},
-    plane::Counters,
+    calls::{CallCountsSample, CounterReadContext},
+    plane::PlaneCounters,
     traffic::{EndpointTraffic, Traffic},
 };
 use sys::lock;
 
 /// Timeout for all admin requests that one read of the counters makes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const ADMIN_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of an admin response, in bytes. It allows 1.5 KiB for each of 10,000 endpoints,
 /// each listed twice (in the HTTP and the gRPC cluster).
-const RESPONSE_BYTES_MAX: usize = 32 << 20;
+const ADMIN_RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Name of Envoy's Prometheus metric for a cluster's total response time, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 
@@ -45,29 +45,29 @@ pub struct AdminClient {
     address: Option<String>,
     client: HttpClient,
     last_stats: Mutex<StatDeltaTracker>,
-    last_endpoints: Mutex<LastEndpointCounts>,
+    last_endpoints: Mutex<EndpointOutcomeTracker>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Clusters {
+struct ClustersResponse {
     #[serde(default)]
-    cluster_statuses: Vec<Cluster>,
+    cluster_statuses: Vec<EnvoyClusterStatus>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Cluster {
+struct EnvoyClusterStatus {
     name: String,
     #[serde(default)]
-    host_statuses: Vec<Host>,
+    host_statuses: Vec<EnvoyHostStatus>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Host {
+struct EnvoyHostStatus {
     address: Address,
     #[serde(default)]
-    stats: Vec<Stat>,
+    stats: Vec<EndpointCounter>,
     #[serde(default)]
-    health_status: Health,
+    health_status: EndpointHealth,
 }
 
 #[derive(Debug, Deserialize)]
@@ -84,26 +84,26 @@ struct SocketAddress {
 /// A counter in Envoy's `/clusters` response, whose value is a JSON string. A missing value means
 /// 0.
 #[derive(Debug, Deserialize)]
-struct Stat {
+struct EndpointCounter {
     name: String,
     #[serde(default)]
     value: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct Health {
+struct EndpointHealth {
     #[serde(default)]
     failed_outlier_check: bool,
 }
 
-impl Host {
-    fn stat(&self, name: &str) -> u64 {
+impl EnvoyHostStatus {
+    fn counter_value(&self, name: &str) -> u64 {
         let stat = self.stats.iter().find(|stat| stat.name == name);
         stat.and_then(|stat| stat.value.parse().ok()).unwrap_or(0)
     }
 }
 
-impl Counters for AdminClient {
+impl PlaneCounters for AdminClient {
     fn add_traffic<'a>(
         &'a self,
         routes: &'a Routes,
@@ -111,16 +111,16 @@ impl Counters for AdminClient {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {
             match self.read_clusters_and_latencies().await {
-                Ok((clusters, times)) => clusters.add_to_traffic(&times, routes, traffic),
+                Ok((clusters, times)) => clusters.add_counters_to_traffic(&times, routes, traffic),
                 Err(error) => traffic.error = Some(error),
             }
         })
     }
 
-    fn take_calls<'a>(
+    fn take_call_counts<'a>(
         &'a self,
         reading: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>> {
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move {
             let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
             let stats = stats?;
@@ -128,9 +128,13 @@ impl Counters for AdminClient {
             // of `/stats`, and the statistics are useful even without it.
             let endpoints = clusters.ok().map(|clusters| clusters.counts_by_endpoint());
             let outcomes = endpoints.map(|endpoints| {
-                lock(&self.last_endpoints).take_outcomes(endpoints, reading.routes)
+                lock(&self.last_endpoints).outcomes_since_last_reading(endpoints, reading.routes)
             });
-            Ok(stats.take_calls(&mut lock(&self.last_stats), outcomes, reading.routes))
+            Ok(stats.calls_since_last_reading(
+                &mut lock(&self.last_stats),
+                outcomes,
+                reading.routes,
+            ))
         })
     }
 }
@@ -149,27 +153,31 @@ impl AdminClient {
 
     async fn read_clusters_and_latencies(
         &self,
-    ) -> Result<(Clusters, HashMap<String, f64>), String> {
+    ) -> Result<(ClustersResponse, HashMap<String, f64>), String> {
         let path = "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24";
         let (clusters, (_, times)) =
-            tokio::try_join!(self.read_clusters(), self.get(path, RESPONSE_TIMEOUT))?;
+            tokio::try_join!(self.read_clusters(), self.get(path, ADMIN_READ_TIMEOUT))?;
         Ok((
             clusters,
             parse_response_time_sums(&String::from_utf8_lossy(&times)),
         ))
     }
 
-    async fn read_clusters(&self) -> Result<Clusters, String> {
-        let (_, body) = self.get("/clusters?format=json", RESPONSE_TIMEOUT).await?;
+    async fn read_clusters(&self) -> Result<ClustersResponse, String> {
+        let (_, body) = self
+            .get("/clusters?format=json", ADMIN_READ_TIMEOUT)
+            .await?;
         self.decode("/clusters", &body)
     }
 
-    async fn read_stats(&self) -> Result<Stats, String> {
+    async fn read_stats(&self) -> Result<StatsResponse, String> {
         let began = Instant::now();
-        let (status, mut body) = self.get(&calls::stats_path(true), RESPONSE_TIMEOUT).await?;
+        let (status, mut body) = self
+            .get(&calls::stats_url_path(true), ADMIN_READ_TIMEOUT)
+            .await?;
         if status != 200 {
-            let left = RESPONSE_TIMEOUT.saturating_sub(began.elapsed());
-            (_, body) = self.get(&calls::stats_path(false), left).await?;
+            let left = ADMIN_READ_TIMEOUT.saturating_sub(began.elapsed());
+            (_, body) = self.get(&calls::stats_url_path(false), left).await?;
         }
         self.decode("/stats", &body)
     }
@@ -181,7 +189,10 @@ impl AdminClient {
             .as_ref()
             .ok_or("SIDECAR_ENVOY_ADMIN is empty")?;
         let url = format!("http://{admin}{path}");
-        let response = self.client.get_body(&url, RESPONSE_BYTES_MAX, limit).await;
+        let response = self
+            .client
+            .get_body(&url, ADMIN_RESPONSE_BYTES_MAX, limit)
+            .await;
         response.map_err(|error| {
             let query = path.find('?').map_or("", |start| &path[start..]);
             let error = error.to_string().replace(query, "");
@@ -196,7 +207,7 @@ impl AdminClient {
     }
 }
 
-impl Clusters {
+impl ClustersResponse {
     fn counts_by_endpoint(&self) -> CountsByEndpoint {
         let mut counts_by_endpoint = CountsByEndpoint::new();
         for cluster in &self.cluster_statuses {
@@ -205,12 +216,12 @@ impl Clusters {
                     continue;
                 };
                 let counts = EndpointCounts {
-                    connections: host.stat("cx_total"),
-                    failed_connects: host.stat("cx_connect_fail"),
-                    requests: host.stat("rq_total"),
-                    active: host.stat("rq_active"),
-                    successes: host.stat("rq_success"),
-                    errors: host.stat("rq_error"),
+                    connections: host.counter_value("cx_total"),
+                    failed_connects: host.counter_value("cx_connect_fail"),
+                    requests: host.counter_value("rq_total"),
+                    active: host.counter_value("rq_active"),
+                    successes: host.counter_value("rq_success"),
+                    errors: host.counter_value("rq_error"),
                 };
                 let address = SocketAddr::new(at.address, at.port_value);
                 counts_by_endpoint.insert((cluster.name.clone(), address), counts);
@@ -219,7 +230,12 @@ impl Clusters {
         counts_by_endpoint
     }
 
-    fn add_to_traffic(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
+    fn add_counters_to_traffic(
+        &self,
+        times: &HashMap<String, f64>,
+        routes: &Routes,
+        traffic: &mut Traffic,
+    ) {
         for cluster in &self.cluster_statuses {
             let Some((number, route)) = route_of_cluster(&cluster.name, routes) else {
                 continue;
@@ -228,7 +244,7 @@ impl Clusters {
             let hosts = cluster.host_statuses.iter();
             let port = traffic.port_entry(number);
             for endpoint in hosts.filter_map(|host| endpoint_traffic(host, is_tcp)) {
-                port.add_endpoint_and_total(endpoint, is_tcp);
+                port.add_endpoint_and_update_totals(endpoint, is_tcp);
             }
             // Envoy replaces colons in the names of statistics.
             if !is_tcp && let Some(sum_ms) = times.get(&cluster.name.replace(':', "_")) {
@@ -240,7 +256,7 @@ impl Clusters {
 
 /// Converts Envoy's counters for one endpoint; `None` if it has no IP address, as with a Unix
 /// socket.
-fn endpoint_traffic(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
+fn endpoint_traffic(host: &EnvoyHostStatus, is_tcp: bool) -> Option<EndpointTraffic> {
     let at = host.address.socket_address.as_ref()?;
     let [total, open, failed] = if is_tcp {
         ["cx_total", "cx_active", "cx_connect_fail"]
@@ -250,9 +266,9 @@ fn endpoint_traffic(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
     Some(EndpointTraffic {
         address: SocketAddr::new(at.address, at.port_value),
         via: None,
-        requests_total: host.stat(total),
-        in_flight: Some(host.stat(open)),
-        failed: Some(host.stat(failed)),
+        requests_total: host.counter_value(total),
+        in_flight: Some(host.counter_value(open)),
+        failed: Some(host.counter_value(failed)),
         sum_ms: None,
         avoided: host.health_status.failed_outlier_check,
     })
@@ -293,7 +309,7 @@ mod tests {
             "stats": [{ "name": "rq_total" }, { "name": "rq_error", "value": "2" }],
             "health_status": { "eds_health_status": "HEALTHY" }
         }"#;
-        let host: Host = serde_json::from_str(host).unwrap();
+        let host: EnvoyHostStatus = serde_json::from_str(host).unwrap();
         let endpoint = endpoint_traffic(&host, false).expect("it has an address");
         assert_eq!((endpoint.requests_total, endpoint.failed), (0, Some(2)));
         assert!(!endpoint.avoided);
@@ -310,11 +326,11 @@ mod tests {
         let clusters = serde_json::json!({ "cluster_statuses": [
             cluster("web:80", 2), cluster("web:80:grpc", 3), cluster("xds_cluster", 9),
         ] });
-        let clusters: Clusters = serde_json::from_value(clusters).unwrap();
+        let clusters: ClustersResponse = serde_json::from_value(clusters).unwrap();
         let times = HashMap::from([("web_80".to_owned(), 1.5), ("web_80_grpc".to_owned(), 2.0)]);
         let routes = proxy::test_data::routes(&[(80, "web", ProxyMode::Http)]);
         let mut traffic = Traffic::default();
-        clusters.add_to_traffic(&times, &routes, &mut traffic);
+        clusters.add_counters_to_traffic(&times, &routes, &mut traffic);
         assert_eq!(traffic.ports.len(), 1);
         let port = &traffic.ports[&80];
         assert_eq!((port.requests_total, port.sum_ms), (5, Some(3.5)));

@@ -16,10 +16,10 @@ use std::{
 use routes::Route;
 use tokio::time::Instant;
 
-use super::stat::{StatRow, StatTable, port_from_name};
+use super::stat::{StatRow, StatTable, port_from_proxy_name};
 use proxy::calls::{
-    CallSample, CallUnit, InstanceCallCounts, InstanceName, SourceCallCounts, UndetectableErrors,
-    counter_increase,
+    CallCountsSample, CallUnit, InstanceCallCounts, InstanceIdentifier, SourceCallCounts,
+    UndetectableErrors, counter_increase,
 };
 
 /// First HAProxy version that by default aborts a request when its client closes the connection
@@ -28,7 +28,7 @@ const ABORT_ON_CLOSE_MIN_VERSION: (u32, u32) = (3, 3);
 
 /// Turns HAProxy's cumulative counters into calls since the last reading.
 #[derive(Debug)]
-pub(super) struct CallTracker {
+pub(super) struct CallDeltaTracker {
     /// PID and uptime of the HAProxy process whose counters were last read.
     process: Option<(u32, Duration)>,
     read_at: Instant,
@@ -36,22 +36,23 @@ pub(super) struct CallTracker {
     pub(super) pools: HashMap<String, u16>,
     /// The counters from the last reading, keyed by backend name. A port without a backend is keyed
     /// by the name of its frontend.
-    proxies: HashMap<String, ProxyCounts>,
-    /// Calls not yet returned by [`CallTracker::take`], by service.
+    proxies: HashMap<String, BackendOrFrontendCounters>,
+    /// Calls not yet returned by [`CallDeltaTracker::take_new_calls`], by service.
     untaken: BTreeMap<String, SourceCallCounts>,
-    /// Total and error counts not yet returned by [`CallTracker::take`], by instance.
-    untaken_instances: BTreeMap<InstanceName, (u64, u64)>,
+    /// Total and error counts not yet returned by [`CallDeltaTracker::take_new_calls`], by
+    /// instance.
+    untaken_instances: BTreeMap<InstanceIdentifier, (u64, u64)>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct ProxyCounts {
+pub(super) struct BackendOrFrontendCounters {
     service: Option<String>,
     unit: CallUnit,
     unseen: UndetectableErrors,
     open: u64,
     stats: CallStats,
     /// Each server's instance and counters, keyed by server name.
-    servers: HashMap<String, (Option<InstanceName>, CallStats)>,
+    servers: HashMap<String, (Option<InstanceIdentifier>, CallStats)>,
 }
 
 /// Call counters of a HAProxy frontend, backend or server. Also used for the difference between two
@@ -99,7 +100,7 @@ impl CallStats {
         }
     }
 
-    fn since(self, earlier: Self) -> Self {
+    fn increase_since(self, earlier: Self) -> Self {
         Self {
             total: counter_increase(self.total, earlier.total),
             status_4xx: counter_increase(self.status_4xx, earlier.status_4xx),
@@ -110,22 +111,22 @@ impl CallStats {
     }
 }
 
-impl ProxyCounts {
+impl BackendOrFrontendCounters {
     /// Returns the numbers of calls and errors since the `earlier` counts. Also adds each server's
     /// share to its entry in `instances`.
     fn calls_and_errors_since(
         &self,
         earlier: &Self,
-        instances: &mut BTreeMap<InstanceName, (u64, u64)>,
+        instances: &mut BTreeMap<InstanceIdentifier, (u64, u64)>,
     ) -> (u64, u64) {
         let servers = Vec::from_iter(self.servers.iter().map(|(name, (instance, stats))| {
             let (former, before) = earlier.servers.get(name).cloned().unwrap_or_default();
             (
-                InstanceName::if_unambiguous(former, instance.clone()),
-                stats.since(before),
+                InstanceIdentifier::merge_if_unambiguous(former, instance.clone()),
+                stats.increase_since(before),
             )
         }));
-        let all = self.stats.since(earlier.stats);
+        let all = self.stats.increase_since(earlier.stats);
         let sent_4xx = servers.iter().map(|(_, server)| server.status_4xx).sum();
         let sent_5xx = servers.iter().map(|(_, server)| server.status_5xx).sum();
         let given_up = all
@@ -149,7 +150,7 @@ impl ProxyCounts {
     }
 }
 
-impl Default for CallTracker {
+impl Default for CallDeltaTracker {
     fn default() -> Self {
         Self {
             process: None,
@@ -162,8 +163,8 @@ impl Default for CallTracker {
     }
 }
 
-impl CallTracker {
-    pub(super) fn has_been_read(&self) -> bool {
+impl CallDeltaTracker {
+    pub(super) fn has_previous_reading(&self) -> bool {
         self.process.is_some()
     }
 
@@ -180,7 +181,7 @@ impl CallTracker {
         &mut self,
         process: (u32, Duration),
         began: Instant,
-        proxies: HashMap<String, ProxyCounts>,
+        proxies: HashMap<String, BackendOrFrontendCounters>,
         is_partial: bool,
     ) {
         let is_same = self.is_same_process(process);
@@ -224,7 +225,7 @@ impl CallTracker {
             .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
     }
 
-    pub(super) fn take(&mut self) -> CallSample {
+    pub(super) fn take_new_calls(&mut self) -> CallCountsSample {
         let calls = std::mem::take(&mut self.untaken).into_iter();
         let instances = std::mem::take(&mut self.untaken_instances).into_iter();
         let instances = instances.map(|(name, (total, errors))| InstanceCallCounts {
@@ -233,7 +234,7 @@ impl CallTracker {
             errors,
             ..InstanceCallCounts::default()
         });
-        CallSample {
+        CallCountsSample {
             calls: calls
                 .map(|(service, calls)| SourceCallCounts { service, ..calls })
                 .collect(),
@@ -248,7 +249,7 @@ fn unobservable_errors(backend: &str, unit: CallUnit, version: (u32, u32)) -> Un
         .strip_prefix('g')
         .is_some_and(|number| number.parse::<u16>().is_ok());
     match unit {
-        CallUnit::Connections => UndetectableErrors::HAPROXY_PAYLOAD_ERRORS,
+        CallUnit::Connections => UndetectableErrors::HAPROXY_IN_CONNECTION_ERRORS,
         _ if is_grpc_pool || backend.starts_with("grpc-") => {
             UndetectableErrors::HAPROXY_GRPC_STATUSES
         }
@@ -263,8 +264,8 @@ pub(super) fn parse_proxy_counts<'a>(
     table: &str,
     version: (u32, u32),
     route_of: &dyn Fn(&str) -> Option<&'a Route>,
-) -> HashMap<String, ProxyCounts> {
-    let mut proxies = HashMap::<_, ProxyCounts>::new();
+) -> HashMap<String, BackendOrFrontendCounters> {
+    let mut proxies = HashMap::<_, BackendOrFrontendCounters>::new();
     for row in StatTable::new(table).rows() {
         let (name, part) = (row.text("pxname"), row.text("svname"));
         let (route, stats) = (route_of(name), CallStats::from_row(&row));
@@ -274,7 +275,7 @@ pub(super) fn parse_proxy_counts<'a>(
         if !matches!(part, "FRONTEND" | "BACKEND") {
             let place = route.zip(row.text("addr").parse().ok());
             let instance =
-                place.and_then(|(route, address)| InstanceName::at_address(route, address));
+                place.and_then(|(route, address)| InstanceIdentifier::at_address(route, address));
             counts.servers.insert(part.to_owned(), (instance, stats));
             continue;
         }
@@ -290,10 +291,10 @@ pub(super) fn parse_proxy_counts<'a>(
     }
     let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
     let with_backend: HashSet<u16> = with_backend
-        .filter_map(|(_, name)| port_from_name(name))
+        .filter_map(|(_, name)| port_from_proxy_name(name))
         .collect();
     let is_counted = |is_backend: bool, name: &str| {
-        is_backend || port_from_name(name).is_some_and(|port| !with_backend.contains(&port))
+        is_backend || port_from_proxy_name(name).is_some_and(|port| !with_backend.contains(&port))
     };
     let counted = proxies.into_iter();
     let counted = counted.filter(|((is_backend, name), _)| is_counted(*is_backend, name));
@@ -311,7 +312,7 @@ mod tests {
 
     /// Enters a complete reading, and returns service, total, errors and open connections.
     fn read(
-        ledger: &mut CallTracker,
+        ledger: &mut CallDeltaTracker,
         (pid, uptime_secs): (u32, u64),
         rows: &str,
         service_of: impl Fn(&str) -> Option<&str>,
@@ -323,7 +324,7 @@ mod tests {
             parse_proxy_counts(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
         let process = (pid, Duration::from_secs(uptime_secs));
         ledger.record_reading(process, Instant::now(), proxies, false);
-        let calls = ledger.take().calls.into_iter();
+        let calls = ledger.take_new_calls().calls.into_iter();
         let line = |calls: SourceCallCounts| {
             format!(
                 "{} {} {} {}",
@@ -343,7 +344,7 @@ db-5432,FRONTEND,8,9,,tcp,,0,
 db-5432,BACKEND,8,9,1,tcp,,,
 vacant-81,FRONTEND,1,1,,http,6,6,
 stats,BACKEND,0,9,0,http,0,9,";
-        let calls = read(&mut CallTracker::default(), (1, 0), rows, |proxy| {
+        let calls = read(&mut CallDeltaTracker::default(), (1, 0), rows, |proxy| {
             proxy.rsplit('-').nth(1)
         });
         assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
@@ -355,11 +356,11 @@ stats,BACKEND,0,9,0,http,0,9,";
         let table = "# pxname,svname,mode,stot,wretr,econ,hrsp_4xx,hrsp_other,cli_abrt\nh0,BACKEND,http,2,2,0,0,2,0";
         let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
         let (mut ledger, proxies) = (
-            CallTracker::default(),
+            CallDeltaTracker::default(),
             parse_proxy_counts(table, (3, 4), &|_| Some(&web)),
         );
         ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
-        let calls = ledger.take().calls;
+        let calls = ledger.take_new_calls().calls;
         assert_eq!((calls[0].total, calls[0].errors), (2, 2));
     }
 
@@ -386,11 +387,11 @@ stats,BACKEND,0,9,0,http,0,9,";
             let table =
                 format!("{head}\nh0,a,http,10.0.0.1:80,{server}\nh0,BACKEND,http,,{backend}");
             let (mut ledger, proxies) = (
-                CallTracker::default(),
+                CallDeltaTracker::default(),
                 parse_proxy_counts(&table, (3, 4), &|_| Some(&web)),
             );
             ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
-            let CallSample { calls, instances } = ledger.take();
+            let CallCountsSample { calls, instances } = ledger.take_new_calls();
             assert_eq!((calls[0].total, calls[0].errors), (1, errors), "{case}");
             assert_eq!(
                 (instances[0].total, instances[0].errors),
@@ -403,7 +404,7 @@ stats,BACKEND,0,9,0,http,0,9,";
 
     #[tokio::test(start_paused = true)]
     async fn only_a_new_process_counts_from_zero() {
-        let mut ledger = CallTracker::default();
+        let mut ledger = CallDeltaTracker::default();
         for (process, total, expected) in [
             ((1, 900), 5000, None),
             ((1, 910), 5004, Some(4)),
@@ -424,7 +425,7 @@ stats,BACKEND,0,9,0,http,0,9,";
 
     #[test]
     fn reused_pool_does_not_carry_calls_over() {
-        let mut ledger = CallTracker::default();
+        let mut ledger = CallDeltaTracker::default();
         for (service, total, expected) in [
             (Some("web"), 100, Some("web 100 0 0")),
             (None, 103, Some("web 3 0 0")),

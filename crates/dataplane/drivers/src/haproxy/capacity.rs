@@ -9,10 +9,10 @@ use rustix::process::{Pid, Resource, getrlimit};
 pub(super) const MAXCONN_AUTOMATIC: u64 = 0;
 /// Fixed number of file descriptors that HAProxy needs besides those for listeners and connections.
 /// It also needs `DESCRIPTORS_PER_THREAD` for each thread.
-const DESCRIPTORS_RESERVED: u64 = 256;
+const FIXED_DESCRIPTOR_OVERHEAD: u64 = 256;
 const DESCRIPTORS_PER_THREAD: u64 = 3;
 /// The most threads that HAProxy supports. `THREAD_GROUPS_MAX` is its limit for thread groups.
-const THREADS_MAX: u64 = 1024;
+const HAPROXY_THREADS_MAX: u64 = 1024;
 const THREAD_GROUPS_MAX: u64 = 32;
 /// Largest number of threads that every HAProxy version keeps in a single thread group. With more
 /// threads, HAProxy 3.4 creates several groups.
@@ -40,13 +40,13 @@ impl ProcessLimits {
     /// Returns the limits that the next HAProxy worker will have. If a `master` process is running,
     /// the worker gets the master's descriptor limit, because a reload does not change it.
     /// Otherwise HAProxy will inherit this agent's limit.
-    pub(super) fn for_master(master: Option<Pid>) -> Self {
+    pub(super) fn for_next_worker(master: Option<Pid>) -> Self {
         let own = || getrlimit(Resource::Nofile).maximum;
         let descriptors = master.and_then(descriptor_limit_of).or_else(own);
         // Use the affinity mask: HAProxy starts a thread per allowed CPU, even if a cgroup quota is
         // lower.
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let processors = allowed_processors(&status).unwrap_or_else(|| {
+        let processors = count_allowed_processors(&status).unwrap_or_else(|| {
             std::thread::available_parallelism().map_or(1, NonZeroUsize::get) as u64
         });
         Self {
@@ -63,12 +63,12 @@ impl ProcessLimits {
     /// listeners. It opens every port once per thread group. The agent cannot know the number of
     /// threads and groups, which depend on HAProxy's version and on the operator's settings. So an
     /// explicit `maxconn` is set only if the descriptors suffice even in the worst case.
-    pub(super) fn capacity(self, ports: u64, connections: u64) -> ConnectionCapacity {
+    pub(super) fn connection_capacity(self, ports: u64, connections: u64) -> ConnectionCapacity {
         let needed = |threads: u64| {
             ports * threads.min(THREAD_GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads
         };
-        let always_fits =
-            DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
+        let always_fits = FIXED_DESCRIPTOR_OVERHEAD + needed(HAPROXY_THREADS_MAX) + 2 * connections
+            <= self.descriptors;
         // Limit HAProxy to one thread group if its listeners and threads could otherwise take more
         // than half of the descriptors. The rest is needed for connections.
         let needs_one_group = needed(self.processors) > self.descriptors / 2;
@@ -84,7 +84,7 @@ impl ProcessLimits {
 }
 
 /// Counts the processors in the affinity mask of a process, from its `status` in Linux's `/proc`.
-fn allowed_processors(status: &str) -> Option<u64> {
+fn count_allowed_processors(status: &str) -> Option<u64> {
     let mask = status
         .lines()
         .find_map(|line| line.strip_prefix("Cpus_allowed:"))?;
@@ -119,7 +119,7 @@ mod tests {
                 descriptors,
                 processors,
             };
-            let capacity = limits.capacity(100, 16_384);
+            let capacity = limits.connection_capacity(100, 16_384);
             let seen = (capacity.connections, capacity.threads);
             assert_eq!(seen, (connections, threads), "{descriptors} {processors}");
         }
@@ -130,8 +130,8 @@ mod tests {
     fn limit_of_a_running_process_is_read() {
         let own = Pid::from_raw(std::process::id().cast_signed());
         let (read, own_limits) = (
-            ProcessLimits::for_master(own),
-            ProcessLimits::for_master(None),
+            ProcessLimits::for_next_worker(own),
+            ProcessLimits::for_next_worker(None),
         );
         assert_eq!(read.descriptors, own_limits.descriptors);
         let limit = getrlimit(Resource::Nofile).maximum;
@@ -142,7 +142,7 @@ mod tests {
     fn processors_of_the_affinity_mask_are_counted() {
         let status =
             "Name:\tsidecar\nCpus_allowed:\tff,ffffffff,fffffff7\nCpus_allowed_list:\t0-2,4-71\n";
-        assert_eq!(allowed_processors(status), Some(71));
-        assert_eq!(allowed_processors("Name:\tsidecar\n"), None);
+        assert_eq!(count_allowed_processors(status), Some(71));
+        assert_eq!(count_allowed_processors("Name:\tsidecar\n"), None);
     }
 }

@@ -17,7 +17,7 @@ use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
 use problem::{Problem, Reporter};
-use routes::{Routes, View};
+use routes::{Routes, RoutingView};
 use sys::files::{file_fingerprint::FileFingerprint, user_file};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
@@ -36,7 +36,7 @@ use super::{
 
 /// The `maxconn` that the built-in template prefers. `STATS_PORT_COUNT` is the number of ports that
 /// the template opens for HAProxy's statistics page.
-const CONNECTIONS_MAX: u64 = 4096;
+const BUILT_IN_TEMPLATE_MAXCONN: u64 = 4096;
 const STATS_PORT_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.
 const TCP_KEEPALIVE_MIN_VERSION: (u32, u32) = (2, 3);
@@ -47,11 +47,11 @@ const TCP_KEEPALIVE_MIN_VERSION: (u32, u32) = (2, 3);
 pub(super) struct ClassicMode {
     /// The configuration that HAProxy runs. It is rendered with a fixed timestamp, so that a new
     /// rendering differs only if something real has changed.
-    applied: Option<String>,
+    applied_config: Option<String>,
     /// Whether the applied configuration reflects the newest view and template.
     is_current: bool,
     /// Metadata of the template file at the last check, to detect changes.
-    template: Option<FileFingerprint>,
+    template_fingerprint: Option<FileFingerprint>,
     omissions: Reporter,
     has_keepalive_times: bool,
     /// Earliest time of the next reload.
@@ -63,24 +63,25 @@ impl ClassicMode {
     pub(super) async fn reconcile(
         &mut self,
         haproxy: &mut HaproxyContext,
-        view: &View,
+        view: &RoutingView,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         haproxy.status.is_running = haproxy.process.is_running();
         let template = haproxy.process.config.template_file.as_deref();
         let template = template.and_then(FileFingerprint::from_path);
         self.is_current &= scope == ReconcileScope::Whole
-            && template == self.template
+            && template == self.template_fingerprint
             && haproxy.status.is_running != Some(false);
-        self.template = template;
+        self.template_fingerprint = template;
         if self.is_current {
             return Ok(());
         }
         if let Some(end) = self.hold_down_end.filter(|end| *end > Instant::now()) {
             return Err(HaproxyError::Deferred(end));
         }
-        if self.applied.is_none() {
-            self.prepare_first_reload(&haproxy.process).await;
+        if self.applied_config.is_none() {
+            self.restore_backup_and_check_version(&haproxy.process)
+                .await;
         }
         // Give recovering instances their final weight at once: reloading HAProxy for each step of
         // the gradual ramp-up would cost more than it helps.
@@ -100,7 +101,7 @@ impl ClassicMode {
         Ok(())
     }
 
-    async fn prepare_first_reload(&mut self, process: &HaproxyProcess) {
+    async fn restore_backup_and_check_version(&mut self, process: &HaproxyProcess) {
         let config = &process.config;
         if ConfigFile::new(&config.config_file).restore_backup() {
             info!("reverted an unconfirmed configuration of an earlier run");
@@ -121,23 +122,23 @@ impl ClassicMode {
         routes: &Routes,
     ) -> Result<(), HaproxyError> {
         let (process, config) = (&haproxy.process, &haproxy.process.config);
-        let (name, source) = read_template(config).map_err(step_error("template"))?;
+        let (name, source) = read_template(config).map_err(error_mapper_for_step("template"))?;
         let settings = TemplateSettings {
             bind: haproxy.bind,
             user: &config.user,
             group: &config.group,
             use_hostnames: config.use_hostnames,
             stats_socket: &config.admin_socket(),
-            capacity: compute_capacity(config, catalog),
+            capacity: compute_connection_capacity(config, catalog),
             has_keepalive_times: self.has_keepalive_times,
             has_syslog: haproxy.has_syslog,
         };
         let render = |now| {
             block_in_place(|| template::render(&name, &source, catalog, &settings, now))
-                .map_err(step_error("template"))
+                .map_err(error_mapper_for_step("template"))
         };
         let timeless = render(Timestamp::EPOCH)?;
-        let is_same = self.applied.as_ref() == Some(&timeless);
+        let is_same = self.applied_config.as_ref() == Some(&timeless);
         if is_same && haproxy.status.is_running != Some(false) {
             return Ok(());
         }
@@ -147,13 +148,13 @@ impl ClassicMode {
             content.push('\n');
         }
         let file = ConfigFile::new(&config.config_file);
-        let collect = haproxy.counters.save_before_reload(routes);
+        let collect = haproxy.counters.save_counts_before_reload(routes);
         if let Err(error) = install_and_reload(process, &file, &content, collect).await {
             file.restore_backup();
             return Err(error);
         }
         file.discard_backup();
-        self.applied = Some(timeless);
+        self.applied_config = Some(timeless);
         self.hold_down_end = Some(Instant::now() + config.hold_down);
         haproxy.status.is_running = process.is_running();
         haproxy.status.count_reload(is_same);
@@ -178,7 +179,7 @@ impl ClassicMode {
     }
 }
 
-fn step_error<E: Display>(step: &'static str) -> impl Fn(E) -> HaproxyError {
+fn error_mapper_for_step<E: Display>(step: &'static str) -> impl Fn(E) -> HaproxyError {
     move |error| HaproxyError::Step(step, error.to_string())
 }
 
@@ -196,47 +197,54 @@ async fn install_and_reload(
         process
             .verify_config(file.draft_path())
             .await
-            .map_err(step_error("verify"))
+            .map_err(error_mapper_for_step("verify"))
     };
     let command = config.verify_command.as_ref();
     if command.is_none_or(|command| {
         process
-            .substitute_config_path(command, file.draft_path())
+            .command_with_config_path(command, file.draft_path())
             .is_some()
     }) {
         verify().await?;
-        block_in_place(|| file.install(draft))?;
+        block_in_place(|| file.replace_with_draft(draft))?;
     } else {
         // The custom verify command does not contain the configuration file's path, so it cannot be
         // pointed at the draft. Install the draft first, and verify it in place.
-        block_in_place(|| file.install(draft))?;
+        block_in_place(|| file.replace_with_draft(draft))?;
         verify().await?;
     }
     before_reload.await;
     let can_hand_over = config.reload_command.is_none() && !process.pids().is_empty();
     if let Some(socket) = socket.filter(|_| can_hand_over) {
-        match process.start(&["-x", &socket]).await {
+        match process.start_daemon(&["-x", &socket]).await {
             Ok(()) => return Ok(()),
             Err(error) => {
                 debug!(%error, "HAProxy cannot take over the listeners; it opens its own");
             }
         }
     }
-    process.start(&[]).await.map_err(step_error("reload"))
+    process
+        .start_daemon(&[])
+        .await
+        .map_err(error_mapper_for_step("reload"))
 }
 
 /// Returns the connection and thread limits. They are computed only if this agent starts HAProxy;
 /// with a custom reload command the process limits are unknown.
-fn compute_capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> ConnectionCapacity {
+fn compute_connection_capacity(
+    config: &HaproxyConfig,
+    catalog: &TemplateCatalog,
+) -> ConnectionCapacity {
     if config.reload_command.is_some() {
         return ConnectionCapacity {
-            connections: CONNECTIONS_MAX,
+            connections: BUILT_IN_TEMPLATE_MAXCONN,
             threads: None,
         };
     }
     let ports = catalog.services.values().map(|service| service.ports.len());
     let ports = ports.sum::<usize>() + catalog.vacant.len() + STATS_PORT_COUNT;
-    ProcessLimits::for_master(None).capacity(ports as u64, CONNECTIONS_MAX)
+    ProcessLimits::for_next_worker(None)
+        .connection_capacity(ports as u64, BUILT_IN_TEMPLATE_MAXCONN)
 }
 
 /// Returns the template's name and source.
@@ -281,7 +289,7 @@ mod tests {
     use routes::RouteDeriver;
 
     use super::*;
-    use crate::haproxy::test_script::{classic_config, plane};
+    use crate::haproxy::test_script::{classic_config, plane_for_test};
     use proxy::{
         plane::Plane as _,
         test_data::{now, service},
@@ -294,8 +302,8 @@ mod tests {
         std::fs::write(&template_file, "global\n    daemon").unwrap();
         let mut config = classic_config(dir.path());
         config.template_file = Some(template_file);
-        let view = Arc::new(View::empty("here", "lab"));
-        plane(&config).apply(&view).await;
+        let view = Arc::new(RoutingView::empty("here", "lab"));
+        plane_for_test(&config).apply(&view).await;
         let text = std::fs::read_to_string(&config.config_file).unwrap();
         assert_eq!(text, "global\n    daemon\n");
     }
@@ -306,13 +314,15 @@ mod tests {
         let config = classic_config(dir.path());
         let mut catalog = Catalog::new("here", "lab");
         for host in ["here", "far"] {
-            catalog.member_up(host, ExpiryPolicy::Membership, now());
+            catalog.mark_member_up(host, ExpiryPolicy::Membership, now());
             let mut instance = service(host, "1", "web", &[(10_000, 8001)]);
             instance.locality = Some(LocalityPolicy::Zone);
-            catalog.apply(instance, RecordAuthor::Own, now()).unwrap();
+            catalog
+                .merge_record(instance, RecordAuthor::Own, now())
+                .unwrap();
         }
         let mut deriver = RouteDeriver::for_host_at([10, 0, 0, 1].into());
-        let mut plane = plane(&config);
+        let mut plane = plane_for_test(&config);
         for (zone, servers) in [("b", 1), ("a", 2), ("b", 1)] {
             for (host, zone) in [("here", "a"), ("far", zone)] {
                 let (zone, region) = (zone.to_owned(), String::new());
@@ -320,11 +330,11 @@ mod tests {
             }
             let routes = deriver.derive(catalog.snapshot(), &LocalHost::default());
             let number = routes.number;
-            let view = Arc::new(View {
+            let view = Arc::new(RoutingView {
                 catalog: Arc::new(catalog.snapshot().clone()),
                 routes,
                 is_routing: true,
-                ..View::empty("here", "lab")
+                ..RoutingView::empty("here", "lab")
             });
             plane.apply(&view).await;
             assert_eq!(plane.report().served.unwrap().routes, number);

@@ -14,7 +14,7 @@ use super::{HaproxyMode, error::HaproxyError, process::HaproxyProcess};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shells for configured commands, in order of preference: bash, as in Go Sidecar, and then `sh`,
 /// which every system has.
-const SHELLS: [&str; 2] = ["/bin/bash", "/bin/sh"];
+const SHELL_PATHS: [&str; 2] = ["/bin/bash", "/bin/sh"];
 /// Timeout for `haproxy -v`. The configured binary may be a wrapper script that does not support
 /// that option, and so does not exit.
 const VERSION_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,27 +38,32 @@ impl HaproxyProcess {
         Some(((next()?, next()?), version.to_owned()))
     }
 
-    pub(super) async fn run(&self, line: &[String]) -> Result<(), HaproxyError> {
+    pub(super) async fn run_command(&self, line: &[String]) -> Result<(), HaproxyError> {
         tracing::debug!(command = line.join(" "), "running");
         match command::run(line, COMMAND_TIMEOUT, &self.orphans).await {
             Ok(_) => Ok(()),
             Err(CommandError::Start { program, cause }) => Err(HaproxyError::Spawn(program, cause)),
             Err(error) => Err(HaproxyError::Command(format!(
                 "{error}: {}",
-                self.failure_reason(error.output())
+                self.extract_failure_reason(error.output())
             ))),
         }
     }
 
     pub(super) async fn run_in_shell(&self, command: &str) -> Result<(), HaproxyError> {
-        let shell = SHELLS.into_iter().find(|shell| Path::new(shell).exists());
-        let line = [shell.unwrap_or(SHELLS[0]), "-c", command];
-        self.run(&line.map(str::to_owned)).await
+        let shell = SHELL_PATHS
+            .into_iter()
+            .find(|shell| Path::new(shell).exists());
+        let line = [shell.unwrap_or(SHELL_PATHS[0]), "-c", command];
+        self.run_command(&line.map(str::to_owned)).await
     }
 
     /// Runs a command with its output redirected to a log file. A pipe would not do, because
     /// HAProxy's master process keeps writing after the agent has exited.
-    pub(super) async fn run_with_log(&self, line: &[String]) -> Result<(), HaproxyError> {
+    pub(super) async fn run_with_output_to_log_file(
+        &self,
+        line: &[String],
+    ) -> Result<(), HaproxyError> {
         let exit = async {
             let path = self.config.dir.join(LOG_FILE);
             let log = fs::File::create(&path).map_err(|error| {
@@ -90,13 +95,13 @@ impl HaproxyProcess {
     /// Reads HAProxy's log file, and extracts the reason for a failure from it.
     pub(super) fn failure_reason_from_log(&self) -> String {
         let log = fs::read(self.config.dir.join(LOG_FILE)).unwrap_or_default();
-        self.failure_reason(&String::from_utf8_lossy(&log))
+        self.extract_failure_reason(&String::from_utf8_lossy(&log))
     }
 
     /// Extracts the failure reason from HAProxy's output: only the alerts, if there are any, plus a
     /// remedy for descriptor limits. Timestamps and PIDs are removed, so that a repeated failure
     /// has the same text.
-    pub(super) fn failure_reason(&self, output: &str) -> String {
+    pub(super) fn extract_failure_reason(&self, output: &str) -> String {
         let has_alerts = output.contains("[ALERT]");
         let messages: Vec<_> = output
             .lines()
@@ -124,15 +129,15 @@ impl HaproxyProcess {
 
     /// Returns a configured command with `file` in place of the configuration file's path; `None`
     /// if the command does not contain that path.
-    pub(super) fn substitute_config_path(&self, command: &str, file: &Path) -> Option<String> {
+    pub(super) fn command_with_config_path(&self, command: &str, file: &Path) -> Option<String> {
         let configured = self.config.config_file.to_string_lossy();
-        replace_path(command, &configured, &file.to_string_lossy())
+        replace_path_in_command(command, &configured, &file.to_string_lossy())
     }
 }
 
 /// Replaces `path` in the command wherever it is a complete path. Returns `None` if it does not
 /// occur.
-fn replace_path(command: &str, path: &str, other: &str) -> Option<String> {
+fn replace_path_in_command(command: &str, path: &str, other: &str) -> Option<String> {
     let is_part = |c: char| c.is_alphanumeric() || "/._-".contains(c);
     let mut text = String::with_capacity(command.len());
     let mut rest = command;
@@ -167,7 +172,7 @@ mod tests {
                       maxconn in the template";
         let process =
             HaproxyProcess::new(crate::haproxy::test_script::classic_config(Path::new("")));
-        let reason = |output: &str| process.failure_reason(output);
+        let reason = |output: &str| process.extract_failure_reason(output);
         assert_eq!(reason(&output(17)), wanted);
         assert_eq!(reason(&output(18)), wanted);
         assert_eq!(reason("no such container\n"), "no such container");
@@ -175,7 +180,7 @@ mod tests {
 
     #[test]
     fn only_whole_paths_are_replaced() {
-        let exchanged = |command| replace_path(command, "/etc/haproxy.cfg", "/etc/new");
+        let exchanged = |command| replace_path_in_command(command, "/etc/haproxy.cfg", "/etc/new");
         assert_eq!(
             exchanged("haproxy -c -f '/etc/haproxy.cfg' && true").as_deref(),
             Some("haproxy -c -f '/etc/new' && true")

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_directory_of};
+use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_parent_directory};
 
 use super::error::HaproxyError;
 
@@ -68,17 +68,17 @@ impl ConfigFile {
                 // to the agent's user.
                 let _ = draft.copy_owner(&metadata);
             }
-            draft.write(text.as_bytes())?;
+            draft.write_and_sync(text.as_bytes())?;
             Ok(draft)
         };
-        write().map_err(|cause| write_error("write", &self.draft_path, &cause))
+        write().map_err(|cause| write_step_error("write", &self.draft_path, &cause))
     }
 
     /// Installs the draft and keeps a backup of the replaced file.
     ///
     /// # Errors
     /// If a file system operation fails. The file is then unchanged.
-    pub(super) fn install(&self, draft: DraftFile) -> Result<(), HaproxyError> {
+    pub(super) fn replace_with_draft(&self, draft: DraftFile) -> Result<(), HaproxyError> {
         if self.path.exists() {
             let kept = self.draft_path.with_extension("sidecar-copy");
             // Copy under a temporary name first, so that the backup is complete or absent.
@@ -86,12 +86,12 @@ impl ConfigFile {
                 fs::copy(&self.path, &kept).and_then(|_| fs::rename(&kept, &self.backup_path));
             copied.map_err(|cause| {
                 let _ = fs::remove_file(&kept);
-                write_error("keep a copy of", &self.path, &cause)
+                write_step_error("keep a copy of", &self.path, &cause)
             })?;
         }
-        replace_file(draft.path(), &self.path).map_err(|cause| {
+        rename_or_overwrite(draft.path(), &self.path).map_err(|cause| {
             self.restore_backup();
-            write_error("replace", &self.path, &cause)
+            write_step_error("replace", &self.path, &cause)
         })
     }
 
@@ -105,7 +105,7 @@ impl ConfigFile {
         if !self.backup_path.exists() {
             return false;
         }
-        let restored = replace_file(&self.backup_path, &self.path);
+        let restored = rename_or_overwrite(&self.backup_path, &self.path);
         if let Err(error) = &restored {
             tracing::warn!(file = %self.path.display(), %error, "cannot restore the last valid file");
         }
@@ -113,14 +113,14 @@ impl ConfigFile {
     }
 }
 
-fn write_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
+fn write_step_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
     let path = path.display();
     HaproxyError::Step("write", format!("cannot {action} {path}: {cause}"))
 }
 
 /// Renames `from` to `to`. A bind-mounted file, as container engines create for single files,
 /// cannot be replaced by a rename, so its content is overwritten instead.
-fn replace_file(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_or_overwrite(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
             fs::copy(from, to)?;
@@ -128,7 +128,7 @@ fn replace_file(from: &Path, to: &Path) -> io::Result<()> {
             fs::remove_file(from)
         }
         Err(error) => Err(error),
-        Ok(()) => sync_directory_of(to),
+        Ok(()) => sync_parent_directory(to),
     }
 }
 
@@ -145,20 +145,20 @@ mod tests {
         let path = dir.path().join("haproxy.cfg");
         let file = ConfigFile::new(&path);
         let draft = file.write_draft("one").unwrap();
-        file.install(draft).unwrap();
+        file.replace_with_draft(draft).unwrap();
         assert!(!file.restore_backup(), "there was nothing before");
         file.discard_backup();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
 
         let draft = file.write_draft("two").unwrap();
         assert_eq!(file.text(), "one");
-        file.install(draft).unwrap();
+        file.replace_with_draft(draft).unwrap();
         assert_eq!(file.text(), "two");
         assert!(file.restore_backup());
         assert_eq!(file.text(), "one");
 
         let draft = file.write_draft("three").unwrap();
-        file.install(draft).unwrap();
+        file.replace_with_draft(draft).unwrap();
         file.discard_backup();
         assert!(!file.restore_backup());
         assert_eq!(file.text(), "three");
@@ -174,7 +174,7 @@ mod tests {
         std::os::unix::fs::symlink(&path, &link).unwrap();
         let file = ConfigFile::new(&link);
         let draft = file.write_draft("two").unwrap();
-        file.install(draft).unwrap();
+        file.replace_with_draft(draft).unwrap();
         file.discard_backup();
         assert_eq!(fs::read_to_string(&path).unwrap(), "two");
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());

@@ -12,25 +12,25 @@ use tokio::{
 
 use super::{
     HaproxyConfig, HaproxyMode,
-    calls::{self, CallTracker},
-    runtime::{ports_of_pools, read_identity},
+    calls::{self, CallDeltaTracker},
+    runtime::{read_service_ports_by_pool, read_worker_identity},
     socket::{AdminSession, SocketError},
-    stat::ProxyRoutes,
+    stat::RoutesByProxyName,
     traffic::{self, ResponseTimeSums},
 };
 use proxy::{
-    calls::{CallSample, CounterReadContext},
-    plane::Counters,
+    calls::{CallCountsSample, CounterReadContext},
+    plane::PlaneCounters,
     traffic::Traffic,
 };
 
 /// Timeout for a regular reading of HAProxy's counters. The reading just before a reload uses the
 /// shorter `PRE_RELOAD_READ_TIMEOUT`, because it delays the reload.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const COUNTER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PRE_RELOAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
 /// for one pool, and 12 ms to list all of the default 1,536, used or not.
-const PER_POOL_QUERIES_MAX: usize = 64;
+const SEPARATELY_QUERIED_POOLS_MAX: usize = 64;
 /// HAProxy command that lists the frontends, backends and servers (types 1, 2 and 4) of all
 /// proxies.
 const SHOW_PROXY_STATS: &str = "show stat -1 7 -1";
@@ -42,11 +42,11 @@ const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 pub(super) struct HaproxyCounters {
     socket: PathBuf,
     has_pools: bool,
-    call_tracker: Mutex<CallTracker>,
+    call_tracker: Mutex<CallDeltaTracker>,
     sums: Mutex<ResponseTimeSums>,
 }
 
-impl Counters for HaproxyCounters {
+impl PlaneCounters for HaproxyCounters {
     fn add_traffic<'a>(
         &'a self,
         routes: &'a Routes,
@@ -59,20 +59,27 @@ impl Counters for HaproxyCounters {
         })
     }
 
-    fn take_calls<'a>(
+    fn take_call_counts<'a>(
         &'a self,
         reading: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>> {
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move {
             let tracker = &mut *self.call_tracker.lock().await;
-            match timeout(READ_TIMEOUT, self.read_calls(tracker, reading.routes)).await {
-                Ok(Ok(())) => Ok(tracker.take()),
+            match timeout(
+                COUNTER_READ_TIMEOUT,
+                self.read_calls(tracker, reading.routes),
+            )
+            .await
+            {
+                Ok(Ok(())) => Ok(tracker.take_new_calls()),
                 Ok(Err(error)) if error.is_not_listening() && !self.has_pools => Err(format!(
                     "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
                     self.socket.display()
                 )),
                 Ok(Err(error)) => Err(error.to_string()),
-                Err(_) => Err(format!("HAProxy has not answered within {READ_TIMEOUT:?}")),
+                Err(_) => Err(format!(
+                    "HAProxy has not answered within {COUNTER_READ_TIMEOUT:?}"
+                )),
             }
         })
     }
@@ -89,10 +96,10 @@ impl HaproxyCounters {
 
     /// Reads and keeps the call counts of the HAProxy process that a reload is about to replace, so
     /// that they are not lost. Does nothing if the agent has never been asked for call counts.
-    pub(super) async fn save_before_reload(&self, routes: &Routes) {
+    pub(super) async fn save_counts_before_reload(&self, routes: &Routes) {
         let collecting = async {
             let tracker = &mut *self.call_tracker.lock().await;
-            if tracker.has_been_read() {
+            if tracker.has_previous_reading() {
                 // Ignore the error: if it persists, the next regular reading reports it.
                 let _ = self.read_calls(tracker, routes).await;
             }
@@ -100,22 +107,22 @@ impl HaproxyCounters {
         let _ = timeout(PRE_RELOAD_READ_TIMEOUT, collecting).await;
     }
 
-    async fn read_proxy_routes<'a>(
+    async fn read_routes_by_proxy_name<'a>(
         &self,
         session: &mut AdminSession,
         routes: &'a Routes,
-    ) -> Result<ProxyRoutes<'a>, SocketError> {
+    ) -> Result<RoutesByProxyName<'a>, SocketError> {
         let pools = match self.has_pools {
-            true => ports_of_pools(session).await?,
+            true => read_service_ports_by_pool(session).await?,
             false => HashMap::new(),
         };
-        Ok(ProxyRoutes { pools, routes })
+        Ok(RoutesByProxyName { pools, routes })
     }
 
     async fn read_traffic(&self, routes: &Routes, sum: &mut Traffic) -> Result<(), SocketError> {
         let mut session = AdminSession::open(&self.socket).await?;
         let table = session.send(SHOW_SERVER_STATS).await?;
-        let routes = self.read_proxy_routes(&mut session, routes).await?;
+        let routes = self.read_routes_by_proxy_name(&mut session, routes).await?;
         let sums = &mut *self.sums.lock().await;
         traffic::add_server_traffic(&table, |proxy| Some(routes.route_for(proxy)?.0), sums, sum);
         Ok(())
@@ -125,15 +132,15 @@ impl HaproxyCounters {
     /// only after the last response.
     async fn read_calls(
         &self,
-        tracker: &mut CallTracker,
+        tracker: &mut CallDeltaTracker,
         routes: &Routes,
     ) -> Result<(), SocketError> {
         let began = Instant::now();
         let mut session = AdminSession::open(&self.socket).await?;
-        let worker = read_identity(&mut session).await?;
+        let worker = read_worker_identity(&mut session).await?;
         let process = (worker.pid, worker.uptime);
-        let routes = self.read_proxy_routes(&mut session, routes).await?;
-        let is_few = self.has_pools && routes.pools.len() <= PER_POOL_QUERIES_MAX;
+        let routes = self.read_routes_by_proxy_name(&mut session, routes).await?;
+        let is_few = self.has_pools && routes.pools.len() <= SEPARATELY_QUERIED_POOLS_MAX;
         let is_partial =
             is_few && tracker.is_same_process(process) && tracker.pools == routes.pools;
         let mut tables = Vec::new();
@@ -170,7 +177,7 @@ mod tests {
             routes: &Routes::default(),
             has_host_network: false,
         };
-        let error = counters.take_calls(reading).await.unwrap_err();
+        let error = counters.take_call_counts(reading).await.unwrap_err();
         assert_contains(&error, "has no admin socket: stats socket /");
     }
 }

@@ -98,13 +98,13 @@ impl HaproxyError {
         );
         let problem = problem.because(self);
         match self {
-            Self::Spawn(name, _) => with_missing_binary_fix(problem, name),
+            Self::Spawn(name, _) => with_missing_binary_remedy(problem, name),
             Self::UnsupportedVersion(..) => problem
                 .fix("install a newer HAProxy, or use classic mode")
                 .with_command("SIDECAR_HAPROXY_MODE=classic"),
             Self::Address(ip, _) => problem
                 .fix("add the address to a network interface")
-                .with_command(bind_address::missing_address_problem(*ip).command),
+                .with_command(bind_address::missing_bind_address_problem(*ip).command),
             Self::Locked(_) | Self::Unmanaged(..) | Self::Files(..) | Self::StartFilesOutdated(_) => problem
                 .fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
             Self::PortsUnavailable(_) => problem.fix("stop that program, or use other ServicePorts"),
@@ -119,7 +119,7 @@ impl HaproxyError {
     }
 
     /// Returns the name of the failed step, which labels the failure counter.
-    pub(super) fn failed_step(&self) -> &'static str {
+    pub(super) fn failed_step_name(&self) -> &'static str {
         match self {
             Self::Locked(_) => "lock",
             Self::Files(..) | Self::StartFilesOutdated(_) => "files",
@@ -134,7 +134,7 @@ impl HaproxyError {
 }
 
 /// Adds the remedy for a HAProxy binary `name` that cannot be executed.
-pub fn with_missing_binary_fix(problem: Problem, name: &str) -> Problem {
+pub fn with_missing_binary_remedy(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
             .fix("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")

@@ -107,7 +107,7 @@ impl fmt::Display for OmissionReason {
 
 /// The addresses and weight that an instance has in the routes.
 #[derive(Debug, Default)]
-struct RoutedInstance {
+struct InstanceRouting {
     /// The first address for each ServicePort.
     addresses: BTreeMap<u16, SocketAddr>,
     /// The instance's weight in the first route that sends it requests; `None` if it is only a
@@ -116,31 +116,34 @@ struct RoutedInstance {
 }
 
 /// Routed instances by host and ID.
-type RoutedInstances<'a> = BTreeMap<(&'a str, &'a str), RoutedInstance>;
+type RoutedInstances<'a> = BTreeMap<(&'a str, &'a str), InstanceRouting>;
 
 impl TemplateCatalog {
     /// Builds the catalog for templates from a catalog snapshot and the routes that were computed
     /// from it.
     pub(super) fn new(snapshot: &Snapshot, routes: &Routes) -> Self {
-        let routed = routed_instances(routes);
-        let vacant = routes.by_port.iter().filter(|(_, route)| route.is_vacant());
+        let routed = index_routed_instances(routes);
+        let vacant = routes
+            .by_port
+            .iter()
+            .filter(|(_, route)| route.has_no_endpoints());
         let mut catalog = Self {
             vacant: vacant
-                .map(|(port, route)| (*port, sanitize_token(&route.service)))
+                .map(|(port, route)| (*port, sanitize_config_token(&route.service)))
                 .collect(),
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         let silent = snapshot.silent_instances();
         let silent_but_routed =
-            silent.filter(|record| !find_routed_instance(&routed, record).addresses.is_empty());
+            silent.filter(|record| !routing_for_instance(&routed, record).addresses.is_empty());
         for service in snapshot.services().chain(silent_but_routed) {
             if service.is_alive() && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
             }
         }
         for (name, records) in names {
-            let harmless = sanitize_token(name);
+            let harmless = sanitize_config_token(name);
             if catalog.services.contains_key(&harmless) {
                 for record in records {
                     catalog.record_omission(record, OmissionReason::SameService(harmless.clone()));
@@ -162,16 +165,16 @@ impl TemplateCatalog {
         // oldest instance does.
         let seniority = |record: &Arc<Service>| {
             let key = (record.hostname.clone(), record.id.clone());
-            let is_unrouted = find_routed_instance(routed, record).addresses.is_empty();
+            let is_unrouted = routing_for_instance(routed, record).addresses.is_empty();
             (is_unrouted, record.created, key)
         };
         let reference = records.iter().min_by_key(|record| seniority(record))?;
-        let wanted = find_routed_instance(routed, reference).addresses.keys();
+        let wanted = routing_for_instance(routed, reference).addresses.keys();
         let wanted: Vec<u16> = wanted.copied().collect();
         let mut fitting = Vec::new();
         for record in records {
-            let routed = find_routed_instance(routed, record);
-            if record.mode().is_none() {
+            let routed = routing_for_instance(routed, record);
+            if record.parsed_proxy_mode().is_none() {
                 self.record_omission(
                     record,
                     OmissionReason::UnknownMode(record.proxy_mode.clone()),
@@ -212,7 +215,7 @@ impl TemplateCatalog {
         let first = instances.first()?;
         let ports = first.routed.iter().map(|(port, at)| (*port, at.port()));
         Some(TemplateService {
-            mode: reference.mode().unwrap_or_default(),
+            mode: reference.parsed_proxy_mode().unwrap_or_default(),
             ports: ports.collect(),
             instances,
         })
@@ -228,12 +231,12 @@ impl TemplateCatalog {
     }
 }
 
-fn routed_instances(routes: &Routes) -> RoutedInstances<'_> {
+fn index_routed_instances(routes: &Routes) -> RoutedInstances<'_> {
     let mut routed = RoutedInstances::new();
     for (port, route) in &routes.by_port {
         for (number, endpoint) in route.instances().enumerate() {
             let instance = (endpoint.hostname.as_str(), endpoint.id.as_str());
-            let instance: &mut RoutedInstance = routed.entry(instance).or_default();
+            let instance: &mut InstanceRouting = routed.entry(instance).or_default();
             let addresses = &mut instance.addresses;
             addresses.entry(*port).or_insert(endpoint.address);
             if number < route.endpoints.len() {
@@ -244,11 +247,11 @@ fn routed_instances(routes: &Routes) -> RoutedInstances<'_> {
     routed
 }
 
-fn find_routed_instance<'r>(
+fn routing_for_instance<'r>(
     routed: &'r RoutedInstances<'r>,
     record: &'r Service,
-) -> &'r RoutedInstance {
-    static UNROUTED_INSTANCE: RoutedInstance = RoutedInstance {
+) -> &'r InstanceRouting {
+    static UNROUTED_INSTANCE: InstanceRouting = InstanceRouting {
         addresses: BTreeMap::new(),
         weight: None,
     };
@@ -260,8 +263,8 @@ fn find_routed_instance<'r>(
 /// template.
 fn sanitized_record(record: &Service) -> Service {
     let mut record = record.clone();
-    record.name = sanitize_token(&record.name);
-    record.image = sanitize_token(&record.image);
+    record.name = sanitize_config_token(&record.name);
+    record.image = sanitize_config_token(&record.image);
     record.hostname = sanitize_server_name(&record.hostname);
     record.id = sanitize_server_name(&record.id);
     if let Some(ports) = &mut record.ports {
@@ -269,7 +272,7 @@ fn sanitized_record(record: &Service) -> Service {
     }
     for port in record.ports.iter_mut().flatten() {
         port.kind = sanitize_server_name(&port.kind);
-        if Service::address_of(port).is_none() {
+        if Service::port_ip_address(port).is_none() {
             port.ip.clear();
         }
     }
@@ -277,7 +280,7 @@ fn sanitized_record(record: &Service) -> Service {
 }
 
 /// Replaces white space, and characters that quote, end or expand text in HAProxy's configuration.
-fn sanitize_token(text: &str) -> String {
+fn sanitize_config_token(text: &str) -> String {
     let is_harmful = |c: char| c.is_whitespace() || c.is_control() || r##""'\#$"##.contains(c);
     text.replace(is_harmful, "-")
 }

@@ -45,12 +45,12 @@ use std::{
 };
 
 pub use self::{
-    error::with_missing_binary_fix,
+    error::with_missing_binary_remedy,
     plane::HaproxyPlane,
-    settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
+    settings::{HaproxyConfig, HaproxyMode, HaproxyPoolCounts},
 };
 use proxy::is_own_listener;
-pub use proxy::plane::status::haproxy::{HaproxyStatus, State};
+pub use proxy::plane::status::haproxy::{HaproxyConfigState, HaproxyStatus};
 use routes::{Endpoint, Routes};
 
 /// Returns the routes that HAProxy can serve. Two things are removed:
@@ -64,12 +64,12 @@ fn servable_routes(routes: &Routes, bind: IpAddr) -> Routes {
     for (port, route) in &routes.by_port {
         let is_other =
             |endpoint: &Endpoint| !is_own_listener(SocketAddr::new(bind, *port), endpoint.address);
-        if !route.needs_builtin() && route.instances().all(is_other) {
+        if !route.needs_builtin_proxy() && route.instances().all(is_other) {
             continue;
         }
         usable.by_port.remove(port);
         let route = route.filtered(is_other);
-        if !route.needs_builtin() && !route.is_vacant() {
+        if !route.needs_builtin_proxy() && !route.has_no_endpoints() {
             usable.by_port.insert(*port, Arc::new(route));
         }
     }

@@ -3,11 +3,11 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use problem::Reporter;
-use routes::View;
+use routes::RoutingView;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    HaproxyConfig, HaproxyMode, HaproxyStatus, State,
+    HaproxyConfig, HaproxyConfigState, HaproxyMode, HaproxyStatus,
     classic_mode::ClassicMode,
     counters::HaproxyCounters,
     error::HaproxyError,
@@ -17,7 +17,8 @@ use super::{
     signals, syslog,
 };
 use proxy::plane::{
-    CheckSchedule, Counters, NextCheckTime, Plane, PlaneDetail, PlaneRunner, Report, ServedRoutes,
+    CheckSchedule, NextCheckTime, Plane, PlaneCounters, PlaneReport, PlaneRunner,
+    PlaneSpecificStatus, ServedRoutes,
 };
 use sys::backoff::Backoff;
 
@@ -25,25 +26,25 @@ use sys::backoff::Backoff;
 const SYSLOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum backoff before a failed step of classic mode is retried. It is long because each attempt
 /// runs external commands.
-const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
+const CLASSIC_MODE_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long HAProxy's connections may take to finish when its container stops. The built-in proxy
 /// uses the same limit.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The HAProxy data plane.
 #[derive(Debug)]
 pub struct HaproxyPlane {
     haproxy: HaproxyContext,
-    mode: ModeDriver,
-    view: Option<Arc<View>>,
+    mode: ModeController,
+    view: Option<Arc<RoutingView>>,
     syslog_due: Instant,
     _missing_capability: Reporter,
     _tasks: JoinSet<()>,
 }
 
 #[derive(Debug)]
-enum ModeDriver {
+enum ModeController {
     Classic(Box<ClassicMode>),
     Runtime(Box<RuntimeMode>),
 }
@@ -60,21 +61,21 @@ impl HaproxyPlane {
         let process = HaproxyProcess::new(config);
         let config = &process.config;
         let mut tasks = JoinSet::new();
-        sys::task::spawn_in(
+        sys::task::spawn_in_join_set(
             &mut tasks,
             process.orphans.clone().run(planes.shutdown.clone()),
         );
         let (name, mode) = match config.mode {
-            HaproxyMode::Classic => ("classic", ModeDriver::Classic(Box::default())),
+            HaproxyMode::Classic => ("classic", ModeController::Classic(Box::default())),
             HaproxyMode::Runtime => {
                 let mode = RuntimeMode::new(config, bind, reserved);
-                sys::task::spawn_in(
+                sys::task::spawn_in_join_set(
                     &mut tasks,
                     mode.ports
                         .clone()
-                        .release_to_containers(bind, planes.views_rx.clone()),
+                        .close_ports_containers_need(bind, planes.views_rx.clone()),
                 );
-                ("runtime", ModeDriver::Runtime(Box::new(mode)))
+                ("runtime", ModeController::Runtime(Box::new(mode)))
             }
         };
         let status = HaproxyStatus {
@@ -105,24 +106,24 @@ impl HaproxyPlane {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
             self.syslog_due = Instant::now() + SYSLOG_CHECK_INTERVAL;
-            let search = sys::task::spawn_blocking(syslog::has_receiver);
+            let search = sys::task::spawn_blocking(syslog::is_syslog_listening);
             let has_syslog = search.await.unwrap_or(true);
             if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
                 scope = ReconcileScope::Change;
             }
         }
         let outcome = match &mut self.mode {
-            ModeDriver::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
-            ModeDriver::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
+            ModeController::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
+            ModeController::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
         };
         let status = &mut haproxy.status;
         status.state = match &outcome {
             Err(HaproxyError::Deferred(due)) => return Some(*due),
-            Ok(()) | Err(HaproxyError::StartFilesOutdated(_)) => State::Applied,
-            Err(_) => State::Failed,
+            Ok(()) | Err(HaproxyError::StartFilesOutdated(_)) => HaproxyConfigState::Applied,
+            Err(_) => HaproxyConfigState::Failed,
         };
         if let Err(error) = &outcome {
-            *status.failures.entry(error.failed_step()).or_default() += 1;
+            *status.failures.entry(error.failed_step_name()).or_default() += 1;
         }
         status.problem = outcome.err().map(|error| error.problem());
         status.trouble = status.problem.as_ref().map(|problem| problem.cause.clone());
@@ -133,13 +134,13 @@ impl HaproxyPlane {
 impl Plane for HaproxyPlane {
     const NAME: &'static str = "haproxy";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
-        let is_same = |old: Arc<View>| match self.mode {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+        let is_same = |old: Arc<RoutingView>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates can also read the catalog's records, so in classic mode any catalog change
             // may alter the configuration.
-            ModeDriver::Classic(_) => old.catalog.changes == view.catalog.changes,
-            ModeDriver::Runtime(_) => {
+            ModeController::Classic(_) => old.catalog.changes == view.catalog.changes,
+            ModeController::Runtime(_) => {
                 ports_needed_by_containers(&old) == ports_needed_by_containers(view)
             }
         };
@@ -162,34 +163,34 @@ impl Plane for HaproxyPlane {
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {
-            ModeDriver::Runtime(mut mode) => mode.shut_down(process, leaving),
-            ModeDriver::Classic(_) if is_last_chance => {
+            ModeController::Runtime(mut mode) => mode.shut_down(process, leaving),
+            ModeController::Classic(_) if is_last_chance => {
                 process.pids().into_iter().for_each(signals::soft_stop);
             }
-            ModeDriver::Classic(_) => {}
+            ModeController::Classic(_) => {}
         }
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let deadline = Instant::now() + CONNECTION_DRAIN_TIMEOUT;
         while is_last_chance && !process.pids().is_empty() && Instant::now() < deadline {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
-    fn report(&self) -> Report {
-        Report {
+    fn report(&self) -> PlaneReport {
+        PlaneReport {
             served: Some(self.haproxy.served.clone()),
             error: self.haproxy.status.problem.clone(),
-            detail: PlaneDetail::Haproxy(Arc::new(self.haproxy.status.clone())),
+            detail: PlaneSpecificStatus::Haproxy(Arc::new(self.haproxy.status.clone())),
         }
     }
 
-    fn counters(&self) -> Option<Arc<dyn Counters>> {
+    fn counters(&self) -> Option<Arc<dyn PlaneCounters>> {
         Some(self.haproxy.counters.clone())
     }
 
-    fn schedule(&self) -> CheckSchedule {
+    fn check_schedule(&self) -> CheckSchedule {
         let mut schedule = CheckSchedule::default();
-        if let ModeDriver::Classic(_) = self.mode {
-            schedule.retries = Backoff::new(schedule.interval, RETRY_BACKOFF_MAX);
+        if let ModeController::Classic(_) = self.mode {
+            schedule.retries = Backoff::new(schedule.interval, CLASSIC_MODE_RETRY_BACKOFF_MAX);
             // In classic mode HAProxy keeps serving after the agent has exited. So stop applying
             // route updates once the agent starts to leave the cluster, as they would remove this
             // host's instances from HAProxy.

@@ -86,17 +86,17 @@ impl HaproxyProcess {
         match &self.config.verify_command {
             Some(command) => {
                 let command = self
-                    .substitute_config_path(command, file)
+                    .command_with_config_path(command, file)
                     .unwrap_or_else(|| command.clone());
                 self.run_in_shell(&command).await
             }
-            None => self.run(&self.command_line("-c", file)).await,
+            None => self.run_command(&self.command_line("-c", file)).await,
         }
     }
 
     /// Starts a daemon with the configuration file and these options, and returns when it listens.
     /// Running processes hand over their ports and finish their connections.
-    pub(super) async fn start(&self, options: &[&str]) -> Result<(), HaproxyError> {
+    pub(super) async fn start_daemon(&self, options: &[&str]) -> Result<(), HaproxyError> {
         let config = &self.config;
         if let Some(command) = &config.reload_command {
             return self.run_in_shell(command).await;
@@ -111,8 +111,8 @@ impl HaproxyProcess {
         }
         let replaced = UnsignallableWorkers::find(&running);
         match config.mode {
-            HaproxyMode::Classic => self.run(&line).await?,
-            HaproxyMode::Runtime => self.run_with_log(&line).await?,
+            HaproxyMode::Classic => self.run_command(&line).await?,
+            HaproxyMode::Runtime => self.run_with_output_to_log_file(&line).await?,
         }
         replaced.soft_stop();
         Ok(())
@@ -208,7 +208,7 @@ mod tests {
             })
         }
 
-        fn pids_with_pid_file(&self, pids_with_pid_file: &str) -> Vec<Pid> {
+        fn running_pids_given_pid_file(&self, pids_with_pid_file: &str) -> Vec<Pid> {
             let process = self.process();
             fs::write(&process.config.pid_file, pids_with_pid_file).unwrap();
             assert_eq!(process.is_running(), Some(!process.pids().is_empty()));
@@ -234,9 +234,12 @@ mod tests {
         let foreign = processes.start("sh", &["-c", "echo up; read word", "/etc/a.cfg"]);
         let all = format!("{foreign}\n{other_file} {own}\n0 -1 x 99999999999\n");
         let own = Pid::from_raw(i32::try_from(own).unwrap()).unwrap();
-        assert_eq!(processes.pids_with_pid_file(&all), [own]);
-        assert_eq!(processes.pids_with_pid_file(&format!("{foreign}")), []);
-        assert_eq!(processes.pids_with_pid_file(""), []);
+        assert_eq!(processes.running_pids_given_pid_file(&all), [own]);
+        assert_eq!(
+            processes.running_pids_given_pid_file(&format!("{foreign}")),
+            []
+        );
+        assert_eq!(processes.running_pids_given_pid_file(""), []);
         assert_eq!(FakeHaproxyProcesses::new().process().is_running(), None);
     }
 
@@ -251,6 +254,6 @@ mod tests {
         child.kill().unwrap();
         let pid = Pid::from_child(child);
         rustix::process::waitid(rustix::process::WaitId::Pid(pid), options).unwrap();
-        assert_eq!(processes.pids_with_pid_file(&id.to_string()), []);
+        assert_eq!(processes.running_pids_given_pid_file(&id.to_string()), []);
     }
 }

@@ -17,7 +17,7 @@ pub(crate) fn soft_stop(pid: Pid) {
     let workers = UnsignallableWorkers::find(&[pid]);
     match kill_process(pid, Signal::USR1) {
         Err(error) if !workers.0.iter().any(|worker| worker.pid == pid) => {
-            warn_of_failure(pid, &error.into());
+            warn_signal_failed(pid, &error.into());
         }
         _ => {
             tracing::info!(%pid, "HAProxy accepts no more connections and exits after the last one");
@@ -26,7 +26,7 @@ pub(crate) fn soft_stop(pid: Pid) {
     workers.soft_stop();
 }
 
-fn warn_of_failure(pid: Pid, error: &io::Error) {
+fn warn_signal_failed(pid: Pid, error: &io::Error) {
     tracing::warn!(%pid, %error, "cannot stop HAProxy; run kill -USR1 {pid} as root");
 }
 
@@ -64,7 +64,7 @@ impl UnsignallableWorkers {
     pub(super) fn soft_stop(self) {
         for worker in self.0 {
             if let Err(error) = system::soft_stop_as_worker_user(&worker) {
-                warn_of_failure(worker.pid, &error);
+                warn_signal_failed(worker.pid, &error);
             }
         }
     }

@@ -73,7 +73,7 @@ impl AdminSession {
     /// When the response is incomplete. The session cannot be used any more then.
     pub(super) async fn send(&mut self, command: &str) -> Result<String, SocketError> {
         debug_assert!(!command.contains(['\n', ';']), "{command:?} is one command");
-        exchange(&mut self.stream, command, true, RESPONSE_TIMEOUT).await
+        send_command_and_read_response(&mut self.stream, command, true, RESPONSE_TIMEOUT).await
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn send_to_master(
     limit: Duration,
 ) -> Result<String, SocketError> {
     let mut stream = connect(path).await?;
-    exchange(&mut stream, &format!("{command}\nquit"), false, limit).await
+    send_command_and_read_response(&mut stream, &format!("{command}\nquit"), false, limit).await
 }
 
 async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
@@ -100,7 +100,7 @@ async fn connect(path: &Path) -> Result<UnixStream, SocketError> {
 
 /// Sends a command, and reads until the prompt or, outside an interactive session, to the end of
 /// the connection.
-async fn exchange(
+async fn send_command_and_read_response(
     stream: &mut UnixStream,
     command: &str,
     is_interactive: bool,

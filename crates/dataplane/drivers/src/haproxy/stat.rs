@@ -6,7 +6,7 @@ use routes::{Route, Routes};
 
 /// Maps the names of HAProxy's frontends and backends to their routes.
 #[derive(Debug)]
-pub(super) struct ProxyRoutes<'a> {
+pub(super) struct RoutesByProxyName<'a> {
     /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
     pub(super) pools: HashMap<String, u16>,
     pub(super) routes: &'a Routes,
@@ -26,7 +26,7 @@ pub(super) struct StatRow<'a> {
     fields: Vec<&'a str>,
 }
 
-impl<'a> ProxyRoutes<'a> {
+impl<'a> RoutesByProxyName<'a> {
     /// Returns the ServicePort and the route that belong to the HAProxy frontend or backend named
     /// `proxy`.
     pub(super) fn route_for(&self, proxy: &str) -> Option<(u16, &'a Route)> {
@@ -34,7 +34,7 @@ impl<'a> ProxyRoutes<'a> {
             .pools
             .get(proxy)
             .copied()
-            .or_else(|| port_from_name(proxy))?;
+            .or_else(|| port_from_proxy_name(proxy))?;
         Some((port, self.routes.by_port.get(&port)?))
     }
 }
@@ -70,6 +70,6 @@ impl<'a> StatRow<'a> {
 
 /// Parses the ServicePort from the name of a HAProxy frontend or backend. Both the built-in
 /// template and Go Sidecar's templates name them `<service>-<ServicePort>`.
-pub(super) fn port_from_name(proxy: &str) -> Option<u16> {
+pub(super) fn port_from_proxy_name(proxy: &str) -> Option<u16> {
     proxy.rsplit_once('-')?.1.parse().ok()
 }

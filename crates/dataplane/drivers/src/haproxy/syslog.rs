@@ -11,7 +11,7 @@ use std::{fs, net::Ipv4Addr};
 
 /// Whether a UDP socket receives datagrams for 127.0.0.1:514; true if the system does not list its
 /// sockets.
-pub(super) fn has_receiver() -> bool {
+pub(super) fn is_syslog_listening() -> bool {
     let has = |table| fs::read_to_string(table).map(|table| udp_table_has_syslog_socket(&table));
     has("/proc/net/udp").unwrap_or(true) || has("/proc/net/udp6").unwrap_or(false)
 }

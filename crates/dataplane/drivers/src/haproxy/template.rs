@@ -90,56 +90,56 @@ fn template_functions<'a>(
     // Shell quoting is safe here, as HAProxy parses single quotes the same way.
     let socket = shell_quote(&settings.stats_socket.to_string_lossy());
     Functions::new()
-        .with("now", &[], move |_| Ok(timestamp_to_value(now)))
-        .with("bindIP", &[], |_| Ok(settings.bind.to_string().into()))
-        .with("statsSocket", &[], move |_| Ok(socket.as_str().into()))
-        .with("maxConnections", &[], |_| {
+        .with_function("now", &[], move |_| Ok(timestamp_to_value(now)))
+        .with_function("bindIP", &[], |_| Ok(settings.bind.to_string().into()))
+        .with_function("statsSocket", &[], move |_| Ok(socket.as_str().into()))
+        .with_function("maxConnections", &[], |_| {
             let connections = settings.capacity.connections;
             Ok(connections.to_string().into())
         })
-        .with("maxThreads", &[], |_| {
+        .with_function("maxThreads", &[], |_| {
             let threads = settings.capacity.threads;
             Ok(threads.map_or_else(|| "".into(), |threads| threads.to_string().into()))
         })
-        .with("hasKeepAliveTimes", &[], |_| {
+        .with_function("hasKeepAliveTimes", &[], |_| {
             Ok(settings.has_keepalive_times.into())
         })
-        .with("hasSyslog", &[], |_| Ok(settings.has_syslog.into()))
-        .with("getMode", &[ParameterType::String], move |arguments| {
+        .with_function("hasSyslog", &[], |_| Ok(settings.has_syslog.into()))
+        .with_function("getMode", &[ParameterType::String], move |arguments| {
             let mode = service(arguments).map_or("http", |service| match service.mode {
                 catalog::ProxyMode::Tcp => "tcp",
                 catalog::ProxyMode::Http | catalog::ProxyMode::Ws => "http",
             });
             Ok(mode.into())
         })
-        .with("getPorts", &[ParameterType::String], move |arguments| {
+        .with_function("getPorts", &[ParameterType::String], move |arguments| {
             let ports = service(arguments)
                 .into_iter()
                 .flat_map(|service| &service.ports);
             let ports = ports.map(|(port, real)| (port.to_string(), real.to_string().into()));
             Ok(Value::map(ports, "".into()))
         })
-        .with("vacantPorts", &[], move |_| {
+        .with_function("vacantPorts", &[], move |_| {
             let ports = catalog.vacant.iter();
             let ports = ports.map(|(port, name)| (port.to_string(), name.as_str().into()));
             Ok(Value::map(ports, "".into()))
         })
-        .with("portFor", &of_instance, {
+        .with_function("portFor", &of_instance, {
             let places = places.clone();
             move |arguments| {
-                let (_, port) = places.find(arguments);
+                let (_, port) = places.find_ip_and_port(arguments);
                 Ok(port.map_or_else(|| "-1".into(), |port| port.to_string().into()))
             }
         })
-        .with("ipFor", &of_instance, move |arguments| {
-            if parse_service_port(arguments).is_none() {
+        .with_function("ipFor", &of_instance, move |arguments| {
+            if parse_service_port_argument(arguments).is_none() {
                 return Ok("-1".into());
             }
             let Some(instance) = arguments[1].downcast::<TemplateInstance>() else {
                 return Ok("-1".into());
             };
             let hostname = instance.service().hostname.as_str();
-            let (ip, _) = places.find(arguments);
+            let (ip, _) = places.find_ip_and_port(arguments);
             Ok(match ip {
                 Some(ip) if net::api_alias::is_api_alias(ip) => ip.to_string().into(),
                 Some(ip) if !(settings.use_hostnames && is_valid_hostname(hostname)) => {
@@ -148,7 +148,7 @@ fn template_functions<'a>(
                 _ => hostname.into(),
             })
         })
-        .with(
+        .with_function(
             "weightOf",
             &[ParameterType::Object(GO_TYPE_NAME)],
             |arguments| {
@@ -157,13 +157,13 @@ fn template_functions<'a>(
                 Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
             },
         )
-        .with("sanitizeName", &[ParameterType::String], |arguments| {
+        .with_function("sanitizeName", &[ParameterType::String], |arguments| {
             Ok(sanitize_name(arguments[0].as_str().unwrap_or_default()).into())
         })
 }
 
 /// Parses a template function's first argument, the ServicePort, as Go's `ParseInt` does.
-fn parse_service_port(arguments: &[Value]) -> Option<i64> {
+fn parse_service_port_argument(arguments: &[Value]) -> Option<i64> {
     arguments[0].as_str()?.parse().ok()
 }
 
@@ -185,8 +185,9 @@ impl<'a> InstanceAddresses<'a> {
     /// Returns the IP address and port for a template function's arguments, which are a ServicePort
     /// and an instance. The address comes from that port's route. If the instance is not in the
     /// route, it comes from the first matching port of the instance's record.
-    fn find(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
-        let wanted = parse_service_port(arguments).and_then(|port| u16::try_from(port).ok());
+    fn find_ip_and_port(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
+        let wanted =
+            parse_service_port_argument(arguments).and_then(|port| u16::try_from(port).ok());
         let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<TemplateInstance>())
         else {
             return (None, None);
@@ -198,7 +199,7 @@ impl<'a> InstanceAddresses<'a> {
         }
         let mut ports = record.port_list().iter();
         let port = ports.find(|port| port.service_port == wanted);
-        let ip = port.and_then(catalog::Service::address_of);
+        let ip = port.and_then(catalog::Service::port_ip_address);
         (ip, port.map(|port| port.port))
     }
 }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools};
+use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPoolCounts};
 use proxy::plane::PlaneRunner;
 
 /// Creates an executable script `haproxy` with this `text` in `dir`, and returns its path.
@@ -41,7 +41,7 @@ pub(super) fn classic_config(dir: &Path) -> HaproxyConfig {
         hold_down: Duration::ZERO,
         dir: dir.to_owned(),
         ports: Vec::new(),
-        pools: HaproxyPools { http: 1, tcp: 1 },
+        pools: HaproxyPoolCounts { http: 1, tcp: 1 },
     }
 }
 
@@ -53,8 +53,9 @@ pub(super) fn runtime_config(dir: &Path, binary: &str) -> HaproxyConfig {
     }
 }
 
-pub(super) fn plane(config: &HaproxyConfig) -> HaproxyPlane {
-    let (_, views_rx) = tokio::sync::watch::channel(Arc::new(routes::View::empty("here", "lab")));
+pub(super) fn plane_for_test(config: &HaproxyConfig) -> HaproxyPlane {
+    let (_, views_rx) =
+        tokio::sync::watch::channel(Arc::new(routes::RoutingView::empty("here", "lab")));
     let planes = PlaneRunner::new(views_rx, tokio_util::sync::CancellationToken::new());
     let bind = [192, 168, 168, 168].into();
     HaproxyPlane::new(config.clone(), bind, Vec::new(), &planes)

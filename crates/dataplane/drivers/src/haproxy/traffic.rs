@@ -42,13 +42,13 @@ pub(super) fn add_server_traffic(
         };
         traffic
             .port_entry(port)
-            .add_endpoint_and_total(endpoint, !is_http);
+            .add_endpoint_and_update_totals(endpoint, !is_http);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::stat::port_from_name, *};
+    use super::{super::stat::port_from_proxy_name, *};
 
     /// Some of the columns of HAProxy 2.6.
     const TABLE: &str = "\
@@ -65,7 +65,7 @@ stats,here,0,9,0,0,UP,0,http,,
         let mut traffic = Traffic::default();
         add_server_traffic(
             TABLE,
-            port_from_name,
+            port_from_proxy_name,
             &mut ResponseTimeSums::new(),
             &mut traffic,
         );
@@ -91,7 +91,7 @@ stats,here,0,9,0,0,UP,0,http,,
                 "# pxname,stot,rtime,mode,addr\nweb-8080,{sessions},{mean_ms},http,10.0.0.1:80"
             );
             let mut traffic = Traffic::default();
-            add_server_traffic(&table, port_from_name, &mut sums, &mut traffic);
+            add_server_traffic(&table, port_from_proxy_name, &mut sums, &mut traffic);
             traffic.ports[&8080].sum_ms
         };
         assert_eq!(read(10, 5.0), Some(50.0));

@@ -22,7 +22,9 @@ use aya::{
     programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
 };
 use problem::Problem;
-use proxy::bpf::{KernelError, ip_bytes, memlock_limit_kib, raise_memlock_limit};
+use proxy::bpf::{
+    KernelError, ip_to_ipv6_bytes, memlock_limit_kib_if_relevant, raise_memlock_limit,
+};
 use rustix::{
     fs::{Access, access, statfs},
     io::Errno,
@@ -53,10 +55,10 @@ const PROGRAM_NAMES: [&str; 9] = [
 ];
 /// Minimum `RLIMIT_MEMLOCK` for full-size BPF maps, in KiB. The maps take 25 MiB, and twice that
 /// during an upgrade.
-const FULL_MAPS_MEMLOCK_KIB: u64 = 64 * 1024;
-/// Factor by which the BPF maps shrink if `RLIMIT_MEMLOCK` is below `FULL_MAPS_MEMLOCK_KIB`. The
-/// maps of two versions then fit into 8 MiB.
-const LOW_MEMLOCK_MAP_DIVISOR: u32 = 8;
+const MEMLOCK_KIB_FOR_FULL_SIZE_MAPS: u64 = 64 * 1024;
+/// Factor by which the BPF maps shrink if `RLIMIT_MEMLOCK` is below
+/// `MEMLOCK_KIB_FOR_FULL_SIZE_MAPS`. The maps of two versions then fit into 8 MiB.
+const LOW_MEMLOCK_MAP_SHRINK_FACTOR: u32 = 8;
 const BPF_FS_PATH: &str = "/sys/fs/bpf";
 /// File system type numbers of bpffs and cgroup v2, from `linux/magic.h`.
 const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
@@ -82,12 +84,17 @@ impl BpfAttachment {
         let group = File::open(&path)?;
         let id = group.metadata()?.ino();
         mount_bpffs_if_missing()?;
-        check_write_access()?;
-        let version = [BPF_OBJECT, &ip_bytes(settings.bind), &id.to_ne_bytes()].concat();
+        check_bpffs_writable()?;
+        let version = [
+            BPF_OBJECT,
+            &ip_to_ipv6_bytes(settings.bind),
+            &id.to_ne_bytes(),
+        ]
+        .concat();
         let version = format!("{:016x}", xxh3_64(&version));
         let directory = pin_base_directory(settings.gossip_port)?.join(version);
-        if !has_all_pins(&directory) {
-            let earlier = version_directories(&directory)
+        if !has_all_pinned_objects(&directory) {
+            let earlier = pin_directories_of_all_versions(&directory)
                 .find_map(|other| MapData::from_pin(other.join(SOCKETS_MAP)).ok());
             // Remove any leftovers from an interrupted start.
             remove_directory(&directory)?;
@@ -109,15 +116,18 @@ impl BpfAttachment {
 
     /// Whether all BPF programs are still attached. Another process may have removed them, or their
     /// cgroup.
-    pub(super) fn is_intact(&self) -> bool {
+    pub(super) fn are_programs_still_attached(&self) -> bool {
         let (path, id) = &self.group;
-        has_all_pins(&self.directory) && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
+        has_all_pinned_objects(&self.directory)
+            && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
     }
 
     /// Detaches all other versions of the BPF programs, such as the one that was attached before an
     /// upgrade.
-    pub(super) fn detach_other_versions(&self) {
-        for other in version_directories(&self.directory).filter(|other| *other != self.directory) {
+    pub(super) fn detach_other_program_versions(&self) {
+        for other in pin_directories_of_all_versions(&self.directory)
+            .filter(|other| *other != self.directory)
+        {
             if let Err(error) = remove_directory(&other) {
                 debug!(%error, path = %other.display(), "cannot remove former BPF programs");
             }
@@ -133,7 +143,7 @@ pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
     target_cgroup(settings)?;
     // If the BPF file system is not mounted, the agent will mount it, so there is nothing to check.
     if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC) {
-        check_write_access()?;
+        check_bpffs_writable()?;
     }
     load_programs(settings.bind, None).map(drop)
 }
@@ -207,11 +217,11 @@ pub fn leftover_programs_warning(gossip_port: u16) -> Option<Problem> {
 
 /// Whether this process could detach BPF programs. It cannot if the BPF file system is mounted
 /// read-only, as it is for many systemd services.
-pub fn can_detach() -> bool {
+pub fn can_detach_programs() -> bool {
     access(BPF_FS_PATH, Access::WRITE_OK) != Err(Errno::ROFS)
 }
 
-fn has_all_pins(directory: &Path) -> bool {
+fn has_all_pinned_objects(directory: &Path) -> bool {
     let mut names = PROGRAM_NAMES
         .into_iter()
         .chain(MAP_CAPACITIES.map(|(name, _)| name));
@@ -219,7 +229,7 @@ fn has_all_pins(directory: &Path) -> bool {
 }
 
 /// Lists the pin directories of all versions, which are siblings of `directory`.
-fn version_directories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn pin_directories_of_all_versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = directory.parent().and_then(|base| fs::read_dir(base).ok());
     let entries = entries.into_iter().flatten().flatten();
     entries.map(|entry| entry.path())
@@ -246,9 +256,14 @@ fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelErro
 /// Loads programs and maps, and pins the maps in `directory`. A map that is already there is used.
 fn load_programs(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
     raise_memlock_limit();
-    let is_small = memlock_limit_kib().is_some_and(|limit| limit < FULL_MAPS_MEMLOCK_KIB);
-    let divisor = if is_small { LOW_MEMLOCK_MAP_DIVISOR } else { 1 };
-    let ip = ip_bytes(bind);
+    let is_small =
+        memlock_limit_kib_if_relevant().is_some_and(|limit| limit < MEMLOCK_KIB_FOR_FULL_SIZE_MAPS);
+    let divisor = if is_small {
+        LOW_MEMLOCK_MAP_SHRINK_FACTOR
+    } else {
+        1
+    };
+    let ip = ip_to_ipv6_bytes(bind);
     let mut loader = EbpfLoader::new();
     loader.override_global("bind_ip", &ip, true);
     for (map, size) in MAP_CAPACITIES {
@@ -297,7 +312,7 @@ fn mount_bpffs_if_missing() -> Result<(), KernelError> {
 }
 
 /// Tests write access by creating and removing a directory, because access(2) ignores AppArmor.
-fn check_write_access() -> Result<(), KernelError> {
+fn check_bpffs_writable() -> Result<(), KernelError> {
     let path = format!("{BPF_FS_PATH}/sidecar-test-{}", rand::random::<u32>());
     let tested = fs::create_dir(&path).and_then(|()| fs::remove_dir(&path));
     tested.map_err(KernelError::from_bpffs_error)

@@ -17,9 +17,9 @@ use super::{
     calls::CallCounters,
     closing,
     eligibility::{self, IneligibleReason},
-    masquerade::Masquerade,
+    masquerade::MasqueradeTable,
     removed_endpoints::RemovedEndpoints,
-    round_robin::RoundRobin,
+    round_robin::RoundRobinCycle,
     tables::BpfMaps,
 };
 use net::{
@@ -27,17 +27,17 @@ use net::{
     linux::{rtnetlink, sock_diag},
 };
 use proxy::bpf::KernelError;
-use routes::{PortKey, Route, Routes, View};
+use routes::{PortKey, Route, Routes, RoutingView};
 
 /// The attached BPF programs, and the routes written to their maps.
 #[derive(Debug)]
-pub(super) struct Balancer {
+pub(super) struct KernelBalancer {
     settings: Settings,
     pub(super) attachment: BpfAttachment,
     pub(super) maps: BpfMaps,
     pub(super) calls: Arc<CallCounters>,
     pub(super) removed_endpoints: RemovedEndpoints,
-    masquerade: Masquerade,
+    masquerade: MasqueradeTable,
     /// Addresses of this host.
     local_addresses: BTreeSet<IpAddr>,
     /// All routes of the last update.
@@ -53,12 +53,12 @@ pub(super) struct Balancer {
 #[derive(Debug)]
 struct KernelService {
     route: Arc<Route>,
-    schedule: RoundRobin,
+    schedule: RoundRobinCycle,
     /// Whether only clients in the host's network namespace are redirected, and not containers.
     is_host_only: bool,
 }
 
-impl Balancer {
+impl KernelBalancer {
     /// Attaches the BPF programs, and takes over existing endpoints and connections. These come
     /// from an earlier agent, or from `sockets`, the socket map of an attachment that another
     /// process removed. Blocks for some milliseconds.
@@ -69,26 +69,26 @@ impl Balancer {
     pub(super) fn new(
         settings: Settings,
         sockets: Option<&MapData>,
-        view: &View,
+        view: &RoutingView,
     ) -> Result<Self, KernelError> {
         let attachment = BpfAttachment::new(&settings, sockets)?;
         let tables = BpfMaps::open(&attachment.directory)?;
-        let mut endpoints = closing::connected_endpoints(&attachment.sockets);
-        endpoints.extend(tables.endpoints());
+        let mut endpoints = closing::endpoints_with_open_connections(&attachment.sockets);
+        endpoints.extend(tables.active_endpoints());
         // Treat all existing endpoints as removed; the first update restores those that still have
         // a route.
         let mut removed_endpoints = RemovedEndpoints::default();
         removed_endpoints.record_local_addresses(&view.host);
-        removed_endpoints.adopt_from_previous_agent(endpoints, &view.catalog, Instant::now());
+        removed_endpoints.track_inherited_endpoints(endpoints, &view.catalog, Instant::now());
         Ok(Self {
             calls: Arc::new(CallCounters::open(&attachment.directory)?),
-            masquerade: Masquerade::new(settings.bind, settings.gossip_port),
-            pending: tables.endpoints().map(|(port, _)| port).collect(),
+            masquerade: MasqueradeTable::new(settings.bind, settings.gossip_port),
+            pending: tables.active_endpoints().map(|(port, _)| port).collect(),
             settings,
             attachment,
             maps: tables,
             removed_endpoints,
-            local_addresses: own_addresses().unwrap_or_default(),
+            local_addresses: host_ip_addresses().unwrap_or_default(),
             routes: Arc::default(),
             services: BTreeMap::new(),
             ineligible: BTreeMap::new(),
@@ -111,14 +111,15 @@ impl Balancer {
             }
             let ports = self.pending.iter().filter(|port| port.0 == protocol);
             let ports: Vec<PortKey> = ports.copied().collect();
-            let without_acceptor = self.endpoints_without_acceptor(protocol, &ports);
+            let without_acceptor = self.local_endpoints_not_accepting(protocol, &ports);
             for port in ports {
-                let service = self.evaluate_port(port, &without_acceptor, &snapshot.hostname);
+                let service =
+                    self.build_service_if_eligible(port, &without_acceptor, &snapshot.hostname);
                 self.replace_service(port, service);
             }
         }
         if !self.pending.is_empty() {
-            self.update_masquerade();
+            self.update_masquerade_rules();
         }
         let (mut changes, mut outcome) = (0, self.maps.remove_expired_slots(Instant::now()));
         for port in std::mem::take(&mut self.pending) {
@@ -137,20 +138,21 @@ impl Balancer {
     }
 
     /// Rechecks the host's state: its addresses, its listening processes and nf_tables.
-    pub(super) fn recheck_host(&mut self) {
-        if let Some(own) = own_addresses() {
+    pub(super) fn refresh_host_network_state(&mut self) {
+        if let Some(own) = host_ip_addresses() {
             self.local_addresses = own;
         }
         let ineligible = self.ineligible.iter();
         let without_acceptor =
             ineligible.filter(|(_, reason)| **reason == IneligibleReason::NoAcceptor);
         self.pending.extend(without_acceptor.map(|(port, _)| *port));
-        self.removed_endpoints.expire(Instant::now());
-        self.update_masquerade();
+        self.removed_endpoints
+            .forget_old_dead_endpoints(Instant::now());
+        self.update_masquerade_rules();
     }
 
     /// TCP services that the built-in proxy serves, with the reason.
-    pub(super) fn ineligible_ports(&self) -> BTreeMap<u16, String> {
+    pub(super) fn ineligibility_reasons_by_port(&self) -> BTreeMap<u16, String> {
         let ineligible = self.ineligible.iter();
         let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         tcp.map(|((_, port), reason)| (*port, reason.to_string()))
@@ -187,7 +189,7 @@ impl Balancer {
 
     /// Returns the endpoints of `ports` that are on this host but at which no process accepts
     /// connections. Endpoints that the kernel already serves are not checked again.
-    fn endpoints_without_acceptor(
+    fn local_endpoints_not_accepting(
         &self,
         protocol: Protocol,
         ports: &[PortKey],
@@ -213,7 +215,7 @@ impl Balancer {
 
     /// Builds the round-robin schedule for a port if the kernel can serve it. Otherwise returns
     /// `None`, and records why a `tcp`-mode route is ineligible.
-    fn evaluate_port(
+    fn build_service_if_eligible(
         &mut self,
         port: PortKey,
         without_acceptor: &BTreeSet<SocketAddr>,
@@ -222,10 +224,15 @@ impl Balancer {
         self.ineligible.remove(&port);
         let route = self.tcp_mode_route(port)?.clone();
         let (bind, reserved) = (self.settings.bind, &self.settings.reserved_ports);
-        let weights =
-            eligibility::weighted_endpoints(bind, port.1, reserved, without_acceptor, &route);
+        let weights = eligibility::endpoint_weights_if_eligible(
+            bind,
+            port.1,
+            reserved,
+            without_acceptor,
+            &route,
+        );
         let weights = weights.map_err(|reason| self.ineligible.insert(port, reason));
-        let schedule = RoundRobin::new(&weights.ok()?);
+        let schedule = RoundRobinCycle::new(&weights.ok()?);
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
             if self.local_addresses.contains(&ip) {
@@ -234,7 +241,7 @@ impl Balancer {
                 // only for TCP. So redirect UDP only for clients in the host's network namespace.
                 port.0 == Protocol::Udp
             } else {
-                endpoint.hostname == hostname && is_behind_bridge(ip)
+                endpoint.hostname == hostname && is_reached_via_bridge(ip)
             }
         });
         Some(KernelService {
@@ -266,16 +273,16 @@ impl Balancer {
     /// Updates the masquerade table with the endpoints on other hosts. This includes endpoints that
     /// have left their route but may still have connections, because the kernel stops translating
     /// open connections once no NAT table is left.
-    fn update_masquerade(&mut self) {
+    fn update_masquerade_rules(&mut self) {
         let services = self.services.values();
         let serving = services.flat_map(|service| service.schedule.addresses());
-        let endpoints = serving.chain(self.removed_endpoints.lingering_addresses());
+        let endpoints = serving.chain(self.removed_endpoints.addresses_keeping_connections());
         let remote = endpoints.filter(|address| !self.local_addresses.contains(&address.ip()));
         self.masquerade.update(remote);
     }
 }
 
-fn own_addresses() -> Option<BTreeSet<IpAddr>> {
+fn host_ip_addresses() -> Option<BTreeSet<IpAddr>> {
     let addresses = rtnetlink::addresses();
     let addresses = addresses.inspect_err(|error| debug!(%error, "cannot list addresses"));
     addresses.map(BTreeSet::from_iter).ok()
@@ -283,7 +290,7 @@ fn own_addresses() -> Option<BTreeSet<IpAddr>> {
 
 /// Whether this host reaches `ip` through a bridge interface. Containers on other bridges cannot
 /// reach such an address, because Docker drops packets between its bridges.
-fn is_behind_bridge(ip: IpAddr) -> bool {
+fn is_reached_via_bridge(ip: IpAddr) -> bool {
     source_address_for(ip).is_some_and(|source| {
         let mut all = interfaces().into_iter();
         all.any(|interface| interface.kind == "bridge" && interface.addresses.contains(&source))

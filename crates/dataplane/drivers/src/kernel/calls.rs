@@ -22,30 +22,30 @@ use super::tables::{
 };
 use proxy::{
     calls::{
-        CallSample, CallSource, CounterDeltas, CounterReadContext, InstanceCallCounts,
-        InstanceName, SourceCallCounts, UndetectableErrors,
+        CallCountsSample, CallSource, CounterDeltas, CounterReadContext, InstanceCallCounts,
+        InstanceIdentifier, SourceCallCounts, UndetectableErrors,
     },
-    plane::Counters,
+    plane::PlaneCounters,
 };
 use sys::lock;
 
 /// `struct call_key` in `program.c`: the client's cgroup ID, and a padded `struct service_key`.
-type CallKey = [u64; 2];
+type CallMapKey = [u64; 2];
 /// `struct call_counts` in `program.c`: the numbers of all calls and of closed ones.
-type CallCounts = [u64; 2];
+type CallMapValue = [u64; 2];
 
 /// Reads the call counts that the attached BPF programs keep in their maps.
 #[derive(Debug)]
-pub(super) struct CallCounters(Arc<Mutex<CounterReader>>);
+pub(super) struct CallCounters(Arc<Mutex<CallMapReader>>);
 
 #[derive(Debug)]
-struct CounterReader {
-    maps: [Box<dyn BpfMap<CallKey, CallCounts>>; 2],
+struct CallMapReader {
+    maps: [Box<dyn BpfMap<CallMapKey, CallMapValue>>; 2],
     /// BPF map with the number of calls to each endpoint.
     endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
     endpoint_totals: CounterDeltas<EndpointKey>,
     /// Each map entry's total at the last reading.
-    totals: HashMap<CallKey, u64>,
+    totals: HashMap<CallMapKey, u64>,
     /// The routes at the last reading, used to attribute the last calls to a port that has since
     /// lost its route.
     routes: Routes,
@@ -56,7 +56,7 @@ impl CallCounters {
     /// arbitrarily old, so they are not reported, and only serve as the baseline for the next
     /// reading.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
-        let mut reader = CounterReader {
+        let mut reader = CallMapReader {
             maps: [
                 Box::new(open(directory.join(CALLS_MAP))?),
                 Box::new(open(directory.join(OVERFLOW_CALLS_MAP))?),
@@ -71,12 +71,12 @@ impl CallCounters {
     }
 }
 
-impl Counters for CallCounters {
+impl PlaneCounters for CallCounters {
     /// Reads the maps on a blocking thread, as each entry takes two system calls.
-    fn take_calls<'a>(
+    fn take_call_counts<'a>(
         &'a self,
         reading: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>> {
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
             let read = sys::task::spawn_blocking(move || lock(&reader).read(routes)).await;
@@ -86,9 +86,9 @@ impl Counters for CallCounters {
     }
 }
 
-impl CounterReader {
-    fn read(&mut self, routes: Routes) -> Result<CallSample, MapError> {
-        let instances = self.read_instances(&routes)?;
+impl CallMapReader {
+    fn read(&mut self, routes: Routes) -> Result<CallCountsSample, MapError> {
+        let instances = self.read_instance_call_counts(&routes)?;
         let keys = [self.maps[0].keys()?, self.maps[1].keys()?];
         let earlier_totals = std::mem::take(&mut self.totals);
         let earlier_routes = std::mem::replace(&mut self.routes, routes);
@@ -125,10 +125,13 @@ impl CounterReader {
                 }));
             }
         }
-        Ok(CallSample { calls, instances })
+        Ok(CallCountsSample { calls, instances })
     }
 
-    fn read_instances(&mut self, routes: &Routes) -> Result<Vec<InstanceCallCounts>, MapError> {
+    fn read_instance_call_counts(
+        &mut self,
+        routes: &Routes,
+    ) -> Result<Vec<InstanceCallCounts>, MapError> {
         let keys = self.endpoints.keys()?.into_iter();
         let totals = keys.filter_map(|key| Some((key, self.endpoints.get(&key).ok()?)));
         let increases = self
@@ -138,7 +141,7 @@ impl CounterReader {
         let instances = increases.filter_map(|(key, total)| {
             let (port, address) = decode_endpoint(&key);
             Some(InstanceCallCounts {
-                name: InstanceName::at_address_across_readings(
+                name: InstanceIdentifier::at_address_if_unambiguous(
                     [&self.routes, routes],
                     port,
                     address,
@@ -152,7 +155,7 @@ impl CounterReader {
     }
 }
 
-fn decode_key([control_group, service]: CallKey) -> (CallSource, PortKey) {
+fn decode_key([control_group, service]: CallMapKey) -> (CallSource, PortKey) {
     let source = match control_group {
         0 => CallSource::Unknown,
         id => CallSource::ControlGroup(id),
@@ -170,9 +173,9 @@ mod tests {
     const TCP: u64 = u64::from_ne_bytes([80, 0, 6, 0, 0, 0, 0, 0]);
     const UDP: u64 = u64::from_ne_bytes([80, 0, 17, 0, 0, 0, 0, 0]);
 
-    fn reader() -> CounterReader {
+    fn reader() -> CallMapReader {
         let map = || Box::new(BoundedMap(Default::default(), 8));
-        CounterReader {
+        CallMapReader {
             maps: [map(), map()],
             endpoints: Box::new(BoundedMap(Default::default(), 8)),
             endpoint_totals: CounterDeltas::default(),
@@ -182,7 +185,7 @@ mod tests {
     }
 
     /// Source, total and open connections of the calls to `db`, at TCP port 80.
-    fn read(reader: &mut CounterReader, has_route: bool) -> Vec<(CallSource, u64, u64)> {
+    fn read(reader: &mut CallMapReader, has_route: bool) -> Vec<(CallSource, u64, u64)> {
         let db = [(80, "db", catalog::ProxyMode::Tcp)];
         let routes = proxy::test_data::routes(if has_route { &db } else { &[] });
         let calls = reader.read(routes).unwrap().calls.into_iter();

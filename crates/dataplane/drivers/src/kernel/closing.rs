@@ -23,14 +23,14 @@ use super::{removed_endpoints::ServiceEndpoint, tables::decode_endpoint};
 use net::{
     linux::{
         netlink::{NetlinkError, attributes::AttributeWriter},
-        sock_diag::{self, SocketId, SocketSelection},
+        sock_diag::{self, SocketId, SocketQueryFilter},
     },
     namespace,
     port_owner::process_ids,
 };
 
-/// TCP sockets in all states but `TCP_LISTEN` and `TCP_TIME_WAIT`.
-const CONNECTED_TCP_SOCKETS: SocketSelection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
+/// TCP sockets in all states but `LISTENING_TCP_SOCKETS` and `TCP_TIME_WAIT`.
+const CONNECTED_TCP_SOCKETS: SocketQueryFilter = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
 /// Request attributes that ask for each socket's value in a BPF socket storage map.
 const INET_DIAG_REQ_SK_BPF_STORAGES: u16 = 2;
 const SK_DIAG_BPF_STORAGE_REQ_MAP_FD: u16 = 1;
@@ -46,12 +46,12 @@ pub(super) fn can_destroy_sockets() -> bool {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         sock_diag::destroy_listener(listener.local_addr()?)
     };
-    !is_unsupported(&close_own())
+    !is_socket_destroy_unsupported(&close_own())
 }
 
 /// Whether the result of a `SOCK_DESTROY` request shows that the kernel does not support it.
 /// `NotFound` shows that too, because a kernel without `CONFIG_INET_DIAG` finds no socket at all.
-fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
+fn is_socket_destroy_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
     use io::ErrorKind::{NotFound, Unsupported};
     matches!(outcome, Err(NetlinkError::Refused(error)) if matches!(error.kind(), Unsupported | NotFound))
 }
@@ -59,7 +59,7 @@ fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
 /// Closes the connections to these endpoints. Blocks for some milliseconds.
 pub(super) fn close_connections(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
     let mut closed = 0;
-    let outcome = in_each_namespace(|| {
+    let outcome = run_in_each_network_namespace(|| {
         let mut to_close = Vec::new();
         list_redirected_sockets(sockets, |endpoint, socket| {
             if dead.contains(&endpoint) {
@@ -79,9 +79,9 @@ pub(super) fn close_connections(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapD
 }
 
 /// Returns the endpoints with open connections. Blocks for some milliseconds.
-pub(super) fn connected_endpoints(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
+pub(super) fn endpoints_with_open_connections(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
     let mut endpoints = BTreeSet::new();
-    let outcome = in_each_namespace(|| {
+    let outcome = run_in_each_network_namespace(|| {
         list_redirected_sockets(sockets, |endpoint, _| {
             endpoints.insert(endpoint);
         })
@@ -96,7 +96,7 @@ pub(super) fn connected_endpoints(sockets: &MapData) -> BTreeSet<ServiceEndpoint
 ///
 /// # Errors
 /// Only if `act` fails in this namespace; other failures are logged.
-fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+fn run_in_each_network_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let outcome = act();
     let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
     let mut seen = BTreeSet::from_iter(inode("thread-self"));
@@ -113,13 +113,13 @@ fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> 
 }
 
 /// A socket's address family and its `inet_diag_sockid`, which together identify it to the kernel.
-type SocketIdentity = (u8, SocketId);
+type FamilyAndSocketId = (u8, SocketId);
 
 /// Calls `on_socket` for each socket in this network namespace that the BPF programs have
 /// redirected. It passes the endpoint that the socket is connected to, and the socket's identity.
 fn list_redirected_sockets(
     sockets: &MapData,
-    mut on_socket: impl FnMut(ServiceEndpoint, SocketIdentity),
+    mut on_socket: impl FnMut(ServiceEndpoint, FamilyAndSocketId),
 ) -> io::Result<()> {
     let mut attributes = Vec::new();
     let map = sockets.fd().as_fd().as_raw_fd();
@@ -136,7 +136,7 @@ fn list_redirected_sockets(
 
 /// Parses an `inet_diag_msg` into the socket's endpoint and identity. Returns `None` unless the BPF
 /// programs have redirected the socket.
-fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
+fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, FamilyAndSocketId)> {
     let (peer, attributes) = (
         sock_diag::read_peer_address(message)?,
         sock_diag::read_attributes(message)?,
@@ -159,8 +159,8 @@ mod tests {
     #[test]
     fn missing_kernel_option_differs_from_a_missing_privilege() {
         let refusal = |number: Errno| Err(NetlinkError::Refused(number.into()));
-        assert!(is_unsupported(&refusal(Errno::OPNOTSUPP)));
-        assert!(is_unsupported(&refusal(Errno::NOENT)));
-        assert!(!is_unsupported(&refusal(Errno::PERM)));
+        assert!(is_socket_destroy_unsupported(&refusal(Errno::OPNOTSUPP)));
+        assert!(is_socket_destroy_unsupported(&refusal(Errno::NOENT)));
+        assert!(!is_socket_destroy_unsupported(&refusal(Errno::PERM)));
     }
 }

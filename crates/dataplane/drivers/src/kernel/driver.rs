@@ -15,14 +15,17 @@ use tokio::task::{JoinHandle, JoinSet};
 use tracing::{info, warn};
 
 use super::{
-    KernelState, KernelStatus, Mechanism, Settings, attachment::detach, balancer::Balancer,
-    closing, host_probe::unreachable_hosts,
+    KernelStatus, KernelSyncState, RedirectMechanism, Settings, attachment::detach,
+    balancer::KernelBalancer, closing, host_probe::unreachable_hosts,
 };
 use proxy::{
     bpf::KernelError,
-    plane::{CheckSchedule, Counters, NextCheckTime, Plane, PlaneDetail, Report, ServedRoutes},
+    plane::{
+        CheckSchedule, NextCheckTime, Plane, PlaneCounters, PlaneReport, PlaneSpecificStatus,
+        ServedRoutes,
+    },
 };
-use routes::View;
+use routes::RoutingView;
 
 /// Interval between counter reads.
 const COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,9 +38,9 @@ const BPF_LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct KernelPlane {
     settings: Settings,
-    view: Option<Arc<View>>,
+    view: Option<Arc<RoutingView>>,
     /// The attached BPF programs with their routes; `None` while no programs are attached.
-    balancer: Option<Balancer>,
+    balancer: Option<KernelBalancer>,
     /// The BPF socket map, kept after another process has detached the programs. The programs reuse
     /// it when they are attached again.
     sockets: Option<Arc<MapData>>,
@@ -67,11 +70,12 @@ impl KernelPlane {
         }
     }
 
-    async fn attach(&mut self, view: &Arc<View>) {
+    async fn attach(&mut self, view: &Arc<RoutingView>) {
         let (settings, sockets) = (self.settings.clone(), self.sockets.clone());
-        let first = View::clone(view);
-        let attached =
-            sys::task::spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &first));
+        let first = RoutingView::clone(view);
+        let attached = sys::task::spawn_blocking(move || {
+            KernelBalancer::new(settings, sockets.as_deref(), &first)
+        });
         match attached.await {
             Ok(Ok(balancer)) => self.balancer = Some(balancer),
             Ok(Err(error)) => return self.fall_back_to_builtin(&error),
@@ -80,27 +84,27 @@ impl KernelPlane {
             }
         }
         info!("the kernel connects the programs of this host directly to instances");
-        self.status.mechanism = Mechanism::Sockets;
+        self.status.mechanism = RedirectMechanism::Sockets;
         self.status.cannot_close = !closing::can_destroy_sockets();
         self.update(view);
         if let Some(balancer) = &self.balancer {
-            balancer.attachment.detach_other_versions();
+            balancer.attachment.detach_other_program_versions();
         }
     }
 
     /// Leaves all services to the built-in proxy.
     fn fall_back_to_builtin(&mut self, error: &KernelError) {
-        if error.is_loader_error() {
+        if error.is_bpf_load_error() {
             self.attach_due = Instant::now() + BPF_LOAD_RETRY_DELAY;
         }
-        if self.status.state != KernelState::Unusable {
+        if self.status.state != KernelSyncState::Unusable {
             // Detach the programs of an earlier agent, which would keep using their last endpoints.
             detach(self.settings.gossip_port);
         }
         self.problem = Some(error.problem());
         self.status = KernelStatus {
-            mechanism: Mechanism::None,
-            state: KernelState::Unusable,
+            mechanism: RedirectMechanism::None,
+            state: KernelSyncState::Unusable,
             last_error: Some(error.to_string()),
             services: 0,
             dead_endpoints: 0,
@@ -112,7 +116,7 @@ impl KernelPlane {
     }
 
     /// Updates the BPF maps from the view, if programs are attached.
-    fn update(&mut self, view: &View) {
+    fn update(&mut self, view: &RoutingView) {
         let (Some(balancer), status) = (&mut self.balancer, &mut self.status) else {
             return;
         };
@@ -126,19 +130,20 @@ impl KernelPlane {
         self.problem = outcome
             .err()
             .map(|error| KernelError::Full(error).problem());
-        status.state = KernelState::Applied;
+        status.state = KernelSyncState::Applied;
         if let Some(problem) = &self.problem {
             status.failures += 1;
-            (status.state, status.last_error) = (KernelState::Failed, Some(problem.cause.clone()));
+            (status.state, status.last_error) =
+                (KernelSyncState::Failed, Some(problem.cause.clone()));
         }
-        status.services = balancer.maps.len();
-        status.left_to_builtin = Arc::new(balancer.ineligible_ports());
+        status.services = balancer.maps.service_count();
+        status.left_to_builtin = Arc::new(balancer.ineligibility_reasons_by_port());
 
         let lost = self.host_probe.try_join_next().and_then(Result::ok);
         let removed_endpoints = &mut balancer.removed_endpoints;
         removed_endpoints.record_local_addresses(&view.host);
         removed_endpoints.mark_dead_endpoints(&view.catalog, &lost.unwrap_or_default(), began);
-        status.dead_endpoints = removed_endpoints.dead_count();
+        status.dead_endpoints = removed_endpoints.dead_endpoint_count();
         if self.closing.as_ref().is_none_or(JoinHandle::is_finished) {
             let dead = removed_endpoints.take_endpoints_to_close();
             if !dead.is_empty() && !status.cannot_close {
@@ -154,7 +159,7 @@ impl KernelPlane {
 impl Plane for KernelPlane {
     const NAME: &'static str = "kernel";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         match self.view.replace(view.clone()) {
             None => self.attach(view).await,
             Some(_) => self.update(view),
@@ -164,7 +169,8 @@ impl Plane for KernelPlane {
 
     async fn check_and_repair(&mut self) -> NextCheckTime {
         let (view, now) = (self.view.clone()?, Instant::now());
-        let is_lost = |balancer: &mut Balancer| !balancer.attachment.is_intact();
+        let is_lost =
+            |balancer: &mut KernelBalancer| !balancer.attachment.are_programs_still_attached();
         if let Some(lost) = self.balancer.take_if(is_lost) {
             warn!(
                 "the kernel's BPF programs or their control group were removed, attaching them again"
@@ -176,7 +182,7 @@ impl Plane for KernelPlane {
             self.attach(&view).await;
         }
         let balancer = self.balancer.as_mut()?;
-        balancer.recheck_host();
+        balancer.refresh_host_network_state();
         if self.count_due <= now {
             self.count_due = now + COUNTER_READ_INTERVAL;
             self.status.ports = Arc::new(balancer.port_statuses(Protocol::Tcp));
@@ -187,7 +193,7 @@ impl Plane for KernelPlane {
             .hosts_without_agent(&view.catalog);
         if self.host_probe.is_empty() && !hosts.is_empty() {
             let test = unreachable_hosts(hosts, self.settings.gossip_port);
-            sys::task::spawn_in(&mut self.host_probe, test);
+            sys::task::spawn_in_join_set(&mut self.host_probe, test);
         }
         self.update(&view);
         None
@@ -201,7 +207,7 @@ impl Plane for KernelPlane {
 
     /// Always reports the routes as served: a service that the kernel rejects is removed from the
     /// BPF maps, so its clients reach the built-in proxy instead.
-    fn report(&self) -> Report {
+    fn report(&self) -> PlaneReport {
         let served = ServedRoutes {
             routes: self.view.as_ref().map_or(0, |view| view.routes.number),
             ..ServedRoutes::default()
@@ -212,21 +218,21 @@ impl Plane for KernelPlane {
             remedy: problem.map(Problem::remedy_with_command),
             ..self.status.clone()
         };
-        Report {
+        PlaneReport {
             served: Some(served),
             error: problem.cloned(),
-            detail: PlaneDetail::Kernel(Arc::new(status)),
+            detail: PlaneSpecificStatus::Kernel(Arc::new(status)),
         }
     }
 
-    fn counters(&self) -> Option<Arc<dyn Counters>> {
+    fn counters(&self) -> Option<Arc<dyn PlaneCounters>> {
         Some(self.balancer.as_ref()?.calls.clone())
     }
 
     /// Returns a schedule that stops applying route updates once this host starts to leave the
     /// cluster. Those updates remove the host's instances, and applying them would needlessly close
     /// open connections.
-    fn schedule(&self) -> CheckSchedule {
+    fn check_schedule(&self) -> CheckSchedule {
         CheckSchedule {
             runs_while_leaving: false,
             ..CheckSchedule::default()

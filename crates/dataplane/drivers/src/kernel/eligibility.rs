@@ -60,7 +60,7 @@ pub(super) fn unusable_bind_reason(bind: IpAddr) -> Option<&'static str> {
 ///
 /// # Errors
 /// The reason why the kernel cannot serve the route.
-pub(super) fn weighted_endpoints(
+pub(super) fn endpoint_weights_if_eligible(
     bind: IpAddr,
     port: u16,
     reserved: &[u16],
@@ -91,7 +91,7 @@ pub(super) fn weighted_endpoints(
         if address.is_ipv4() != bind.is_ipv4() {
             return Err(IneligibleReason::AddressFamilyMismatch);
         }
-        if is_non_routable(address.ip()) {
+        if is_loopback_or_link_local(address.ip()) {
             return Err(IneligibleReason::NonRoutableAddress);
         }
         if without_acceptor.contains(&address) {
@@ -106,7 +106,7 @@ pub(super) fn weighted_endpoints(
     Ok(weights)
 }
 
-fn is_non_routable(ip: IpAddr) -> bool {
+fn is_loopback_or_link_local(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_unspecified(),
@@ -131,7 +131,14 @@ mod tests {
     fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, IneligibleReason> {
         let without_acceptor = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
         let bind = bind.parse().unwrap();
-        Ok(weighted_endpoints(bind, 10_000, &[7777], &without_acceptor, &route(addresses))?.len())
+        Ok(endpoint_weights_if_eligible(
+            bind,
+            10_000,
+            &[7777],
+            &without_acceptor,
+            &route(addresses),
+        )?
+        .len())
     }
 
     #[test]
@@ -158,7 +165,7 @@ mod tests {
         }
         let none = BTreeSet::new();
         let fine = route(&[("10.0.0.1:80", 1)]);
-        let own = weighted_endpoints(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
+        let own = endpoint_weights_if_eligible(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
         assert_eq!(own, Err(IneligibleReason::Reserved));
     }
 

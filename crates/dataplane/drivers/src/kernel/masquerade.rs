@@ -41,12 +41,12 @@ const CONTAINER_INTERFACE_KINDS: [&[u8; 16]; 2] = [
 
 /// The nf_tables table that masquerades connections to remote endpoints.
 #[derive(Debug)]
-pub(super) struct Masquerade {
+pub(super) struct MasqueradeTable {
     table: ManagedTable,
     bind: IpAddr,
 }
 
-impl Masquerade {
+impl MasqueradeTable {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         let table = masquerade_table_name(gossip_port);
         Self {
@@ -62,7 +62,7 @@ impl Masquerade {
             return;
         }
         let elements = endpoints.map(|endpoint| (encode_socket_address(endpoint), Vec::new()));
-        let updated = self.table.update(Some(elements.collect()));
+        let updated = self.table.set_elements(Some(elements.collect()));
         if let Err(error) = updated.and_then(|()| self.table.restore_if_changed()) {
             debug!(%error, "cannot translate the source of connections from other networks");
         }
@@ -78,13 +78,14 @@ fn write_rules(ruleset: &TableSpec, batch: &mut Batch) {
         ruleset.socket_address_type(),
         None,
     );
-    let (offset, length) = ruleset.destination_field();
+    let (offset, length) = ruleset.destination_offset_and_length();
     for kind in CONTAINER_INTERFACE_KINDS {
         ruleset.add_rule(batch, CHAIN_NAME, RULE_COMMENT, &|rule| {
             // Match on the kind of the input interface. Packets that this host sends itself have no
             // input interface, so they never match.
-            rule.load_meta(META_INPUT_INTERFACE_KIND).equals(kind);
-            rule.load_meta(META_FAMILY).equals(&[ruleset.family()]);
+            rule.load_meta(META_INPUT_INTERFACE_KIND).match_equal(kind);
+            rule.load_meta(META_FAMILY)
+                .match_equal(&[ruleset.address_family()]);
             rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
                 .load_payload_into(
                     ruleset.register_after_address(),

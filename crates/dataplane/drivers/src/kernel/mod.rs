@@ -48,11 +48,13 @@ use std::{net::IpAddr, path::PathBuf};
 
 #[cfg(target_os = "linux")]
 pub use self::{
-    attachment::{can_detach, check_requirements, detach, leftover_programs_warning, try_detach},
+    attachment::{
+        can_detach_programs, check_requirements, detach, leftover_programs_warning, try_detach,
+    },
     driver::KernelPlane,
 };
 pub use proxy::plane::status::kernel::{
-    KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism,
+    KernelEndpoint, KernelPort, KernelStatus, KernelSyncState, RedirectMechanism,
 };
 
 /// Settings of the kernel data plane, fixed at startup.

@@ -18,10 +18,10 @@ use routes::PortKey;
 /// address.
 const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
 /// Maximum number of dead endpoints that are remembered. The oldest is evicted first.
-const DEAD_ENDPOINTS_MAX: usize = 8192;
+const REMEMBERED_DEAD_ENDPOINTS_MAX: usize = 8192;
 /// Number of passes that close the connections to a dead endpoint. The second pass catches
 /// connections that were still being opened during the first.
-const CONNECTION_CLOSE_PASSES: u8 = 2;
+const CLOSE_ATTEMPTS_PER_DEAD_ENDPOINT: u8 = 2;
 
 /// Identifies an endpoint: the protocol and ServicePort of its route, and its address.
 pub type ServiceEndpoint = (PortKey, SocketAddr);
@@ -49,7 +49,7 @@ impl RemovedEndpoints {
     /// catalog uses the host's advertised address.
     pub(super) fn record_local_addresses(&mut self, host: &LocalHost) {
         let local = host
-            .local_ports
+            .nat_local_addresses
             .values()
             .chain(host.loopback_ports.values());
         self.advertised
@@ -58,7 +58,10 @@ impl RemovedEndpoints {
 
     /// Returns the addresses under which an endpoint may appear in the catalog: `address` itself
     /// and, for an endpoint on this host, the same port at the host's advertised IP address.
-    fn catalog_addresses(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
+    fn possible_catalog_addresses(
+        &self,
+        address: SocketAddr,
+    ) -> impl Iterator<Item = SocketAddr> + use<> {
         let advertised = self.advertised.get(&address.ip());
         let advertised = advertised.map(|ip| SocketAddr::new(*ip, address.port()));
         [address].into_iter().chain(advertised)
@@ -72,7 +75,7 @@ impl RemovedEndpoints {
 
     /// Starts tracking the endpoints that an earlier agent left in the BPF maps. The maps do not
     /// record which instances they belong to.
-    pub fn adopt_from_previous_agent(
+    pub fn track_inherited_endpoints(
         &mut self,
         endpoints: BTreeSet<ServiceEndpoint>,
         snapshot: &Snapshot,
@@ -81,7 +84,7 @@ impl RemovedEndpoints {
         let holders = instances_by_address(snapshot);
         for endpoint in endpoints {
             match self
-                .catalog_addresses(endpoint.1)
+                .possible_catalog_addresses(endpoint.1)
                 .find_map(|at| holders.get(&at))
             {
                 Some(instance) => self.add(endpoint, instance.clone()),
@@ -108,7 +111,7 @@ impl RemovedEndpoints {
         let ended = self.lingering.iter().filter(|((_, address), instance)| {
             lost_hosts.contains(&address.ip())
                 || !self
-                    .catalog_addresses(*address)
+                    .possible_catalog_addresses(*address)
                     .any(|at| should_keep_connections(snapshot, instance, at))
         });
         for endpoint in ended.map(|(endpoint, _)| *endpoint).collect::<Vec<_>>() {
@@ -116,14 +119,18 @@ impl RemovedEndpoints {
         }
     }
 
-    /// Removes expired dead endpoints, and the oldest above [`DEAD_ENDPOINTS_MAX`].
-    pub(super) fn expire(&mut self, now: Instant) {
+    /// Removes expired dead endpoints, and the oldest above [`REMEMBERED_DEAD_ENDPOINTS_MAX`].
+    pub(super) fn forget_old_dead_endpoints(&mut self, now: Instant) {
         self.dead
             .retain(|_, since| now < *since + DEAD_ENDPOINT_TTL);
-        if self.dead.len() > DEAD_ENDPOINTS_MAX {
+        if self.dead.len() > REMEMBERED_DEAD_ENDPOINTS_MAX {
             let mut dead = Vec::from_iter(std::mem::take(&mut self.dead));
             dead.sort_by_key(|(_, since)| *since);
-            self.dead = dead.into_iter().rev().take(DEAD_ENDPOINTS_MAX).collect();
+            self.dead = dead
+                .into_iter()
+                .rev()
+                .take(REMEMBERED_DEAD_ENDPOINTS_MAX)
+                .collect();
         }
     }
 
@@ -138,7 +145,7 @@ impl RemovedEndpoints {
     }
 
     /// Addresses of the endpoints that have left their route, but whose connections may stay open.
-    pub(super) fn lingering_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(super) fn addresses_keeping_connections(&self) -> impl Iterator<Item = SocketAddr> {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
@@ -148,19 +155,20 @@ impl RemovedEndpoints {
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| {
-            !has_agent(snapshot, host) && !snapshot.silent.contains_key(&**host)
+            !host_has_agent(snapshot, host) && !snapshot.silent.contains_key(&**host)
         });
         orphaned.map(|((_, address), _)| address.ip()).collect()
     }
 
-    pub(super) fn dead_count(&self) -> usize {
+    pub(super) fn dead_endpoint_count(&self) -> usize {
         self.dead.len()
     }
 
     fn mark_dead(&mut self, endpoint: ServiceEndpoint, now: Instant) {
         self.lingering.remove(&endpoint);
         self.dead.insert(endpoint, now);
-        self.closings.insert(endpoint, CONNECTION_CLOSE_PASSES);
+        self.closings
+            .insert(endpoint, CLOSE_ATTEMPTS_PER_DEAD_ENDPOINT);
     }
 }
 
@@ -168,9 +176,9 @@ fn is_alive_or_draining(service: &Service) -> bool {
     matches!(service.status, Status::Alive | Status::Draining)
 }
 
-fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
+fn public_socket_addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     service.public_ports().filter_map(|port| {
-        let ip: IpAddr = Service::address_of(port)?;
+        let ip: IpAddr = Service::port_ip_address(port)?;
         Some(SocketAddr::new(ip, port.port))
     })
 }
@@ -184,24 +192,26 @@ fn should_keep_connections(
     address: SocketAddr,
 ) -> bool {
     let service = snapshot.service(hostname, id);
-    !has_agent(snapshot, hostname)
+    !host_has_agent(snapshot, hostname)
         || service.is_some_and(|service| {
-            is_alive_or_draining(service) && addresses(service).any(|own| own == address)
+            is_alive_or_draining(service)
+                && public_socket_addresses(service).any(|own| own == address)
         })
 }
 
-fn has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
+fn host_has_agent(snapshot: &Snapshot, hostname: &str) -> bool {
     snapshot.members.contains_key(hostname)
 }
 
 /// Maps the address of each instance in the catalog to that instance's host name and ID.
 fn instances_by_address(snapshot: &Snapshot) -> HashMap<SocketAddr, InstanceKey> {
     let services = snapshot.services();
-    let there = services
-        .filter(|service| is_alive_or_draining(service) || !has_agent(snapshot, &service.hostname));
+    let there = services.filter(|service| {
+        is_alive_or_draining(service) || !host_has_agent(snapshot, &service.hostname)
+    });
     there
         .flat_map(|service| {
-            addresses(service)
+            public_socket_addresses(service)
                 .map(|address| (address, (service.hostname.clone(), service.id.clone())))
         })
         .collect()

@@ -13,17 +13,17 @@ const SLOTS_PER_CYCLE_MAX: u64 = 1024;
 
 /// The weighted round-robin cycle of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RoundRobin {
+pub(super) struct RoundRobinCycle {
     /// The endpoint in each slot of the cycle.
     pub(super) order: Vec<SocketAddr>,
     /// Number of slots of each endpoint: its weight, reduced to lowest terms.
     pub(super) weights: BTreeMap<SocketAddr, u64>,
 }
 
-impl RoundRobin {
+impl RoundRobinCycle {
     /// Builds the cycle. There must be at least one endpoint, and all weights must be at least 1.
     pub(super) fn new(weights: &BTreeMap<SocketAddr, u8>) -> Self {
-        let weights = reduce_weights(weights);
+        let weights = reduce_weights_to_slot_counts(weights);
         let mut order: Vec<(u64, SocketAddr)> = weights
             .iter()
             .flat_map(|(address, weight)| {
@@ -48,7 +48,7 @@ impl RoundRobin {
     }
 }
 
-fn reduce_weights(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
+fn reduce_weights_to_slot_counts(weights: &BTreeMap<SocketAddr, u8>) -> BTreeMap<SocketAddr, u64> {
     let divisor = weights
         .values()
         .fold(0, |a, b| gcd(a, u64::from(*b)))
@@ -76,9 +76,9 @@ fn gcd(a: u64, b: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn turns(weights: &[u8]) -> RoundRobin {
+    fn turns(weights: &[u8]) -> RoundRobinCycle {
         let addresses = (0..=255).map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
-        RoundRobin::new(&addresses.zip(weights.iter().copied()).collect())
+        RoundRobinCycle::new(&addresses.zip(weights.iter().copied()).collect())
     }
 
     fn order(weights: &[u8]) -> String {

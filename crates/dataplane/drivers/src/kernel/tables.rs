@@ -19,7 +19,7 @@ use aya::{
 };
 use catalog::Protocol;
 
-use proxy::bpf::ip_bytes;
+use proxy::bpf::ip_to_ipv6_bytes;
 use routes::PortKey;
 
 /// Names of the maps in `program.c`.
@@ -33,19 +33,19 @@ const OPEN_CALLS_MAP: &str = "open_calls";
 
 /// Capacities of the BPF maps, in entries. The kernel allocates 16 bytes per entry up front, and
 /// the rest of an entry when it is used.
-const SERVICES_MAX: u32 = 16_384;
-const ROUND_ROBIN_SLOTS_MAX: u32 = 131_072;
-const ENDPOINTS_MAX: u32 = 65_536;
-const CALL_COUNTERS_MAX: u32 = 8192;
+const SERVICES_MAP_CAPACITY: u32 = 16_384;
+const ROUND_ROBIN_SLOTS_MAP_CAPACITY: u32 = 131_072;
+const ENDPOINTS_MAP_CAPACITY: u32 = 65_536;
+const CALLS_MAP_CAPACITY: u32 = 8192;
 /// Each map's name and capacity. Socket storage maps have no capacity, as they grow with the
 /// sockets.
 pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
-    (SERVICES_MAP, Some(SERVICES_MAX)),
-    (ROUND_ROBIN_SLOTS_MAP, Some(ROUND_ROBIN_SLOTS_MAX)),
-    (ENDPOINTS_MAP, Some(ENDPOINTS_MAX)),
+    (SERVICES_MAP, Some(SERVICES_MAP_CAPACITY)),
+    (ROUND_ROBIN_SLOTS_MAP, Some(ROUND_ROBIN_SLOTS_MAP_CAPACITY)),
+    (ENDPOINTS_MAP, Some(ENDPOINTS_MAP_CAPACITY)),
     (SOCKETS_MAP, None),
-    (CALLS_MAP, Some(CALL_COUNTERS_MAX)),
-    (OVERFLOW_CALLS_MAP, Some(SERVICES_MAX)),
+    (CALLS_MAP, Some(CALLS_MAP_CAPACITY)),
+    (OVERFLOW_CALLS_MAP, Some(SERVICES_MAP_CAPACITY)),
     (OPEN_CALLS_MAP, None),
 ];
 
@@ -60,9 +60,9 @@ type ServiceKey = [u8; 4];
 /// `struct service` in `program.c`.
 type ServiceValue = [u8; 24];
 /// Offset of `is_host_only` in `struct service`.
-const HOST_ONLY_OFFSET: usize = 16;
+const IS_HOST_ONLY_FIELD_OFFSET: usize = 16;
 /// `struct turn` in `program.c`: the key of one round-robin slot.
-type SlotKey = [u8; 16];
+type RoundRobinSlotKey = [u8; 16];
 /// `struct endpoint` in `program.c`.
 pub(super) type EndpointKey = [u8; 24];
 
@@ -105,9 +105,9 @@ pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, 
 #[derive(Debug)]
 pub(super) struct BpfMaps {
     services: Box<dyn BpfMap<ServiceKey, ServiceValue>>,
-    slots: Box<dyn BpfMap<SlotKey, EndpointKey>>,
+    slots: Box<dyn BpfMap<RoundRobinSlotKey, EndpointKey>>,
     endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
-    written: BTreeMap<PortKey, WrittenService>,
+    written: BTreeMap<PortKey, ServiceInMaps>,
     /// The highest generation number given to a service's round-robin slots so far.
     generation: u64,
     /// Replaced generations that await removal: time of replacement, generation, and number of
@@ -116,7 +116,7 @@ pub(super) struct BpfMaps {
 }
 
 #[derive(Debug)]
-struct WrittenService {
+struct ServiceInMaps {
     generation: u64,
     order: Vec<SocketAddr>,
     is_host_only: bool,
@@ -147,7 +147,7 @@ impl BpfMaps {
                 Some(decode_endpoint(&endpoint).1)
             });
             let order = slot_endpoints.collect();
-            let service = WrittenService {
+            let service = ServiceInMaps {
                 generation,
                 order,
                 is_host_only,
@@ -157,7 +157,7 @@ impl BpfMaps {
             current.insert(generation);
         }
         let keys = self.slots.keys()?;
-        let is_orphan = |key: &&SlotKey| !current.contains(&slot_generation(key));
+        let is_orphan = |key: &&RoundRobinSlotKey| !current.contains(&slot_generation(key));
         for key in keys.iter().filter(is_orphan) {
             self.slots.remove(key)?;
         }
@@ -166,7 +166,7 @@ impl BpfMaps {
 
     /// Returns the endpoints that currently receive new connections, each with its service's
     /// protocol and port.
-    pub(super) fn endpoints(&self) -> impl Iterator<Item = (PortKey, SocketAddr)> {
+    pub(super) fn active_endpoints(&self) -> impl Iterator<Item = (PortKey, SocketAddr)> {
         self.written.iter().flat_map(|(port, service)| {
             let distinct: BTreeSet<&SocketAddr> = service.order.iter().collect();
             distinct.into_iter().map(|address| (*port, *address))
@@ -174,7 +174,7 @@ impl BpfMaps {
     }
 
     /// Returns the number of services in the BPF maps.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn service_count(&self) -> usize {
         self.written.len()
     }
 
@@ -191,7 +191,7 @@ impl BpfMaps {
         is_host_only: bool,
     ) -> Result<bool, MapError> {
         let written = self.written.get(&port);
-        let is_same = |written: &WrittenService| {
+        let is_same = |written: &ServiceInMaps| {
             written.order == order && written.is_host_only == is_host_only
         };
         if written.map_or(order.is_empty(), is_same) {
@@ -202,17 +202,17 @@ impl BpfMaps {
         }
         self.generation += 1;
         let generation = self.generation;
-        if let Err(error) = self.write_service(port, generation, order, is_host_only) {
+        if let Err(error) = self.write_service_generation(port, generation, order, is_host_only) {
             // The update failed. Remove the service from the maps altogether, as the endpoints that
             // it still has there are out of date.
             self.remove(port)?;
             // No BPF program has seen the new slots, so they can be removed at once.
-            self.remove_slots(generation, order.len())?;
+            self.remove_round_robin_slots(generation, order.len())?;
             self.remove_endpoints(port, order)?;
             return Err(error);
         }
         let order = order.to_vec();
-        let service = WrittenService {
+        let service = ServiceInMaps {
             generation,
             order,
             is_host_only,
@@ -224,7 +224,7 @@ impl BpfMaps {
     }
 
     /// Writes a new generation of a service. After an error, the previous one is still in force.
-    fn write_service(
+    fn write_service_generation(
         &mut self,
         port: PortKey,
         generation: u64,
@@ -237,7 +237,7 @@ impl BpfMaps {
             // `BPF_NOEXIST` keeps the connection count of an endpoint that is already in the map.
             let endpoint = endpoint_key(port, *address);
             match self.endpoints.insert(endpoint, 0, BPF_NOEXIST) {
-                Err(error) if is_already_present(&error) => {}
+                Err(error) if is_already_exists_error(&error) => {}
                 outcome => outcome?,
             }
         }
@@ -253,7 +253,7 @@ impl BpfMaps {
     /// Removes a service, if it is there.
     fn remove(&mut self, port: PortKey) -> Result<(), MapError> {
         if self.written.contains_key(&port) {
-            ignore_missing(self.services.remove(&service_key(port)))?;
+            ignore_missing_entry(self.services.remove(&service_key(port)))?;
         }
         match self.written.remove(&port) {
             Some(before) => self.clean_up_replaced_service(port, before),
@@ -266,7 +266,7 @@ impl BpfMaps {
     fn clean_up_replaced_service(
         &mut self,
         port: PortKey,
-        before: WrittenService,
+        before: ServiceInMaps,
     ) -> Result<(), MapError> {
         self.retired
             .push_back((Instant::now(), before.generation, before.order.len()));
@@ -283,14 +283,14 @@ impl BpfMaps {
         addresses: impl IntoIterator<Item = &'a SocketAddr>,
     ) -> Result<(), MapError> {
         for address in addresses {
-            ignore_missing(self.endpoints.remove(&endpoint_key(port, *address)))?;
+            ignore_missing_entry(self.endpoints.remove(&endpoint_key(port, *address)))?;
         }
         Ok(())
     }
 
-    fn remove_slots(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
+    fn remove_round_robin_slots(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
         for number in 0..count {
-            ignore_missing(self.slots.remove(&slot_key(generation, number)))?;
+            ignore_missing_entry(self.slots.remove(&slot_key(generation, number)))?;
         }
         Ok(())
     }
@@ -301,7 +301,7 @@ impl BpfMaps {
             && now.saturating_duration_since(since) >= REPLACED_SLOTS_TTL
         {
             self.retired.pop_front();
-            self.remove_slots(generation, count)?;
+            self.remove_round_robin_slots(generation, count)?;
         }
         Ok(())
     }
@@ -314,19 +314,19 @@ impl BpfMaps {
 }
 
 /// Treats the removal of a missing entry as success, since another process may have removed it.
-fn ignore_missing(outcome: Result<(), MapError>) -> Result<(), MapError> {
+fn ignore_missing_entry(outcome: Result<(), MapError>) -> Result<(), MapError> {
     match outcome {
         Err(MapError::KeyNotFound) => Ok(()),
-        Err(error) if system_error(&error) == Some(io::ErrorKind::NotFound) => Ok(()),
+        Err(error) if syscall_error_kind(&error) == Some(io::ErrorKind::NotFound) => Ok(()),
         outcome => outcome,
     }
 }
 
-fn is_already_present(error: &MapError) -> bool {
-    system_error(error) == Some(io::ErrorKind::AlreadyExists)
+fn is_already_exists_error(error: &MapError) -> bool {
+    syscall_error_kind(error) == Some(io::ErrorKind::AlreadyExists)
 }
 
-fn system_error(error: &MapError) -> Option<io::ErrorKind> {
+fn syscall_error_kind(error: &MapError) -> Option<io::ErrorKind> {
     match error {
         MapError::SyscallError(error) => Some(error.io_error.kind()),
         _ => None,
@@ -359,7 +359,7 @@ fn encode_service(generation: u64, slot_count: usize, is_host_only: bool) -> Ser
     value[..8].copy_from_slice(&generation.to_ne_bytes());
     value[8..12].copy_from_slice(&slot_count.to_ne_bytes());
     value[12..16].copy_from_slice(&next.to_ne_bytes());
-    value[HOST_ONLY_OFFSET] = is_host_only.into();
+    value[IS_HOST_ONLY_FIELD_OFFSET] = is_host_only.into();
     value
 }
 
@@ -372,11 +372,11 @@ fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
     (
         u64::from_ne_bytes(generation),
         slot_count,
-        value[HOST_ONLY_OFFSET] != 0,
+        value[IS_HOST_ONLY_FIELD_OFFSET] != 0,
     )
 }
 
-fn slot_key(generation: u64, number: usize) -> SlotKey {
+fn slot_key(generation: u64, number: usize) -> RoundRobinSlotKey {
     let number = u32::try_from(number).unwrap_or(u32::MAX);
     let mut key = [0; 16];
     key[..8].copy_from_slice(&generation.to_ne_bytes());
@@ -384,14 +384,14 @@ fn slot_key(generation: u64, number: usize) -> SlotKey {
     key
 }
 
-fn slot_generation(key: &SlotKey) -> u64 {
+fn slot_generation(key: &RoundRobinSlotKey) -> u64 {
     key.first_chunk().copied().map_or(0, u64::from_ne_bytes)
 }
 
 fn endpoint_key(port: PortKey, address: SocketAddr) -> EndpointKey {
     let mut key = [0; 24];
     key[..4].copy_from_slice(&service_key(port));
-    key[4..20].copy_from_slice(&ip_bytes(address.ip()));
+    key[4..20].copy_from_slice(&ip_to_ipv6_bytes(address.ip()));
     key[20..22].copy_from_slice(&address.port().to_be_bytes());
     key
 }

@@ -7,37 +7,37 @@
 use std::{sync::Arc, time::Duration};
 
 use catalog::LocalHost;
-use routes::{InterceptionMode, PortMap, PortPlacement, Route, Routes, View};
+use routes::{InterceptionMode, PortMap, PortPlacement, Route, Routes, RoutingView};
 use tokio::{sync::watch, time::timeout};
 
 use super::PORT_HANDOVER_OVERLAP;
-use crate::kinds::BuiltinPorts;
+use crate::kinds::BuiltinProxyPorts;
 use proxy::{
     builtin::BuiltinPlane,
-    plane::{Counters, NextCheckTime, Plane, PlaneRunner, PreviousProxy, Report},
+    plane::{NextCheckTime, Plane, PlaneCounters, PlaneReport, PlaneRunner, PreviousProxy},
 };
 
 /// Maximum time that a route update is withheld from HAProxy or Envoy while the built-in proxy
 /// takes over a port. Changes to all other ports in HAProxy or Envoy are delayed for that time too.
-const BUILTIN_PROXY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const BUILTIN_PORT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts a route that HAProxy or Envoy serves into a route for the built-in proxy, marked so
 /// that the proxy does not bind the port.
 ///
 /// The built-in proxy needs these routes because it may still have connections on their ports, or
 /// may be holding a port for a service that is expected back.
-fn without_port_binding(
+fn to_non_listening_route(
     route: &Route,
     retained_mode: Option<InterceptionMode>,
     host: &LocalHost,
 ) -> Arc<Route> {
-    let redirected = PortPlacement::builtin(InterceptionMode::Redirected);
+    let redirected = PortPlacement::builtin_proxy(InterceptionMode::Redirected);
     let placement = match (retained_mode, route.placement.preferred_interception()) {
         (Some(InterceptionMode::Steered), Some(InterceptionMode::Steered)) => route.placement,
-        (Some(_), Some(InterceptionMode::Steered)) if host.can_redirect => {
+        (Some(_), Some(InterceptionMode::Steered)) if host.can_redirect_ports => {
             redirected.with_bpf_steering()
         }
-        (Some(_), _) if host.can_redirect => redirected,
+        (Some(_), _) if host.can_redirect_ports => redirected,
         _ => PortPlacement::External,
     };
     Arc::new(Route {
@@ -51,13 +51,13 @@ fn without_port_binding(
 #[derive(Debug)]
 pub struct FallbackPlane<P> {
     proxy: P,
-    ports: BuiltinPorts,
+    ports: BuiltinProxyPorts,
     #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     gossip_port: u16,
     predecessor_rx: watch::Receiver<PreviousProxy>,
     is_started: bool,
     /// The newest routes and catalog state; `None` before the first update.
-    view: Option<Arc<View>>,
+    view: Option<Arc<RoutingView>>,
     /// The TCP routes of the last update before conversion, used to find the ports that changed.
     last_input_routes: PortMap<Route>,
     /// The TCP routes of the last update, as converted and sent to the built-in proxy.
@@ -70,7 +70,7 @@ impl<P: Plane> FallbackPlane<P> {
     /// Wraps `proxy`, without starting it yet.
     pub fn new(
         proxy: P,
-        ports: BuiltinPorts,
+        ports: BuiltinProxyPorts,
         gossip_port: u16,
         predecessor_rx: watch::Receiver<PreviousProxy>,
     ) -> Self {
@@ -105,9 +105,9 @@ impl<P: Plane> FallbackPlane<P> {
             let own = routes.by_port.get(&port).cloned();
             let other = || {
                 route.map(|route| {
-                    without_port_binding(
+                    to_non_listening_route(
                         route,
-                        predecessor.held_port_interception(port),
+                        predecessor.interception_mode_of_port(port),
                         &view.host,
                     )
                 })
@@ -119,7 +119,7 @@ impl<P: Plane> FallbackPlane<P> {
         }
         self.last_input_routes = view.routes.by_port.clone();
         routes.by_port = self.last_sent_routes.clone();
-        self.proxy.apply(&View::from_routes(routes)).await
+        self.proxy.apply(&RoutingView::from_routes(routes)).await
     }
 
     fn routes_version(&self) -> u64 {
@@ -130,7 +130,7 @@ impl<P: Plane> FallbackPlane<P> {
 impl<P: Plane> Plane for FallbackPlane<P> {
     const NAME: &'static str = P::NAME;
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         if self.routes_version() == view.routes.number {
             return None;
         }
@@ -158,14 +158,14 @@ impl<P: Plane> Plane for FallbackPlane<P> {
         self.proxy.shut_down(leaving).await;
     }
 
-    fn counters(&self) -> Option<Arc<dyn Counters>> {
+    fn counters(&self) -> Option<Arc<dyn PlaneCounters>> {
         self.proxy.counters()
     }
 
-    fn report(&self) -> Report {
+    fn report(&self) -> PlaneReport {
         let mut report = self.proxy.report();
         let has_projects = self.view.iter().any(|view| !view.routes.named.is_empty());
-        if self.ports == BuiltinPorts::None && !has_projects {
+        if self.ports == BuiltinProxyPorts::None && !has_projects {
             report.served = None;
         } else if !self.is_started {
             report.served.get_or_insert_default().routes = self.routes_version();
@@ -187,10 +187,10 @@ impl<P: Plane> Plane for FallbackPlane<P> {
 /// Returns the route channel for HAProxy or Envoy, and the task that forwards route updates into
 /// it. An update that moves a port to the built-in proxy is held back until that proxy has applied
 /// it. The proxy can serve the port without binding it, so the port is never left unserved.
-pub fn delay_routes_for_builtin_proxy(
+pub fn hold_routes_until_builtin_applies(
     planes: &PlaneRunner,
 ) -> (PlaneRunner, impl Future<Output = Option<()>> + use<>) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
+    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
     let mut source = planes.clone();
     source.views_rx.mark_changed();
     let forward = async move {
@@ -201,15 +201,15 @@ pub fn delay_routes_for_builtin_proxy(
             // Hold back the very first routes too, as an earlier agent's built-in proxy may still
             // have the ports bound.
             let is_first = before.number == 0 && view.routes.number != 0;
-            let takes_port = has_new_redirection(&before, &view.routes);
+            let takes_port = moves_port_to_builtin_proxy(&before, &view.routes);
             if is_first || takes_port {
                 source.ports_released.cancelled().await;
-                let is_served = |name: &str, report: &Report| {
+                let is_served = |name: &str, report: &PlaneReport| {
                     name != BuiltinPlane::NAME || report.serves_routes_version(view.routes.number)
                 };
                 drop(
                     timeout(
-                        BUILTIN_PROXY_WAIT_TIMEOUT,
+                        BUILTIN_PORT_TAKEOVER_TIMEOUT,
                         source.reports.wait_for_all(is_served),
                     )
                     .await,
@@ -230,15 +230,15 @@ pub fn delay_routes_for_builtin_proxy(
 
 /// Whether `new` redirects a TCP port to the built-in proxy that HAProxy or Envoy may have been
 /// serving under `old`. If `old` is from before the first routes, that may be any port.
-fn has_new_redirection(old: &Routes, new: &Routes) -> bool {
+fn moves_port_to_builtin_proxy(old: &Routes, new: &Routes) -> bool {
     let was_direct = |port| {
         old.by_port
             .get(port)
-            .is_some_and(|old| !old.needs_builtin())
+            .is_some_and(|old| !old.needs_builtin_proxy())
     };
     let mut routes = new.by_port.iter().filter(|_| old.number != new.number);
     routes.any(|(port, route)| {
-        route.placement.fallback_interception() == Some(InterceptionMode::Redirected)
+        route.placement.interception_mode_without_bpf() == Some(InterceptionMode::Redirected)
             && (old.number == 0 || was_direct(port))
     })
 }
@@ -250,14 +250,17 @@ mod tests {
 
     use super::*;
     use proxy::{
-        builtin::{BuiltinOptions, PlaneStatus},
-        plane::{PlaneDetail, ServedRoutes},
+        builtin::{BuiltinProxyOptions, BuiltinProxyStatus},
+        plane::{PlaneSpecificStatus, ServedRoutes},
     };
 
     #[test]
     fn lent_port_leaves_its_number_to_the_other_proxy() {
         use InterceptionMode::{Direct, Redirected, Steered};
-        let (direct, redirected) = (PortPlacement::default(), PortPlacement::builtin(Redirected));
+        let (direct, redirected) = (
+            PortPlacement::default(),
+            PortPlacement::builtin_proxy(Redirected),
+        );
         let steered = direct.with_bpf_steering();
         for (placement, retained_mode, can_redirect, expected) in [
             (steered, Some(Steered), false, steered),
@@ -271,11 +274,11 @@ mod tests {
                 ..Route::default()
             };
             let host = LocalHost {
-                can_redirect,
+                can_redirect_ports: can_redirect,
                 ..LocalHost::default()
             };
             assert_eq!(
-                without_port_binding(&route, retained_mode, &host).placement,
+                to_non_listening_route(&route, retained_mode, &host).placement,
                 expected,
                 "{placement:?} {retained_mode:?}"
             );
@@ -286,12 +289,12 @@ mod tests {
     async fn other_proxy_loses_a_port_after_its_redirection() {
         let (direct, redirected) = (
             PortPlacement::default(),
-            PortPlacement::builtin(InterceptionMode::Redirected),
+            PortPlacement::builtin_proxy(InterceptionMode::Redirected),
         );
-        let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
+        let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "lab")));
         let planes = PlaneRunner::new(views_rx, CancellationToken::new());
         let serve = |routes| {
-            let mut report = Report::from_detail(PlaneDetail::Builtin(Arc::default()));
+            let mut report = PlaneReport::from_detail(PlaneSpecificStatus::Builtin(Arc::default()));
             report.served = Some(ServedRoutes {
                 routes,
                 ..ServedRoutes::default()
@@ -299,7 +302,7 @@ mod tests {
             planes.reports.publish(BuiltinPlane::NAME, report);
         };
         serve(0);
-        let (mut other, forward) = delay_routes_for_builtin_proxy(&planes);
+        let (mut other, forward) = hold_routes_until_builtin_applies(&planes);
         tokio::spawn(forward);
         // Port, its placement, milliseconds until the built-in proxy serves it and until the other
         // one gets the view.
@@ -317,7 +320,7 @@ mod tests {
                 placement,
                 ..Route::default()
             };
-            views_tx.send_replace(View::from_routes(Routes {
+            views_tx.send_replace(RoutingView::from_routes(Routes {
                 by_port: [(port, Arc::new(route))].into(),
                 number,
                 ..Routes::default()
@@ -337,12 +340,16 @@ mod tests {
 
     #[tokio::test]
     async fn udp_routes_are_served_once_the_proxy_has_opened_their_ports() {
-        let proxy = BuiltinPlane::new(&BuiltinOptions::default(), [127, 0, 0, 243].into(), None);
+        let proxy = BuiltinPlane::new(
+            &BuiltinProxyOptions::default(),
+            [127, 0, 0, 243].into(),
+            None,
+        );
         let (status_rx, mut fallback) = (
             proxy.status(),
             FallbackPlane::new(
                 proxy,
-                BuiltinPorts::Fallback,
+                BuiltinProxyPorts::Fallback,
                 0,
                 watch::channel(PreviousProxy::Absent).1,
             ),
@@ -354,13 +361,15 @@ mod tests {
             number: 6,
             ..Routes::default()
         };
-        fallback.apply(&View::from_routes(routes.clone())).await;
+        fallback
+            .apply(&RoutingView::from_routes(routes.clone()))
+            .await;
         fallback.check_and_repair().await;
         assert_eq!(served(&fallback), 6);
-        assert_eq!(**status_rx.borrow(), PlaneStatus::default());
+        assert_eq!(**status_rx.borrow(), BuiltinProxyStatus::default());
         routes.udp.insert(25_514, Arc::default());
         routes.number = 7;
-        fallback.apply(&View::from_routes(routes)).await;
+        fallback.apply(&RoutingView::from_routes(routes)).await;
         assert_eq!(served(&fallback), 7);
         let listen = status_rx.borrow().udp[&25_514].listen.clone();
         assert_eq!(listen, proxy::builtin::ListenState::Listening);
@@ -370,9 +379,10 @@ mod tests {
     #[tokio::test]
     async fn port_that_answers_503_is_free_when_its_route_goes_to_the_other_proxy() {
         let address = std::net::SocketAddr::from(([127, 0, 0, 244], 25_080));
-        let proxy = BuiltinPlane::new(&BuiltinOptions::default(), address.ip(), None);
+        let proxy = BuiltinPlane::new(&BuiltinProxyOptions::default(), address.ip(), None);
         let predecessor_rx = watch::channel(PreviousProxy::Absent).1;
-        let mut fallback = FallbackPlane::new(proxy, BuiltinPorts::Fallback, 0, predecessor_rx);
+        let mut fallback =
+            FallbackPlane::new(proxy, BuiltinProxyPorts::Fallback, 0, predecessor_rx);
         let route = |placement| Route {
             mode: catalog::ProxyMode::Http,
             placement,
@@ -380,7 +390,9 @@ mod tests {
         };
         let steps = [
             (
-                Some(route(PortPlacement::builtin(InterceptionMode::Direct))),
+                Some(route(PortPlacement::builtin_proxy(
+                    InterceptionMode::Direct,
+                ))),
                 false,
             ),
             (None, false),
@@ -393,7 +405,7 @@ mod tests {
                 number,
                 ..Routes::default()
             };
-            fallback.apply(&View::from_routes(routes)).await;
+            fallback.apply(&RoutingView::from_routes(routes)).await;
             assert_eq!(
                 std::net::TcpListener::bind(address).is_ok(),
                 is_free,

@@ -21,7 +21,7 @@ use sys::files::user_file;
 use crate::haproxy::{
     HaproxyConfig,
     process::{self, HaproxyProcess, RUNTIME_CONFIG_FILE, path_after_option},
-    runtime::{LOCK_FILE, probe_bind},
+    runtime::{LOCK_FILE, check_can_bind},
     signals,
 };
 
@@ -30,12 +30,12 @@ const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum size of a leftover HAProxy's configuration file, in bytes. A HAProxy with a larger file
 /// is not recognised as a leftover.
-const CONFIG_BYTES_MAX: u64 = 64 << 20;
+const HAPROXY_CONFIG_BYTES_MAX: u64 = 64 << 20;
 
 /// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their open
 /// connections continue. If `uses_haproxy` is set, this agent uses HAProxy itself, and the process
 /// that belongs to `config` keeps running.
-pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: IpAddr) {
+pub(super) fn stop_leftover_processes(config: &HaproxyConfig, uses_haproxy: bool, bind: IpAddr) {
     // Identify a process's network namespace by the inode of its `net/dev` file, which differs for
     // each namespace. Unlike `ns/net`, that file is also visible for other users' processes.
     let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
@@ -61,7 +61,8 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: I
             && path_after_option(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
         if !(uses_haproxy && (is_reloaded || used.pids().contains(&pid))) {
             leftovers.extend(
-                port_bound_by_leftover(pid, &arguments, config, bind).map(|port| (pid, port)),
+                last_port_if_leftover_haproxy(pid, &arguments, config, bind)
+                    .map(|port| (pid, port)),
             );
         }
     }
@@ -69,7 +70,7 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: I
         tracing::info!(%pid, "ending the HAProxy of an earlier agent with other settings");
         signals::soft_stop(pid);
         let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
-        while probe_bind(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
+        while check_can_bind(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
             std::thread::sleep(PORT_RELEASE_POLL_INTERVAL);
         }
     }
@@ -77,7 +78,7 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, uses_haproxy: bool, bind: I
 
 /// If the process is a HAProxy that an agent left behind, returns the last port that its
 /// configuration binds at the bind address.
-fn port_bound_by_leftover(
+fn last_port_if_leftover_haproxy(
     pid: Pid,
     arguments: &[String],
     config: &HaproxyConfig,
@@ -94,13 +95,13 @@ fn port_bound_by_leftover(
     if !file.is_file() || !pid_file.is_file() || !process::read_pids(&pid_file).contains(&pid) {
         return None;
     }
-    let content = user_file::read(&file, CONFIG_BYTES_MAX).ok()?;
+    let content = user_file::read(&file, HAPROXY_CONFIG_BYTES_MAX).ok()?;
     // Files that sidecar generates begin with a marker comment, but a file rendered from an
     // operator's template lacks it. So also recognise a HAProxy by the command line with which an
     // agent starts it.
     let has_own_command = file == config.config_file && arguments[1..3] == ["-D", "-f"];
     let is_ours = content.starts_with("# Made by sidecar") || has_own_command;
-    if !is_ours || dir.is_some_and(is_locked) {
+    if !is_ours || dir.is_some_and(is_locked_by_an_agent) {
         return None;
     }
     content.lines().rev().find_map(|line| {
@@ -117,7 +118,7 @@ fn port_bound_by_leftover(
 
 /// Whether an agent holds the lock of the runtime-mode directory `dir`, and so controls the HAProxy
 /// that runs there.
-fn is_locked(dir: &Path) -> bool {
+fn is_locked_by_an_agent(dir: &Path) -> bool {
     let lock = dir.join(LOCK_FILE);
     lock.is_file() && fs::File::open(lock).is_ok_and(|file| file.try_lock().is_err())
 }

@@ -24,10 +24,10 @@ use net::linux::nft::{
     batch::kind,
     conntrack::{ConntrackEntry, IPPROTO_TCP},
     socket::{NftConnection, NftError},
-    table::{decode_socket_address, read_elements, remove_table},
+    table::{decode_socket_address, read_set_elements, remove_table},
 };
 use proxy::nft::table_names::table_name;
-use routes::View;
+use routes::RoutingView;
 
 use crate::kernel::{
     host_probe::unreachable_hosts,
@@ -35,7 +35,7 @@ use crate::kernel::{
 };
 
 /// Chain with the rules for new connections.
-const ROUTE_CHAIN: &str = "route";
+const NEW_CONNECTIONS_CHAIN: &str = "route";
 /// Name of the set of endpoints that may have connections. Each key is a ServicePort followed by
 /// the endpoint's address.
 const LIVE_ENDPOINTS_SET: &str = "live";
@@ -46,16 +46,16 @@ const CONNTRACK_SCAN_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The nf_tables NAT table left by an agent of an early version.
 #[derive(Debug)]
-pub struct LegacyRules {
+pub struct LegacyNatTable {
     gossip_port: u16,
     endpoints: BTreeSet<ServiceEndpoint>,
 }
 
-impl LegacyRules {
+impl LegacyNatTable {
     /// Looks for the legacy NAT table. Returns `None` if it does not exist, or this process may not
     /// read it.
     pub fn find(gossip_port: u16) -> Option<Self> {
-        let live = read_elements(
+        let live = read_set_elements(
             &mut NftConnection::open().ok()?,
             &table_name(gossip_port),
             LIVE_ENDPOINTS_SET,
@@ -76,7 +76,7 @@ impl LegacyRules {
     /// its last connection has closed, or at once when the host is `leaving` the cluster.
     pub async fn drain_and_remove(
         self,
-        views_rx: watch::Receiver<Arc<View>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         ready: CancellationToken,
         leaving: CancellationToken,
     ) {
@@ -101,7 +101,7 @@ impl LegacyRules {
     /// Waits until no connection needs the table. Ends the connections to dead endpoints meanwhile.
     async fn wait_until_connections_close(
         &self,
-        views_rx: &watch::Receiver<Arc<View>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> io::Result<()> {
         let began = Instant::now();
         loop {
@@ -109,7 +109,7 @@ impl LegacyRules {
                 .await;
             let snapshot = views_rx.borrow().catalog.clone();
             let mut removed_endpoints = RemovedEndpoints::default();
-            removed_endpoints.adopt_from_previous_agent(
+            removed_endpoints.track_inherited_endpoints(
                 self.endpoints.clone(),
                 &snapshot,
                 Instant::now(),
@@ -131,9 +131,9 @@ impl LegacyRules {
 fn disable_nat_in_table(table: &str) -> Result<(), NftError> {
     let mut nft = NftConnection::open()?;
     let mut batch = nft.new_batch();
-    batch.add(kind::NFT_MSG_DELRULE, 0, |rules| {
+    batch.add_message(kind::NFT_MSG_DELRULE, 0, |rules| {
         rules.put_string(1, table);
-        rules.put_string(2, ROUTE_CHAIN);
+        rules.put_string(2, NEW_CONNECTIONS_CHAIN);
     });
     nft.commit(batch)
 }

@@ -45,18 +45,18 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::fallback::{FallbackPlane, delay_routes_for_builtin_proxy};
+pub use self::fallback::{FallbackPlane, hold_routes_until_builtin_applies};
 #[cfg(target_os = "linux")]
-pub use self::legacy_rules::LegacyRules;
+pub use self::legacy_rules::LegacyNatTable;
 use crate::{
     haproxy::HaproxyConfig,
-    kinds::{BuiltinPorts, DataPlaneKind},
+    kinds::{BuiltinProxyPorts, DataPlaneKind},
 };
-use proxy::plane::{PlaneRunner, PreviousProxy, Report};
+use proxy::plane::{PlaneReport, PlaneRunner, PreviousProxy};
 
 /// How long to wait for the data plane to serve the first routes. Afterwards the agent counts as
 /// ready anyway; the data plane has logged its error by then.
-const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_ROUTES_SERVED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the old and the new data plane both serve a port during a handover. The old one accepts
 /// its last clients meanwhile. The new one gets time to start listeners that it has already
 /// reported as ready.
@@ -92,21 +92,21 @@ impl DataPlaneTakeover {
     pub async fn run(mut self, predecessor: impl Future<Output = PreviousProxy>) -> Option<()> {
         wait_for_routing(&mut self.planes.views_rx).await?;
         let view = self.planes.views_rx.borrow().clone();
-        let is_builtin_alone = self.kind.builtin_ports() == BuiltinPorts::All;
+        let is_builtin_alone = self.kind.builtin_ports() == BuiltinProxyPorts::All;
         if !is_builtin_alone {
             self.predecessor_tx.send_replace(predecessor.await);
             // Ignore a failure to detach for now. The proxy process may still have the privilege
             // that the agent lacks, and can then detach the programs itself.
             let _ = self.detach_bpf_programs();
         }
-        let must_stop_haproxy_first = !(is_builtin_alone && view.host.can_steer);
+        let must_stop_haproxy_first = !(is_builtin_alone && view.host.can_steer_connections);
         if must_stop_haproxy_first {
             self.stop_leftover_haproxy();
         }
         self.planes.ports_released.cancel();
 
         let (reports, first) = (&self.planes.reports, view.routes.number);
-        let is_settled = |_: &str, report: &Report| {
+        let is_settled = |_: &str, report: &PlaneReport| {
             let is_absent = report
                 .served
                 .as_ref()
@@ -114,7 +114,11 @@ impl DataPlaneTakeover {
             report.serves_routes_version(first) || is_absent || report.error.is_some()
         };
         // Continue even if a data plane is not ready in time, since the rest of the agent works.
-        let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
+        let _ = timeout(
+            FIRST_ROUTES_SERVED_TIMEOUT,
+            reports.wait_for_all(is_settled),
+        )
+        .await;
         if !must_stop_haproxy_first {
             self.stop_leftover_haproxy();
         }
@@ -124,7 +128,7 @@ impl DataPlaneTakeover {
         // serve clients until the proxy had opened all ports.
         let ((), ended) = tokio::join!(
             self.detach_bpf_with_retries(),
-            self.hand_over_kept_ports(first)
+            self.release_ports_held_by_builtin(first)
         );
         ended
     }
@@ -145,7 +149,7 @@ impl DataPlaneTakeover {
     ///
     /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
     /// started, or another process has the port.
-    async fn hand_over_kept_ports(&self, routes_version: u64) -> Option<()> {
+    async fn release_ports_held_by_builtin(&self, routes_version: u64) -> Option<()> {
         let PreviousProxy::Running(mut kept_ports) = self.predecessor_tx.borrow().clone() else {
             return Some(());
         };
@@ -170,7 +174,7 @@ impl DataPlaneTakeover {
 
     fn detach_bpf_programs(&self) -> Result<(), Problem> {
         #[cfg(target_os = "linux")]
-        if self.kind != DataPlaneKind::Kernel || !crate::kernel::can_detach() {
+        if self.kind != DataPlaneKind::Kernel || !crate::kernel::can_detach_programs() {
             crate::kernel::try_detach(self.gossip_port)?;
             crate::kernel::leftover_programs_warning(self.gossip_port).map_or(Ok(()), Err)?;
         }
@@ -183,7 +187,7 @@ impl DataPlaneTakeover {
         if let Some(bind) = self.bind {
             let is_used = self.kind == DataPlaneKind::Haproxy;
             tokio::task::block_in_place(|| {
-                leftover_haproxy::stop_leftovers(&self.haproxy, is_used, bind);
+                leftover_haproxy::stop_leftover_processes(&self.haproxy, is_used, bind);
             });
         }
     }

@@ -12,84 +12,84 @@ use futures_util::future::BoxFuture;
 use problem::{Problem, Reporter};
 use proxy::{
     builtin::BuiltinPlane,
-    calls::{CallSample, CounterReadContext, Histogram},
-    plane::{Counters, Plane as _},
+    calls::{CallCountsSample, CounterReadContext, Histogram},
+    plane::{Plane as _, PlaneCounters},
 };
 use sys::lock;
 use tokio::{sync::mpsc, time::timeout};
 
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const CALL_COUNTS_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of late replies to queue. A reply that arrives after its timeout is added to the
 /// next reading.
-const LATE_REPLIES_MAX: usize = 8;
+const QUEUED_LATE_REPLIES_MAX: usize = 8;
 
 /// Reads the call counters of a worker process over its control connection.
 #[derive(Debug)]
-pub(super) struct RemoteCounters {
+pub(super) struct WorkerCallCounters {
     /// Sends a request for counts to the worker; the value is
     /// [`CounterReadContext::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
-    replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallSample>>,
+    replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallCountsSample>>,
     hang: Arc<Mutex<Reporter>>,
 }
 
-/// Delivers a worker's replies to [`RemoteCounters`].
+/// Delivers a worker's replies to [`WorkerCallCounters`].
 #[derive(Debug)]
-pub(super) struct ReplySender {
-    replies_tx: mpsc::Sender<CallSample>,
+pub(super) struct CallSampleSender {
+    replies_tx: mpsc::Sender<CallCountsSample>,
     hang: Arc<Mutex<Reporter>>,
 }
 
-impl ReplySender {
-    pub(super) fn deliver(&self, sample: CallSample) {
+impl CallSampleSender {
+    pub(super) fn deliver(&self, sample: CallCountsSample) {
         lock(&self.hang).set([]);
         let _ = self.replies_tx.try_send(sample);
     }
 }
 
 /// Adds the remedy for a worker that does not respond.
-pub(super) fn with_unresponsive_remedy(problem: Problem) -> Problem {
+pub(super) fn with_hung_worker_remedy(problem: Problem) -> Problem {
     problem
         .fix("kill the proxy process so that the agent starts a new one (open connections are closed)")
         .with_command("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }
 
-impl RemoteCounters {
+impl WorkerCallCounters {
     /// Returns the counters, and the channel ends with which the worker connection receives
     /// requests and delivers replies.
-    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, ReplySender) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<bool>, CallSampleSender) {
         let (requests_tx, requests_rx) = mpsc::channel(1);
-        let (replies_tx, replies_rx) = mpsc::channel(LATE_REPLIES_MAX);
+        let (replies_tx, replies_rx) = mpsc::channel(QUEUED_LATE_REPLIES_MAX);
         let counters = Self {
             requests_tx,
             replies_rx: replies_rx.into(),
             hang: Arc::default(),
         };
         let hang = counters.hang.clone();
-        (counters, requests_rx, ReplySender { replies_tx, hang })
+        (counters, requests_rx, CallSampleSender { replies_tx, hang })
     }
 }
 
-impl Counters for RemoteCounters {
-    fn take_calls<'a>(
+impl PlaneCounters for WorkerCallCounters {
+    fn take_call_counts<'a>(
         &'a self,
         reading: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>> {
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move {
             let mut replies_rx = self.replies_rx.lock().await;
-            let mut late = CallSample::default();
+            let mut late = CallCountsSample::default();
             while let Ok(reply) = replies_rx.try_recv() {
                 late.add(reply);
             }
             let mut sample = without_gauges(late);
             // If the channel is full, an earlier request is still pending, and its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
-            let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
+            let reply = timeout(CALL_COUNTS_REPLY_TIMEOUT, replies_rx.recv()).await;
             let hang = reply.is_err().then(|| {
                 let problem = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
-                with_unresponsive_remedy(
-                    problem.because(format!("it has not answered within {REPLY_TIMEOUT:?}")),
-                )
+                with_hung_worker_remedy(problem.because(format!(
+                    "it has not answered within {CALL_COUNTS_REPLY_TIMEOUT:?}"
+                )))
             });
             lock(&self.hang).set(hang);
             match reply {
@@ -105,7 +105,7 @@ impl Counters for RemoteCounters {
 }
 
 /// Clears the gauges of a late reply, which were valid only when it was sent.
-fn without_gauges(mut sample: CallSample) -> CallSample {
+fn without_gauges(mut sample: CallCountsSample) -> CallCountsSample {
     for calls in &mut sample.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());
     }
@@ -123,7 +123,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
-        let (counters, mut requests_rx, replies) = RemoteCounters::new();
+        let (counters, mut requests_rx, replies) = WorkerCallCounters::new();
         let reading = CounterReadContext {
             routes: &routes::Routes::default(),
             has_host_network: true,
@@ -133,17 +133,17 @@ mod tests {
             open,
             ..SourceCallCounts::default()
         };
-        counters.take_calls(reading).await.unwrap_err();
+        counters.take_call_counts(reading).await.unwrap_err();
         let mut reply = async |calls| {
             assert_eq!(requests_rx.recv().await, Some(true));
-            let sample = CallSample {
+            let sample = CallCountsSample {
                 calls: vec![calls],
-                ..CallSample::default()
+                ..CallCountsSample::default()
             };
             replies.deliver(sample);
         };
         reply(calls(5, 2)).await;
-        let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));
+        let (taken, ()) = tokio::join!(counters.take_call_counts(reading), reply(calls(1, 2)));
         assert_eq!(taken.unwrap().calls, [calls(5, 0), calls(1, 2)]);
     }
 }

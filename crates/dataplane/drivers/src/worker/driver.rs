@@ -25,34 +25,34 @@ use tracing::{info, warn};
 
 use super::{
     OWN_EXECUTABLE, Settings, TOKIO_THREADS_ENV_VAR, build_id,
-    calls::{RemoteCounters, ReplySender, with_unresponsive_remedy},
+    calls::{CallSampleSender, WorkerCallCounters, with_hung_worker_remedy},
     gossip_port,
-    messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
+    messages::{FromWorker, RoutesChange, ToWorker, WorkerHello, read, write},
     socket::{self, SocketError},
 };
 use proxy::{
-    builtin::{BuiltinPlane, ListenState, PlaneStatus},
+    builtin::{BuiltinPlane, BuiltinProxyStatus, ListenState},
     plane::PreviousProxy,
-    plane::{Counters, NextCheckTime, Plane, Report},
+    plane::{NextCheckTime, Plane, PlaneCounters, PlaneReport},
 };
-use routes::{Routes, View};
+use routes::{Routes, RoutingView};
 use sys::process::exits_with_parent;
-use sys::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
+use sys::{backoff::Backoff, log::repeated_failure::FailureStreak};
 
 /// Timeout for a new worker to start serving, and for a running one to send its hello.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before an exited worker is replaced; doubles each time up to [`RESTART_DELAY_MAX`].
-const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
+const WORKER_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before an exited worker is replaced; doubles each time up to [`WORKER_RESTART_DELAY_MAX`].
+const WORKER_RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
+const WORKER_RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Extra time that a worker gets to exit, after the deadline for draining its connections has
 /// passed.
-const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const WORKER_EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of bytes of a failed worker's stderr to include in the error.
-const STDERR_BYTES_MAX: u64 = 4096;
+const CAPTURED_STDERR_BYTES_MAX: u64 = 4096;
 
 /// Error of finding or starting a worker.
 #[derive(Debug, thiserror::Error)]
-enum DriverError {
+enum WorkerConnectError {
     /// The control socket cannot be used.
     #[error(transparent)]
     Socket(#[from] SocketError),
@@ -63,11 +63,11 @@ enum DriverError {
     #[error("the proxy process does not start: {0}")]
     Exited(String),
     /// The worker has not responded in time.
-    #[error("the proxy process has not answered within {START_TIMEOUT:?}")]
+    #[error("the proxy process has not answered within {WORKER_START_TIMEOUT:?}")]
     Timeout,
 }
 
-impl DriverError {
+impl WorkerConnectError {
     fn problem(&self) -> Problem {
         let problem = Problem::failed(
             WorkerPlane::NAME,
@@ -75,7 +75,7 @@ impl DriverError {
         );
         let problem = problem.because(self);
         match self {
-            Self::Timeout => with_unresponsive_remedy(problem),
+            Self::Timeout => with_hung_worker_remedy(problem),
             Self::Socket(_) => {
                 problem.fix("run one agent for each gossip port, always as the same user")
             }
@@ -99,19 +99,19 @@ pub struct WorkerPlane {
     /// Cancelled when the agent shuts down. It interrupts any wait for an unresponsive worker.
     shutdown: CancellationToken,
     state: ProxyState,
-    view: Option<Arc<View>>,
+    view: Option<Arc<RoutingView>>,
     has_connected: bool,
     restarts: Backoff,
-    exits: RepeatedFailure,
+    exits: FailureStreak,
     /// Counters of the most recent proxy. Reading them fails while no proxy runs.
-    counters: Option<Arc<dyn Counters>>,
+    counters: Option<Arc<dyn PlaneCounters>>,
 }
 
 /// State of the built-in proxy, as the agent knows it.
 #[derive(Debug)]
 enum ProxyState {
     /// No worker is connected. Holds the error of the last attempt, if it failed.
-    Down(Option<DriverError>),
+    Down(Option<WorkerConnectError>),
     /// A worker is connected.
     Up(WorkerConnection),
     /// The proxy runs in the agent's process. Also holds the task that passes it incoming tunnels.
@@ -125,7 +125,7 @@ enum ProxyState {
 struct WorkerConnection {
     to: OwnedWriteHalf,
     sent: Option<Arc<Routes>>,
-    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     receiver: AbortOnDropHandle<io::Error>,
     /// Receives requests to fetch the worker's call counts.
     requests_rx: mpsc::Receiver<bool>,
@@ -136,7 +136,7 @@ struct WorkerConnection {
 impl Plane for WorkerPlane {
     const NAME: &'static str = BuiltinPlane::NAME;
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         self.view = Some(view.clone());
         let shutdown = self.shutdown.clone();
         shutdown
@@ -158,7 +158,7 @@ impl Plane for WorkerPlane {
         match self.state {
             ProxyState::InAgent(proxy, _) => proxy.shut_down(leaving).await,
             ProxyState::Up(mut connection) if leaving => {
-                let limit = self.settings.options.limits.drain_deadline + EXIT_GRACE_PERIOD;
+                let limit = self.settings.options.limits.drain_deadline + WORKER_EXIT_GRACE_PERIOD;
                 let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
                 if is_stopping && timeout(limit, connection.receiver).await.is_err() {
                     warn!("the proxy process has not exited in time");
@@ -168,18 +168,18 @@ impl Plane for WorkerPlane {
         }
     }
 
-    fn report(&self) -> Report {
+    fn report(&self) -> PlaneReport {
         match &self.state {
             ProxyState::Up(connection) => connection.status_rx.borrow().report(),
             ProxyState::InAgent(proxy, _) => proxy.report(),
-            ProxyState::Down(error) => Report {
-                error: error.as_ref().map(DriverError::problem),
-                ..Arc::<PlaneStatus>::default().report()
+            ProxyState::Down(error) => PlaneReport {
+                error: error.as_ref().map(WorkerConnectError::problem),
+                ..Arc::<BuiltinProxyStatus>::default().report()
             },
         }
     }
 
-    fn counters(&self) -> Option<Arc<dyn Counters>> {
+    fn counters(&self) -> Option<Arc<dyn PlaneCounters>> {
         self.counters.clone()
     }
 
@@ -205,7 +205,7 @@ impl Plane for WorkerPlane {
                 // The status channel has closed, so the task that receives the worker's messages
                 // has ended. Fetch its error.
                 let error = (&mut connection.receiver).await;
-                self.disconnect(&error.unwrap_or_else(io::Error::from))
+                self.handle_worker_disconnect(&error.unwrap_or_else(io::Error::from))
             }
         }
     }
@@ -222,19 +222,20 @@ impl WorkerPlane {
             state: ProxyState::Down(None),
             view: None,
             has_connected: false,
-            restarts: Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX),
-            exits: RepeatedFailure::default(),
+            restarts: Backoff::new(WORKER_RESTART_DELAY_MIN, WORKER_RESTART_DELAY_MAX),
+            exits: FailureStreak::default(),
             counters: None,
         }
     }
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
     async fn connect_and_send_routes(&mut self) -> NextCheckTime {
-        if matches!(self.state, ProxyState::Down(_)) && self.restarts.pending_deadline().is_none() {
+        if matches!(self.state, ProxyState::Down(_)) && self.restarts.next_attempt_time().is_none()
+        {
             self.state = self.connect().await;
         }
         match &mut self.state {
-            ProxyState::Down(_) => self.restarts.pending_deadline(),
+            ProxyState::Down(_) => self.restarts.next_attempt_time(),
             ProxyState::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
             ProxyState::Up(WorkerConnection {
                 to, sent, request, ..
@@ -242,7 +243,7 @@ impl WorkerPlane {
                 if let Some(request) = request.take()
                     && let Err(error) = write(to, &request).await
                 {
-                    return self.disconnect(&error);
+                    return self.handle_worker_disconnect(&error);
                 }
                 let routes = &self.view.as_ref()?.routes;
                 if sent.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, routes)) {
@@ -253,7 +254,7 @@ impl WorkerPlane {
                 let written = write(to, &ToWorker::Routes(change.into())).await;
                 match written {
                     Ok(()) => None,
-                    Err(error) => self.disconnect(&error),
+                    Err(error) => self.handle_worker_disconnect(&error),
                 }
             }
         }
@@ -261,12 +262,12 @@ impl WorkerPlane {
 
     async fn connect(&mut self) -> ProxyState {
         let settings = &self.settings;
-        match connect_or_start(settings).await {
+        match connect_to_or_start_worker(settings).await {
             Ok(stream) => {
                 self.has_connected = true;
                 let (from, to) = stream.into_split();
                 let (status_tx, status_rx) = watch::channel(Arc::default());
-                let (counters, requests_rx, replies) = RemoteCounters::new();
+                let (counters, requests_rx, replies) = WorkerCallCounters::new();
                 self.counters = Some(Arc::new(counters));
                 let receiver = sys::task::spawn(receive_worker_messages(
                     from,
@@ -283,11 +284,13 @@ impl WorkerPlane {
                     request: None,
                 })
             }
-            Err(error) if !self.has_connected && !socket::is_running(settings.gossip_port) => {
+            Err(error)
+                if !self.has_connected && !socket::is_worker_running(settings.gossip_port) =>
+            {
                 warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
                 let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
                 self.counters = proxy.counters();
-                let tunnels = sys::task::spawn(gossip_port::serve(
+                let tunnels = sys::task::spawn(gossip_port::receive_tunnels_and_keys(
                     settings.gossip_port,
                     proxy.tunnel_acceptor(),
                     drop,
@@ -296,39 +299,39 @@ impl WorkerPlane {
             }
             Err(error) => {
                 // Start the backoff before the next attempt.
-                self.restarts.start_next_delay();
+                self.restarts.schedule_next_attempt();
                 ProxyState::Down(Some(error))
             }
         }
     }
 
-    fn disconnect(&mut self, error: &io::Error) -> NextCheckTime {
+    fn handle_worker_disconnect(&mut self, error: &io::Error) -> NextCheckTime {
         if self.exits.record_failure(Instant::now()) {
             warn!(%error, "the proxy process has exited; starting another");
         }
         self.state = ProxyState::Down(None);
-        Some(self.restarts.start_next_delay())
+        Some(self.restarts.schedule_next_attempt())
     }
 }
 
 /// Finds the worker process that an earlier agent left running, and returns its open ports. If
 /// `is_needed` is false, stops that worker instead.
-pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> PreviousProxy {
+pub async fn find_or_stop_previous_worker(gossip_port: u16, is_needed: bool) -> PreviousProxy {
     if !is_needed {
         stop_previous_worker(gossip_port).await;
         return PreviousProxy::Absent;
     }
-    let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
+    let Ok(stream) = socket::connect(&socket::control_socket_name(gossip_port)) else {
         return PreviousProxy::Absent;
     };
     let first_status = async {
-        let mut status = PlaneStatus::default();
-        read_status(&mut UnixStream::from_std(stream)?, &mut status).await?;
+        let mut status = BuiltinProxyStatus::default();
+        apply_next_status_change(&mut UnixStream::from_std(stream)?, &mut status).await?;
         Ok::<_, io::Error>(status)
     };
     // If the worker does not respond, assume that it has no open ports. Should it have some after
     // all, its first route update closes those that it must not keep.
-    let status = timeout(START_TIMEOUT, first_status).await;
+    let status = timeout(WORKER_START_TIMEOUT, first_status).await;
     let status = status.ok().and_then(Result::ok).unwrap_or_default();
     let open = status
         .ports
@@ -342,21 +345,21 @@ pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> PreviousProx
 
 /// Stops the running worker, and waits until its ports are free.
 async fn stop_previous_worker(gossip_port: u16) {
-    let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
+    let Ok(stream) = socket::connect(&socket::control_socket_name(gossip_port)) else {
         return;
     };
     let ended = async {
         let mut stream = UnixStream::from_std(stream)?;
-        let mut status = PlaneStatus::default();
-        read_status(&mut stream, &mut status).await?;
+        let mut status = BuiltinProxyStatus::default();
+        apply_next_status_change(&mut stream, &mut status).await?;
         info!("stopping the built-in proxy of an earlier agent with other settings");
         write(&mut stream, &ToWorker::Stop).await?;
         while !status.ports.is_empty() {
-            read_status(&mut stream, &mut status).await?;
+            apply_next_status_change(&mut stream, &mut status).await?;
         }
         Ok::<_, io::Error>(())
     };
-    match timeout(START_TIMEOUT, ended).await {
+    match timeout(WORKER_START_TIMEOUT, ended).await {
         Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
             warn!(%error, "cannot stop the built-in proxy");
         }
@@ -369,7 +372,10 @@ async fn stop_previous_worker(gossip_port: u16) {
 }
 
 /// Reads the worker's messages until a status change arrives, and applies that change to `status`.
-async fn read_status(stream: &mut UnixStream, status: &mut PlaneStatus) -> io::Result<()> {
+async fn apply_next_status_change(
+    stream: &mut UnixStream,
+    status: &mut BuiltinProxyStatus,
+) -> io::Result<()> {
     loop {
         if let FromWorker::Status(change) = read(stream).await? {
             change.apply(status);
@@ -379,8 +385,8 @@ async fn read_status(stream: &mut UnixStream, status: &mut PlaneStatus) -> io::R
 }
 
 /// Connects to a worker with these settings: the running one, or a new one.
-async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError> {
-    let name = socket::name(settings.gossip_port);
+async fn connect_to_or_start_worker(settings: &Settings) -> Result<UnixStream, WorkerConnectError> {
+    let name = socket::control_socket_name(settings.gossip_port);
     match socket::connect(&name) {
         Ok(stream) => {
             let mut stream = UnixStream::from_std(stream)?;
@@ -402,20 +408,20 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             }
             info!("the running proxy hands its ports over to a new one");
             let stdin = stream.into_std()?.into();
-            match start_worker(settings, stdin, WorkerRole::Successor).await {
+            match start_worker(settings, stdin, WorkerStartMode::Successor).await {
                 Ok(()) => {}
                 // The running worker is frozen or slow. Do not kill it, as it has connections; the
                 // handover continues once it runs again.
-                Err(DriverError::Timeout) => return Err(DriverError::Timeout),
+                Err(WorkerConnectError::Timeout) => return Err(WorkerConnectError::Timeout),
                 Err(error) => {
                     warn!(%error, "cannot replace the running proxy");
                     stop_previous_worker(settings.gossip_port).await;
-                    start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
+                    start_worker(settings, socket::listen(&name)?, WorkerStartMode::Fresh).await?;
                 }
             }
         }
         Err(SocketError::NotRunning) => {
-            start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
+            start_worker(settings, socket::listen(&name)?, WorkerStartMode::Fresh).await?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -424,8 +430,8 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
     Ok(stream)
 }
 
-pub(super) fn worker_hello(settings: &Settings) -> Hello {
-    Hello {
+pub(super) fn worker_hello(settings: &Settings) -> WorkerHello {
+    WorkerHello {
         build: build_id(),
         // Serialisation cannot fail, because the settings contain only plain values.
         settings: serde_json::to_value(settings).unwrap_or_default(),
@@ -433,17 +439,17 @@ pub(super) fn worker_hello(settings: &Settings) -> Hello {
     }
 }
 
-async fn receive_hello(stream: &mut UnixStream) -> Result<Hello, DriverError> {
-    match timeout(START_TIMEOUT, read(stream)).await {
+async fn receive_hello(stream: &mut UnixStream) -> Result<WorkerHello, WorkerConnectError> {
+    match timeout(WORKER_START_TIMEOUT, read(stream)).await {
         Ok(Ok(FromWorker::Hello(hello))) => Ok(hello),
         Ok(Ok(_)) => Err(io::Error::other("it does not identify itself").into()),
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => Err(DriverError::Timeout),
+        Err(_) => Err(WorkerConnectError::Timeout),
     }
 }
 
 /// Role of a new worker, which decides the meaning of its standard input.
-enum WorkerRole {
+enum WorkerStartMode {
     /// The worker opens the ports itself. Its standard input is its control socket.
     Fresh,
     /// The worker inherits the ports. Its standard input is a connection to the previous worker.
@@ -454,14 +460,14 @@ enum WorkerRole {
 async fn start_worker(
     settings: &Settings,
     stdin: OwnedFd,
-    role: WorkerRole,
-) -> Result<(), DriverError> {
+    role: WorkerStartMode,
+) -> Result<(), WorkerConnectError> {
     let mut command = Command::new(OWN_EXECUTABLE);
     command.arg0("sidecar").arg("proxy-worker").args([
         "--settings",
         &serde_json::to_string(settings).map_err(io::Error::from)?,
     ]);
-    if matches!(role, WorkerRole::Successor) {
+    if matches!(role, WorkerStartMode::Successor) {
         command.arg("--succeed");
     }
     if exits_with_parent() {
@@ -480,22 +486,26 @@ async fn start_worker(
     // its failure.
     let mut error_output = String::new();
     if let Some(stderr) = child.stderr.take() {
-        let mut stderr = stderr.take(STDERR_BYTES_MAX);
-        let outcome = timeout(START_TIMEOUT, stderr.read_to_string(&mut error_output)).await;
+        let mut stderr = stderr.take(CAPTURED_STDERR_BYTES_MAX);
+        let outcome = timeout(
+            WORKER_START_TIMEOUT,
+            stderr.read_to_string(&mut error_output),
+        )
+        .await;
         if outcome.is_err() {
             // Kill the worker only if it is not replacing another one. A successor may be about to
             // receive the previous worker's listening sockets, and killing it would close those
             // ports.
-            if matches!(role, WorkerRole::Fresh) {
+            if matches!(role, WorkerStartMode::Fresh) {
                 child.kill().await?;
             }
-            return Err(DriverError::Timeout);
+            return Err(WorkerConnectError::Timeout);
         }
     }
     if error_output.is_empty() {
         Ok(())
     } else {
-        Err(DriverError::Exited(error_output.trim().to_owned()))
+        Err(WorkerConnectError::Exited(error_output.trim().to_owned()))
     }
 }
 
@@ -503,8 +513,8 @@ async fn start_worker(
 async fn receive_worker_messages(
     mut from: OwnedReadHalf,
     write_log: fn(&str),
-    status_tx: watch::Sender<Arc<PlaneStatus>>,
-    replies: ReplySender,
+    status_tx: watch::Sender<Arc<BuiltinProxyStatus>>,
+    replies: CallSampleSender,
 ) -> io::Error {
     loop {
         match read(&mut from).await {

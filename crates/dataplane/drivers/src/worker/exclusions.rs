@@ -4,7 +4,8 @@
 //!
 //! Each replaced worker connects to the current one, and again to every later one. It gets the
 //! whole state each time, so it misses nothing when an intermediate worker exits. A message is a
-//! frame with a [`TunnelTrust`] without the host's key, and must stay readable in all versions.
+//! frame with a [`TunnelAuthConfig`] without the host's key, and must stay readable in all
+//! versions.
 //!
 //! Workers before 0.5.0 do not connect. The current worker stops such a worker if it may have a
 //! tunnel to an excluded peer. That also closes its other connections, but no other process knows
@@ -17,11 +18,11 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use catalog::{Timestamp, TunnelTrust};
+use catalog::{Timestamp, TunnelAuthConfig};
 use net::{connections, port_owner::process_ids};
-use routes::{Routes, View};
+use routes::{Routes, RoutingView};
 use rustix::process::{Pid, Signal, kill_process};
-use sys::{log::repeated_failure::RepeatedFailure, task::run_blocking_work};
+use sys::{log::repeated_failure::FailureStreak, task::run_blocking_work};
 use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -34,12 +35,12 @@ use proxy::builtin::TunnelAcceptor;
 
 /// Interval between attempts to open or connect to the socket that carries the exclusions. Expired
 /// guest invitations are checked at the same interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_AND_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after this worker's start the previous worker may still hold the exclusions socket. If
 /// binding it still fails after that, an unrelated process is assumed to have taken its name.
-const SOCKET_RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const PREDECESSOR_SOCKET_RELEASE_WAIT: Duration = Duration::from_secs(5);
 
-fn socket_name(gossip_port: u16) -> String {
+fn revocation_socket_name(gossip_port: u16) -> String {
     format!("sidecar-exclusions-{gossip_port}")
 }
 
@@ -47,13 +48,13 @@ fn socket_name(gossip_port: u16) -> String {
 /// worker is current, and revokes their tunnel access.
 pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelAcceptor) {
     loop {
-        let stream = socket::connect(&socket_name(gossip_port)).ok();
+        let stream = socket::connect(&revocation_socket_name(gossip_port)).ok();
         if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
             while let Ok(trust) = read(&mut stream).await {
                 acceptor.apply_revocations(&trust);
             }
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(RETRY_AND_EXPIRY_POLL_INTERVAL).await;
     }
 }
 
@@ -65,48 +66,49 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
 /// inherited from the previous worker.
 pub(super) fn revoke_peers_in_old_workers(
     gossip_port: u16,
-    mut views_rx: watch::Receiver<Arc<View>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     end: CancellationToken,
 ) -> impl Future<Output = ()> {
     let inherited = views_rx.borrow().routes.clone();
-    let mut admitted = AdmittedPeers::from_inherited(&inherited.tunnels.trust);
+    let mut admitted = PreviouslyAdmittedPeers::from_inherited_trust(&inherited.tunnels.trust);
     let peer_ports = peer_tunnel_ports(&inherited, gossip_port);
     drop(inherited);
     async move {
-        let (started, mut failure) = (Instant::now(), RepeatedFailure::default());
+        let (started, mut failure) = (Instant::now(), FailureStreak::default());
         let mut listener = None;
         loop {
             if listener.is_none() {
-                listener = socket::listen(&socket_name(gossip_port))
+                listener = socket::listen(&revocation_socket_name(gossip_port))
                     .and_then(socket::into_tokio_listener)
                     .ok();
             }
             let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
             if let Some(excluded) =
-                admitted.remove_excluded(&tunnels.trust, SystemTime::now().into())
+                admitted.remove_revoked_peers(&tunnels.trust, SystemTime::now().into())
             {
                 let search = OldWorkerScan {
                     gossip_port,
                     peer_ports: match excluded {
-                        ExcludedPeer::Host => peer_ports.clone(),
+                        RevokedPeerKind::Host => peer_ports.clone(),
                         // Guests always connect to this host, never the reverse, so there are no
                         // outgoing tunnels to look for.
-                        ExcludedPeer::Guest => BTreeSet::new(),
+                        RevokedPeerKind::Guest => BTreeSet::new(),
                     },
                     can_notify: listener.is_some()
-                        || started.elapsed() < SOCKET_RELEASE_GRACE_PERIOD,
+                        || started.elapsed() < PREDECESSOR_SOCKET_RELEASE_WAIT,
                 };
                 run_blocking_work(move || search.stop_unnotifiable_workers()).await;
             }
-            let accepting =
-                async { Some(socket::accept_trusted(listener.as_ref()?, &mut failure).await) };
+            let accepting = async {
+                Some(socket::accept_from_own_user_or_root(listener.as_ref()?, &mut failure).await)
+            };
             tokio::select! {
                 () = end.cancelled() => return,
                 Some(stream) = accepting => {
                     sys::task::spawn(send_peer_revocations(stream, views_rx.clone(), end.clone()));
                 }
                 Ok(()) = views_rx.changed() => {}
-                () = sleep(POLL_INTERVAL), if listener.is_none() || admitted.has_guests() => {}
+                () = sleep(RETRY_AND_EXPIRY_POLL_INTERVAL), if listener.is_none() || admitted.has_guests() => {}
             }
         }
     }
@@ -116,17 +118,17 @@ pub(super) fn revoke_peers_in_old_workers(
 /// exits or the current worker is itself replaced.
 async fn send_peer_revocations(
     mut stream: UnixStream,
-    mut views_rx: watch::Receiver<Arc<View>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     end: CancellationToken,
 ) {
-    let (mut sent, mut byte) = (TunnelTrust::default(), [0]);
+    let (mut sent, mut byte) = (TunnelAuthConfig::default(), [0]);
     loop {
         let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
         // Before this worker gets its first routes, its list of trusted peers is empty. Never send
         // that empty list, because the replaced worker would disconnect all guests.
         if !tunnels.trust.is_empty() && tunnels.trust != sent {
             sent = tunnels.trust.clone();
-            let message = TunnelTrust {
+            let message = TunnelAuthConfig {
                 host_key: None,
                 ..sent.clone()
             };
@@ -162,7 +164,7 @@ fn peer_tunnel_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
 
 /// Kind of tunnel peer that has lost its access, but may still be connected to an earlier worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExcludedPeer {
+enum RevokedPeerKind {
     Guest,
     /// A host was excluded, and possibly guests too.
     Host,
@@ -171,10 +173,10 @@ enum ExcludedPeer {
 /// The tunnel peers that earlier workers may have admitted: all hosts that were not expelled, and
 /// the guests (invited non-member machines) whose invitation was valid at the handover. No I/O.
 #[derive(Debug)]
-struct AdmittedPeers(TunnelTrust);
+struct PreviouslyAdmittedPeers(TunnelAuthConfig);
 
-impl AdmittedPeers {
-    fn from_inherited(inherited: &TunnelTrust) -> Self {
+impl PreviouslyAdmittedPeers {
+    fn from_inherited_trust(inherited: &TunnelAuthConfig) -> Self {
         Self(inherited.clone())
     }
 
@@ -184,7 +186,11 @@ impl AdmittedPeers {
 
     /// Removes the peers that are no longer valid at `now`, and returns which kind of peer was
     /// removed, if any.
-    fn remove_excluded(&mut self, current: &TunnelTrust, now: Timestamp) -> Option<ExcludedPeer> {
+    fn remove_revoked_peers(
+        &mut self,
+        current: &TunnelAuthConfig,
+        now: Timestamp,
+    ) -> Option<RevokedPeerKind> {
         let has_lost_host = !current.expelled.is_subset(&self.0.expelled);
         // If this worker inherited no routes, it does not know which guests earlier workers
         // admitted. Assume that they may have admitted every guest in this worker's first routes.
@@ -201,8 +207,8 @@ impl AdmittedPeers {
             access.is_some_and(|access| now < access.until)
         });
         match has_lost_host {
-            true => Some(ExcludedPeer::Host),
-            false => (self.0.guests.len() < count_before).then_some(ExcludedPeer::Guest),
+            true => Some(RevokedPeerKind::Host),
+            false => (self.0.guests.len() < count_before).then_some(RevokedPeerKind::Guest),
         }
     }
 }
@@ -229,10 +235,13 @@ impl OldWorkerScan {
         let untold = |process: &u32| {
             *process != std::process::id()
                 && fs::read(format!("/proc/{process}/cmdline"))
-                    .is_ok_and(|command| self.is_unnotifiable_worker(&command))
+                    .is_ok_and(|command| self.cannot_receive_revocations(&command))
         };
         for process in process_ids().filter(untold) {
-            if !connections::ports_of_process(process).iter().any(is_tunnel) {
+            if !connections::connection_ports_of_process(process)
+                .iter()
+                .any(is_tunnel)
+            {
                 continue;
             }
             let Some(pid) = Pid::from_raw(process.cast_signed()) else {
@@ -254,7 +263,7 @@ impl OldWorkerScan {
 
     /// Whether a NUL-separated command line belongs to one of this agent's workers that cannot be
     /// notified of exclusions.
-    fn is_unnotifiable_worker(&self, command: &[u8]) -> bool {
+    fn cannot_receive_revocations(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;
         };
@@ -277,7 +286,7 @@ mod tests {
     }
 
     /// The invitation of each guest ends at the second of its number.
-    fn trust(expelled: &[u8], guests: &[u8]) -> TunnelTrust {
+    fn trust(expelled: &[u8], guests: &[u8]) -> TunnelAuthConfig {
         let guest = |number: &u8| {
             let access = GuestAccess {
                 key: TunnelKey([0; 32]),
@@ -286,7 +295,7 @@ mod tests {
             };
             (Fingerprint([*number; 16]), access)
         };
-        TunnelTrust {
+        TunnelAuthConfig {
             host_key: Some(TunnelKey([0; 32])),
             expelled: expelled
                 .iter()
@@ -298,33 +307,33 @@ mod tests {
 
     #[test]
     fn only_peers_of_earlier_workers_count_and_each_once() {
-        let mut admitted = AdmittedPeers::from_inherited(&trust(&[1], &[20, 30]));
+        let mut admitted = PreviouslyAdmittedPeers::from_inherited_trust(&trust(&[1], &[20, 30]));
         for (expelled, guests, now, expected) in [
             (&[1][..], &[10, 20, 30][..], 0, None),
             (&[1], &[10, 20, 30], 15, None),
-            (&[1], &[20, 30], 20, Some(ExcludedPeer::Guest)),
-            (&[1, 2], &[20, 30, 40], 21, Some(ExcludedPeer::Host)),
+            (&[1], &[20, 30], 20, Some(RevokedPeerKind::Guest)),
+            (&[1, 2], &[20, 30, 40], 21, Some(RevokedPeerKind::Host)),
             (&[1, 2], &[30], 22, None),
-            (&[1, 2], &[], 23, Some(ExcludedPeer::Guest)),
+            (&[1, 2], &[], 23, Some(RevokedPeerKind::Guest)),
         ] {
-            let excluded = admitted.remove_excluded(&trust(expelled, guests), at(now));
+            let excluded = admitted.remove_revoked_peers(&trust(expelled, guests), at(now));
             assert_eq!(excluded, expected, "at {now}");
         }
     }
 
     #[test]
     fn worker_without_a_predecessor_assumes_the_worst() {
-        let none = TunnelTrust::default();
-        let mut admitted = AdmittedPeers::from_inherited(&none);
-        assert_eq!(admitted.remove_excluded(&none, at(0)), None);
+        let none = TunnelAuthConfig::default();
+        let mut admitted = PreviouslyAdmittedPeers::from_inherited_trust(&none);
+        assert_eq!(admitted.remove_revoked_peers(&none, at(0)), None);
         let first = trust(&[1], &[20]);
         assert_eq!(
-            admitted.remove_excluded(&first, at(0)),
-            Some(ExcludedPeer::Host)
+            admitted.remove_revoked_peers(&first, at(0)),
+            Some(RevokedPeerKind::Host)
         );
         assert_eq!(
-            admitted.remove_excluded(&first, at(20)),
-            Some(ExcludedPeer::Guest)
+            admitted.remove_revoked_peers(&first, at(20)),
+            Some(RevokedPeerKind::Guest)
         );
     }
 
@@ -337,7 +346,7 @@ mod tests {
                 can_notify: can_tell,
             };
             let command = format!("sidecar\0proxy-worker\0--settings\0{settings}\0--succeed\0");
-            search.is_unnotifiable_worker(command.as_bytes())
+            search.cannot_receive_revocations(command.as_bytes())
         };
         let current = r#"{"gossip_port":7946,"follows_exclusions":true}"#;
         assert!(is_untold(r#"{"gossip_port":7946}"#, true));

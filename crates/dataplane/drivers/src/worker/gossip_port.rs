@@ -7,7 +7,8 @@
 //! open during an agent restart.
 //!
 //! An older agent, or Go Sidecar, cannot start while the worker holds the port. So only a host that
-//! expects tunnels shares the listener, and the worker keeps it for at most [`LISTENER_HOLD_TIME`].
+//! expects tunnels shares the listener, and the worker keeps it for at most
+//! [`LISTENER_HOLD_TIME_WITHOUT_AGENT`].
 //!
 //! The tunnel keys normally come with the routes. A restarted agent learns of key changes before it
 //! has routes, so until then it sends the keys over this socket.
@@ -26,9 +27,9 @@ use std::{
 
 use catalog::TunnelKey;
 use proxy::builtin::TunnelAcceptor;
-use routes::View;
+use routes::RoutingView;
 use serde::Deserialize as _;
-use sys::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
+use sys::{backoff::Backoff, log::repeated_failure::FailureStreak};
 use tokio::{
     io::Interest,
     net::{TcpListener, TcpStream, UnixStream},
@@ -42,10 +43,10 @@ use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 
 /// How long a worker keeps accepting tunnels on the gossip port after its agent has exited. By the
 /// end of this time, other hosts have declared this host dead.
-const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
+const LISTENER_HOLD_TIME_WITHOUT_AGENT: Duration = Duration::from_secs(120);
 /// How long the agent waits for a worker's message, and how long an accepted tunnel waits for a
 /// worker to start.
-const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
+const WORKER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum and maximum delay before retrying one of these operations: connecting to the worker,
 /// opening the worker's socket, or accepting a connection.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
@@ -66,13 +67,13 @@ enum GossipPortMessage {
     Keys = 3,
 }
 
-fn socket_name(gossip_port: u16) -> String {
+fn tunnel_socket_name(gossip_port: u16) -> String {
     format!("sidecar-tunnels-{gossip_port}")
 }
 
 /// The agent's side of the gossip port that it shares with the worker.
 #[derive(Debug)]
-pub struct GossipPort {
+pub struct SharedGossipPort {
     port: u16,
     worker: Option<UnixStream>,
     /// Whether this host expects tunnels.
@@ -86,14 +87,14 @@ pub struct GossipPort {
     retries: Backoff,
 }
 
-impl GossipPort {
+impl SharedGossipPort {
     /// Takes the port back from a running worker. Returns the listener, if the worker had it.
     pub async fn reclaim_from_worker(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
         let connection = match StdTcpListener::bind(address).map(drop) {
             // The port is free, so no worker holds it. Do not contact the worker, because a hung
             // one would delay the agent's start.
             Ok(()) => None,
-            Err(_) => connect(address.port()).await.ok(),
+            Err(_) => connect_to_worker(address.port()).await.ok(),
         };
         let (worker, listener) = connection.unzip();
         let listener = listener.flatten();
@@ -115,13 +116,13 @@ impl GossipPort {
         mut self,
         listener: StdTcpListener,
         mut tunnels_rx: mpsc::Receiver<TcpStream>,
-        mut views_rx: watch::Receiver<Arc<View>>,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
     ) {
         // A tunnel that waits for a worker, with its deadline.
         let mut waiting: Option<(TcpStream, Instant)> = None;
         loop {
             let tunnel = waiting.as_ref().map(|(tunnel, _)| tunnel);
-            let retry = self.update_worker(&listener, tunnel).await.err();
+            let retry = self.sync_worker_state(&listener, tunnel).await.err();
             if retry.is_none() {
                 waiting = None;
             } else if tunnels_rx.is_closed() {
@@ -138,7 +139,7 @@ impl GossipPort {
             }
             tokio::select! {
                 tunnel = tunnels_rx.recv(), if waiting.is_none() => match tunnel {
-                    Some(tunnel) => waiting = Some((tunnel, Instant::now() + WORKER_TIMEOUT)),
+                    Some(tunnel) => waiting = Some((tunnel, Instant::now() + WORKER_RESPONSE_TIMEOUT)),
                     None => return,
                 },
                 Ok(()) = views_rx.changed() => {
@@ -154,7 +155,7 @@ impl GossipPort {
                 }
                 // The worker sends nothing more, so this returns only on disconnect.
                 Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
-                () = sys::task::sleep_until_some(retry) => {}
+                () = sys::task::sleep_until_or_forever(retry) => {}
             }
         }
     }
@@ -165,7 +166,7 @@ impl GossipPort {
     ///
     /// # Errors
     /// If the worker cannot be reached. The error is the time at which to retry.
-    async fn update_worker(
+    async fn sync_worker_state(
         &mut self,
         listener: &StdTcpListener,
         tunnel: Option<&TcpStream>,
@@ -179,7 +180,7 @@ impl GossipPort {
                 if !is_needed {
                     return Ok(());
                 }
-                if let Some(retry) = self.retries.pending_deadline() {
+                if let Some(retry) = self.retries.next_attempt_time() {
                     return Err(retry);
                 }
                 // Send everything again on a new connection. A worker closes its copy of the
@@ -187,15 +188,17 @@ impl GossipPort {
                 // lacks the keys.
                 self.is_shared = false;
                 self.sent_keys.clear();
-                match connect(self.port).await {
+                match connect_to_worker(self.port).await {
                     Ok((worker, _)) => worker,
-                    Err(_) => return Err(self.retries.start_next_delay()),
+                    Err(_) => return Err(self.retries.schedule_next_attempt()),
                 }
             }
         };
-        let sent = self.send_updates(&worker, listener, tunnel).await;
+        let sent = self
+            .send_listener_keys_and_tunnel(&worker, listener, tunnel)
+            .await;
         if sent.is_err() {
-            return Err(self.retries.start_next_delay());
+            return Err(self.retries.schedule_next_attempt());
         }
         self.worker = Some(worker);
         self.is_shared = self.expects_tunnels;
@@ -206,7 +209,7 @@ impl GossipPort {
 
     /// Sends the worker any change in the sharing of the listener, any new tunnel keys, and
     /// `tunnel`.
-    async fn send_updates(
+    async fn send_listener_keys_and_tunnel(
         &self,
         worker: &UnixStream,
         listener: &StdTcpListener,
@@ -214,7 +217,7 @@ impl GossipPort {
     ) -> io::Result<()> {
         let are_keys_due = !self.keys.is_empty() && self.keys != self.sent_keys;
         let pipe = if are_keys_due {
-            Some(pipe_with_keys(&self.keys)?)
+            Some(write_keys_to_pipe(&self.keys)?)
         } else {
             None
         };
@@ -238,7 +241,7 @@ impl GossipPort {
 
 /// Returns a pipe that contains the keys as JSON. Sixteen keys fit into the smallest pipe buffer,
 /// so neither side blocks.
-fn pipe_with_keys(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
+fn write_keys_to_pipe(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
     let (reader, writer) = io::pipe()?;
     serde_json::to_writer(writer, keys)?;
     Ok(reader)
@@ -247,16 +250,17 @@ fn pipe_with_keys(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
 /// Returns whether a worker is the likely reason why the gossip port cannot be bound for TCP. That
 /// is the case if a worker is running and the port is free for UDP.
 pub fn is_held_by_worker(address: SocketAddr) -> bool {
-    std::net::UdpSocket::bind(address).is_ok() && socket::is_running(address.port())
+    std::net::UdpSocket::bind(address).is_ok() && socket::is_worker_running(address.port())
 }
 
 /// Connects to the worker. Returns the listener, if the worker had it.
-async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
-    let worker =
-        UnixStream::from_std(socket::connect(&socket_name(port)).map_err(io::Error::other)?)?;
+async fn connect_to_worker(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> {
+    let worker = UnixStream::from_std(
+        socket::connect(&tunnel_socket_name(port)).map_err(io::Error::other)?,
+    )?;
     let mut listener = None;
     loop {
-        let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??;
+        let (byte, descriptor) = timeout(WORKER_RESPONSE_TIMEOUT, receive(&worker)).await??;
         if byte == GossipPortMessage::NoListener as u8 {
             return Ok((worker, listener));
         }
@@ -266,32 +270,38 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
 
 /// Runs the worker's side of the protocol forever. Passes incoming tunnels to `acceptor`, and new
 /// tunnel keys to `set_keys`.
-pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
+pub(super) async fn receive_tunnels_and_keys(
+    port: u16,
+    acceptor: TunnelAcceptor,
+    set_keys: impl Fn(Vec<TunnelKey>),
+) {
     let mut retries = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     // Retry, as the previous worker holds the socket for a moment after the handover.
     let agent_listener = loop {
-        match socket::listen(&socket_name(port)).and_then(socket::into_tokio_listener) {
+        match socket::listen(&tunnel_socket_name(port)).and_then(socket::into_tokio_listener) {
             Ok(agent_listener) => break agent_listener,
-            Err(_) => sleep_until(retries.start_next_delay()).await,
+            Err(_) => sleep_until(retries.schedule_next_attempt()).await,
         }
     };
     let mut listener = None;
-    let mut failure = RepeatedFailure::default();
+    let mut failure = FailureStreak::default();
     loop {
         let agent = tokio::select! {
             biased;
-            agent = socket::accept_trusted(&agent_listener, &mut failure) => agent,
-            Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
+            agent = socket::accept_from_own_user_or_root(&agent_listener, &mut failure) => agent,
+            Some(()) = accept_tunnels_without_agent(&mut listener, &acceptor) => continue,
         };
         // Serving one agent at a time is enough: only one agent runs at a time, and its connection
         // closes when it exits.
-        if let Err(error) = serve_agent(&agent, &mut listener, &acceptor, &set_keys).await {
+        if let Err(error) =
+            serve_agent_connection(&agent, &mut listener, &acceptor, &set_keys).await
+        {
             debug!(%error, "no agent accepts tunnels");
         }
     }
 }
 
-async fn serve_agent(
+async fn serve_agent_connection(
     agent: &UnixStream,
     listener: &mut Option<OwnedFd>,
     acceptor: &TunnelAcceptor,
@@ -332,10 +342,14 @@ async fn serve_agent(
     }
 }
 
-/// Accepts tunnels on the gossip port while no agent is connected. After [`LISTENER_HOLD_TIME`] it
-/// closes the listener. Returns `None` at once if there is no listener. Cancelling this future
-/// closes at most one tunnel, which the tunnel's client then reopens.
-async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAcceptor) -> Option<()> {
+/// Accepts tunnels on the gossip port while no agent is connected. After
+/// [`LISTENER_HOLD_TIME_WITHOUT_AGENT`] it closes the listener. Returns `None` at once if there is
+/// no listener. Cancelling this future closes at most one tunnel, which the tunnel's client then
+/// reopens.
+async fn accept_tunnels_without_agent(
+    listener: &mut Option<OwnedFd>,
+    acceptor: &TunnelAcceptor,
+) -> Option<()> {
     let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
     let accepting = async {
         loop {
@@ -345,7 +359,7 @@ async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAccepto
             }
         }
     };
-    let _: Result<(), _> = timeout(LISTENER_HOLD_TIME, accepting).await;
+    let _: Result<(), _> = timeout(LISTENER_HOLD_TIME_WITHOUT_AGENT, accepting).await;
     *listener = None;
     Some(())
 }
@@ -358,7 +372,7 @@ async fn send(
     let sending = to.async_io(Interest::WRITABLE, || {
         send_descriptors(to.as_fd(), &[message as u8], descriptor.as_slice())
     });
-    timeout(WORKER_TIMEOUT, sending)
+    timeout(WORKER_RESPONSE_TIMEOUT, sending)
         .await
         .map_err(|_| ErrorKind::TimedOut)?
 }

@@ -27,7 +27,7 @@ use std::{
 use serde::Deserialize;
 
 use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
-use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors};
+use net::linux::unix_socket::{DESCRIPTORS_PER_MESSAGE_MAX, receive_descriptors, send_descriptors};
 use proxy::builtin::ListeningSockets;
 use routes::{Endpoint, Route, Routes};
 
@@ -56,7 +56,7 @@ struct HandoverResponse {
 ///
 /// # Errors
 /// If the worker does not respond, or not as expected.
-pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedState> {
+pub(super) fn request_handover_state(mut stream: &UnixStream) -> io::Result<InheritedState> {
     stream.set_nonblocking(false)?;
     stream.write_all(&encode_frame(&ToWorker::HandOver)?)?;
     let state = loop {
@@ -103,7 +103,7 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
 ///
 /// # Errors
 /// If the new worker does not receive them.
-pub(super) fn send_state(
+pub(super) fn send_state_and_sockets(
     mut stream: &UnixStream,
     control: BorrowedFd<'_>,
     listeners: &ListeningSockets,
@@ -118,7 +118,7 @@ pub(super) fn send_state(
 }
 
 /// Tells the previous worker that this one serves all ports.
-pub(super) fn report_serving(mut stream: &UnixStream) {
+pub(super) fn report_serving_all_ports(mut stream: &UnixStream) {
     // Ignore errors: a worker of an earlier release has already closed the stream.
     let _ = stream.write_all(&[0]);
 }
@@ -134,17 +134,18 @@ pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
 /// `current`.
 pub(super) fn are_inherited_routes_outdated(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
-    by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
-        || !inherited
-            .retained_instances
-            .is_subset(&current.retained_instances)
+    by_port.any(|(port, old)| {
+        has_route_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref))
+    }) || !inherited
+        .retained_instances
+        .is_subset(&current.retained_instances)
         || has_data_home_moved(inherited, current)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
             service
                 .ports
                 .iter()
-                .any(|(port, old)| has_lost_instance(old, new(*port)))
+                .any(|(port, old)| has_route_lost_instance(old, new(*port)))
         })
 }
 
@@ -154,7 +155,7 @@ pub(super) fn has_data_home_moved(inherited: &Routes, current: &Routes) -> bool 
     !inherited.homes.is_subset(&current.homes)
 }
 
-fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
+fn has_route_lost_instance(old: &Route, new: Option<&Route>) -> bool {
     let is_routed = |old: &Endpoint| {
         let mut instances = new.into_iter().flat_map(Route::instances);
         instances.any(|new| (&new.id, new.address) == (&old.id, old.address))
@@ -190,7 +191,7 @@ pub(super) fn wait_until_data_home_moves(mut stream: &UnixStream) {
 
 /// Completes when the previous worker has exited. It sends nothing after its sockets, so a read
 /// returns only at EOF.
-pub(super) async fn wait_for_previous_exit(stream: &UnixStream) -> io::Result<()> {
+pub(super) async fn wait_for_previous_worker_exit(stream: &UnixStream) -> io::Result<()> {
     let stream = stream.try_clone()?;
     stream.set_nonblocking(true)?;
     let mut stream = tokio::net::UnixStream::from_std(stream)?;
@@ -215,7 +216,7 @@ fn send_sockets(
                 .map(|socket| socket.as_fd()),
         )
         .collect();
-    let mut batches = sockets.chunks(DESCRIPTORS_MAX);
+    let mut batches = sockets.chunks(DESCRIPTORS_PER_MESSAGE_MAX);
     batches.try_for_each(|batch| send_descriptors(stream.as_fd(), &[0], batch))
 }
 
@@ -245,7 +246,7 @@ mod tests {
         let (old, new) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| hand_over(&old, messages, listeners));
-            request_state(&new).unwrap()
+            request_handover_state(&new).unwrap()
         })
     }
 
@@ -317,6 +318,6 @@ mod tests {
     fn closed_connection_ends_the_handover() {
         let (old, new) = UnixStream::pair().unwrap();
         drop(old);
-        request_state(&new).unwrap_err();
+        request_handover_state(&new).unwrap_err();
     }
 }

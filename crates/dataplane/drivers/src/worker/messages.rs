@@ -2,11 +2,12 @@
 //!
 //! An agent drives only a worker of its own build. It stops or replaces a worker of any other
 //! version, older or newer, so these messages must stay readable in both directions:
-//! [`FromWorker::Hello`], [`FromWorker::Status`], [`FromWorker::HandOver`], [`ToWorker::HandOver`]
-//! and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones have defaults. No field may
-//! be removed or change its type, since released versions require the fields that they know.
-//! `tests/vectors/worker` has the recorded messages of each released version. The hello says
-//! whether the worker supports [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
+//! [`FromWorker::WorkerHello`], [`FromWorker::Status`], [`FromWorker::HandOver`],
+//! [`ToWorker::HandOver`] and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones have
+//! defaults. No field may be removed or change its type, since released versions require the fields
+//! that they know. `tests/vectors/worker` has the recorded messages of each released version. The
+//! hello says whether the worker supports [`ToWorker::KeepPrograms`] and
+//! [`ToWorker::DetachPrograms`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +20,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use proxy::{
-    builtin::{PlaneStatus, PortStatus},
-    calls::CallSample,
+    builtin::{BuiltinProxyStatus, PortStatus},
+    calls::CallCountsSample,
 };
 use routes::{
-    NamedServices, PortKey, PortMap, PortPlacement, Route, Routes, ScrapeTargets, Tunnels,
+    PortKey, PortMap, PortPlacement, ProjectRoutesByService, Route, Routes, ScrapeTargets, Tunnels,
 };
 
 /// Maximum length of a frame, in bytes. It is enough for routes for all 65,535 ports with a dozen
@@ -53,7 +54,7 @@ pub(super) enum ToWorker {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum FromWorker {
     /// Identifies the worker. It is the first message on each connection.
-    Hello(Hello),
+    Hello(WorkerHello),
     /// The changes to the proxy's status since the last such message.
     Status(StatusChange),
     /// One log line, with its line end.
@@ -62,13 +63,13 @@ pub(super) enum FromWorker {
     /// then its listening sockets: see [`super::handover`].
     HandOver(HandoverState),
     /// Reply to [`ToWorker::TakeCalls`].
-    Calls(CallSample),
+    Calls(CallCountsSample),
 }
 
 /// Identity of a worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Hello {
+pub(super) struct WorkerHello {
     pub(super) build: String,
     /// The worker's [`Settings`](super::Settings), which the agent only compares with its own. They
     /// are untyped JSON, because workers of other versions have other fields.
@@ -104,7 +105,7 @@ pub(super) struct HandoverState {
     /// workers, `routes` and `udp_routes` hold copies of these routes without that information.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
-    pub(super) named: Arc<NamedServices>,
+    pub(super) named: Arc<ProjectRoutesByService>,
     pub(super) scrapes: Arc<ScrapeTargets>,
     pub(super) lasting: Arc<BTreeSet<u64>>,
     pub(super) homes: Arc<BTreeSet<u64>>,
@@ -171,7 +172,7 @@ pub(super) struct RoutesChange {
     pub(super) vacant: Option<PortsWithoutRoute>,
     /// Services of Compose projects that are new or have changed. The field `unnamed` lists the
     /// services that were removed.
-    pub(super) named: NamedServices,
+    pub(super) named: ProjectRoutesByService,
     pub(super) unnamed: Vec<String>,
     /// Scrape targets of the services whose targets changed; empty for a service that has lost all
     /// of them.
@@ -194,7 +195,7 @@ pub(super) struct StatusChange {
     pub(super) remove: BTreeSet<u16>,
     pub(super) udp: PortMapDiff<PortStatus>,
     /// The proxy's current status, with its per-port maps left empty.
-    pub(super) plane: PlaneStatus,
+    pub(super) plane: BuiltinProxyStatus,
 }
 
 impl RoutesChange {
@@ -287,13 +288,13 @@ impl RoutesChange {
 }
 
 impl StatusChange {
-    pub(super) fn between(old: &PlaneStatus, new: &PlaneStatus) -> Self {
+    pub(super) fn between(old: &BuiltinProxyStatus, new: &BuiltinProxyStatus) -> Self {
         let PortMapDiff { set, remove } = PortMapDiff::between(&old.ports, &new.ports);
         Self {
             set,
             remove,
             udp: PortMapDiff::between(&old.udp, &new.udp),
-            plane: PlaneStatus {
+            plane: BuiltinProxyStatus {
                 ports: PortMap::default(),
                 udp: PortMap::default(),
                 ..new.clone()
@@ -301,13 +302,13 @@ impl StatusChange {
         }
     }
 
-    pub(super) fn apply(self, status: &mut PlaneStatus) {
+    pub(super) fn apply(self, status: &mut BuiltinProxyStatus) {
         let mut ports = std::mem::take(&mut status.ports);
         let mut udp = std::mem::take(&mut status.udp);
         let (set, remove) = (self.set, self.remove);
         PortMapDiff { set, remove }.apply(&mut ports);
         self.udp.apply(&mut udp);
-        *status = PlaneStatus {
+        *status = BuiltinProxyStatus {
             ports,
             udp,
             ..self.plane
@@ -444,7 +445,7 @@ mod tests {
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),
             mode: catalog::ProxyMode::Ws,
-            placement: PortPlacement::builtin(routes::InterceptionMode::Direct),
+            placement: PortPlacement::builtin_proxy(routes::InterceptionMode::Direct),
             is_private: endpoints.iter().any(|endpoint| endpoint.tunnel.is_some()),
             endpoints,
             ..Route::default()

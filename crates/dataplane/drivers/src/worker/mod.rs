@@ -40,12 +40,12 @@ use std::{net::IpAddr, num::NonZeroUsize, os::unix::fs::MetadataExt as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    driver::{WorkerPlane, find_predecessor},
-    gossip_port::{GossipPort, is_held_by_worker},
+    driver::{WorkerPlane, find_or_stop_previous_worker},
+    gossip_port::{SharedGossipPort, is_held_by_worker},
     logs::LogQueue,
     serve::run,
 };
-use proxy::builtin::BuiltinOptions;
+use proxy::builtin::BuiltinProxyOptions;
 use sys::log::log_format::LogFormat;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
@@ -86,7 +86,7 @@ pub struct Settings {
     pub follows_exclusions: bool,
     /// Options of the built-in proxy.
     #[serde(default)]
-    pub options: BuiltinOptions,
+    pub options: BuiltinProxyOptions,
 }
 
 impl Settings {

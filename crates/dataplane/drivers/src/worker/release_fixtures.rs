@@ -57,7 +57,7 @@ pub(super) fn recorded_releases() -> Vec<RecordedRelease> {
     versions.collect()
 }
 
-fn has_same_type(recorded: &Value, ours: &Value) -> bool {
+fn has_same_json_type(recorded: &Value, ours: &Value) -> bool {
     recorded.is_null() || ours.is_null() || discriminant(recorded) == discriminant(ours)
 }
 
@@ -73,7 +73,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         can_steer: true,
         can_detach: true,
         follows_exclusions: true,
-        options: proxy::builtin::BuiltinOptions::default(),
+        options: proxy::builtin::BuiltinProxyOptions::default(),
     };
     let versions = recorded_releases();
     assert!(versions.len() >= 2);
@@ -84,8 +84,11 @@ fn messages_keep_every_field_that_released_versions_require() {
                 message => message,
             };
             let ours = serde_json::to_value(ours).unwrap();
-            let fields =
-                release_fixtures::missing_or_changed_json_paths(recorded, &ours, has_same_type);
+            let fields = release_fixtures::missing_or_changed_json_paths(
+                recorded,
+                &ours,
+                has_same_json_type,
+            );
             assert_eq!(fields, [""; 0], "{}", version.name);
         }
     }

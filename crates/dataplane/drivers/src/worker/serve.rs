@@ -33,20 +33,20 @@ use super::{
     driver::worker_hello,
     exclusions, gossip_port, handover,
     logs::LogQueue,
-    messages::{FromWorker, HandoverState, Hello, StatusChange, ToWorker, read, write},
+    messages::{FromWorker, HandoverState, StatusChange, ToWorker, WorkerHello, read, write},
     socket,
 };
 use crate::kernel;
 use proxy::{
     builtin::{
-        BuiltinPlane, CallMeterRegistry, ListenerHandover, ListeningSockets, PlaneStatus,
+        BuiltinPlane, BuiltinProxyStatus, CallMeterRegistry, ListenerHandover, ListeningSockets,
         TunnelAcceptor,
     },
-    calls::CallSample,
+    calls::CallCountsSample,
     plane::PlaneRunner,
 };
-use routes::View;
-use sys::log::repeated_failure::RepeatedFailure;
+use routes::RoutingView;
+use sys::log::repeated_failure::FailureStreak;
 
 /// After a panic of the data plane, how long the worker waits before exiting, so that the agent
 /// receives the log line.
@@ -74,7 +74,7 @@ pub fn run(
     let stdin = io::stdin().as_fd().try_clone_to_owned()?;
     let (control, state, inherited, previous) = if takes_over {
         let previous = StdUnixStream::from(stdin);
-        let inherited = handover::request_state(&previous)
+        let inherited = handover::request_handover_state(&previous)
             .map_err(|error| format!("the running proxy does not hand its ports over: {error}"))?;
         (
             inherited.control,
@@ -94,8 +94,8 @@ pub fn run(
     start_logging(settings.level(), settings.log_format, logs.clone());
     let serve = async || {
         let worker = Worker::start(settings, state, inherited, logs);
-        let informer =
-            previous.map(|previous| sys::task::spawn(worker.notify_previous_worker(previous)));
+        let informer = previous
+            .map(|previous| sys::task::spawn(worker.report_progress_to_predecessor(previous)));
         let control = socket::into_tokio_listener(control)?;
         let null = std::fs::File::options()
             .read(true)
@@ -154,11 +154,11 @@ struct Worker {
 /// The state with which the worker serves one agent's control connection.
 #[derive(Clone)]
 struct AgentSession {
-    hello: Hello,
+    hello: WorkerHello,
     gossip_port: u16,
     logs: LogQueue,
-    views_tx: watch::Sender<Arc<View>>,
-    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
+    status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     meters: CallMeterRegistry,
     /// Stops the worker.
     stop: CancellationToken,
@@ -171,7 +171,7 @@ impl Worker {
         mut inherited: ListeningSockets,
         logs: LogQueue,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(View::from_routes(state.into_routes()));
+        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes(state.into_routes()));
         let (successor_tx, listeners_rx) = oneshot::channel();
         let stop = CancellationToken::new();
         // Close the inherited sockets that are not bound to the current bind address.
@@ -202,13 +202,16 @@ impl Worker {
         planes.leaving = stop.clone();
         planes.reports_problems = false;
         let keys_tx = views_tx.clone();
-        let tunnels =
-            gossip_port::serve(settings.gossip_port, plane.tunnel_acceptor(), move |keys| {
+        let tunnels = gossip_port::receive_tunnels_and_keys(
+            settings.gossip_port,
+            plane.tunnel_acceptor(),
+            move |keys| {
                 keys_tx.send_modify(|view| {
                     let routes = Arc::make_mut(&mut Arc::make_mut(view).routes);
                     Arc::make_mut(&mut routes.tunnels).keys = keys;
                 });
-            });
+            },
+        );
         sys::task::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
         let enforcing = exclusions::revoke_peers_in_old_workers(
             settings.gossip_port,
@@ -223,7 +226,7 @@ impl Worker {
                 logs,
                 views_tx,
                 status_rx: plane.status(),
-                meters: plane.meters(),
+                meters: plane.call_meters(),
                 stop,
             },
             acceptor: plane.tunnel_acceptor(),
@@ -238,7 +241,10 @@ impl Worker {
 
     /// Tells the previous worker when this one serves all ports, and later when the routes
     /// inherited from it become outdated.
-    fn notify_previous_worker(&self, previous: StdUnixStream) -> impl Future<Output = ()> + use<> {
+    fn report_progress_to_predecessor(
+        &self,
+        previous: StdUnixStream,
+    ) -> impl Future<Output = ()> + use<> {
         let mut status_rx = self.session.status_rx.clone();
         let mut views_rx = self.session.views_tx.subscribe();
         let inherited = views_rx.borrow().routes.clone();
@@ -246,7 +252,7 @@ impl Worker {
         async move {
             // The data plane publishes its first status once it has applied the inherited routes.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
-            handover::report_serving(&previous);
+            handover::report_serving_all_ports(&previous);
             let outdated = views_rx
                 .wait_for(|view| handover::are_inherited_routes_outdated(&inherited, &view.routes));
             drop(end.run_until_cancelled(outdated).await);
@@ -255,13 +261,13 @@ impl Worker {
                 return;
             }
             let has_moved =
-                |view: &Arc<View>| handover::has_data_home_moved(&inherited, &view.routes);
+                |view: &Arc<RoutingView>| handover::has_data_home_moved(&inherited, &view.routes);
             tokio::select! {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
                 // This worker has itself been replaced, and its successor has reported that a
                 // service's data has moved.
                 () = home_moved.cancelled() => {}
-                _ = handover::wait_for_previous_exit(&previous) => return,
+                _ = handover::wait_for_previous_worker_exit(&previous) => return,
             }
             handover::report_data_home_moved(&previous);
         }
@@ -270,15 +276,15 @@ impl Worker {
     async fn serve(mut self, control: UnixListener) -> Result<(), Box<dyn Error + Send + Sync>> {
         sys::task::spawn(stop_on_signals(self.session.stop.clone())?);
         let mut sessions = JoinSet::new();
-        let mut failure = RepeatedFailure::default();
+        let mut failure = FailureStreak::default();
         loop {
             tokio::select! {
-                stream = socket::accept_trusted(&control, &mut failure) => {
+                stream = socket::accept_from_own_user_or_root(&control, &mut failure) => {
                     // The newest agent replaces the one before.
                     sessions = JoinSet::new();
-                    sys::task::spawn_in(&mut sessions, self.session.clone().serve(stream));
+                    sys::task::spawn_in_join_set(&mut sessions, self.session.clone().serve(stream));
                 }
-                Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
+                Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over_ports_and_drain(stream, control).await,
                 ended = &mut self.plane => {
                     if ended.is_err() {
                         tokio::time::sleep(EXIT_DELAY_AFTER_PANIC).await;
@@ -290,7 +296,7 @@ impl Worker {
     }
 
     /// Hands over all ports and waits until the last connection has closed.
-    async fn hand_over(
+    async fn hand_over_ports_and_drain(
         self,
         stream: UnixStream,
         control: UnixListener,
@@ -309,7 +315,9 @@ impl Worker {
         let state = HandoverState::from_routes(&routes);
         let (stream, control) = (stream.into_std()?, control.into_std()?);
         sys::task::spawn_blocking(move || {
-            if let Err(error) = handover::send_state(&stream, control.as_fd(), &listeners, state) {
+            if let Err(error) =
+                handover::send_state_and_sockets(&stream, control.as_fd(), &listeners, state)
+            {
                 warn!(%error, "the new proxy did not take over the ports");
             }
             // Close this worker's copies of the sockets, so that only the new worker keeps them
@@ -354,19 +362,21 @@ impl AgentSession {
         let (mut from, mut to) = stream.into_split();
         let hello = FromWorker::Hello(self.hello.clone());
         write(&mut to, &hello).await.ok()?;
-        // Stop `send_updates` with a token instead of dropping it, so that it completes a partly
-        // sent frame. The handover may follow on the same stream.
+        // Stop `send_logs_calls_and_status` with a token instead of dropping it, so that it
+        // completes a partly sent frame. The handover may follow on the same stream.
         let end = CancellationToken::new();
         // Discard the calls that were counted before this agent connected. Reported all at once,
         // they would look like a traffic spike.
-        self.meters.take_sample(false);
+        self.meters.take_call_sample(false);
         let (calls_tx, calls_rx) = mpsc::channel(1);
         let commands = async {
             let _ends_updates = end.clone().drop_guard();
             self.handle_commands(&mut from, calls_tx).await
         };
-        let (wants_handover, ()) =
-            tokio::join!(commands, self.send_updates(&mut to, calls_rx, &end));
+        let (wants_handover, ()) = tokio::join!(
+            commands,
+            self.send_logs_calls_and_status(&mut to, calls_rx, &end)
+        );
         let stream = from.reunite(to).ok().filter(|_| wants_handover)?;
         // The new worker may have exited since its request, for example while this process was
         // frozen. Abort the handover then, because the ports would close with nobody to take them.
@@ -387,7 +397,7 @@ impl AgentSession {
     async fn handle_commands(
         &self,
         from: &mut OwnedReadHalf,
-        calls_tx: mpsc::Sender<CallSample>,
+        calls_tx: mpsc::Sender<CallCountsSample>,
     ) -> bool {
         let mut keeps_programs = false;
         loop {
@@ -403,7 +413,7 @@ impl AgentSession {
                 }
                 Ok(ToWorker::TakeCalls { has_host_network }) => {
                     if let Ok(reply) = calls_tx.try_reserve() {
-                        reply.send(self.meters.take_sample(has_host_network));
+                        reply.send(self.meters.take_call_sample(has_host_network));
                     }
                 }
                 Ok(ToWorker::KeepPrograms) => keeps_programs = true,
@@ -426,13 +436,13 @@ impl AgentSession {
 
     /// Sends log lines, calls and status changes until the connection is closed or `end` is
     /// cancelled.
-    async fn send_updates(
+    async fn send_logs_calls_and_status(
         &self,
         to: &mut OwnedWriteHalf,
-        mut calls_rx: mpsc::Receiver<CallSample>,
+        mut calls_rx: mpsc::Receiver<CallCountsSample>,
         end: &CancellationToken,
     ) {
-        let mut last_sent = Arc::<PlaneStatus>::default();
+        let mut last_sent = Arc::<BuiltinProxyStatus>::default();
         let mut status_rx = self.status_rx.clone();
         status_rx.mark_changed();
         loop {

@@ -10,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::linux::unix_socket::is_trusted;
+use net::linux::unix_socket::is_own_user_or_root;
 use socket2::{Domain, SockAddr, Socket, Type};
-use sys::log::repeated_failure::RepeatedFailure;
+use sys::log::repeated_failure::FailureStreak;
 use tracing::warn;
 
 /// Maximum number of pending connections on the control socket. It is small because more than one
@@ -36,7 +36,7 @@ pub(super) enum SocketError {
 
 /// Returns the abstract name of the socket, which is private to the network namespace and
 /// disappears with its listener.
-pub(super) fn name(gossip_port: u16) -> String {
+pub(super) fn control_socket_name(gossip_port: u16) -> String {
     format!("sidecar-proxy-{gossip_port}")
 }
 
@@ -61,7 +61,7 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
         .map_err(other)?;
     let stream = UnixStream::from(OwnedFd::from(socket));
     match peer_uid(&stream).map_err(other)? {
-        user if is_trusted(user) => Ok(stream),
+        user if is_own_user_or_root(user) => Ok(stream),
         user => Err(SocketError::OtherUser {
             name: name.to_owned(),
             user,
@@ -71,9 +71,9 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
 
 /// Whether a worker process of this user is running, even if it is not accepting connections at the
 /// moment.
-pub(super) fn is_running(gossip_port: u16) -> bool {
+pub(super) fn is_worker_running(gossip_port: u16) -> bool {
     matches!(
-        connect(&name(gossip_port)),
+        connect(&control_socket_name(gossip_port)),
         Ok(_) | Err(SocketError::Other { .. })
     )
 }
@@ -94,14 +94,14 @@ pub(super) fn into_tokio_listener(socket: OwnedFd) -> io::Result<tokio::net::Uni
 }
 
 /// Accepts the next connection from a process that runs as this user or as root. Cancel safe.
-pub(super) async fn accept_trusted(
+pub(super) async fn accept_from_own_user_or_root(
     listener: &tokio::net::UnixListener,
-    failure: &mut RepeatedFailure,
+    failure: &mut FailureStreak,
 ) -> tokio::net::UnixStream {
     loop {
         let accepted = listener.accept().await;
         match accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream))) {
-            Ok((user, stream)) if is_trusted(user) => return stream,
+            Ok((user, stream)) if is_own_user_or_root(user) => return stream,
             Ok((user, _)) if failure.record_failure(Instant::now()) => warn!(
                 user,
                 remedy = "give each agent its own SIDECAR_BIND_PORT",
@@ -135,7 +135,7 @@ mod tests {
         assert!(matches!(connect(&name), Err(SocketError::NotRunning)));
         let listener = listen(&name).unwrap();
         let stream = connect(&name).unwrap();
-        assert!(is_trusted(peer_uid(&stream).unwrap()));
+        assert!(is_own_user_or_root(peer_uid(&stream).unwrap()));
         assert_eq!(listen(&name).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop((listener, stream));
         assert!(matches!(connect(&name), Err(SocketError::NotRunning)));
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn other_users_are_not_trusted() {
-        assert!(is_trusted(0));
-        assert!(!is_trusted(4_000_000));
+        assert!(is_own_user_or_root(0));
+        assert!(!is_own_user_or_root(4_000_000));
     }
 }

@@ -127,7 +127,7 @@ impl KernelError {
     }
 
     /// Whether the error means that the kernel refused to load the BPF programs or their maps.
-    pub fn is_loader_error(&self) -> bool {
+    pub fn is_bpf_load_error(&self) -> bool {
         matches!(
             self,
             Self::LockedMemory(_) | Self::NotPermitted(_) | Self::Rejected(_)
@@ -174,7 +174,7 @@ impl KernelError {
         }
         let messages = messages.join(": ");
         if is_denied {
-            memlock_limit_kib().map_or(Self::NotPermitted(messages), Self::LockedMemory)
+            memlock_limit_kib_if_relevant().map_or(Self::NotPermitted(messages), Self::LockedMemory)
         } else {
             Self::Rejected(messages)
         }
@@ -183,7 +183,7 @@ impl KernelError {
 
 /// Returns the limit of locked memory in KiB, if it can explain a failure to load: the kernel is
 /// older than 5.11, and the process has the capabilities to create BPF maps.
-pub fn memlock_limit_kib() -> Option<u64> {
+pub fn memlock_limit_kib_if_relevant() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)
         && effective.contains(CapabilitySet::NET_ADMIN);

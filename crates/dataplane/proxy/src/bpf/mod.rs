@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use self::error::{KernelError, memlock_limit_kib};
+pub use self::error::{KernelError, memlock_limit_kib_if_relevant};
 
 /// Raises `RLIMIT_MEMLOCK`, which BPF maps count against before Linux 5.11. It is raised to the
 /// hard limit, and then to unlimited if this process has the privilege.
@@ -19,7 +19,7 @@ pub fn raise_memlock_limit() {
 }
 
 /// Encodes an address for the BPF programs: IPv4 is mapped to IPv6, in network byte order.
-pub fn ip_bytes(ip: IpAddr) -> [u8; 16] {
+pub fn ip_to_ipv6_bytes(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
         IpAddr::V6(ip) => ip.octets(),

@@ -19,7 +19,7 @@ use routes::Destination;
 use serde::Serialize;
 
 use super::served_port::ServedPort;
-use sys::log::repeated_failure::RepeatedFailure;
+use sys::log::repeated_failure::FailureStreak;
 
 /// Maximum number of queued lines. When the queue is full, new lines are dropped and counted.
 const QUEUED_LINES_MAX: usize = 16_384;
@@ -33,13 +33,13 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Handle for writing to the access log.
 #[derive(Debug, Clone)]
 pub(super) struct AccessLog {
-    lines_tx: SyncSender<AccessLine>,
+    lines_tx: SyncSender<AccessLogLine>,
     dropped: Arc<AtomicU64>,
 }
 
 /// Log entry of one request.
 #[derive(Debug, Serialize)]
-struct AccessLine {
+struct AccessLogLine {
     time: String,
     service: String,
     service_port: u16,
@@ -61,15 +61,15 @@ struct AccessLine {
 
 /// Log entry of a request in progress, written when this is dropped.
 #[derive(Debug)]
-pub(super) struct AccessRecord {
+pub(super) struct PendingAccessLogEntry {
     log: AccessLog,
     started: Instant,
-    line: Option<AccessLine>,
+    line: Option<AccessLogLine>,
     pub(super) bytes: u64,
     pub(super) is_complete: bool,
 }
 
-impl AccessRecord {
+impl PendingAccessLogEntry {
     /// Starts the entry of a request with this protocol, method and path.
     pub(super) fn begin(
         log: &AccessLog,
@@ -79,9 +79,9 @@ impl AccessRecord {
         started: Instant,
     ) -> Box<Self> {
         let now = jiff::Timestamp::try_from(SystemTime::now()).unwrap_or_default();
-        let line = AccessLine {
+        let line = AccessLogLine {
             time: now.to_string(),
-            service: port.service(),
+            service: port.service_name(),
             service_port: port.address.port(),
             client,
             protocol: protocol.to_owned(),
@@ -121,7 +121,7 @@ impl AccessRecord {
     }
 }
 
-impl Drop for AccessRecord {
+impl Drop for PendingAccessLogEntry {
     fn drop(&mut self) {
         if let Some(mut line) = self.line.take() {
             line.duration_ms = rounded_millis(self.started.elapsed());
@@ -152,12 +152,12 @@ impl AccessLog {
         let counter = dropped.clone();
         std::thread::Builder::new()
             .name("access-log".to_owned())
-            .spawn(move || run_writer(&path, file, &lines_rx, &counter))?;
+            .spawn(move || write_queued_lines(&path, file, &lines_rx, &counter))?;
         Ok(Self { lines_tx, dropped })
     }
 
     /// Number of dropped lines.
-    pub(super) fn dropped_lines(&self) -> u64 {
+    pub(super) fn dropped_line_count(&self) -> u64 {
         self.dropped.load(Relaxed)
     }
 }
@@ -167,10 +167,15 @@ fn open_for_append(path: &Path) -> io::Result<File> {
 }
 
 /// Writes the queued lines to the file until all senders are dropped.
-fn run_writer(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &AtomicU64) {
+fn write_queued_lines(
+    path: &Path,
+    file: File,
+    lines_rx: &Receiver<AccessLogLine>,
+    dropped: &AtomicU64,
+) {
     let mut writer = LineWriter::new(file);
     let mut flushed = Instant::now();
-    let mut failure = RepeatedFailure::default();
+    let mut failure = FailureStreak::default();
     loop {
         let received = lines_rx.recv_timeout(FLUSH_INTERVAL);
         let mut outcome = match &received {
@@ -196,7 +201,7 @@ fn run_writer(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped:
         {
             tracing::warn!(path = %path.display(), %error, "cannot write the access log");
         }
-        if let Some(failures) = failure.take_if_resolved(now) {
+        if let Some(failures) = failure.take_count_if_resolved(now) {
             tracing::info!(path = %path.display(), failures, "the access log is written again");
         }
         if is_over {

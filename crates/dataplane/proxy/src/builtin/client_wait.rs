@@ -2,8 +2,8 @@
 //!
 //! | where | what the client waits for | at most |
 //! |---|---|---|
-//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `ACCEPT_QUEUE_WAIT_MAX` |
-//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT`] |
+//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `STAND_IN_ACCEPT_QUEUE_WAIT_MAX` |
+//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT_AFTER_REFUSAL`] |
 //! | after that | the next instance, if one is expected | 60 s, [`NEW_INSTANCE_WAIT_MAX`] |
 //! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`UNRESPONSIVE_HOST_WAIT_MAX`] |
 //! | within that time, if the service has a primary | the primary and standby roles to settle after the host's return | 3 s, see [`super::upstream::silence`] |
@@ -28,10 +28,10 @@ use super::balance::SelectedEndpoint;
 /// Maximum time that clients wait in a stand-in's accept queue while their service is down, usually
 /// because it is being deployed or moved.
 #[cfg(target_os = "linux")]
-pub(super) const ACCEPT_QUEUE_WAIT_MAX: Duration = Duration::from_secs(30);
+pub(super) const STAND_IN_ACCEPT_QUEUE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a client waits, after an instance has refused its connection, for a route update that
 /// shows that the instance has exited.
-const ROUTE_UPDATE_WAIT: Duration = Duration::from_secs(1);
+const ROUTE_UPDATE_WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 /// Maximum time that a client waits for a new instance of its service. A limit is needed because an
 /// instance may take arbitrarily long to start.
 const NEW_INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -41,7 +41,7 @@ const UNRESPONSIVE_HOST_WAIT_MAX: Duration =
     Duration::from_secs(10).saturating_add(SILENT_HOST_GRACE_PERIOD);
 /// Delay between attempts to reach an unresponsive host. Without it the client would spin, because
 /// an attempt fails immediately while there is no network route to the host.
-const HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
+const UNRESPONSIVE_HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Whether a client that has reached no instance can expect one by waiting. Set only for the ports
 /// of stand-ins (containers that represent a project's service on this host).
@@ -69,7 +69,7 @@ pub(super) enum RetryableFailure<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub(super) enum RetryDecision {
-    /// Try all endpoints again after [`HOST_RETRY_DELAY`].
+    /// Try all endpoints again after [`UNRESPONSIVE_HOST_RETRY_DELAY`].
     RetryAfterDelay,
     /// Try all endpoints again if the port gets an instance in time.
     WaitForInstance,
@@ -79,15 +79,16 @@ pub(super) enum RetryDecision {
 
 /// Tracks how long one connection or request has waited for a host or an instance.
 #[derive(Debug)]
-pub(super) struct ClientWait {
+pub(super) struct ClientWaitTracker {
     /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
-    /// Whether [`UNRESPONSIVE_HOST_WAIT_MAX`] starts over after the client has waited for a new instance.
+    /// Whether [`UNRESPONSIVE_HOST_WAIT_MAX`] starts over after the client has waited for a new
+    /// instance.
     renews_host_wait: bool,
     has_waited_for_instance: bool,
 }
 
-impl ClientWait {
+impl ClientWaitTracker {
     pub(super) fn for_request() -> Self {
         Self {
             host_wait_start: None,
@@ -135,12 +136,12 @@ impl ClientWait {
         // Do not wait for a container on this host, because a network outage cannot be the cause of
         // its failure. Do not wait either if the client can use another endpoint.
         let is_local = upstream.destination.address_ownership.is_some();
-        if is_local || selected.has_alternative_endpoint() {
+        if is_local || selected.can_client_use_other_endpoint() {
             return RetryDecision::GiveUp;
         }
         let outage_start = upstream
             .reachability
-            .record_outage(upstream.last_contact(), now);
+            .record_outage(upstream.last_sign_of_life(), now);
         let wait_start = *self.host_wait_start.get_or_insert(now);
         // Measure the limit from the start of the outage if that is earlier than this client's
         // wait. During a long outage, new clients then fail at once instead of each waiting in
@@ -156,17 +157,20 @@ impl ClientWait {
 impl RetryDecision {
     /// Performs the wait that this decision calls for, watching the port's
     /// [`InstanceAvailability`]. Returns whether the client should start its attempts over.
-    pub(super) async fn wait(self, availability_tx: &watch::Sender<InstanceAvailability>) -> bool {
+    pub(super) async fn wait_until_retry_is_due(
+        self,
+        availability_tx: &watch::Sender<InstanceAvailability>,
+    ) -> bool {
         match self {
             Self::RetryAfterDelay => {
-                sleep(HOST_RETRY_DELAY).await;
+                sleep(UNRESPONSIVE_HOST_RETRY_DELAY).await;
                 true
             }
             Self::WaitForInstance => {
                 wait_for_availability_change(
                     availability_tx,
                     InstanceAvailability::Routed,
-                    ROUTE_UPDATE_WAIT,
+                    ROUTE_UPDATE_WAIT_AFTER_REFUSAL,
                 )
                 .await;
                 wait_for_availability_change(
@@ -215,7 +219,7 @@ mod tests {
     #[test]
     fn client_waits_only_for_a_host_without_a_substitute() {
         for (count, expected) in [(1, RetryAfterDelay), (2, GiveUp)] {
-            let (selected, mut wait) = (one_of(count), ClientWait::for_request());
+            let (selected, mut wait) = (one_of(count), ClientWaitTracker::for_request());
             assert_eq!(
                 wait.decide_retry(UnresponsiveHost(&selected), Instant::now()),
                 expected
@@ -228,13 +232,13 @@ mod tests {
         let (selected, start) = (one_of(1), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         let decide = |second| {
-            ClientWait::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
+            ClientWaitTracker::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
         };
         assert_eq!(
             [1, 20, 21, 70].map(decide),
             [RetryAfterDelay, RetryAfterDelay, GiveUp, GiveUp]
         );
-        selected.upstream().record_contact(at(71));
+        selected.upstream().record_sign_of_life(at(71));
         assert_eq!(decide(72), RetryAfterDelay, "it has answered in between");
         assert_eq!(decide(200), RetryAfterDelay, "it may have been back");
     }
@@ -243,20 +247,23 @@ mod tests {
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
         let (mut wait, end) = (
-            ClientWait::for_request(),
+            ClientWaitTracker::for_request(),
             start + UNRESPONSIVE_HOST_WAIT_MAX,
         );
         assert_eq!(
             wait.decide_retry(UnresponsiveHost(&selected), start),
             RetryAfterDelay
         );
-        selected.upstream().record_contact(end);
+        selected.upstream().record_sign_of_life(end);
         assert_eq!(wait.decide_retry(UnresponsiveHost(&selected), end), GiveUp);
     }
 
     #[test]
     fn client_waits_for_an_instance_once() {
-        for mut wait in [ClientWait::for_connection(), ClientWait::for_request()] {
+        for mut wait in [
+            ClientWaitTracker::for_connection(),
+            ClientWaitTracker::for_request(),
+        ] {
             assert_eq!(
                 wait.decide_retry(NoEndpoint, Instant::now()),
                 WaitForInstance
@@ -268,8 +275,8 @@ mod tests {
     #[test]
     fn only_a_connection_waits_anew_for_the_host_of_the_next_instance() {
         for (mut wait, expected) in [
-            (ClientWait::for_connection(), RetryAfterDelay),
-            (ClientWait::for_request(), GiveUp),
+            (ClientWaitTracker::for_connection(), RetryAfterDelay),
+            (ClientWaitTracker::for_request(), GiveUp),
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
             let end = start + UNRESPONSIVE_HOST_WAIT_MAX;
@@ -299,7 +306,7 @@ mod tests {
             let availability_tx = watch::Sender::new(outlooks[0]);
             let start = tokio::time::Instant::now();
             let waiting = async {
-                let retries = decision.wait(&availability_tx).await;
+                let retries = decision.wait_until_retry_is_due(&availability_tx).await;
                 (retries, start.elapsed().as_millis())
             };
             let changing = async {

@@ -30,7 +30,7 @@ const OLD_ADDRESS_REQUEST_GRACE: Duration = Duration::from_secs(15);
 /// The signals that close open connections to a failed instance, to an instance's former address,
 /// or to a host that no longer has the service's data.
 #[derive(Debug, Default)]
-pub(super) struct CloseSignals {
+pub(super) struct ConnectionCloseSignals {
     /// A close signal for each instance in [`Routes::retained_instances`], and for each data home
     /// (host with a stateful service's data) in [`Routes::homes`].
     signals: Mutex<BTreeMap<u64, CancellationToken>>,
@@ -42,10 +42,10 @@ pub(super) struct CloseSignals {
 /// neither `OnUnhealthy=close` nor a data home.
 pub(super) struct CloseSignal<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>);
 
-impl CloseSignals {
+impl ConnectionCloseSignals {
     /// Creates close signals for new instances and data homes. Must be called before the first
     /// connection to them.
-    pub(super) fn add_signals_for_routes(&self, routes: &Routes) {
+    pub(super) fn create_missing_signals(&self, routes: &Routes) {
         let mut signals = lock(&self.signals);
         for token in routes.retained_instances.iter().chain(&*routes.homes) {
             signals.entry(*token).or_default();
@@ -74,7 +74,7 @@ impl CloseSignals {
 
     /// Closes all tracked connections, except those to the home hosts in `homes`. A replaced proxy
     /// worker calls this, because it gets no further route updates.
-    pub(super) fn close_all_except(&self, homes: Arc<BTreeSet<u64>>) {
+    pub(super) fn close_all_except_to_homes(&self, homes: Arc<BTreeSet<u64>>) {
         self.close_outdated_connections(&Routes {
             homes,
             ..Routes::default()
@@ -85,17 +85,25 @@ impl CloseSignals {
     /// `OnUnhealthy` label was set.
     pub(super) async fn wait_until_must_close(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
-        self.signal_with_grace(upstream, Duration::ZERO).await;
+        self.close_signal_with_grace_period(upstream, Duration::ZERO)
+            .await;
     }
 
     /// Returns a future that completes when an HTTP request to `upstream` has to be aborted.
-    pub(super) fn signal_for_request<'a>(&'a self, upstream: &'a Upstream) -> CloseSignal<'a> {
-        self.signal_with_grace(upstream, OLD_ADDRESS_REQUEST_GRACE)
+    pub(super) fn abort_signal_for_request<'a>(
+        &'a self,
+        upstream: &'a Upstream,
+    ) -> CloseSignal<'a> {
+        self.close_signal_with_grace_period(upstream, OLD_ADDRESS_REQUEST_GRACE)
     }
 
     /// Returns the close signal for `upstream`. `grace` is the time for which a former address may
     /// still be used.
-    fn signal_with_grace<'a>(&'a self, upstream: &'a Upstream, grace: Duration) -> CloseSignal<'a> {
+    fn close_signal_with_grace_period<'a>(
+        &'a self,
+        upstream: &'a Upstream,
+        grace: Duration,
+    ) -> CloseSignal<'a> {
         let Some(token) = upstream.close_signal_key() else {
             return CloseSignal(None);
         };

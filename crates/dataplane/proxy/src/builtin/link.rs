@@ -82,7 +82,7 @@ impl<'a> Socket<'a> {
     pub(super) fn tcp(self) -> &'a TcpStream {
         match self {
             Self::Tcp(stream) => stream,
-            Self::Tunnel(channel) => channel.tcp_for_options(),
+            Self::Tunnel(channel) => channel.tcp_marking_options_changed(),
         }
     }
 
@@ -194,7 +194,7 @@ impl<'a> Socket<'a> {
     /// Makes the connection send a reset when it is closed.
     pub(super) fn reset_on_close(self) {
         if let Self::Tunnel(channel) = self {
-            channel.abort();
+            channel.mark_stream_aborted();
         }
         if let Err(error) = self.tcp().set_zero_linger() {
             tracing::debug!(%error, "cannot reset a connection; closing it");

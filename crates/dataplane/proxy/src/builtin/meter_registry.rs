@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 
 use super::{
     metrics::{
-        call_meter::{CallMeter, CurrentInstance},
+        call_meter::{CallMeter, MeteredInstance},
         refusals::RefusedConnections,
     },
     served_port::ServedPort,
@@ -27,11 +27,11 @@ use super::{
 };
 use crate::{
     calls::{
-        CallSample, CallSource, CallUnit, CounterReadContext, InstanceCallCounts, InstanceName,
-        SourceCallCounts, UndetectableErrors,
+        CallCountsSample, CallSource, CallUnit, CounterReadContext, InstanceCallCounts,
+        InstanceIdentifier, SourceCallCounts, UndetectableErrors,
     },
     lock,
-    plane::Counters,
+    plane::PlaneCounters,
 };
 
 /// Maximum number of per-source meters. Calls from further sources are counted as calls from this
@@ -42,10 +42,10 @@ const SOURCE_METERS_MAX: usize = 4096;
 /// container's address.
 const IP_REASSIGNMENT_TIME_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of replaced source meters that still have open connections.
-/// `REPLACED_CLOSED_METERS_MAX` limits those without. At either limit, a client address keeps its
+/// `RETIRED_CLOSED_METERS_MAX` limits those without. At either limit, a client address keeps its
 /// current meter instead of getting a new one.
-const REPLACED_OPEN_METERS_MAX: usize = 1024;
-const REPLACED_CLOSED_METERS_MAX: usize = 8192;
+const RETIRED_OPEN_METERS_MAX: usize = 1024;
+const RETIRED_CLOSED_METERS_MAX: usize = 8192;
 
 /// All call counters of one proxy, by source and by instance. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -53,10 +53,10 @@ pub struct CallMeterRegistry(Arc<MeterRegistryState>);
 
 #[derive(Debug, Default)]
 struct MeterRegistryState {
-    sources: Mutex<SourceMeters>,
+    sources: Mutex<SourceMeterTable>,
     /// Meters of the instances that have had a call. Each endpoint and each call in progress holds
     /// a reference to its meter.
-    instances: Mutex<Vec<(InstanceName, Arc<CallMeter>)>>,
+    instances: Mutex<Vec<(InstanceIdentifier, Arc<CallMeter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
     /// Whether any container uses the host network. Only then does the proxy look up the cgroup of
@@ -65,28 +65,28 @@ struct MeterRegistryState {
 }
 
 #[derive(Debug, Default)]
-struct SourceMeters {
+struct SourceMeterTable {
     /// Meters in use, keyed by port and client. A port is identified by its memory address, which
     /// the entry's `Weak` keeps from being reused.
-    current: HashMap<(usize, CallerKey), SourceMeter>,
+    current: HashMap<(usize, CallSourceKey), SourceMeterEntry>,
     /// Meters that were replaced in `current` but still have open connections. The counts of
     /// replaced meters without open connections are in `ended`.
-    lingering: Vec<SourceMeter>,
+    lingering: Vec<SourceMeterEntry>,
     ended: Vec<SourceCallCounts>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum CallerKey {
+enum CallSourceKey {
     Host,
     Address(IpAddr),
     ControlGroup(u64),
 }
 
 #[derive(Debug)]
-struct SourceMeter {
+struct SourceMeterEntry {
     /// The source's counters. Each open connection holds a reference to them.
     meter: Arc<CallMeter>,
-    client: CallerKey,
+    client: CallSourceKey,
     port: Weak<ServedPort>,
     /// Name of the port's service, kept for use after the port is closed.
     service: String,
@@ -105,16 +105,16 @@ impl CallMeterRegistry {
     ) -> Arc<CallMeter> {
         let ip = client.ip().to_canonical();
         let client = if ip != port.address.ip() && !ip.is_loopback() {
-            CallerKey::Address(ip)
+            CallSourceKey::Address(ip)
         } else if self.0.has_host_network.load(Relaxed) {
             let mut to = port.address;
             if to.ip().is_unspecified() {
                 to.set_ip(ip);
             }
             net::connections::socket_cgroup_id(protocol, client, to)
-                .map_or(CallerKey::Host, CallerKey::ControlGroup)
+                .map_or(CallSourceKey::Host, CallSourceKey::ControlGroup)
         } else {
-            CallerKey::Host
+            CallSourceKey::Host
         };
         lock(&self.0.sources).meter_for_connection(port, protocol, client, SystemTime::now())
     }
@@ -122,7 +122,7 @@ impl CallMeterRegistry {
     /// Returns the meter of the instance at an endpoint.
     pub(super) fn instance_meter(&self, upstream: &Upstream) -> Option<Arc<CallMeter>> {
         let mut holder = lock(&upstream.instance);
-        let CurrentInstance { name, meter } = holder.as_mut()?;
+        let MeteredInstance { name, meter } = holder.as_mut()?;
         let meter = meter.get_or_insert_with(|| {
             let meter = Arc::<CallMeter>::default();
             lock(&self.0.instances).push((name.clone(), meter.clone()));
@@ -147,9 +147,9 @@ impl CallMeterRegistry {
 
     /// Returns the calls since the last reading, and resets the meters. See [`CounterReadContext`]
     /// for `has_host_network`.
-    pub fn take_sample(&self, has_host_network: bool) -> CallSample {
+    pub fn take_call_sample(&self, has_host_network: bool) -> CallCountsSample {
         self.0.has_host_network.store(has_host_network, Relaxed);
-        let mut calls = lock(&self.0.sources).take_calls();
+        let mut calls = lock(&self.0.sources).take_call_counts();
         for refusals in lock(&self.0.refusals).iter().filter_map(Weak::upgrade) {
             calls.extend(lock(&refusals).take_failed_calls());
         }
@@ -159,7 +159,7 @@ impl CallMeterRegistry {
         let mut instances = Vec::new();
         meters.retain(|(name, meter)| {
             let is_used = Arc::strong_count(meter) > 1;
-            let calls = meter.take_calls();
+            let calls = meter.take_call_counts();
             if calls != SourceCallCounts::default() {
                 instances.push(InstanceCallCounts {
                     name: name.clone(),
@@ -173,38 +173,38 @@ impl CallMeterRegistry {
             is_used
         });
         lock(&self.0.instances).append(&mut meters);
-        CallSample { calls, instances }
+        CallCountsSample { calls, instances }
     }
 }
 
-impl Counters for CallMeterRegistry {
-    fn take_calls<'a>(
+impl PlaneCounters for CallMeterRegistry {
+    fn take_call_counts<'a>(
         &'a self,
         reading: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>> {
-        Box::pin(async move { Ok(self.take_sample(reading.has_host_network)) })
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
+        Box::pin(async move { Ok(self.take_call_sample(reading.has_host_network)) })
     }
 }
 
-impl SourceMeters {
+impl SourceMeterTable {
     fn meter_for_connection(
         &mut self,
         port: &Arc<ServedPort>,
         protocol: Protocol,
-        client: CallerKey,
+        client: CallSourceKey,
         now: SystemTime,
     ) -> Arc<CallMeter> {
         let mut key = (Arc::as_ptr(port).addr(), client);
         match self.current.get(&key) {
-            Some(entry) if entry.may_have_reused_address(now) => self.retire_meter(key),
-            None if self.current.len() >= SOURCE_METERS_MAX => key.1 = CallerKey::Host,
+            Some(entry) if entry.client_ip_may_be_reassigned(now) => self.retire_meter(key),
+            None if self.current.len() >= SOURCE_METERS_MAX => key.1 = CallSourceKey::Host,
             _ => {}
         }
-        let entry = self.current.entry(key).or_insert_with(|| SourceMeter {
+        let entry = self.current.entry(key).or_insert_with(|| SourceMeterEntry {
             meter: Arc::default(),
             client: key.1,
             port: Arc::downgrade(port),
-            service: port.service(),
+            service: port.service_name(),
             unit: match (protocol, port.mode()) {
                 (Protocol::Udp, _) | (_, ProxyMode::Tcp) => CallUnit::Connections,
                 _ => CallUnit::Requests,
@@ -218,70 +218,70 @@ impl SourceMeters {
     /// Removes a source's meter from `current`, so that the source's next connection gets a new
     /// meter. The old meter keeps the time of its last connection. The agent uses that time to find
     /// the container that had the source address.
-    fn retire_meter(&mut self, key: (usize, CallerKey)) {
+    fn retire_meter(&mut self, key: (usize, CallSourceKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
         };
         match entry.open_connections() {
-            0 if self.ended.len() < REPLACED_CLOSED_METERS_MAX => {
-                self.ended.push(entry.take_calls());
+            0 if self.ended.len() < RETIRED_CLOSED_METERS_MAX => {
+                self.ended.push(entry.take_call_counts());
             }
-            1.. if self.lingering.len() < REPLACED_OPEN_METERS_MAX => self.lingering.push(entry),
+            1.. if self.lingering.len() < RETIRED_OPEN_METERS_MAX => self.lingering.push(entry),
             _ => drop(self.current.insert(key, entry)),
         }
     }
 
-    fn take_calls(&mut self) -> Vec<SourceCallCounts> {
+    fn take_call_counts(&mut self) -> Vec<SourceCallCounts> {
         let mut all = std::mem::take(&mut self.ended);
         self.lingering
-            .retain_mut(|entry| entry.drain_calls_into(&mut all));
+            .retain_mut(|entry| entry.drain_call_counts_into(&mut all));
         self.current
-            .retain(|_, entry| entry.drain_calls_into(&mut all));
+            .retain(|_, entry| entry.drain_call_counts_into(&mut all));
         all
     }
 }
 
-impl SourceMeter {
+impl SourceMeterEntry {
     fn open_connections(&self) -> u64 {
         Arc::strong_count(&self.meter) as u64 - 1
     }
 
-    fn may_have_reused_address(&self, now: SystemTime) -> bool {
+    fn client_ip_may_be_reassigned(&self, now: SystemTime) -> bool {
         let gap = now.duration_since(self.connected).unwrap_or_default();
-        matches!(self.client, CallerKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
+        matches!(self.client, CallSourceKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
     }
 
     /// Moves this source's call counts to `all`. Returns whether the source still has open
     /// connections, which may add more calls.
-    fn drain_calls_into(&mut self, all: &mut Vec<SourceCallCounts>) -> bool {
-        let calls = self.take_calls();
+    fn drain_call_counts_into(&mut self, all: &mut Vec<SourceCallCounts>) -> bool {
+        let calls = self.take_call_counts();
         let is_open = calls.open > 0;
         all.push(calls);
         is_open
     }
 
-    fn take_calls(&mut self) -> SourceCallCounts {
+    fn take_call_counts(&mut self) -> SourceCallCounts {
         // Read the number of open connections before the counters: a connection that closes in
         // between may still add to the counters.
         let open = self.open_connections();
         if let Some(port) = self.port.upgrade() {
-            self.service = port.service();
+            self.service = port.service_name();
         }
         let connected = self.connected;
         SourceCallCounts {
             service: self.service.clone(),
             source: match self.client {
-                CallerKey::Host => CallSource::Host,
-                CallerKey::Address(ip) => CallSource::Address { ip, connected },
-                CallerKey::ControlGroup(id) => CallSource::ControlGroup(id),
+                CallSourceKey::Host => CallSource::Host,
+                CallSourceKey::Address(ip) => CallSource::Address { ip, connected },
+                CallSourceKey::ControlGroup(id) => CallSource::ControlGroup(id),
             },
             unit: self.unit,
             open,
             unseen: match self.unit {
-                CallUnit::Connections => UndetectableErrors::BUILTIN_PAYLOAD_ERRORS,
+                CallUnit::Connections => UndetectableErrors::BUILTIN_IN_CONNECTION_ERRORS,
                 CallUnit::Requests => UndetectableErrors::NONE,
             },
-            ..self.meter.take_calls()
+            ..self.meter.take_call_counts()
         }
     }
 }
@@ -303,7 +303,13 @@ mod tests {
         let meter = meters.meter_for_connection(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
             let figures = |calls: SourceCallCounts| (calls.service, calls.total, calls.open);
-            Vec::from_iter(meters.take_sample(false).calls.into_iter().map(figures))
+            Vec::from_iter(
+                meters
+                    .take_call_sample(false)
+                    .calls
+                    .into_iter()
+                    .map(figures),
+            )
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
@@ -325,7 +331,7 @@ mod tests {
                 .meter_for_connection(&port, Protocol::Tcp, client)
                 .count_call();
         }
-        let calls = meters.take_sample(false).calls;
+        let calls = meters.take_call_sample(false).calls;
         assert_eq!(calls.len(), SOURCE_METERS_MAX + 1);
         assert_eq!(calls.iter().map(|calls| calls.total).sum::<u64>(), 10_000);
     }
@@ -333,13 +339,13 @@ mod tests {
     #[test]
     fn connections_of_one_address_keep_their_times_after_a_pause() {
         let port = Arc::new(ServedPort::new(([192, 168, 168, 168], 80).into()));
-        let (mut meters, ip) = (SourceMeters::default(), [172, 17, 0, 2].into());
+        let (mut meters, ip) = (SourceMeterTable::default(), [172, 17, 0, 2].into());
         let at = |millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
         let mut call = |millis| {
             let meter = meters.meter_for_connection(
                 &port,
                 Protocol::Tcp,
-                CallerKey::Address(ip),
+                CallSourceKey::Address(ip),
                 at(millis),
             );
             meter.count_call();
@@ -349,7 +355,7 @@ mod tests {
         call(10);
         let _open = call(500);
         call(900);
-        let calls = meters.take_calls().into_iter();
+        let calls = meters.take_call_counts().into_iter();
         let figures = calls.map(|calls| (calls.source, calls.total, calls.open));
         let expected = [(10, 2, 0), (500, 1, 1), (900, 1, 0)].map(|(millis, total, open)| {
             let connected = at(millis);
@@ -371,7 +377,7 @@ mod tests {
             let meter = meters.instance_meter(&port.pool.upstreams()[0]).unwrap();
             (0..calls).for_each(|_| meter.count_call());
         }
-        let instances = meters.take_sample(false).instances;
+        let instances = meters.take_call_sample(false).instances;
         let totals = instances.iter().map(|calls| (&*calls.name.id, calls.total));
         assert_eq!(Vec::from_iter(totals), [("old", 2), ("new", 3)]);
         assert_eq!(lock(&meters.0.instances).len(), 1);

@@ -60,7 +60,7 @@ mod udp;
 mod upstream;
 
 pub use self::{
-    limits::{BuiltinOptions, ProxyLimits},
+    limits::{BuiltinProxyOptions, ProxyLimits},
     listen::port_table::ListeningSockets,
     meter_registry::CallMeterRegistry,
     plane::{BuiltinPlane, ListenerHandover},
@@ -68,6 +68,6 @@ pub use self::{
     tunnel_server::TunnelAcceptor,
 };
 pub use crate::plane::status::builtin::{
-    BUCKET_BOUNDS_MICROS, EndpointStatus, ListenError, ListenState, PlaneStatus, PortStatus,
-    RequestStatus, StandInStatus, StandInsStatus, TunnelStatus,
+    BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, ListenError, ListenState,
+    PortStatus, RequestStatus, StandInStatus, StandInsStatus, TunnelStatus,
 };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::{PortKey, Routes, View};
+use routes::{PortKey, Routes, RoutingView};
 use sys::{backoff::Backoff, process::descriptors};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -18,9 +18,9 @@ use super::non_linux::StandIns;
 #[cfg(target_os = "linux")]
 use super::stand_ins::StandIns;
 use super::{
-    PlaneStatus,
+    BuiltinProxyStatus,
     access_log::AccessLog,
-    limits::BuiltinOptions,
+    limits::BuiltinProxyOptions,
     listen::port_table::{ListeningSockets, PortTable},
     meter_registry::CallMeterRegistry,
     proxy_state::ProxyState,
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     lock,
-    plane::{CheckSchedule, Counters, NextCheckTime, Plane, Report},
+    plane::{CheckSchedule, NextCheckTime, Plane, PlaneCounters, PlaneReport},
 };
 
 /// When the proxy runs inside the agent's process, it may use only one in this many of the
@@ -39,11 +39,11 @@ use crate::{
 pub(super) const IN_AGENT_FD_SHARE_DIVISOR: usize = 4;
 /// Initial and maximum backoff between the first retries after a port has failed to open. Later
 /// retries happen at each periodic check.
-const BIND_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BIND_BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BIND_RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BIND_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after a hand-over during which idle client connections stay open. This gives active clients
 /// time to get a response that asks them to reconnect.
-const HANDOVER_IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
+const IDLE_CLIENT_GRACE_AFTER_HANDOVER: Duration = Duration::from_millis(500);
 
 /// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in
 /// between.
@@ -81,13 +81,13 @@ pub struct BuiltinPlane {
     stand_ins: StandIns,
     retries: Backoff,
     handover: Option<ListenerHandover>,
-    status_tx: watch::Sender<Arc<PlaneStatus>>,
+    status_tx: watch::Sender<Arc<BuiltinProxyStatus>>,
 }
 
 impl Plane for BuiltinPlane {
     const NAME: &'static str = "proxy";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
         let tunnels = &view.routes.tunnels;
@@ -100,7 +100,7 @@ impl Plane for BuiltinPlane {
         }
         self.shared
             .close_signals
-            .add_signals_for_routes(&view.routes);
+            .create_missing_signals(&view.routes);
         self.stand_ins.apply_routes(&view.routes);
         let changed = self.ports.apply_routes(&before, &view.routes).await;
         self.shared
@@ -113,10 +113,10 @@ impl Plane for BuiltinPlane {
 
     async fn check_and_repair(&mut self) -> NextCheckTime {
         let now = Instant::now();
-        self.ports.run_maintenance(now).await;
+        self.ports.retry_expire_and_repair_ports(now).await;
         self.stand_ins.reopen_socket_if_needed();
         for port in self.all_ports() {
-            port.pool.close_expired_connections(now);
+            port.pool.close_expired_idle_connections(now);
         }
         self.update_client_capacity();
         if self.shared.capacity.is_nearly_full() {
@@ -125,7 +125,7 @@ impl Plane for BuiltinPlane {
                 .evict_idle(udp::NEAR_CAPACITY_IDLE_TIMEOUT, now);
         }
         self.shared.tunnels.close_expired_connections(now);
-        self.shared.log_recovery(now);
+        self.shared.log_resolved_warnings(now);
         self.publish_status();
         self.next_bind_retry()
     }
@@ -137,24 +137,24 @@ impl Plane for BuiltinPlane {
         }
     }
 
-    fn report(&self) -> Report {
+    fn report(&self) -> PlaneReport {
         self.status_tx.borrow().report()
     }
 
-    fn counters(&self) -> Option<Arc<dyn Counters>> {
-        Some(Arc::new(self.meters()))
+    fn counters(&self) -> Option<Arc<dyn PlaneCounters>> {
+        Some(Arc::new(self.call_meters()))
     }
 
     async fn wait_for_event(&mut self) -> NextCheckTime {
         tokio::select! {
             () = self.shared.status_changed.notified() => self.publish_status(),
-            () = self.shared.descriptor_shortage.notified() => self.close_idle(),
+            () = self.shared.descriptor_shortage.notified() => self.close_idle_endpoint_connections(),
             () = self.ports.wait_for_firewall_change() => return Some(tokio::time::Instant::now()),
         }
         None
     }
 
-    fn schedule(&self) -> CheckSchedule {
+    fn check_schedule(&self) -> CheckSchedule {
         CheckSchedule {
             interval: self.shared.limits.status_interval,
             ..CheckSchedule::default()
@@ -167,7 +167,7 @@ impl BuiltinPlane {
     /// its own process, so it may use all of the process's file descriptors. Otherwise it runs
     /// inside the agent and uses only a share of them.
     pub fn new(
-        options: &BuiltinOptions,
+        options: &BuiltinProxyOptions,
         bind: IpAddr,
         mut handover: Option<ListenerHandover>,
     ) -> Self {
@@ -187,7 +187,7 @@ impl BuiltinPlane {
                 inherited.unwrap_or_default(),
             ),
             stand_ins: StandIns::new(options.stand_in_directory.clone(), shared.clone()),
-            retries: Backoff::new(BIND_BACKOFF_MIN, BIND_BACKOFF_MAX),
+            retries: Backoff::new(BIND_RETRY_BACKOFF_MIN, BIND_RETRY_BACKOFF_MAX),
             shared,
             routes: Arc::default(),
             handover,
@@ -199,13 +199,13 @@ impl BuiltinPlane {
     /// has that address. Use this only for a proxy that will not hand its sockets over to a
     /// successor.
     #[must_use]
-    pub fn with_secondary_address(mut self, secondary_bind: IpAddr) -> Self {
+    pub fn with_secondary_bind_address(mut self, secondary_bind: IpAddr) -> Self {
         self.ports.secondary_bind = Some(secondary_bind);
         self
     }
 
     /// Returns a receiver of status updates. Updates continue during shutdown.
-    pub fn status(&self) -> watch::Receiver<Arc<PlaneStatus>> {
+    pub fn status(&self) -> watch::Receiver<Arc<BuiltinProxyStatus>> {
         self.status_tx.subscribe()
     }
 
@@ -222,7 +222,7 @@ impl BuiltinPlane {
 
     /// Returns the registry that counts this proxy's calls (requests, connections and UDP
     /// sessions).
-    pub fn meters(&self) -> CallMeterRegistry {
+    pub fn call_meters(&self) -> CallMeterRegistry {
         self.shared.meters.clone()
     }
 
@@ -234,13 +234,13 @@ impl BuiltinPlane {
         }
         Some(
             self.retries
-                .pending_deadline()
-                .unwrap_or_else(|| self.retries.start_next_delay()),
+                .next_attempt_time()
+                .unwrap_or_else(|| self.retries.schedule_next_attempt()),
         )
     }
 
     fn all_ports(&self) -> impl Iterator<Item = Arc<ServedPort>> {
-        let entries = self.ports.entries().values();
+        let entries = self.ports.listeners_by_port().values();
         entries
             .map(|entry| entry.port.clone())
             .chain(self.stand_ins.ports())
@@ -248,24 +248,24 @@ impl BuiltinPlane {
 
     fn update_client_capacity(&self) {
         let taken = self.ports.descriptor_count() + self.stand_ins.descriptor_count();
-        self.shared.capacity.adjust_for_ports(taken);
+        self.shared.capacity.resize_for_open_ports(taken);
     }
 
     /// Closes idle connections to endpoints.
-    fn close_idle(&self) {
+    fn close_idle_endpoint_connections(&self) {
         for port in self.all_ports() {
             port.pool.close_idle_h1_connections();
         }
-        self.shared.tunnels.close_idle();
+        self.shared.tunnels.close_idle_connections();
     }
 
     /// Publishes the plane's status, with fresh values for all ports that may have changed.
     fn publish_status(&self) {
         let published = self.status_tx.borrow().clone();
-        let entries = self.ports.entries();
+        let entries = self.ports.listeners_by_port();
         let changed = entries.iter().filter(|((protocol, number), entry)| {
             let published = published.ports_of_protocol(*protocol).get(number);
-            entry.has_changed(published.map(Arc::as_ref))
+            entry.status_may_have_changed(published.map(Arc::as_ref))
         });
         let gone = [Protocol::Tcp, Protocol::Udp]
             .into_iter()
@@ -289,31 +289,31 @@ impl BuiltinPlane {
                 Protocol::Tcp => &mut ports,
                 Protocol::Udp => &mut udp,
             };
-            let entry = self.ports.entries().get(key);
+            let entry = self.ports.listeners_by_port().get(key);
             match entry.and_then(|entry| entry.status(now)) {
                 Some(status) => drop(statuses.insert(*number, Arc::new(status))),
                 None => drop(statuses.remove(number)),
             }
         }
-        let new = PlaneStatus {
+        let new = BuiltinProxyStatus {
             process: Some(std::process::id()),
             ports,
             udp,
             stand_ins: self.stand_ins.status(now),
             routes: self.routes.number,
-            connections_open: self.shared.capacity.in_use(),
+            connections_open: self.shared.capacity.current_client_count(),
             connections_max: self.shared.capacity.max_clients(),
             udp_sessions_evicted: self.shared.sessions.evicted_total(),
             tunnels: self
                 .shared
                 .tunnels
-                .status(self.shared.tunnel_targets.used_addresses()),
+                .status(self.shared.tunnel_targets.addresses_with_traffic()),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared
                 .access_log
                 .as_ref()
-                .map_or(0, AccessLog::dropped_lines),
+                .map_or(0, AccessLog::dropped_line_count),
             panics: sys::process::process_stats::PANIC_COUNT.load(Relaxed),
         };
         if new != *published {
@@ -322,22 +322,22 @@ impl BuiltinPlane {
     }
 
     async fn hand_over(mut self, handover: ListenerHandover) {
-        let listeners = self.ports.hand_over().await;
+        let listeners = self.ports.take_sockets_for_handover().await;
         // Ignore a send error: it means that the next proxy has exited, and clients are then
         // refused until another process listens.
         let _ = handover.successor_tx.send(listeners);
         let successor_ready = handover.successor_ready.cancelled();
         handover.stop.run_until_cancelled(successor_ready).await;
         self.stand_ins.close().await;
-        self.ports.release_redirects().await;
+        self.ports.clear_nft_redirects().await;
         self.ports.close_all().await;
-        self.shared.tunnel_targets.retire_all();
+        self.shared.tunnel_targets.mark_all_removed_from_routes();
         self.publish_status();
         // Ask HTTP clients to reconnect only now, when their new connections reach the next proxy.
         self.shared.retiring.cancel();
         self.shared.connections.close();
         let mut outdated = std::pin::pin!(async {
-            tokio::time::sleep(HANDOVER_IDLE_CLOSE_DELAY).await;
+            tokio::time::sleep(IDLE_CLIENT_GRACE_AFTER_HANDOVER).await;
             handover.outdated.cancelled().await;
         });
         let mut has_homes = !self.routes.homes.is_empty();
@@ -348,11 +348,11 @@ impl BuiltinPlane {
                 () = handover.stop.cancelled() => break,
                 () = &mut outdated, if !self.shared.closing.is_cancelled() => {
                     self.shared.closing.cancel();
-                    self.shared.close_signals.close_all_except(self.routes.homes.clone());
+                    self.shared.close_signals.close_all_except_to_homes(self.routes.homes.clone());
                 }
                 () = handover.home_moved.cancelled(), if has_homes => {
                     has_homes = false;
-                    self.shared.close_signals.close_all_except(Arc::default());
+                    self.shared.close_signals.close_all_except_to_homes(Arc::default());
                 }
                 _ = checks.tick() => {
                     self.ports.close_unused_udp_sockets();

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sys::log::repeated_failure::RepeatedFailure;
+use sys::log::repeated_failure::FailureStreak;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::task::TaskTracker;
 
@@ -18,16 +18,16 @@ use super::{
     access_log::AccessLog,
     balance::affinity::Affinity,
     cancel_flag::CancelFlag,
-    close_on_failure::CloseSignals,
+    close_on_failure::ConnectionCloseSignals,
     dial_in_namespace::ContainerNamespaces,
     limits::{
-        BuiltinOptions, ProxyLimits,
+        BuiltinProxyOptions, ProxyLimits,
         client_capacity::ClientCapacity,
         ephemeral_ports::EphemeralPortCache,
         udp_sessions::{SessionBudget, SessionSlot},
     },
     meter_registry::CallMeterRegistry,
-    metrics::port_counters::CountGuard,
+    metrics::port_counters::GaugeGuard,
     served_port::ServedPort,
     tunnel::Tunnels,
     tunnel_targets::TunnelTargets,
@@ -50,7 +50,7 @@ pub(super) struct ProxyState {
     pub(super) tunnel_targets: TunnelTargets,
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: CallMeterRegistry,
-    pub(super) close_signals: CloseSignals,
+    pub(super) close_signals: ConnectionCloseSignals,
     /// Set to force-close all established connections.
     pub(super) force_close: CancelFlag,
     /// Set when the proxy hands over its ports or stops. Clients in http and ws mode are then asked
@@ -67,9 +67,9 @@ pub(super) struct ProxyState {
     pub(super) accept_failures: AtomicU64,
     /// Rate-limits the logging of accept failures, since a cause such as a descriptor shortage
     /// makes every accept fail.
-    pub(super) accept_failure_log: Mutex<RepeatedFailure>,
+    pub(super) accept_failure_log: Mutex<FailureStreak>,
     /// Rate-limits the warning that clients have to wait for capacity.
-    pub(super) capacity_warning: Mutex<RepeatedFailure>,
+    pub(super) capacity_warning: Mutex<FailureStreak>,
     /// Number of listeners and HTTP/2 requests that wait for a permit because the proxy is full.
     pub(super) permit_waiters: AtomicU64,
     /// Signals a descriptor shortage, upon which idle connections to endpoints are closed.
@@ -77,7 +77,7 @@ pub(super) struct ProxyState {
 }
 
 impl ProxyState {
-    pub(super) fn new(options: &BuiltinOptions, descriptors: usize) -> Self {
+    pub(super) fn new(options: &BuiltinProxyOptions, descriptors: usize) -> Self {
         let limits = options.limits;
         let open = |path: &PathBuf| {
             AccessLog::open(path)
@@ -100,7 +100,7 @@ impl ProxyState {
             tunnel_targets: TunnelTargets::default(),
             namespaces: ContainerNamespaces::new(),
             meters: CallMeterRegistry::default(),
-            close_signals: CloseSignals::default(),
+            close_signals: ConnectionCloseSignals::default(),
             force_close: CancelFlag::default(),
             host: Mutex::default(),
             status_changed: Notify::new(),
@@ -115,7 +115,7 @@ impl ProxyState {
     /// Returns the client address to report to an endpoint of `port`. A local process connects from
     /// the bind address, which is the same on every host. For such a client, this host's cluster
     /// address is reported instead.
-    pub(super) fn client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
+    pub(super) fn forwarded_client_address(&self, client: IpAddr, port: &ServedPort) -> IpAddr {
         // Sockets from stand-in containers are dual-stack, so convert IPv4-mapped addresses.
         let client = client.to_canonical();
         if client == port.address.ip() || client.is_loopback() {
@@ -127,14 +127,18 @@ impl ProxyState {
 
     /// Returns the sticky-session affinity of a TCP connection or UDP session, if its route has
     /// one.
-    pub(super) fn affinity(&self, client: IpAddr, port: &ServedPort) -> Option<Affinity> {
+    pub(super) fn sticky_session_affinity(
+        &self,
+        client: IpAddr,
+        port: &ServedPort,
+    ) -> Option<Affinity> {
         port.stickiness()?
-            .connection_affinity(self.client_address(client, port))
+            .connection_affinity(self.forwarded_client_address(client, port))
     }
 
     /// Returns whether a client's connection should close after the current response: because
     /// another plane serves the port, or because other clients wait for a permit.
-    pub(super) fn should_close_clients(&self, port: &ServedPort) -> bool {
+    pub(super) fn should_close_after_response(&self, port: &ServedPort) -> bool {
         self.retiring.is_cancelled() || port.is_closed() || self.has_waiting_clients()
     }
 
@@ -153,18 +157,18 @@ impl ProxyState {
 
     /// Requests that idle connections to endpoints be closed, and waits briefly for a free file
     /// descriptor.
-    pub(super) async fn wait_for_descriptor(&self) {
+    pub(super) async fn back_off_for_fd_shortage(&self) {
         self.descriptor_shortage.notify_one();
         tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
     }
 
     /// Logs that an earlier problem is over: either accepting connections works again, or clients
     /// no longer have to wait for capacity.
-    pub(super) fn log_recovery(&self, now: Instant) {
-        if let Some(failures) = lock(&self.accept_failure_log).take_if_resolved(now) {
+    pub(super) fn log_resolved_warnings(&self, now: Instant) {
+        if let Some(failures) = lock(&self.accept_failure_log).take_count_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");
         }
-        if let Some(waits) = lock(&self.capacity_warning).take_if_resolved(now) {
+        if let Some(waits) = lock(&self.capacity_warning).take_count_if_resolved(now) {
             tracing::info!(waits, "the proxy has free connections again");
         }
     }
@@ -186,7 +190,7 @@ pub(super) async fn acquire_client_permit(
             "all {} connections of the proxy are in use; new ones wait", capacity.max_clients()
         );
     }
-    let _waiting = CountGuard::new(&shared.permit_waiters);
+    let _waiting = GaugeGuard::new(&shared.permit_waiters);
     // Fails only if the semaphore is closed, which never happens.
     capacity.permits.clone().acquire_owned().await.ok()
 }

@@ -28,7 +28,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use routes::{Route, Routes, View};
+use routes::{Route, Routes, RoutingView};
 
 use super::{proxy_state::ProxyState, served_port::ServedPort, *};
 use crate::{
@@ -83,8 +83,8 @@ struct Rig {
     /// Bind address and ServicePort.
     address: SocketAddr,
     mode: ProxyMode,
-    views_tx: watch::Sender<Arc<View>>,
-    status_rx: watch::Receiver<Arc<PlaneStatus>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
+    status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     shutdown: CancellationToken,
     plane: JoinHandle<()>,
     acceptor: TunnelAcceptor,
@@ -93,19 +93,19 @@ struct Rig {
 impl Rig {
     /// Starts a plane without routes.
     fn new(limits: ProxyLimits) -> Self {
-        let options = BuiltinOptions {
+        let options = BuiltinProxyOptions {
             limits,
-            ..BuiltinOptions::default()
+            ..BuiltinProxyOptions::default()
         };
         Self::at(free_address(), &options, None)
     }
 
     fn at(
         address: SocketAddr,
-        options: &BuiltinOptions,
+        options: &BuiltinProxyOptions,
         handover: Option<ListenerHandover>,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(View::from_routes(Routes::default()));
+        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes(Routes::default()));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
         let acceptor = plane.tunnel_acceptor();
@@ -139,9 +139,9 @@ impl Rig {
         change(&mut routes);
         routes.number += 1;
         let number = routes.number;
-        self.views_tx.send_replace(View::from_routes(routes));
+        self.views_tx.send_replace(RoutingView::from_routes(routes));
         let is_served =
-            |status: &Arc<PlaneStatus>| status.report().served.unwrap().routes == number;
+            |status: &Arc<BuiltinProxyStatus>| status.report().served.unwrap().routes == number;
         succeed("the routes", self.status_rx.wait_for(is_served)).await;
     }
 
@@ -160,8 +160,8 @@ impl Rig {
     async fn until(
         &mut self,
         what: &str,
-        holds: impl Fn(&PlaneStatus) -> bool,
-    ) -> Arc<PlaneStatus> {
+        holds: impl Fn(&BuiltinProxyStatus) -> bool,
+    ) -> Arc<BuiltinProxyStatus> {
         let status = self.status_rx.wait_for(|status| holds(status));
         succeed(what, status).await.clone()
     }
@@ -169,7 +169,7 @@ impl Rig {
     /// Waits for a status of the ServicePort, in either protocol.
     async fn port(&mut self, holds: impl Fn(&PortStatus) -> bool) -> PortStatus {
         let number = self.address.port();
-        let port = |status: &PlaneStatus| {
+        let port = |status: &BuiltinProxyStatus| {
             let port = status
                 .ports
                 .get(&number)
@@ -499,7 +499,7 @@ async fn port_in_use_is_reported_and_served_once_it_is_free() {
 async fn missing_address_is_reported() {
     // From a block reserved for documentation: no interface has this address.
     let address = SocketAddr::from(([192, 0, 2, 1], 8080));
-    let mut rig = Rig::at(address, &BuiltinOptions::default(), None);
+    let mut rig = Rig::at(address, &BuiltinProxyOptions::default(), None);
     rig.route(&[address]).await;
     let failed = ListenState::Failed(ListenError::NoSuchAddress { address });
     rig.port(|port| port.listen == failed).await;
@@ -570,7 +570,7 @@ async fn drain_ends_at_its_deadline() {
 #[tokio::test]
 async fn routes_outlive_their_sender() {
     let mut rig = Rig::tcp(quick(), &[echo("A").await]).await;
-    rig.views_tx = watch::Sender::new(View::from_routes(Routes::default()));
+    rig.views_tx = watch::Sender::new(RoutingView::from_routes(Routes::default()));
     assert_eq!(rig.exchange("hello").await, "helloA");
     rig.stop().await;
 }

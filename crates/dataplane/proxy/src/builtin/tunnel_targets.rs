@@ -25,7 +25,7 @@ impl TunnelTargets {
 
     /// Returns the addresses of the local TCP targets whose streams have carried data. The order is
     /// stable until the targets change.
-    pub(super) fn used_addresses(&self) -> Vec<SocketAddr> {
+    pub(super) fn addresses_with_traffic(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
         let called = targets.values().filter(|(protocol, upstream)| {
             let has_data =
@@ -52,7 +52,7 @@ impl TunnelTargets {
             wanted.get(tag) != Some(&(*protocol, upstream.destination))
         };
         for (_, (_, gone)) in targets.extract_if(is_gone) {
-            gone.retire();
+            gone.mark_removed_from_routes();
         }
         for (tag, (protocol, destination)) in wanted {
             let new = || (protocol, Arc::new(Upstream::new(destination)));
@@ -62,9 +62,9 @@ impl TunnelTargets {
 
     /// Marks all targets as removed from the routes. Called when this proxy gets no further route
     /// updates. Their open streams continue.
-    pub(super) fn retire_all(&self) {
+    pub(super) fn mark_all_removed_from_routes(&self) {
         for (_, upstream) in lock(&self.0).values() {
-            upstream.retire();
+            upstream.mark_removed_from_routes();
         }
     }
 }

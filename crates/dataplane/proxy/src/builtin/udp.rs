@@ -35,7 +35,7 @@ use super::{
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
-        connection::{ConnectionGuard, admit_private_client},
+        connection::{OpenConnectionGuard, check_private_route_access},
         copy::byte_counters,
     },
     tunnel,
@@ -57,12 +57,12 @@ pub(super) const NEAR_CAPACITY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a port's relay removes the sessions that have ended.
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
-const ERROR_BACKOFF: Duration = Duration::from_millis(100);
+const SOCKET_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
 /// part takes memory.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of receive buffers that one system call fills.
-const BUFFERS_PER_SYSCALL: usize = 8;
+const RECEIVE_BUFFERS_PER_SYSCALL: usize = 8;
 /// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
 /// send two at once, for A and AAAA.
 const RESENT_DATAGRAMS_MAX: usize = 4;
@@ -74,7 +74,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 thread_local! {
     /// Per-thread buffers for datagrams from clients, shared by all ports.
-    static RECEIVE_BUFFERS: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFERS_PER_SYSCALL * RECEIVE_BUFFER_BYTES]);
+    static RECEIVE_BUFFERS: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BUFFERS_PER_SYSCALL * RECEIVE_BUFFER_BYTES]);
     /// Per-thread buffer for a reply from an endpoint.
     static REPLY_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BUFFER_BYTES]);
 }
@@ -137,8 +137,8 @@ impl ServiceSocket {
                 _ = checks.tick() => relay.prune_sessions(Instant::now()),
                 ready = self.socket.readable() => {
                     let sessions = relay.sessions.len();
-                    if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.receive(memory)).is_err() {
-                        tokio::time::sleep(ERROR_BACKOFF).await;
+                    if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.receive_and_forward_batch(memory)).is_err() {
+                        tokio::time::sleep(SOCKET_ERROR_BACKOFF).await;
                     } else if relay.sessions.len() > sessions {
                         // Yield, so that during a burst of new clients, existing sessions can relay
                         // their replies before new sessions evict them.
@@ -155,7 +155,7 @@ impl ServiceSocket {
         let state = UdpSocketState::new((&socket).into())?;
         // Re-enable fragmentation, which `UdpSocketState::new` has just disabled.
         allow_fragments(&socket);
-        enlarge_buffers(&socket);
+        enlarge_socket_buffers(&socket);
         Ok(Self { socket, state })
     }
 
@@ -202,7 +202,7 @@ fn allow_fragments(socket: &UdpSocket) {
 
 /// Sets the socket's kernel buffer size to [`SOCKET_BUFFER_BYTES`]. Without the privilege
 /// `CAP_NET_ADMIN`, the kernel caps the size at the system's maximum.
-fn enlarge_buffers(socket: &UdpSocket) {
+fn enlarge_socket_buffers(socket: &UdpSocket) {
     #[cfg(target_os = "linux")]
     {
         use rustix::net::sockopt::{
@@ -242,20 +242,20 @@ impl UdpRelay {
     /// endpoint once a preferred endpoint is available again. Their clients get a new session, and
     /// replies to the old session are still relayed.
     fn prune_sessions(&mut self, now: Instant) {
-        let outranked = self.port.pool.unneeded_failover_endpoints(now);
+        let outranked = self.port.pool.reserve_endpoints_if_unneeded(now);
         self.sessions.retain(|_, session| {
-            let association = session.association();
+            let association = session.endpoint_link();
             association
                 .is_some_and(|association| !outranked.contains(&association.endpoint.destination()))
         });
     }
 
     /// Receives one batch of datagrams from clients, and forwards them to their endpoints.
-    fn receive(&mut self, memory: &mut [u8]) -> io::Result<()> {
+    fn receive_and_forward_batch(&mut self, memory: &mut [u8]) -> io::Result<()> {
         let mut buffers = memory.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
-        let mut buffers: [IoSliceMut<'_>; BUFFERS_PER_SYSCALL] =
+        let mut buffers: [IoSliceMut<'_>; RECEIVE_BUFFERS_PER_SYSCALL] =
             std::array::from_fn(|_| buffers.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
-        let mut metas = [RecvMeta::default(); BUFFERS_PER_SYSCALL];
+        let mut metas = [RecvMeta::default(); RECEIVE_BUFFERS_PER_SYSCALL];
         let socket = &self.socket;
         let received = socket.socket.try_io(Interest::READABLE, || {
             let descriptor = (&socket.socket).into();
@@ -271,7 +271,7 @@ impl UdpRelay {
                 address: meta.addr,
                 requested: meta.dst_ip,
             };
-            let origin = client_address_of(meta);
+            let origin = datagram_sender(meta);
             let datagrams = buffer.get(..meta.len).unwrap_or_default();
             if datagrams.is_empty() {
                 self.forward(client, origin, datagrams);
@@ -291,7 +291,7 @@ impl UdpRelay {
         let is_known = |session: &Arc<UdpSession>| session.is_admitted && session.origin == origin;
         if is_private
             && !session.is_some_and(is_known)
-            && !admit_private_client(origin, &self.port, &self.shared)
+            && !check_private_route_access(origin, &self.port, &self.shared)
         {
             return;
         }
@@ -323,7 +323,7 @@ impl UdpRelay {
         datagram: &[u8],
     ) -> Option<Arc<UdpSession>> {
         let target = SessionTarget {
-            association: Arc::new(EndpointAssociation::open(
+            association: Arc::new(SessionEndpointLink::open(
                 client,
                 &self.port,
                 &self.shared,
@@ -346,7 +346,7 @@ impl UdpRelay {
         self.port.counts.total.fetch_add(1, Relaxed);
         session.forward(datagram, self.batch, &self.port);
         let replies = ReplyRelay {
-            guard: ConnectionGuard::new(self.port.clone(), meter.clone(), None),
+            guard: OpenConnectionGuard::new(self.port.clone(), meter.clone(), None),
             session: session.clone(),
             socket: Arc::downgrade(&self.socket),
             shared: self.shared.clone(),
@@ -357,7 +357,7 @@ impl UdpRelay {
     }
 }
 
-fn client_address_of(meta: &RecvMeta) -> ClientAddress {
+fn datagram_sender(meta: &RecvMeta) -> ClientAddress {
     let arrival = meta.interface_index.zip(meta.dst_ip);
     ClientAddress {
         address: meta.addr,
@@ -387,7 +387,7 @@ struct UdpSession {
 /// The current endpoint of a session, with the datagrams to resend if it refuses them.
 #[derive(Debug)]
 struct SessionTarget {
-    association: Arc<EndpointAssociation>,
+    association: Arc<SessionEndpointLink>,
     /// Datagrams to resend after a refusal: those of the latest batch and any that followed the
     /// refusal, at most [`RESENT_DATAGRAMS_MAX`].
     latest: Vec<Vec<u8>>,
@@ -397,7 +397,7 @@ struct SessionTarget {
 
 impl UdpSession {
     /// Returns the current association with an endpoint; `None` after the session has ended.
-    fn association(&self) -> Option<Arc<EndpointAssociation>> {
+    fn endpoint_link(&self) -> Option<Arc<SessionEndpointLink>> {
         Some(lock(&self.target).as_ref()?.association.clone())
     }
 
@@ -406,7 +406,7 @@ impl UdpSession {
     fn passes_access_check(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted
             || !port.gate.is_private()
-            || admit_private_client(self.origin, port, shared)
+            || check_private_route_access(self.origin, port, shared)
     }
 
     /// Sends a datagram to the endpoint. Returns `false` if the client needs another session.
@@ -415,9 +415,13 @@ impl UdpSession {
         let target = target
             .as_mut()
             .filter(|_| !self.slot.eviction_flag().is_cancelled());
-        let Some(target) =
-            target.filter(|target| !target.association.endpoint.upstream().is_retired())
-        else {
+        let Some(target) = target.filter(|target| {
+            !target
+                .association
+                .endpoint
+                .upstream()
+                .is_removed_from_routes()
+        }) else {
             return false;
         };
         self.slot.record_datagram(Instant::now());
@@ -443,7 +447,7 @@ impl UdpSession {
         let mut target = lock(&self.target);
         let (Some(target), Some(association)) = (
             target.as_mut(),
-            EndpointAssociation::open(self.client, port, shared, tried),
+            SessionEndpointLink::open(self.client, port, shared, tried),
         ) else {
             return false;
         };
@@ -460,7 +464,7 @@ impl UdpSession {
 
 /// Link between a UDP session and one endpoint. It is replaced if the endpoint refuses a datagram.
 #[derive(Debug)]
-struct EndpointAssociation {
+struct SessionEndpointLink {
     transport: DatagramTransport,
     endpoint: SelectedEndpoint,
     /// Cancelled when sending a datagram reports that the endpoint refused an earlier one. The
@@ -476,7 +480,7 @@ enum DatagramTransport {
     Tunnel(tunnel::datagrams::TunnelUdpSession),
 }
 
-impl EndpointAssociation {
+impl SessionEndpointLink {
     /// Opens an association with the next endpoint that is not in `tried`. Endpoints that turn out
     /// to be unreachable are added to `tried`.
     fn open(
@@ -485,7 +489,7 @@ impl EndpointAssociation {
         shared: &Arc<ProxyState>,
         tried: &mut Vec<Destination>,
     ) -> Option<Self> {
-        let affinity = shared.affinity(client.address.ip(), port);
+        let affinity = shared.sticky_session_affinity(client.address.ip(), port);
         loop {
             let endpoint = port.pick_endpoint(affinity, tried)?;
             let destination = endpoint.destination();
@@ -516,7 +520,7 @@ impl EndpointAssociation {
                     });
                 }
                 Err(error) if is_out_of_sockets(&error) => return None,
-                Err(_) => record_unreachable(port, &endpoint, tried),
+                Err(_) => record_unreachable_endpoint(port, &endpoint, tried),
             }
         }
     }
@@ -554,7 +558,7 @@ pub(super) fn send_to_instance(
 
 /// Takes the socket's pending error, and returns it if there is one. This is how the kernel reports
 /// that the peer's host has refused a datagram.
-pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
+pub(super) fn take_socket_error(socket: &UdpSocket) -> io::Result<()> {
     let checked = socket.try_io(Interest::ERROR, || match socket.take_error()? {
         Some(error) => Err(error),
         None => Err(io::ErrorKind::WouldBlock.into()),
@@ -600,7 +604,7 @@ pub(super) fn connect_udp_socket(
     let (socket, instance) = net::namespace::socket_in_namespace(instance, namespace, bind)
         .inspect_err(|error| {
             if is_out_of_sockets(error) {
-                shared.sessions.evict_batch();
+                shared.sessions.evict_share_of_sessions();
             }
         })?;
     net::address_ownership::bind_to_bridge(destination.address_ownership, &socket, instance);
@@ -608,12 +612,12 @@ pub(super) fn connect_udp_socket(
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     allow_fragments(&socket);
-    enlarge_buffers(&socket);
+    enlarge_socket_buffers(&socket);
     Ok(socket)
 }
 
 /// Records that an endpoint cannot be reached.
-fn record_unreachable(
+fn record_unreachable_endpoint(
     port: &ServedPort,
     endpoint: &SelectedEndpoint,
     tried: &mut Vec<Destination>,
@@ -625,7 +629,7 @@ fn record_unreachable(
 
 /// Relays the replies of one session.
 struct ReplyRelay {
-    guard: ConnectionGuard,
+    guard: OpenConnectionGuard,
     session: Arc<UdpSession>,
     /// The ServicePort's socket, on which replies are sent. Weak, so that sessions do not keep it
     /// open.
@@ -642,7 +646,7 @@ impl ReplyRelay {
         // Endpoints that have refused the latest datagrams.
         let mut tried = Vec::new();
         let mut has_reply = false;
-        while let Some(association) = self.session.association() {
+        while let Some(association) = self.session.endpoint_link() {
             let left = self
                 .idle_timeout()
                 .saturating_sub(slot.idle_time(Instant::now()));
@@ -682,7 +686,7 @@ impl ReplyRelay {
                     let has_only_lost_its_stream = error.kind() == io::ErrorKind::ConnectionAborted
                         && !association.refused.is_cancelled();
                     if !has_only_lost_its_stream {
-                        record_unreachable(port, &association.endpoint, &mut tried);
+                        record_unreachable_endpoint(port, &association.endpoint, &mut tried);
                     }
                     has_reply = false;
                     if !self.session.fail_over(port, &self.shared, &mut tried) {
@@ -717,7 +721,7 @@ impl ReplyRelay {
 
     /// Waits for one reply from the endpoint and sends it to the client. Fails if no reply can be
     /// read, or if the endpoint has refused a datagram. Cancel safe.
-    async fn relay_one_reply(&self, association: &EndpointAssociation) -> io::Result<()> {
+    async fn relay_one_reply(&self, association: &SessionEndpointLink) -> io::Result<()> {
         let on_reply = |reply: &[u8]| {
             self.session.slot.record_datagram(Instant::now());
             // A reply that cannot be sent is dropped, as anywhere else on a UDP path.
@@ -739,7 +743,7 @@ impl ReplyRelay {
             // Hold the session's lock while checking for an error. A datagram that is forwarded at
             // the same time is then resent together with the refused ones.
             let _target = lock(&self.session.target);
-            take_error(socket).inspect_err(|_| association.refused.cancel())?;
+            take_socket_error(socket).inspect_err(|_| association.refused.cancel())?;
         }
         receive_reply(socket, on_reply)
     }

@@ -28,7 +28,7 @@ pub(crate) struct AtomicHistogram([AtomicU64; BUCKET_COUNT]);
 impl Histogram {
     /// Records `count` calls that took `time`.
     pub fn record(&mut self, time: Duration, count: u64) {
-        self.add_to_bucket(bucket_of(time), count);
+        self.add_to_bucket(bucket_index(time), count);
     }
 
     /// Adds the counts of another histogram.
@@ -87,7 +87,7 @@ impl Default for AtomicHistogram {
 
 impl AtomicHistogram {
     pub(crate) fn record(&self, time: Duration) {
-        self.0[usize::from(bucket_of(time))].fetch_add(1, Relaxed);
+        self.0[usize::from(bucket_index(time))].fetch_add(1, Relaxed);
     }
 
     /// Returns the counts, and resets them.
@@ -99,7 +99,7 @@ impl AtomicHistogram {
     }
 }
 
-fn bucket_of(time: Duration) -> u8 {
+fn bucket_index(time: Duration) -> u8 {
     // The cast to `u8` saturates, so out-of-range times go to the first or last bucket.
     ((time.as_secs_f32() * 1e6).log2() * BUCKETS_PER_DOUBLING) as u8
 }

@@ -24,7 +24,7 @@ pub use self::{histogram::Histogram, undetectable_errors::UndetectableErrors};
 
 /// The calls that a data plane has counted since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallSample {
+pub struct CallCountsSample {
     /// All calls, by service and source.
     pub calls: Vec<SourceCallCounts>,
     /// The calls in `calls`, grouped by the instance that handled them. Calls that reached no
@@ -62,7 +62,7 @@ pub struct SourceCallCounts {
 /// [`SourceCallCounts`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceCallCounts {
-    pub name: InstanceName,
+    pub name: InstanceIdentifier,
     pub total: u64,
     pub errors: u64,
     pub latency: Histogram,
@@ -73,13 +73,13 @@ pub struct InstanceCallCounts {
 
 /// Identity of an instance. Unlike its address, it is never reused by another instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct InstanceName {
+pub struct InstanceIdentifier {
     pub service: String,
     pub host: String,
     pub id: String,
 }
 
-impl CallSample {
+impl CallCountsSample {
     /// Adds the calls of another data plane.
     pub fn add(&mut self, other: Self) {
         self.calls.extend(other.calls);
@@ -87,7 +87,7 @@ impl CallSample {
     }
 }
 
-impl InstanceName {
+impl InstanceIdentifier {
     pub fn from_endpoint(route: &Route, endpoint: &Endpoint) -> Self {
         Self {
             service: route.service.clone(),
@@ -107,7 +107,7 @@ impl InstanceName {
     /// Returns the instance that handled the calls to `address` between two counter readings.
     /// `routes` holds the routes at the time of each reading. Returns `None` if the instance is
     /// unknown or ambiguous.
-    pub fn at_address_across_readings(
+    pub fn at_address_if_unambiguous(
         routes: [&Routes; 2],
         (protocol, port): PortKey,
         address: SocketAddr,
@@ -116,13 +116,13 @@ impl InstanceName {
             let route = routes.for_protocol(protocol).get(&port)?;
             Self::at_address(route, address)
         });
-        Self::if_unambiguous(earlier, current)
+        Self::merge_if_unambiguous(earlier, current)
     }
 
     /// Takes the instances that had one address at two counter readings, and returns the one to
     /// credit with the calls in between. Returns `None` if they are different instances, since a
     /// per-address counter cannot tell their calls apart.
-    pub fn if_unambiguous(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
+    pub fn merge_if_unambiguous(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
         match (earlier, current) {
             (Some(earlier), Some(current)) if earlier != current => None,
             (earlier, current) => current.or(earlier),

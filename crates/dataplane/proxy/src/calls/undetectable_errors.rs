@@ -31,8 +31,8 @@ impl UndetectableErrors {
     /// The kernel data plane detects no errors at all.
     pub const ALL_KERNEL_PLANE_ERRORS: Self = Self(1 << 1);
     pub const REFUSED_CONNECTIONS: Self = Self(1 << 2);
-    pub const BUILTIN_PAYLOAD_ERRORS: Self = Self(1 << 3);
-    pub const HAPROXY_PAYLOAD_ERRORS: Self = Self(1 << 4);
+    pub const BUILTIN_IN_CONNECTION_ERRORS: Self = Self(1 << 3);
+    pub const HAPROXY_IN_CONNECTION_ERRORS: Self = Self(1 << 4);
     pub const HAPROXY_GRPC_STATUSES: Self = Self(1 << 5);
     pub const HAPROXY_CLIENT_ABORTS: Self = Self(1 << 6);
     pub const ENVOY_ESTABLISHED_CONNECTION_ERRORS: Self = Self(1 << 7);

@@ -21,7 +21,7 @@ mod tests;
 
 use std::{net::IpAddr, sync::Mutex, time::Instant};
 
-use sys::{lock, log::repeated_failure::RepeatedFailure};
+use sys::{lock, log::repeated_failure::FailureStreak};
 
 use self::route_cache::{HostKernel, RouteCache};
 pub use self::{
@@ -31,7 +31,7 @@ pub use self::{
 };
 
 /// The environment variable that lists additional allowed clients.
-pub const PRIVATE_CLIENTS_SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
+pub const PRIVATE_CLIENTS_ENV_VAR: &str = "SIDECAR_PRIVATE_CLIENTS";
 
 /// Decides which clients the private routes of one proxy accept.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct ClientAcl {
     allowed_clients: Vec<AllowedClient>,
     topology: Mutex<RouteCache<HostKernel>>,
     /// Rate-limits the warning about failed kernel queries.
-    failure: Mutex<RepeatedFailure>,
+    failure: Mutex<FailureStreak>,
 }
 
 impl ClientAcl {

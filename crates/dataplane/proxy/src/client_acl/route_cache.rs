@@ -13,7 +13,7 @@ use std::{
 use net::interfaces::{self, Interface, NextHop};
 
 /// Time after which the whole cache is cleared.
-pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
+pub(super) const ROUTE_CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached next hops. Further addresses are looked up every time.
 pub(super) const CACHED_NEXT_HOPS_MAX: usize = 4096;
 
@@ -76,7 +76,7 @@ impl<K: RoutingSource> RouteCache<K> {
 
     /// Clears the cache if it has expired.
     pub(super) fn clear_if_expired(&mut self, now: Instant) {
-        let is_fresh = |since| now.saturating_duration_since(since) < CACHE_TTL;
+        let is_fresh = |since| now.saturating_duration_since(since) < ROUTE_CACHE_TTL;
         if self.since.is_some_and(is_fresh) {
             return;
         }

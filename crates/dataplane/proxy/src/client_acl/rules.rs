@@ -44,7 +44,7 @@ impl ClientAddress {
     /// Returns whether the client's IP address alone shows that it is a process on this host, so
     /// that no system call is needed. That is true for most clients that connect to the proxy's
     /// `bind` address.
-    pub fn is_local_by_address(self, bind: IpAddr) -> bool {
+    pub fn is_evidently_on_this_host(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
         is_own && (self.arrival).is_none_or(|arrival| arrival.interface == LOOPBACK_INDEX)
@@ -88,7 +88,7 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
         match self.next_hop()? {
             NextHop::Own => Ok(true),
             NextHop::Direct(index) => {
-                Ok(self.leads_to_containers(index)? || self.is_allowed_interface(index)?)
+                Ok(self.is_container_interface(index)? || self.is_allowed_interface(index)?)
             }
             // Clients behind a router are other machines, even if the router is a container, such
             // as a VPN server.
@@ -106,10 +106,10 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
         }
         // Do not require the route back to a container to use the arrival interface: Cilium
         // receives on the pod's interface, but sends through a shared one.
-        if self.leads_to_containers(index)? {
+        if self.is_container_interface(index)? {
             return self.admits_address();
         }
-        if self.is_in_allowed_network() && self.next_hop()?.interface() == Some(index) {
+        if self.is_in_allowed_network() && self.next_hop()?.interface_index() == Some(index) {
             return Ok(true);
         }
         // If this host sends a datagram to itself, the kernel reports that it arrived on the
@@ -140,7 +140,7 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
         Ok(allowed.any(|allowed| allowed.matches_interface(&interface.name)))
     }
 
-    fn leads_to_containers(&mut self, index: u32) -> io::Result<bool> {
+    fn is_container_interface(&mut self, index: u32) -> io::Result<bool> {
         let interface = self.topology.interface(index, self.host)?;
         Ok(interface.is_some_and(|interface| interface.leads_to_containers))
     }

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use net::interfaces::{Interface, LOOPBACK_INDEX, NextHop};
 
 use super::{
-    route_cache::{CACHE_TTL, CACHED_NEXT_HOPS_MAX, RoutingSource},
+    route_cache::{CACHED_NEXT_HOPS_MAX, ROUTE_CACHE_TTL, RoutingSource},
     *,
 };
 
@@ -186,7 +186,11 @@ fn bind_address_and_loopback_need_no_question() {
         (datagram(BIND, LOOPBACK_INDEX, BIND), true),
         (datagram(BIND, LAN, BIND), false),
     ] {
-        assert_eq!(client.is_local_by_address(ip(BIND)), expected, "{client:?}");
+        assert_eq!(
+            client.is_evidently_on_this_host(ip(BIND)),
+            expected,
+            "{client:?}"
+        );
     }
 }
 
@@ -204,10 +208,10 @@ fn answers_are_kept_for_a_moment_and_failures_are_not() {
     let card = interface(20, "eth1", "", Some(DOCKER));
     topology.kernel.interfaces.push(card);
     container.address.set_port(40_001);
-    topology.clear_if_expired(start + CACHE_TTL / 2);
+    topology.clear_if_expired(start + ROUTE_CACHE_TTL / 2);
     assert!(admits(container, "", &mut topology).unwrap());
     assert_eq!(topology.kernel.questions, questions);
-    topology.clear_if_expired(start + CACHE_TTL);
+    topology.clear_if_expired(start + ROUTE_CACHE_TTL);
     assert!(!admits(container, "", &mut topology).unwrap());
 }
 

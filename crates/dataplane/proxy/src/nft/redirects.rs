@@ -28,12 +28,12 @@ use tracing::debug;
 
 use super::{
     steering_guard::{self, SteeringGuard},
-    table_names::{owner_comment, table_name},
+    table_names::{rule_comment_with_pid, table_name},
 };
 use net::linux::nft::{
     batch::Batch,
     chains,
-    changes::ChangeSubscription,
+    changes::RulesetChangeSubscription,
     conntrack::{self, IPPROTO_TCP, IPPROTO_UDP},
     expressions::{
         NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAG_ACK, TCP_FLAGS_OFFSET,
@@ -42,7 +42,7 @@ use net::linux::nft::{
     socket::{NftConnection, NftError},
     table::{
         self, PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, decode_socket_address,
-        encode_socket_address, protocol_and_port_key,
+        encode_protocol_and_port, encode_socket_address,
     },
 };
 
@@ -75,7 +75,7 @@ pub(crate) struct Redirects {
     last_error: Option<String>,
     /// Subscription to nftables changes. Created when the first port is added, if the process has
     /// the privilege.
-    changes: Option<ChangeSubscription>,
+    changes: Option<RulesetChangeSubscription>,
     /// Sends the current targets to the task [`run_conntrack_cleanup`]; `None` until there is a UDP
     /// port.
     cleanup_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
@@ -120,7 +120,7 @@ impl Redirects {
         self.last_udp.extend(redirected_udp_targets(&targets));
         self.targets = Arc::new(targets);
         if self.changes.is_none() && self.table_targets().next().is_some() {
-            self.changes = ChangeSubscription::subscribe().ok();
+            self.changes = RulesetChangeSubscription::subscribe().ok();
         }
         if self.is_wanted || is_required || self.has_nat_chains() {
             self.write_table();
@@ -135,7 +135,7 @@ impl Redirects {
     pub(crate) fn create_or_repair_table(&mut self) {
         self.guard.update_and_repair_table();
         if self.is_wanted {
-            self.repair();
+            self.restore_table_if_changed();
         } else if self.has_nat_chains() {
             self.write_table();
         }
@@ -146,7 +146,7 @@ impl Redirects {
     /// take the clients. Cancel safe.
     pub(crate) async fn wait_for_firewall_change(&mut self) {
         match &mut self.changes {
-            Some(changes) => changes.next().await,
+            Some(changes) => changes.wait_for_change().await,
             None => std::future::pending().await,
         }
     }
@@ -154,12 +154,12 @@ impl Redirects {
     /// Writes the current targets to the table, which is maintained from then on.
     fn write_table(&mut self) {
         self.is_wanted = true;
-        // Errors are ignored here: `repair` tries again and reports them.
-        let _ = self.table.update(Some(self.port_map_elements()));
-        self.repair();
+        // Errors are ignored here: `restore_table_if_changed` tries again and reports them.
+        let _ = self.table.set_elements(Some(self.port_map_elements()));
+        self.restore_table_if_changed();
     }
 
-    fn repair(&mut self) {
+    fn restore_table_if_changed(&mut self) {
         let rebuilt = self.table.restore_if_changed();
         if matches!(rebuilt, Ok(true)) {
             // Clean up conntrack: UDP flows that began while the table was missing have no NAT
@@ -189,7 +189,7 @@ impl Redirects {
         self.cleanup_tx = None;
         self.changes = None;
         self.guard.remove_table();
-        if let Err(error) = self.table.update_if_owned(Some(SetElements::new())) {
+        if let Err(error) = self.table.set_elements_if_owned(Some(SetElements::new())) {
             debug!(%error, "cannot end the redirections of ports");
         }
         let targets = std::mem::take(&mut self.targets);
@@ -205,7 +205,7 @@ impl Redirects {
     /// Removes the table, unless a successor has replaced it.
     pub(crate) async fn remove_table(&mut self) {
         self.clear_redirects().await;
-        if let Err(error) = self.table.update_if_owned(None) {
+        if let Err(error) = self.table.set_elements_if_owned(None) {
             debug!(%error, "cannot remove the table of redirections");
         }
     }
@@ -213,7 +213,7 @@ impl Redirects {
     /// Returns whether a NAT chain exists: either in this table, or in another one that could take
     /// this table's ports.
     fn has_nat_chains(&self) -> bool {
-        let tables = tables_with_chain("nat");
+        let tables = tables_with_chain_type("nat");
         // Keep the redirect table if it already exists. Either a previous proxy left it, and that
         // proxy's connections may still need it, or a firewall has restored it from a file.
         if tables.contains(&self.name) {
@@ -244,7 +244,7 @@ impl Redirects {
                 Protocol::Tcp => IPPROTO_TCP,
                 Protocol::Udp => IPPROTO_UDP,
             };
-            let key = protocol_and_port_key(protocol, port);
+            let key = encode_protocol_and_port(protocol, port);
             elements.insert(
                 key,
                 encode_socket_address(SocketAddr::new(self.bind, target)),
@@ -277,8 +277,8 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
     let table = format!("{}_test", table_name(gossip_port));
     let mut table = ManagedTable::new(TableSpec { table, bind }, PORT_MAP_NAME, add_redirect_rules);
     let tried = table
-        .update(Some(SetElements::new()))
-        .and_then(|()| table.update(None));
+        .set_elements(Some(SetElements::new()))
+        .and_then(|()| table.set_elements(None));
     tried
         .inspect_err(|error| debug!(%error, "cannot redirect packets"))
         .is_ok()
@@ -291,7 +291,7 @@ pub fn remove_abandoned_tables(gossip_port: u16) {
         (redirect_table_name(gossip_port), "nat"),
         (steering_guard::guard_table_name(gossip_port), "filter"),
     ] {
-        if tables_with_chain(chain_type).contains(&name)
+        if tables_with_chain_type(chain_type).contains(&name)
             && let Err(error) = table::remove_table(&name)
         {
             debug!(%error, table = name, "cannot remove the table of an earlier proxy");
@@ -351,7 +351,7 @@ fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
 
 /// Returns the names of the tables, of any family, with a base chain of this type. The list is
 /// empty if the process may not read nftables.
-fn tables_with_chain(chain_type: &str) -> Vec<String> {
+fn tables_with_chain_type(chain_type: &str) -> Vec<String> {
     let mut tables = Vec::new();
     let _ = chains::for_each_base_chain(&mut |chain| {
         if chain.chain_type == chain_type {
@@ -363,7 +363,7 @@ fn tables_with_chain(chain_type: &str) -> Vec<String> {
 
 /// Reads the redirect targets from the port map of an nftables table. Fails if it does not exist.
 fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
-    let elements = table::read_elements(&mut NftConnection::open()?, table, PORT_MAP_NAME)?;
+    let elements = table::read_set_elements(&mut NftConnection::open()?, table, PORT_MAP_NAME)?;
     let targets = elements.iter().filter_map(|(key, value)| {
         let &[protocol, _, _, _, high, low, ..] = key.as_slice() else {
             return None;
@@ -382,29 +382,32 @@ fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
 }
 
 fn add_redirect_rules(ruleset: &TableSpec, batch: &mut Batch) {
-    let comment = owner_comment();
+    let comment = rule_comment_with_pid();
     ruleset.add_set(
         batch,
         PORT_MAP_NAME,
         PROTOCOL_AND_PORT_TYPE,
         Some(ruleset.socket_address_type()),
     );
-    let (offset, length) = ruleset.destination_field();
+    let (offset, length) = ruleset.destination_offset_and_length();
     for (chain, hook) in BASE_CHAINS {
         ruleset.add_chain(batch, chain, "nat", hook, NAT_CHAIN_PRIORITY);
         ruleset.add_rule(batch, chain, &comment, &|rule| {
             ruleset.match_bind_address(IPPROTO_TCP, rule);
             rule.load_payload(NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1)
-                .match_bits(TCP_FLAG_ACK);
+                .match_all_bits_set(TCP_FLAG_ACK);
             rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
-                .dnat(ruleset.family(), None);
+                .dnat(ruleset.address_family(), None);
         });
         for protocol in [IPPROTO_TCP, IPPROTO_UDP] {
             ruleset.add_rule(batch, chain, &comment, &|rule| {
                 ruleset.match_bind_address(protocol, rule);
                 rule.load_protocol_and_port()
                     .map_lookup(PORT_MAP_NAME)
-                    .dnat(ruleset.family(), Some(ruleset.register_after_address()));
+                    .dnat(
+                        ruleset.address_family(),
+                        Some(ruleset.register_after_address()),
+                    );
             });
         }
     }

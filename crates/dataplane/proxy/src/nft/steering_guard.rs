@@ -19,7 +19,7 @@ use std::{
 use catalog::Protocol;
 use tracing::debug;
 
-use super::table_names::{owner_comment, table_name};
+use super::table_names::{rule_comment_with_pid, table_name};
 use net::linux::nft::{
     batch::Batch,
     chains::{NF_INET_LOCAL_IN, NF_INET_PRE_ROUTING},
@@ -29,9 +29,9 @@ use net::linux::nft::{
         TCP_FLAGS_OFFSET,
     },
     managed_table::ManagedTable,
-    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, protocol_and_port_key},
+    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, encode_protocol_and_port},
 };
-use net::linux::sock_diag::listening_sockets;
+use net::linux::sock_diag::listener_inodes_by_address;
 
 const PORT_SET_NAME: &str = "steered";
 const PREROUTING_CHAIN: &str = "prerouting";
@@ -80,9 +80,9 @@ impl SteeringGuard {
         let Some(table) = &mut self.table else {
             return;
         };
-        let element = |port: &u16| (protocol_and_port_key(IPPROTO_TCP, *port), Vec::new());
+        let element = |port: &u16| (encode_protocol_and_port(IPPROTO_TCP, *port), Vec::new());
         let elements: SetElements = self.contested.iter().map(element).collect();
-        if let Err(error) = table.update((!elements.is_empty()).then_some(elements)) {
+        if let Err(error) = table.set_elements((!elements.is_empty()).then_some(elements)) {
             debug!(%error, "cannot guard the steered ports");
             self.table = None;
         } else if let Err(error) = table.restore_if_changed() {
@@ -95,7 +95,7 @@ impl SteeringGuard {
             return;
         }
         self.next_search = Instant::now() + LISTENER_SCAN_INTERVAL;
-        let listeners = listening_sockets(Protocol::Tcp).unwrap_or_default();
+        let listeners = listener_inodes_by_address(Protocol::Tcp).unwrap_or_default();
         for address in listeners.keys() {
             if address.ip().is_unspecified() && self.steered.contains(&address.port()) {
                 self.contested.insert(address.port());
@@ -106,7 +106,7 @@ impl SteeringGuard {
     /// Removes the table, unless a successor has replaced it.
     pub(super) fn remove_table(&mut self) {
         if let Some(mut table) = self.table.take()
-            && let Err(error) = table.update_if_owned(None)
+            && let Err(error) = table.set_elements_if_owned(None)
         {
             debug!(%error, "cannot remove the guard of the steered ports");
         }
@@ -119,11 +119,11 @@ pub(super) fn guard_table_name(gossip_port: u16) -> String {
 
 fn add_guard_rules(ruleset: &TableSpec, batch: &mut Batch) {
     ruleset.add_set(batch, PORT_SET_NAME, PROTOCOL_AND_PORT_TYPE, None);
-    let comment = owner_comment();
+    let comment = rule_comment_with_pid();
     let match_new_connection = |rule: &mut ExpressionWriter<'_, '_>| {
         ruleset.match_bind_address(IPPROTO_TCP, rule);
         rule.load_payload(NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1)
-            .match_bits(TCP_FLAG_SYN);
+            .match_all_bits_set(TCP_FLAG_SYN);
         rule.load_protocol_and_port().match_in_set(PORT_SET_NAME);
     };
     // This rule removes a TIME_WAIT socket that matches a new connection, as happens when a client
@@ -131,10 +131,10 @@ fn add_guard_rules(ruleset: &TableSpec, batch: &mut Batch) {
     // wildcard listener and let the SYN pass, and TCP would then hand the SYN to that listener.
     ruleset.add_chain(batch, PREROUTING_CHAIN, "filter", NF_INET_PRE_ROUTING, 0);
     ruleset.add_rule(batch, PREROUTING_CHAIN, &comment, &|rule| {
-        let (offset, length) = ruleset.destination_field();
+        let (offset, length) = ruleset.destination_offset_and_length();
         match_new_connection(rule);
         rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
-            .tproxy(ruleset.family());
+            .tproxy(ruleset.address_family());
     });
     ruleset.add_chain(batch, INPUT_CHAIN, "filter", NF_INET_LOCAL_IN, 0);
     ruleset.add_rule(batch, INPUT_CHAIN, &comment, &|rule| {

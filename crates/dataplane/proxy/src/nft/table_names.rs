@@ -10,6 +10,6 @@ pub fn table_name(gossip_port: u16) -> String {
 /// Returns the comment that this proxy attaches to its nftables rules. The comment contains the
 /// process ID, which distinguishes this proxy's table from the otherwise identical table of the
 /// next proxy.
-pub fn owner_comment() -> String {
+pub fn rule_comment_with_pid() -> String {
     format!("sidecar: service ports of proxy {}", std::process::id())
 }

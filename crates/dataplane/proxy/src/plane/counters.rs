@@ -7,12 +7,12 @@ use futures_util::future::BoxFuture;
 use routes::Routes;
 
 use crate::{
-    calls::{CallSample, CounterReadContext},
+    calls::{CallCountsSample, CounterReadContext},
     traffic::Traffic,
 };
 
 /// Provides the call and traffic counters of one data plane.
-pub trait Counters: Debug + Send + Sync {
+pub trait PlaneCounters: Debug + Send + Sync {
     /// Adds the data plane's per-endpoint counters to `traffic`. Must complete within 2 s. A data
     /// plane whose status already contains these counters need not implement this.
     fn add_traffic<'a>(
@@ -25,8 +25,8 @@ pub trait Counters: Debug + Send + Sync {
 
     /// Returns the calls since the last reading, or an error message. Must complete within 2 s.
     /// Only one task may call this, since each call is returned only once.
-    fn take_calls<'a>(
+    fn take_call_counts<'a>(
         &'a self,
         context: CounterReadContext<'a>,
-    ) -> BoxFuture<'a, Result<CallSample, String>>;
+    ) -> BoxFuture<'a, Result<CallCountsSample, String>>;
 }

@@ -1,8 +1,8 @@
 //! The trait that all data planes implement, and the control loop that drives each of them.
 //!
 //! A data plane implements [`Plane`], and the agent passes it to [`PlaneRunner::drive`]. The
-//! readiness check, route confirmations, the API and the web UI read only its [`Report`], so they
-//! work with any kind of data plane.
+//! readiness check, route confirmations, the API and the web UI read only its [`PlaneReport`], so
+//! they work with any kind of data plane.
 //!
 //! Several data planes can share the ports of a host, such as the kernel data plane and the
 //! built-in proxy. Each receives every routing update (`View`) and picks the routes that it serves.
@@ -19,16 +19,16 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 use problem::Reporter;
-use routes::View;
+use routes::RoutingView;
 use sys::backoff::Backoff;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
-    counters::Counters,
+    counters::PlaneCounters,
     predecessor::PreviousProxy,
-    report::{Report, Reports, ServedRoutes},
-    status::PlaneDetail,
+    report::{PlaneReport, PlaneReports, ServedRoutes},
+    status::PlaneSpecificStatus,
 };
 
 /// The time at which a data plane asks for an extra check, before the next periodic one; `None` if
@@ -45,7 +45,7 @@ pub trait Plane: Send + 'static {
 
     /// Applies the newest routing update, whose routes may be unchanged. Until the first call, the
     /// routes of the previous agent stay in force.
-    fn apply(&mut self, view: &Arc<View>) -> impl Future<Output = NextCheckTime> + Send;
+    fn apply(&mut self, view: &Arc<RoutingView>) -> impl Future<Output = NextCheckTime> + Send;
 
     /// Compares the data plane with the last applied routes, repairs differences, and retries
     /// failed steps. May be called before the first `apply`.
@@ -57,10 +57,10 @@ pub trait Plane: Send + 'static {
 
     /// Returns the data plane's current report: the routes that it serves, its error and its
     /// status.
-    fn report(&self) -> Report;
+    fn report(&self) -> PlaneReport;
 
     /// Returns the data plane's call and traffic counters, if it has any.
-    fn counters(&self) -> Option<Arc<dyn Counters>> {
+    fn counters(&self) -> Option<Arc<dyn PlaneCounters>> {
         None
     }
 
@@ -71,7 +71,7 @@ pub trait Plane: Send + 'static {
     }
 
     /// Returns how often the control loop checks this data plane.
-    fn schedule(&self) -> CheckSchedule {
+    fn check_schedule(&self) -> CheckSchedule {
         CheckSchedule::default()
     }
 }
@@ -104,9 +104,9 @@ impl Default for CheckSchedule {
 pub struct PlaneRunner {
     /// Receives the newest routing update. If the sender is dropped, the last update stays in
     /// force.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Newest report of each data plane.
-    pub reports: Reports,
+    pub reports: PlaneReports,
     /// Cancelled when the data planes of earlier agents have released the ports. No routing update
     /// is applied before that.
     pub ports_released: CancellationToken,
@@ -122,12 +122,12 @@ pub struct PlaneRunner {
 impl PlaneRunner {
     /// Creates a runner that applies routes at once, without waiting for an earlier agent to
     /// release the ports.
-    pub fn new(views_rx: watch::Receiver<Arc<View>>, shutdown: CancellationToken) -> Self {
+    pub fn new(views_rx: watch::Receiver<Arc<RoutingView>>, shutdown: CancellationToken) -> Self {
         let vacated = CancellationToken::new();
         vacated.cancel();
         Self {
             views_rx,
-            reports: Reports::default(),
+            reports: PlaneReports::default(),
             ports_released: vacated,
             leaving: CancellationToken::new(),
             shutdown,
@@ -144,7 +144,7 @@ impl PlaneRunner {
     }
 
     async fn run(mut self, mut plane: impl Plane) {
-        let mut schedule = plane.schedule();
+        let mut schedule = plane.check_schedule();
         let mut reporter = Reporter::default();
         // Time of the next check.
         let mut due = Instant::now();
@@ -184,7 +184,7 @@ impl PlaneRunner {
                 let requested = plane.check_and_repair().await;
                 let has_failed = self.publish_report(&plane, &mut reporter);
                 due = if has_failed {
-                    schedule.retries.start_next_delay()
+                    schedule.retries.schedule_next_attempt()
                 } else {
                     schedule.retries.reset();
                     Instant::now() + schedule.interval

@@ -12,37 +12,37 @@ use routes::{PortKey, Routes};
 use tokio::sync::watch;
 
 use super::{
-    Counters,
+    PlaneCounters,
     status::{
-        PlaneDetail,
-        builtin::{ListenState, PlaneStatus},
+        PlaneSpecificStatus,
+        builtin::{BuiltinProxyStatus, ListenState},
         envoy::EnvoyStatus,
         haproxy::HaproxyStatus,
         kernel::KernelStatus,
     },
 };
 use crate::{
-    calls::{CallSample, CounterReadContext},
+    calls::{CallCountsSample, CounterReadContext},
     lock,
     traffic::Traffic,
 };
 
 /// State of one data plane.
 #[derive(Debug, Clone)]
-pub struct Report {
+pub struct PlaneReport {
     /// The routes that the data plane currently serves; `None` if no client of this host depends on
     /// this data plane.
     pub served: Option<ServedRoutes>,
     /// Why the data plane's last operation failed, if it did. The control loop retries it.
     pub error: Option<Problem>,
     /// Status that only this kind of data plane has.
-    pub detail: PlaneDetail,
+    pub detail: PlaneSpecificStatus,
 }
 
-impl PlaneStatus {
+impl BuiltinProxyStatus {
     /// Returns the report of a proxy with this status. While any port is still being opened, the
     /// report says that no routes are served.
-    pub fn report(self: &Arc<Self>) -> Report {
+    pub fn report(self: &Arc<Self>) -> PlaneReport {
         let mut served = ServedRoutes {
             routes: self.routes,
             ..ServedRoutes::default()
@@ -56,17 +56,17 @@ impl PlaneStatus {
                 }
             }
         }
-        Report {
+        PlaneReport {
             served: Some(served),
             error: None,
-            detail: PlaneDetail::Builtin(self.clone()),
+            detail: PlaneSpecificStatus::Builtin(self.clone()),
         }
     }
 }
 
-impl Report {
+impl PlaneReport {
     /// Creates a report without routes and without a problem.
-    pub fn from_detail(detail: PlaneDetail) -> Self {
+    pub fn from_detail(detail: PlaneSpecificStatus) -> Self {
         Self {
             served: None,
             error: None,
@@ -99,16 +99,17 @@ pub struct ServedRoutes {
 
 /// Newest report and the counters of each data plane, by name. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Reports {
-    reports_tx: watch::Sender<BTreeMap<&'static str, Report>>,
-    counters: Arc<Mutex<BTreeMap<&'static str, Arc<dyn Counters>>>>,
+pub struct PlaneReports {
+    reports_tx: watch::Sender<BTreeMap<&'static str, PlaneReport>>,
+    counters: Arc<Mutex<BTreeMap<&'static str, Arc<dyn PlaneCounters>>>>,
 }
 
-impl Reports {
+impl PlaneReports {
     /// Replaces the report of a data plane.
-    pub fn publish(&self, name: &'static str, report: Report) {
+    pub fn publish(&self, name: &'static str, report: PlaneReport) {
         self.reports_tx.send_if_modified(|reports| {
-            let is_same = |old: &Report| old.served == report.served && old.error == report.error;
+            let is_same =
+                |old: &PlaneReport| old.served == report.served && old.error == report.error;
             let is_same = reports.get(name).is_some_and(is_same);
             reports.insert(name, report);
             !is_same
@@ -116,7 +117,7 @@ impl Reports {
     }
 
     /// Replaces or removes the counters of a data plane.
-    pub fn set_counters(&self, name: &'static str, counters: Option<Arc<dyn Counters>>) {
+    pub fn set_counters(&self, name: &'static str, counters: Option<Arc<dyn PlaneCounters>>) {
         let mut registered = lock(&self.counters);
         match counters {
             Some(counters) => registered.insert(name, counters),
@@ -124,18 +125,18 @@ impl Reports {
         };
     }
 
-    fn counters(&self) -> Vec<Arc<dyn Counters>> {
+    fn counters(&self) -> Vec<Arc<dyn PlaneCounters>> {
         lock(&self.counters).values().cloned().collect()
     }
 
     /// Returns a receiver that is notified when a data plane's served routes or problems change.
-    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, Report>> {
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<&'static str, PlaneReport>> {
         self.reports_tx.subscribe()
     }
 
     /// Waits until the condition holds for the name and report of each data plane.
-    pub async fn wait_for_all(&self, holds: impl Fn(&str, &Report) -> bool) {
-        let holds_for_all = |reports: &BTreeMap<&'static str, Report>| {
+    pub async fn wait_for_all(&self, holds: impl Fn(&str, &PlaneReport) -> bool) {
+        let holds_for_all = |reports: &BTreeMap<&'static str, PlaneReport>| {
             reports.iter().all(|(name, report)| holds(name, report))
         };
         // Fails only if the sender is dropped, and `self` holds it.
@@ -143,22 +144,22 @@ impl Reports {
     }
 
     /// Returns all reports.
-    pub fn all(&self) -> BTreeMap<&'static str, Report> {
+    pub fn all(&self) -> BTreeMap<&'static str, PlaneReport> {
         self.reports_tx.borrow().clone()
     }
 
     /// Returns the report of one data plane, if it runs.
-    pub fn get(&self, name: &str) -> Option<Report> {
+    pub fn get(&self, name: &str) -> Option<PlaneReport> {
         self.reports_tx.borrow().get(name).cloned()
     }
 
     /// Returns the status of the built-in proxy, if it runs.
-    pub fn builtin_status(&self) -> Option<Arc<PlaneStatus>> {
+    pub fn builtin_status(&self) -> Option<Arc<BuiltinProxyStatus>> {
         self.reports_tx
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                PlaneDetail::Builtin(status) => Some(status.clone()),
+                PlaneSpecificStatus::Builtin(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -169,7 +170,7 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                PlaneDetail::Kernel(status) => Some(status.clone()),
+                PlaneSpecificStatus::Kernel(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -180,7 +181,7 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                PlaneDetail::Haproxy(status) => Some(status.clone()),
+                PlaneSpecificStatus::Haproxy(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -191,7 +192,7 @@ impl Reports {
             .borrow()
             .values()
             .find_map(|report| match &report.detail {
-                PlaneDetail::Envoy(status) => Some(status.clone()),
+                PlaneSpecificStatus::Envoy(status) => Some(status.clone()),
                 _ => None,
             })
     }
@@ -214,12 +215,15 @@ impl Reports {
 
     /// Returns the calls that all data planes have counted since the last reading. Also returns an
     /// error message if the counters of a data plane could not be read.
-    pub async fn take_calls(
+    pub async fn take_call_counts(
         &self,
         context: CounterReadContext<'_>,
-    ) -> (CallSample, Option<String>) {
-        let (counters, mut calls, mut last_error) = (self.counters(), CallSample::default(), None);
-        let readings = counters.iter().map(|counters| counters.take_calls(context));
+    ) -> (CallCountsSample, Option<String>) {
+        let (counters, mut calls, mut last_error) =
+            (self.counters(), CallCountsSample::default(), None);
+        let readings = counters
+            .iter()
+            .map(|counters| counters.take_call_counts(context));
         for outcome in join_all(readings).await {
             match outcome {
                 Ok(more) => calls.add(more),

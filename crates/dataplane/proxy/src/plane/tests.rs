@@ -7,14 +7,14 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-fn report(routes: Option<u64>) -> Report {
-    Report {
+fn report(routes: Option<u64>) -> PlaneReport {
+    PlaneReport {
         served: routes.map(|routes| ServedRoutes {
             routes,
             ..ServedRoutes::default()
         }),
         error: None,
-        detail: PlaneDetail::Builtin(Arc::default()),
+        detail: PlaneSpecificStatus::Builtin(Arc::default()),
     }
 }
 
@@ -34,7 +34,7 @@ impl Recorder {
 impl Plane for Recorder {
     const NAME: &'static str = "recorder";
 
-    async fn apply(&mut self, view: &Arc<View>) -> NextCheckTime {
+    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         self.record(&format!("apply {}", view.routes.number));
         tokio::time::sleep(Duration::from_millis(600)).await;
         None
@@ -49,8 +49,8 @@ impl Plane for Recorder {
         self.record(if leaving { "leave" } else { "stay" });
     }
 
-    fn report(&self) -> Report {
-        Report {
+    fn report(&self) -> PlaneReport {
+        PlaneReport {
             error: self
                 .fails
                 .load(Relaxed)
@@ -59,7 +59,7 @@ impl Plane for Recorder {
         }
     }
 
-    fn schedule(&self) -> CheckSchedule {
+    fn check_schedule(&self) -> CheckSchedule {
         CheckSchedule {
             runs_while_leaving: false,
             ..CheckSchedule::default()
@@ -69,14 +69,14 @@ impl Plane for Recorder {
 
 struct Rig {
     planes: PlaneRunner,
-    views_tx: watch::Sender<Arc<View>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     calls_rx: mpsc::UnboundedReceiver<String>,
     fails: Arc<AtomicBool>,
 }
 
 impl Rig {
     fn start() -> Self {
-        let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
+        let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "lab")));
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
         let planes = PlaneRunner {
             ports_released: CancellationToken::new(),
@@ -97,7 +97,7 @@ impl Rig {
     }
 
     fn route(&self, number: u64) {
-        self.views_tx.send_replace(View::from_routes(Routes {
+        self.views_tx.send_replace(RoutingView::from_routes(Routes {
             number,
             ..Routes::default()
         }));
@@ -161,7 +161,7 @@ async fn departure_is_not_applied_and_the_plane_ends_with_the_shutdown() {
 
 #[test]
 fn host_serves_the_oldest_routes_of_the_planes_that_it_depends_on() {
-    let reports = Reports::default();
+    let reports = PlaneReports::default();
     assert_eq!(reports.served_routes().routes, u64::MAX);
     reports.publish("haproxy", report(Some(7)));
     for (relay, routes) in [(None, 7), (Some(0), 0), (Some(6), 6), (Some(8), 7)] {

@@ -32,7 +32,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
 use self::pasta_markers::PastaMarkers;
-use crate::bpf::{KernelError, ip_bytes, raise_memlock_limit};
+use crate::bpf::{KernelError, ip_to_ipv6_bytes, raise_memlock_limit};
 
 /// The compiled BPF steering program, which `build-bpf` builds from `program.c`.
 const BPF_OBJECT_BYTES: &[u8] = aya::include_bytes_aligned!("program.o");
@@ -87,7 +87,7 @@ impl Steering {
 
     fn load(bind: IpAddr) -> Result<Self, KernelError> {
         raise_memlock_limit();
-        let ip = ip_bytes(bind);
+        let ip = ip_to_ipv6_bytes(bind);
         let mut loader = EbpfLoader::new();
         let mut program = loader
             .btf(None)
@@ -124,7 +124,7 @@ impl Steering {
         socket.set_nonblocking(true)?;
         let inserted = self.listeners.set(port.into(), &socket, 0);
         inserted.map_err(io::Error::other)?;
-        self.markers.add(port);
+        self.markers.add_port(port);
         TcpListener::from_std(socket.into())
     }
 
@@ -132,18 +132,18 @@ impl Steering {
     pub(crate) fn stop_steering_port(&mut self, port: u16) {
         // Fails only if the port has no socket.
         let _ = self.listeners.clear_index(&port.into());
-        self.markers.remove(port);
+        self.markers.remove_port(port);
     }
 
     /// Binds the marker sockets that containers with pasta networking need to reach the steered
     /// ports: see [`pasta_markers`].
     pub(crate) fn bind_pasta_markers(&mut self) {
-        self.markers.bind_missing(self.address.ip());
+        self.markers.bind_missing_markers(self.address.ip());
     }
 
     /// Number of file descriptors that the ports take besides their listeners.
     pub(crate) fn extra_descriptor_count(&self) -> usize {
-        self.markers.len()
+        self.markers.bound_socket_count()
     }
 
     /// Sets the ports for which the BPF program refuses connections while the proxy has no socket

@@ -27,22 +27,22 @@ pub(super) struct PastaMarkers {
 }
 
 impl PastaMarkers {
-    pub(super) fn add(&mut self, port: u16) {
+    pub(super) fn add_port(&mut self, port: u16) {
         self.by_port.entry(port).or_default();
     }
 
-    pub(super) fn remove(&mut self, port: u16) {
+    pub(super) fn remove_port(&mut self, port: u16) {
         self.by_port.remove(&port);
     }
 
     /// Number of open sockets.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn bound_socket_count(&self) -> usize {
         self.by_port.values().flatten().count()
     }
 
     /// Binds the missing marker sockets. A bind fails while a server has the port, which is fine:
     /// that server makes pasta's test bind fail just as a marker would.
-    pub(super) fn bind_missing(&mut self, bind: IpAddr) {
+    pub(super) fn bind_missing_markers(&mut self, bind: IpAddr) {
         if !PASTA_BINARY_PATHS
             .iter()
             .any(|path| Path::new(path).exists())

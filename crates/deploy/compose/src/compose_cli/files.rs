@@ -13,21 +13,21 @@ use sys::files::{
 };
 
 use crate::{
-    compose_cli::variables::Variables,
+    compose_cli::variables::ComposeVariables,
     files::names::{DEFAULT_COMPOSE_FILE_NAMES, DEFAULT_OVERRIDE_FILE_NAMES},
     plan::Placement,
 };
 
 const DEFAULT_OVERRIDE_NAME: &str = "compose.override.yaml";
 /// Name prefix of an override file that Compose does not read by default.
-const ALTERNATE_OVERRIDE_PREFIX: &str = "compose.sidecar";
+const NON_DEFAULT_OVERRIDE_NAME_PREFIX: &str = "compose.sidecar";
 const COMPOSE_FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub struct ComposeFiles {
     /// The user's Compose files, without sidecar's override file. Never empty.
     pub user_files: Vec<PathBuf>,
-    pub selection: FileSelection,
+    pub selection: ComposeFileSelection,
     pub directory: PathBuf,
     /// Path of the project's env file, if it exists.
     pub variables: Option<PathBuf>,
@@ -38,7 +38,7 @@ pub struct ComposeFiles {
 
 /// How the user selects the Compose files.
 #[derive(Debug, PartialEq, Eq)]
-pub enum FileSelection {
+pub enum ComposeFileSelection {
     DefaultNames,
     Flags,
     /// The `COMPOSE_FILE` variable selects the files. Holds all paths that it lists.
@@ -64,13 +64,13 @@ impl ComposeFiles {
         texts.any(|text| text.lines().any(|line| line.starts_with("name:")))
     }
 
-    pub fn find(from_flags: &[PathBuf], variables: &Variables) -> Result<Self, Error> {
-        let (mut of_user, selection) = match compose_file_variable(variables) {
-            _ if !from_flags.is_empty() => (from_flags.to_vec(), FileSelection::Flags),
-            Some(listed) => (listed.clone(), FileSelection::Variable(listed)),
+    pub fn find(from_flags: &[PathBuf], variables: &ComposeVariables) -> Result<Self, Error> {
+        let (mut of_user, selection) = match paths_from_compose_file_variable(variables) {
+            _ if !from_flags.is_empty() => (from_flags.to_vec(), ComposeFileSelection::Flags),
+            Some(listed) => (listed.clone(), ComposeFileSelection::Variable(listed)),
             None => (
-                find_by_default_names().unwrap_or_default(),
-                FileSelection::DefaultNames,
+                find_default_compose_files().unwrap_or_default(),
+                ComposeFileSelection::DefaultNames,
             ),
         };
         of_user.retain(|path| !is_sidecar_override(path));
@@ -99,8 +99,8 @@ impl ComposeFiles {
     pub fn find_override_file(&self, project: &str) -> Result<OverrideFile, Error> {
         let names = [
             DEFAULT_OVERRIDE_NAME.to_owned(),
-            format!("{ALTERNATE_OVERRIDE_PREFIX}.yaml"),
-            format!("{ALTERNATE_OVERRIDE_PREFIX}-{project}.yaml"),
+            format!("{NON_DEFAULT_OVERRIDE_NAME_PREFIX}.yaml"),
+            format!("{NON_DEFAULT_OVERRIDE_NAME_PREFIX}-{project}.yaml"),
         ];
         let paths = names.map(|name| self.directory.join(name));
         for path in &paths {
@@ -115,7 +115,7 @@ impl ComposeFiles {
         }
         // Use the default override name only if the user has no other Compose file. Compose reads
         // only one override file by default, so sidecar's would hide the user's.
-        let usable = if self.has_only_main_file() {
+        let usable = if self.has_only_default_compose_file() {
             &paths[..]
         } else {
             &paths[1..]
@@ -152,8 +152,8 @@ impl ComposeFiles {
     }
 
     /// The files that a command has to name with `-f`.
-    pub fn explicit_files(&self) -> &[PathBuf] {
-        if self.selection == FileSelection::Flags {
+    pub fn files_needing_file_flag(&self) -> &[PathBuf] {
+        if self.selection == ComposeFileSelection::Flags {
             &self.user_files
         } else {
             &[]
@@ -182,37 +182,40 @@ impl ComposeFiles {
     /// Whether the variable `COMPOSE_FILE` lists the override file `target`.
     pub fn is_in_compose_file_variable(&self, target: &OverrideFile) -> bool {
         let is_target = |path: &PathBuf| path.file_name() == target.path.file_name();
-        matches!(&self.selection, FileSelection::Variable(listed) if listed.iter().any(is_target))
+        matches!(&self.selection, ComposeFileSelection::Variable(listed) if listed.iter().any(is_target))
     }
 
     /// Whether the user has an override file that Compose finds by default. Compose reads only one
     /// such file.
     pub fn has_default_override(&self) -> bool {
-        self.selection == FileSelection::DefaultNames && self.user_files.len() > 1
+        self.selection == ComposeFileSelection::DefaultNames && self.user_files.len() > 1
     }
 
     /// Whether Compose reads the override file `target` only if it is passed with `-f`, judging by
     /// the file's name and location.
     pub fn needs_file_flag(&self, target: &OverrideFile) -> bool {
         match self.selection {
-            FileSelection::DefaultNames => {
-                self.has_default_override() || !Self::is_default_name(&target.path)
+            ComposeFileSelection::DefaultNames => {
+                self.has_default_override() || !Self::has_default_override_name(&target.path)
             }
-            FileSelection::Flags => true,
-            FileSelection::Variable(_) => !self.is_in_compose_file_variable(target),
+            ComposeFileSelection::Flags => true,
+            ComposeFileSelection::Variable(_) => !self.is_in_compose_file_variable(target),
         }
     }
 
     /// Whether `docker compose` reads the override file `target` even without any flags.
     pub fn is_read_by_default(&self, target: &OverrideFile) -> bool {
         !self.needs_file_flag(target)
-            || (Self::is_default_name(&target.path) && self.has_only_main_file())
+            || (Self::has_default_override_name(&target.path)
+                && self.has_only_default_compose_file())
     }
 
     /// Returns a warning if Compose would read another project's override file instead of `target`,
     /// as happens after the project is renamed.
     pub fn shadowed_override_warning(&self, target: &OverrideFile) -> Option<Problem> {
-        if self.selection != FileSelection::DefaultNames || Self::is_default_name(&target.path) {
+        if self.selection != ComposeFileSelection::DefaultNames
+            || Self::has_default_override_name(&target.path)
+        {
             return None;
         }
         let other = read_placement(&self.directory.join(DEFAULT_OVERRIDE_NAME))?.project;
@@ -226,11 +229,11 @@ impl ComposeFiles {
         Some(problem)
     }
 
-    pub(crate) fn is_default_name(path: &Path) -> bool {
+    pub(crate) fn has_default_override_name(path: &Path) -> bool {
         path.ends_with(DEFAULT_OVERRIDE_NAME)
     }
 
-    fn has_only_main_file(&self) -> bool {
+    fn has_only_default_compose_file(&self) -> bool {
         let is_main = |path: &PathBuf| {
             DEFAULT_COMPOSE_FILE_NAMES
                 .iter()
@@ -240,14 +243,14 @@ impl ComposeFiles {
             .iter()
             .map(|name| self.directory.join(name));
         matches!(&self.user_files[..], [only] if is_main(only))
-            && !matches!(self.selection, FileSelection::Variable(_))
+            && !matches!(self.selection, ComposeFileSelection::Variable(_))
             && overrides.all(|path| !path.exists() || is_sidecar_override(&path))
     }
 }
 
 /// The temporary name under which a process writes the new override file.
 pub(crate) fn temporary_override_name(process: &str) -> String {
-    format!(".{ALTERNATE_OVERRIDE_PREFIX}-{process}.yaml")
+    format!(".{NON_DEFAULT_OVERRIDE_NAME_PREFIX}-{process}.yaml")
 }
 
 impl OverrideFile {
@@ -267,14 +270,14 @@ impl OverrideFile {
             let mut draft = DraftFile::create(self.path.with_file_name(name), mode)?;
             // Ignore failure: only root can change the owner, and only root needs to.
             let _ = draft.copy_owner(&model);
-            draft.write(text.as_bytes())?;
+            draft.write_and_sync(text.as_bytes())?;
             Ok(draft)
         };
         write().map_err(|error| file_error("write", &self.path, &error))
     }
 
     pub fn replace_with(&self, draft: DraftFile) -> Result<(), Error> {
-        let outcome = draft.persist(&self.path);
+        let outcome = draft.rename_to(&self.path);
         outcome.map_err(|error| file_error("write", &self.path, &error))
     }
 
@@ -296,11 +299,11 @@ fn read_placement(path: &Path) -> Option<Placement> {
 fn is_sidecar_override(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     read_placement(path).is_some()
-        || (name.starts_with(ALTERNATE_OVERRIDE_PREFIX) && !path.exists())
+        || (name.starts_with(NON_DEFAULT_OVERRIDE_NAME_PREFIX) && !path.exists())
 }
 
 /// Searches the working directory and then its parents for Compose files with default names.
-fn find_by_default_names() -> Option<Vec<PathBuf>> {
+fn find_default_compose_files() -> Option<Vec<PathBuf>> {
     let current = env::current_dir().ok()?;
     let mut directories = [Path::new("")]
         .into_iter()
@@ -320,8 +323,9 @@ fn find_by_default_names() -> Option<Vec<PathBuf>> {
     })
 }
 
-fn compose_file_variable(variables: &Variables) -> Option<Vec<PathBuf>> {
-    let [listed, separator] = Variables::FILE_SELECTOR_VARIABLES.map(|name| variables.get(name));
+fn paths_from_compose_file_variable(variables: &ComposeVariables) -> Option<Vec<PathBuf>> {
+    let [listed, separator] =
+        ComposeVariables::FILE_SELECTOR_VARIABLES.map(|name| variables.get(name));
     let listed = listed?;
     let paths = listed.split(separator.as_deref().unwrap_or(":"));
     Some(paths.map(PathBuf::from).collect())

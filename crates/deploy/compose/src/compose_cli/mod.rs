@@ -22,15 +22,15 @@ use serde_json::Value;
 use sys::subprocess::shell_words;
 
 pub use self::{
-    files::{ComposeFiles, FileSelection, OverrideFile},
+    files::{ComposeFileSelection, ComposeFiles, OverrideFile},
     output_cache::OutputCache,
-    variables::Variables,
+    variables::ComposeVariables,
 };
 use self::{
-    output_cache::{CacheKey, CacheTopic, CachedOutput, file_fingerprint},
-    process::{CommandLine, run, run_with_timeout},
+    output_cache::{CacheKey, CachedOutput, PersistedOutputKind, file_fingerprint},
+    process::{CommandLine, run_capturing_stdout, run_with_timeout},
 };
-use crate::{errors::command_error, files::Environment, project::Project};
+use crate::{errors::command_error, files::ForwardedVariables, project::Project};
 
 /// Oldest supported version of Compose. It is the first one that supports the `!override` YAML tag.
 const COMPOSE_VERSION_MIN: [u32; 3] = [2, 24, 4];
@@ -39,7 +39,7 @@ const FIRST_VERSION_WITHOUT_DEPENDENCY_HASH: [u32; 3] = [2, 29, 3];
 
 /// Runs the Compose CLI with the flags that the user passed to sidecar.
 #[derive(Debug)]
-pub struct Compose {
+pub struct ComposeCli {
     line: CommandLine,
     env_files: Vec<PathBuf>,
     cache: Rc<RefCell<OutputCache>>,
@@ -56,11 +56,11 @@ pub struct Compose {
     pub hashes_dependencies: bool,
 }
 
-impl Compose {
-    pub async fn find(
+impl ComposeCli {
+    pub async fn find_installed(
         project: Option<&str>,
         env_files: &[PathBuf],
-        environment: &Environment,
+        environment: &ForwardedVariables,
         cache: Rc<RefCell<OutputCache>>,
     ) -> Result<Self, Error> {
         let mut cause = "neither `docker compose` nor `docker-compose` could be run".to_owned();
@@ -75,7 +75,7 @@ impl Compose {
         };
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
             let line = CommandLine::new(program).with_args(["version", "--short"]);
-            let key = compose.installation_cache_key(CacheTopic::Version, &line.args);
+            let key = compose.installation_cache_key(PersistedOutputKind::Version, &line.args);
             let Ok(version) = compose.cached_stdout(Some(key), &line, &[]).await else {
                 continue;
             };
@@ -93,7 +93,7 @@ impl Compose {
             compose.hashes_dependencies = is_before(FIRST_VERSION_WITHOUT_DEPENDENCY_HASH);
             compose.line = CommandLine::new(program)
                 .with_args(project.into_iter().flat_map(|name| ["-p", name]))
-                .with_args(repeated_flag("--env-file", env_files));
+                .with_args(flag_for_each_path("--env-file", env_files));
             compose.line.environment.clone_from(environment);
             return Ok(compose);
         }
@@ -112,26 +112,26 @@ impl Compose {
     /// Reads the project, with the services of all profiles.
     pub async fn read_project(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let project = self
-            .load_config(files, self.project_cache_key("read", files, ""))
+            .load_project_cached(files, self.project_cache_key("read", files, ""))
             .await;
         let mut project =
             project.map_err(|cause| command_error("Compose cannot read the project", &cause))?;
         if let Some(directory) = files.first().and_then(|first| first.parent()) {
-            project.mark_source_mounts(directory);
+            project.mark_source_code_mounts(directory);
         }
         Ok(project)
     }
 
     /// Returns the variables that Compose would use for a project in `directory`. Only the values
     /// of the `wanted` variables are guaranteed to be correct.
-    pub async fn query_variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
-        let mut variables = Variables {
+    pub async fn query_variables(&self, directory: &Path, wanted: &[&str]) -> ComposeVariables {
+        let mut variables = ComposeVariables {
             env_files: self.env_files.clone(),
             forwarded: self.line.environment.clone(),
             environment_output: None,
         };
         let files = variables.env_file_paths(directory);
-        if !variables.may_need_compose_lookup(wanted, &files) {
+        if !variables.may_need_compose_to_resolve(wanted, &files) {
             return variables;
         }
 
@@ -147,7 +147,7 @@ impl Compose {
             "config",
             "--environment",
         ]);
-        let key = self.files_cache_key(&line.args, &files);
+        let key = self.cache_key_for_files(&line.args, &files);
         variables.environment_output = self.cached_stdout(Some(key), &line, empty).await.ok();
         variables
     }
@@ -211,7 +211,7 @@ impl Compose {
         };
         let key = self.project_cache_key("validate", &files.user_files, text);
         let validated = self
-            .load_config(&files.user_files_followed_by(draft), key)
+            .load_project_cached(&files.user_files_followed_by(draft), key)
             .await;
         let validated = validated.map_err(|cause| fail(&cause))?;
         let mut stand_ins = validated
@@ -242,8 +242,8 @@ impl Compose {
             "--hash=*",
         ]);
         let key = self.installation_cache_key(
-            CacheTopic::Hashes,
-            &(&validated.name, hashed_settings(validated)),
+            PersistedOutputKind::Hashes,
+            &(&validated.name, settings_affecting_config_hash(validated)),
         );
         let listed = self
             .cached_stdout(Some(key), &line, validated.document.as_bytes())
@@ -260,18 +260,18 @@ impl Compose {
             .collect())
     }
 
-    async fn load_config(
+    async fn load_project_cached(
         &self,
         files: &[PathBuf],
         key: Option<CacheKey>,
     ) -> Result<Project, String> {
-        let cached = self.run_cached(key, self.run_config(files)).await?;
+        let cached = self.run_cached(key, self.run_compose_config(files)).await?;
         let mut project = Project::parse(&cached.output)?;
         project.unset_variables = variables::parse_unset_variables(&cached.messages);
         Ok(project)
     }
 
-    async fn run_config(&self, files: &[PathBuf]) -> Result<CachedOutput, String> {
+    async fn run_compose_config(&self, files: &[PathBuf]) -> Result<CachedOutput, String> {
         let line =
             self.command_with_files(files)
                 .with_args(["--profile=*", "config", "--format=json"]);
@@ -284,7 +284,9 @@ impl Compose {
                 let active = self
                     .command_with_files(files)
                     .with_args(["config", "--quiet"]);
-                run(&active, &[]).await.map_err(|_| cause)?;
+                run_capturing_stdout(&active, &[])
+                    .await
+                    .map_err(|_| cause)?;
                 run_with_timeout(line.with_args(["--no-consistency"]).to_command(), &[]).await?
             }
         };
@@ -300,7 +302,11 @@ impl Compose {
         line: &CommandLine,
         input: &[u8],
     ) -> Result<String, String> {
-        let run = async { run(line, input).await.map(CachedOutput::from) };
+        let run = async {
+            run_capturing_stdout(line, input)
+                .await
+                .map(CachedOutput::from)
+        };
         Ok(self.run_cached(key, run).await?.output)
     }
 
@@ -323,14 +329,18 @@ impl Compose {
     }
 
     /// Returns the cache key for a query that depends on no project file.
-    fn installation_cache_key(&self, topic: CacheTopic, input: &impl Serialize) -> CacheKey {
+    fn installation_cache_key(
+        &self,
+        topic: PersistedOutputKind,
+        input: &impl Serialize,
+    ) -> CacheKey {
         CacheKey::new(
             &(topic, &self.installation, input),
             self.installation.is_some().then_some(topic),
         )
     }
 
-    fn files_cache_key(&self, input: &impl Serialize, files: &[PathBuf]) -> CacheKey {
+    fn cache_key_for_files(&self, input: &impl Serialize, files: &[PathBuf]) -> CacheKey {
         let fingerprints = Vec::from_iter(files.iter().map(|file| file_fingerprint(file)));
         let directory = env::current_dir().unwrap_or_default().display().to_string();
         CacheKey::new(
@@ -354,11 +364,11 @@ impl Compose {
         override_text: &str,
     ) -> Option<CacheKey> {
         let settings = Vec::from_iter(override_text.lines().filter(|line| !line.starts_with('#')));
-        Some(self.files_cache_key(&(kind, self.inputs.as_ref()?, settings), files))
+        Some(self.cache_key_for_files(&(kind, self.inputs.as_ref()?, settings), files))
     }
 
     /// Returns the Compose command prefix to show to the user.
-    pub fn command_line(&self, files: &[PathBuf]) -> String {
+    pub fn command_prefix_for_display(&self, files: &[PathBuf]) -> String {
         let profiles = self
             .profiles
             .iter()
@@ -366,22 +376,23 @@ impl Compose {
         shell_words::join(&self.command_with_files(files).with_args(profiles).args)
     }
 
-    /// Like [`Compose::command_line`], but for a `sidecar` subcommand, which takes the same flags.
-    pub fn sidecar_command_line(&self, command: &str, files: &[PathBuf]) -> String {
-        let line = self.command_line(files);
+    /// Like [`ComposeCli::command_prefix_for_display`], but for a `sidecar` subcommand, which takes
+    /// the same flags.
+    pub fn sidecar_command_for_display(&self, command: &str, files: &[PathBuf]) -> String {
+        let line = self.command_prefix_for_display(files);
         let flags = line.find(" -").map_or("", |start| &line[start..]);
         format!("sidecar {command}{flags}")
     }
 
     /// Returns the Compose command line with a `-f` flag for each file.
     pub fn command_with_files(&self, files: &[PathBuf]) -> CommandLine {
-        self.line.clone().with_args(repeated_flag("-f", files))
+        self.line.clone().with_args(flag_for_each_path("-f", files))
     }
 }
 
 /// Returns the services' settings without `build`. It is omitted because it does not affect the
 /// config hash, and because it points to a scratch directory during preflight checks.
-fn hashed_settings(project: &Project) -> Value {
+fn settings_affecting_config_hash(project: &Project) -> Value {
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
     let mut services = document["services"].take();
     for (_, service) in services.as_object_mut().into_iter().flatten() {
@@ -392,7 +403,7 @@ fn hashed_settings(project: &Project) -> Value {
     services
 }
 
-fn repeated_flag(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
+fn flag_for_each_path(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
     paths
         .iter()
         .flat_map(move |path| [flag.to_owned(), path.display().to_string()])

@@ -20,7 +20,7 @@ const CACHE_ENTRIES_MAX: usize = 64;
 pub struct OutputCache {
     by_question: BTreeMap<String, CachedOutput>,
     /// For each kind of output that is stored on disk, the cache key of the latest query.
-    latest: BTreeMap<CacheTopic, String>,
+    latest: BTreeMap<PersistedOutputKind, String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -31,14 +31,14 @@ pub(super) struct CachedOutput {
 
 /// The kinds of cached output that a host stores on disk for its next deploy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum CacheTopic {
+pub(super) enum PersistedOutputKind {
     Version,
     Hashes,
 }
 
 pub(super) struct CacheKey {
     checksum: String,
-    topic: Option<CacheTopic>,
+    topic: Option<PersistedOutputKind>,
 }
 
 impl fmt::Debug for OutputCache {
@@ -58,7 +58,7 @@ impl From<String> for CachedOutput {
 
 impl CacheKey {
     /// Builds a cache key. `inputs` must include everything that the output depends on.
-    pub(super) fn new(inputs: &impl Serialize, topic: Option<CacheTopic>) -> Self {
+    pub(super) fn new(inputs: &impl Serialize, topic: Option<PersistedOutputKind>) -> Self {
         let checksum = digest(&SHA256, &sys::json::encode(inputs));
         Self {
             checksum: HEXLOWER.encode(checksum.as_ref()),
@@ -84,7 +84,7 @@ impl OutputCache {
     }
 
     /// Returns the entries to store for the next deploy, by key.
-    pub fn to_stored(&self) -> BTreeMap<String, String> {
+    pub fn entries_to_persist(&self) -> BTreeMap<String, String> {
         let stored = self.latest.values().filter_map(|checksum| {
             Some((
                 checksum.clone(),
@@ -94,7 +94,7 @@ impl OutputCache {
         stored.collect()
     }
 
-    pub(crate) fn add_stored(&mut self, stored: &BTreeMap<String, String>) {
+    pub(crate) fn load_persisted_entries(&mut self, stored: &BTreeMap<String, String>) {
         let cache_entries = stored
             .iter()
             .map(|(checksum, output)| (checksum.clone(), output.clone().into()));
@@ -130,8 +130,8 @@ mod tests {
     fn only_the_latest_answer_on_a_topic_is_stored() {
         let mut cache_entries = OutputCache::default();
         for (inputs, topic) in [
-            ("old", Some(CacheTopic::Hashes)),
-            ("new", Some(CacheTopic::Hashes)),
+            ("old", Some(PersistedOutputKind::Hashes)),
+            ("new", Some(PersistedOutputKind::Hashes)),
             ("secret", None),
         ] {
             cache_entries.insert(CacheKey::new(&inputs, topic), inputs.to_uppercase().into());
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(output(&cache_entries, "secret").as_deref(), Some("SECRET"));
 
         let mut next = OutputCache::default();
-        next.add_stored(&cache_entries.to_stored());
+        next.load_persisted_entries(&cache_entries.entries_to_persist());
         let known = ["old", "new", "secret"].map(|inputs| output(&next, inputs));
         assert_eq!(known, [None, Some("NEW".to_owned()), None]);
     }
@@ -148,7 +148,7 @@ mod tests {
     fn number_of_answers_is_bounded() {
         let mut cache_entries = OutputCache::default();
         cache_entries.insert(
-            CacheKey::new(&"version", Some(CacheTopic::Version)),
+            CacheKey::new(&"version", Some(PersistedOutputKind::Version)),
             "2.40".to_owned().into(),
         );
         for number in 0..10 * CACHE_ENTRIES_MAX {

@@ -6,10 +6,12 @@ use std::{
     time::Duration,
 };
 
-use sys::subprocess::program_output::{failure_message, output_with_timeout, piped_command};
+use sys::subprocess::program_output::{
+    output_with_timeout, piped_command, summarize_failure_stderr,
+};
 use tokio::process::Command;
 
-use crate::files::Environment;
+use crate::files::ForwardedVariables;
 
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -18,7 +20,7 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone, Default)]
 pub struct CommandLine {
     pub args: Vec<String>,
-    pub(crate) environment: Environment,
+    pub(crate) environment: ForwardedVariables,
 }
 
 impl CommandLine {
@@ -41,13 +43,19 @@ impl CommandLine {
 }
 
 /// Runs a command with `input` on stdin. Returns its stdout, or the reason for its failure.
-pub(crate) async fn run(line: &CommandLine, input: &[u8]) -> Result<String, String> {
+pub(crate) async fn run_capturing_stdout(
+    line: &CommandLine,
+    input: &[u8],
+) -> Result<String, String> {
     let output = run_with_timeout(line.to_command(), input).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs a command, and returns its stdout followed by its stderr.
-pub(crate) async fn run_with_stderr(line: &CommandLine, input: &[u8]) -> Result<String, String> {
+pub(crate) async fn run_capturing_stdout_and_stderr(
+    line: &CommandLine,
+    input: &[u8],
+) -> Result<String, String> {
     let output = run_with_timeout(line.to_command(), input).await?;
     let both = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&both).into_owned())
@@ -76,7 +84,7 @@ pub(super) async fn run_with_timeout(mut command: Command, input: &[u8]) -> Resu
 fn check_exit_status(command: &Command, outcome: io::Result<Output>) -> Result<Output, String> {
     let program = program_name(command);
     let output = outcome.map_err(|error| format!("cannot run {program}: {error}"))?;
-    failure_message(&program, &output).map_or(Ok(output), Err)
+    summarize_failure_stderr(&program, &output).map_or(Ok(output), Err)
 }
 
 fn program_name(command: &Command) -> String {

@@ -8,7 +8,7 @@ use std::{
 
 use sys::files::user_file;
 
-use crate::files::{Environment, names::env_file_value};
+use crate::files::{ForwardedVariables, names::env_file_value};
 
 const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -19,15 +19,15 @@ pub(crate) const UNSET_WARNING_SUFFIX: &str = " variable is not set";
 /// Looks up Compose variables, which may come from the environment or from files, and may refer to
 /// each other.
 #[derive(Debug, Default)]
-pub struct Variables {
+pub struct ComposeVariables {
     /// The env files that the user passed with `--env-file`.
     pub(crate) env_files: Vec<PathBuf>,
-    pub(crate) forwarded: Environment,
+    pub(crate) forwarded: ForwardedVariables,
     /// The output of `config --environment`; `None` if Compose was not asked, or lacks this flag.
     pub(crate) environment_output: Option<String>,
 }
 
-impl Variables {
+impl ComposeVariables {
     /// The variables that select the files of a project.
     pub(crate) const FILE_SELECTOR_VARIABLES: [&str; 2] =
         ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
@@ -43,7 +43,7 @@ impl Variables {
 
     /// Whether any variable in `names` may have a value that sidecar cannot resolve itself, so that
     /// it has to ask Compose.
-    pub(super) fn may_need_compose_lookup(&self, names: &[&str], files: &[PathBuf]) -> bool {
+    pub(super) fn may_need_compose_to_resolve(&self, names: &[&str], files: &[PathBuf]) -> bool {
         let names = Vec::from_iter(
             names
                 .iter()

@@ -9,10 +9,10 @@ use super::{
     hazards::mount_with_changed_symlink,
     homes::has_handed_over_data,
     local::{
-        current_mount_records, empty_mount, empty_mount_without_other_data, has_files,
-        holds_unrelated_files, may_have_data,
+        current_mount_records, empty_mount_if_none_has_data, find_empty_data_mount,
+        has_files_in_data_mounts, holds_unrelated_files, is_subject_to_data_checks,
     },
-    remote::remote_data,
+    remote::find_data_on_other_hosts,
 };
 use crate::{
     plan::Plan,
@@ -21,13 +21,13 @@ use crate::{
 };
 
 /// Returns warnings about possible data loss, at most one for each service.
-pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
+pub fn find_data_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let names = plan
         .service_names()
-        .filter(|name| may_have_data(plan, name) && !plan.cluster.is_guest);
+        .filter(|name| is_subject_to_data_checks(plan, name) && !plan.cluster.is_guest);
     let warnings = names.filter_map(|name| {
         let warning = if !plan.local.contains(name.as_str()) {
-            unexplained_files_warning(plan, name)
+            files_without_service_warning(plan, name)
         } else if plan.previous.services.contains(name) {
             deleted_volume_warning(plan, name)
                 .or_else(|| second_replica_warning(plan, name))
@@ -47,7 +47,7 @@ pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
 /// Warns if an anonymous volume of the service is gone. `docker volume prune` deletes such volumes
 /// once their container is removed.
 fn deleted_volume_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    let mut records = plan.removed_container(name)?.records.iter();
+    let mut records = plan.container_saved_by_down(name)?.records.iter();
     let record = records.find(|record| {
         record.source.is_anonymous()
             && plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing
@@ -105,8 +105,8 @@ fn second_replica_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 }
 
 fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    let mount =
-        empty_mount_without_other_data(plan, name).filter(|_| remote_data(plan, name).is_none())?;
+    let mount = empty_mount_if_none_has_data(plan, name)
+        .filter(|_| find_data_on_other_hosts(plan, name).is_none())?;
     let scan = &plan.project.scan;
     let foreign = scan.foreign_mounts.iter().find(|(container, record)| {
         record.service == name
@@ -117,7 +117,7 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     // directories are scanned only if that host takes part in `sidecar up`.
     let has_unchecked_host = match &plan.stage {
         Some(stage) => !stage.covers_all_hosts,
-        None => plan.cluster.other_inventories().next().is_some(),
+        None => plan.cluster.other_hosts_inventories().next().is_some(),
     };
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
         (Some((container, record)), _) if plan.is_first_run() => format!(
@@ -146,10 +146,10 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 }
 
 fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    let from =
-        remote_data(plan, name).filter(|from| !from.service.is_running && has_files(plan, name))?;
+    let from = find_data_on_other_hosts(plan, name)
+        .filter(|from| !from.service.is_running && has_files_in_data_mounts(plan, name))?;
     let host = format_list(&from.hosts);
-    let cause = match (from.service.last_run, empty_mount(plan, name)) {
+    let cause = match (from.service.last_run, find_empty_data_mount(plan, name)) {
         (None, _) => {
             format!("cannot tell when {name} last ran on {host}, because its container was removed")
         }
@@ -167,8 +167,11 @@ fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     )
 }
 
-fn unexplained_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    if !plan.is_first_run() || !plan.is_active(name) || has_handed_over_data(plan, name, None) {
+fn files_without_service_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    if !plan.is_first_run()
+        || !plan.is_part_of_running_project(name)
+        || has_handed_over_data(plan, name, None)
+    {
         return None;
     }
     let mut mounts = plan.project.services[name].data_mounts();
@@ -197,7 +200,7 @@ fn unexplained_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let is_running = plan
-        .service_container(name)
+        .newest_non_stand_in_container(name)
         .is_some_and(|own| own.is_running);
     let records = current_mount_records(plan, name);
     let is_new =

@@ -1,4 +1,4 @@
-//! Builds the error message for each [`Hazard`].
+//! Builds the error message for each [`DataHazard`].
 //!
 //! If two mount sources have files, only the user knows which is current, because plain Compose may
 //! have written to either. So each suggested fix covers both cases, and never replaces files
@@ -8,9 +8,11 @@ use problem::{Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    hazards::{CopyDefect, Hazard},
-    homes::{has_handed_over_data, has_healthy_remote_copy, has_outdated_copy, was_home},
-    local::{current_mount_records, is_detached_volume, was_source_used},
+    hazards::{DataCopyDefect, DataHazard},
+    homes::{
+        has_handed_over_data, has_healthy_remote_instance, has_outdated_data_copy, is_former_home,
+    },
+    local::{current_mount_records, is_detached_volume, was_mount_source_used},
     remote::RemoteData,
 };
 use crate::{
@@ -24,10 +26,10 @@ const PROBLEM_CATEGORY: &str = "compose";
 pub(crate) fn hazard_to_failed_check(
     plan: &Plan<'_>,
     name: &str,
-    hazard: Hazard<'_>,
+    hazard: DataHazard<'_>,
 ) -> FailedCheck {
     let mut check = match hazard {
-        Hazard::MovedWithoutData {
+        DataHazard::MovedWithoutData {
             from,
             mount,
             defect,
@@ -37,26 +39,26 @@ pub(crate) fn hazard_to_failed_check(
                 (None, Some(path)) => format!("an anonymous volume at {path}"),
                 (None, None) => "an anonymous volume".to_owned(),
             };
-            let how_to_move = how_to_move(plan, name, &from, mount);
-            if has_outdated_copy(plan, name) {
-                former_home_error(plan, name, &source)
+            let how_to_move = data_move_instructions(plan, name, &from, mount);
+            if has_outdated_data_copy(plan, name) {
+                outdated_former_home_error(plan, name, &source)
             } else if from.service.is_running {
-                second_copy_error(plan, name, &from, &source, &how_to_move)
+                duplicate_data_error(plan, name, &from, &source, &how_to_move)
             } else {
-                missing_copy_error(plan, name, &from, &source, defect, &how_to_move)
+                unusable_data_copy_error(plan, name, &from, &source, defect, &how_to_move)
             }
         }
-        Hazard::ChangedMountSource { from, to, defect } => {
+        DataHazard::ChangedMountSource { from, to, defect } => {
             changed_mount_source_error(plan, name, &from, to, defect)
         }
-        Hazard::ChangedDataPath { display_name, path } => {
+        DataHazard::ChangedDataPath { display_name, path } => {
             changed_data_path_error(plan, name, &display_name, &path)
         }
-        Hazard::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
-        Hazard::SecondWriter { container, record } => {
+        DataHazard::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
+        DataHazard::SecondWriter { container, record } => {
             second_writer_error(plan, name, container, record)
         }
-        Hazard::LostHome(mount) => lost_home_error(plan, name, mount),
+        DataHazard::LostHome(mount) => data_missing_on_home_error(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
     check
@@ -71,7 +73,7 @@ fn disposable_data_hint(plan: &Plan<'_>, name: &str) -> String {
 
 /// Returns instructions for moving the service's data to this host. Data can be copied only into a
 /// bind mount or a local named volume.
-fn how_to_move(
+fn data_move_instructions(
     plan: &Plan<'_>,
     name: &str,
     from: &RemoteData,
@@ -94,19 +96,25 @@ fn how_to_move(
 
 /// Describes the defect as a phrase, such as "is empty or missing", to follow the name of the
 /// volume or bind mount in a message.
-fn describe_defect(defect: CopyDefect) -> &'static str {
+fn describe_copy_defect(defect: DataCopyDefect) -> &'static str {
     match defect {
-        CopyDefect::Empty => "is empty or missing",
-        CopyDefect::Running => "may be outdated, because the original is still in use",
-        CopyDefect::Used => "was used before, and may hold different data",
-        CopyDefect::Older => "may be outdated, because it was copied before the service stopped",
+        DataCopyDefect::Empty => "is empty or missing",
+        DataCopyDefect::Running => "may be outdated, because the original is still in use",
+        DataCopyDefect::Used => "was used before, and may hold different data",
+        DataCopyDefect::Older => {
+            "may be outdated, because it was copied before the service stopped"
+        }
     }
 }
 
 /// Returns the command that makes this host the service's home (the host that holds its data).
 fn set_home_command(plan: &Plan<'_>, name: &str) -> String {
     let (service, own) = (plan.project.qualified_name(name), &plan.cluster.hostname);
-    let flag = if was_home(plan, name) { "" } else { " --force" };
+    let flag = if is_former_home(plan, name) {
+        ""
+    } else {
+        " --force"
+    };
     format!(
         "sidecar home {} {}{flag}",
         shell_quote(&service),
@@ -114,10 +122,10 @@ fn set_home_command(plan: &Plan<'_>, name: &str) -> String {
     )
 }
 
-fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+fn outdated_former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let own = &plan.cluster.hostname;
     let (host, why) = plan
-        .data_home(name)
+        .home_if_stateful(name)
         .map(|home| (&*home.host, home.reason.explanation()))
         .unwrap_or_default();
     let problem = Problem::failed(
@@ -139,7 +147,7 @@ fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     FailedCheck::new(CheckCode::OutdatedCopy, [name, host], problem)
 }
 
-fn second_copy_error(
+fn duplicate_data_error(
     plan: &Plan<'_>,
     name: &str,
     from: &RemoteData,
@@ -168,7 +176,7 @@ fn second_copy_error(
         format!(
             "{qualified} already runs on {}{}",
             format_list(&living),
-            rename_note(name, &from.service.service)
+            assumed_rename_note(name, &from.service.service)
         )
     };
     let problem = Problem::failed(PROBLEM_CATEGORY, what).because(format!(
@@ -178,7 +186,7 @@ fn second_copy_error(
         advice.how_to_remove_service(name, own),
         disposable_data_hint(plan, name),
     );
-    let problem = if !instances.is_empty() && !has_healthy_remote_copy(plan, name) {
+    let problem = if !instances.is_empty() && !has_healthy_remote_instance(plan, name) {
         problem.fix(format!(
             "get {name} working again on {}; if its data is lost, use {force} to switch to \
              {own}, and restore a backup",
@@ -203,19 +211,19 @@ fn second_copy_error(
     )
 }
 
-fn missing_copy_error(
+fn unusable_data_copy_error(
     plan: &Plan<'_>,
     name: &str,
     from: &RemoteData,
     source: &str,
-    defect: CopyDefect,
+    defect: DataCopyDefect,
     how_to_move: &str,
 ) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let (host, own) = (format_list(&from.hosts), &plan.cluster.hostname);
     let hint = disposable_data_hint(plan, name);
     let (code, remedy) = match defect {
-        CopyDefect::Empty => (
+        DataCopyDefect::Empty => (
             CheckCode::EmptyCopy,
             format!("{how_to_move}; to start empty and restore a backup, use {force}{hint}"),
         ),
@@ -228,19 +236,22 @@ fn missing_copy_error(
             ),
         ),
     };
-    let is_undecided = defect == CopyDefect::Used && plan.home_elsewhere(name).is_none();
+    let is_undecided = defect == DataCopyDefect::Used && plan.home_elsewhere(name).is_none();
     let has = if is_undecided { "also has" } else { "has its" };
     let what = format!(
         "{name} {has} data on {host}{}",
-        rename_note(name, &from.service.service)
+        assumed_rename_note(name, &from.service.service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
-        .because(format!("on {own}, {source} {}", describe_defect(defect)))
+        .because(format!(
+            "on {own}, {source} {}",
+            describe_copy_defect(defect)
+        ))
         .fix(remedy);
     FailedCheck::new(code, [name, &host], problem)
 }
 
-fn rename_note(name: &str, earlier: &str) -> String {
+fn assumed_rename_note(name: &str, earlier: &str) -> String {
     if earlier.is_empty() || earlier == name {
         return String::new();
     }
@@ -252,7 +263,7 @@ fn changed_mount_source_error(
     name: &str,
     from: &MountRecord,
     to: Option<MountSource>,
-    defect: CopyDefect,
+    defect: DataCopyDefect,
 ) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let MountRecord {
@@ -264,14 +275,14 @@ fn changed_mount_source_error(
     let own = &plan.cluster.hostname;
     let what = format!(
         "{name} would leave its data behind in {source} on {own}{}",
-        rename_note(name, service)
+        assumed_rename_note(name, service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what);
-    let problem = if is_detached_volume(plan, from) && defect == CopyDefect::Empty {
+    let problem = if is_detached_volume(plan, from) && defect == DataCopyDefect::Empty {
         explain_detached_volume(plan, problem, from, to.as_ref())
     } else if let Some(to) = &to {
         let (copy, otherwise) = match defect {
-            CopyDefect::Empty => (format!("copy the data into {to}"), "to start empty"),
+            DataCopyDefect::Empty => (format!("copy the data into {to}"), "to start empty"),
             _ => (
                 format!("replace the files in {to} with a new copy (back them up first)"),
                 "if those files are already current",
@@ -283,7 +294,7 @@ fn changed_mount_source_error(
             MountSource::Path(_) => disposable_data_hint(plan, name),
             _ => String::new(),
         };
-        let end = if was_source_used(plan, to) || defect == CopyDefect::Older {
+        let end = if was_mount_source_used(plan, to) || defect == DataCopyDefect::Older {
             format!(", then use {force}")
         } else {
             String::new()
@@ -291,7 +302,7 @@ fn changed_mount_source_error(
         problem
             .because(format!(
                 "at {path}, the Compose file now mounts {to}, which {}",
-                describe_defect(defect)
+                describe_copy_defect(defect)
             ))
             .fix(format!(
                 "change the mount back, or stop {service} and {copy}{end}; {otherwise}, \
@@ -426,7 +437,7 @@ fn second_writer_error(
     FailedCheck::new(CheckCode::SecondWriter, [name, container], problem)
 }
 
-fn lost_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
+fn data_missing_on_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
     let force = plan.fix_wording().force_flag();
     let own = &plan.cluster.hostname;
     let what = format!(
@@ -437,7 +448,7 @@ fn lost_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedC
         .because(format!(
             "{} {}",
             mount.display_name_with_path(),
-            describe_defect(CopyDefect::Empty)
+            describe_copy_defect(DataCopyDefect::Empty)
         ))
         .fix(format!(
             "copy the data back to {own}; to start empty and restore a backup, use {force}"

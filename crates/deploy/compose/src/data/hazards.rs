@@ -2,8 +2,8 @@
 //! A *mount source* is a volume or a bind-mounted host path.
 //!
 //! A plan can move a service in three ways:
-//! - From another host to this one. [`copy_defect`] checks that the data was copied here.
-//! - Between two mount sources on this host. [`copy_defect`] checks the new source.
+//! - From another host to this one. [`find_data_copy_defect`] checks that the data was copied here.
+//! - Between two mount sources on this host. [`find_data_copy_defect`] checks the new source.
 //! - Away from this host. The receiving host checks its own copy, and then becomes the service's
 //!   home (the host recorded as holding its data).
 
@@ -16,12 +16,12 @@ use catalog::Timestamp;
 use docker::is_for_logs_or_sockets;
 
 use super::{
-    homes::{has_handed_over_data, was_home},
+    homes::{has_handed_over_data, is_former_home},
     local::{
-        current_mount_records, empty_mount_without_other_data, holds_unrelated_files,
-        is_detached_volume, may_have_data, was_source_used,
+        current_mount_records, empty_mount_if_none_has_data, holds_unrelated_files,
+        is_detached_volume, is_subject_to_data_checks, was_mount_source_used,
     },
-    remote::{RemoteData, remote_data},
+    remote::{RemoteData, find_data_on_other_hosts},
 };
 use crate::{
     plan::Plan,
@@ -34,11 +34,11 @@ use crate::{
 
 /// Slack for comparing timestamps: Docker reports volume times in whole seconds, and host clocks
 /// differ slightly.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+const TIMESTAMP_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Why a mount source does not count as an up-to-date copy of the original data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CopyDefect {
+pub(crate) enum DataCopyDefect {
     Empty,
     /// The original container is still running and may write more data.
     Running,
@@ -51,19 +51,19 @@ pub(crate) enum CopyDefect {
 
 /// A way in which the plan could lose a service's data, or split it into diverging copies.
 #[derive(Debug)]
-pub(crate) enum Hazard<'a> {
+pub(crate) enum DataHazard<'a> {
     /// The service moves to this host without its data. `mount` is the mount that lacks the data,
     /// or `None` for a volume that the image declares.
     MovedWithoutData {
         from: RemoteData,
         mount: Option<&'a ServiceMount>,
-        defect: CopyDefect,
+        defect: DataCopyDefect,
     },
     /// The service switches to another mount source on this host.
     ChangedMountSource {
         from: MountRecord,
         to: Option<MountSource>,
-        defect: CopyDefect,
+        defect: DataCopyDefect,
     },
     /// The mounts are unchanged, but the variable or symlink named by `display_name` no longer
     /// points to the data at `path`.
@@ -82,39 +82,42 @@ pub(crate) enum Hazard<'a> {
 
 /// The run state of the container that wrote the original data.
 #[derive(Debug, Clone, Copy)]
-struct OriginalContainer {
+struct DataOriginRunState {
     is_running: bool,
     last_run: Option<Timestamp>,
 }
 
 /// Checks whether `copy` is up to date: it must be non-empty, unused, and made after the original
 /// container last ran.
-fn copy_defect(
-    original: OriginalContainer,
+fn find_data_copy_defect(
+    original: DataOriginRunState,
     copy: MountContents,
     was_used: bool,
-) -> Option<CopyDefect> {
+) -> Option<DataCopyDefect> {
     let is_older = copy
         .filled_at
         .zip(original.last_run)
-        .is_some_and(|(made, last_run)| made.plus(CLOCK_TOLERANCE) < last_run);
+        .is_some_and(|(made, last_run)| made.plus(TIMESTAMP_TOLERANCE) < last_run);
     if !copy.has_files() {
-        Some(CopyDefect::Empty)
+        Some(DataCopyDefect::Empty)
     } else if was_used {
-        Some(CopyDefect::Used)
+        Some(DataCopyDefect::Used)
     } else if original.is_running {
-        Some(CopyDefect::Running)
+        Some(DataCopyDefect::Running)
     } else {
-        is_older.then_some(CopyDefect::Older)
+        is_older.then_some(DataCopyDefect::Older)
     }
 }
 
 /// Reports whether this host has the data that a service's clients use.
-pub fn data_state(plan: &Plan<'_>, name: &str) -> DataState {
-    let (service, container) = (&plan.project.services[name], plan.service_container(name));
+pub fn local_data_state(plan: &Plan<'_>, name: &str) -> DataState {
+    let (service, container) = (
+        &plan.project.services[name],
+        plan.newest_non_stand_in_container(name),
+    );
     if plan.unfinished_copies.contains(&name) && service.is_stateful() {
         DataState::Declared
-    } else if !may_have_data(plan, name) || service.is_hidden() {
+    } else if !is_subject_to_data_checks(plan, name) || service.is_hidden_from_discovery() {
         // A hidden service (one that is not announced to the cluster) has only local clients.
         DataState::None
     } else if has_handed_over_data(plan, name, container) {
@@ -134,21 +137,22 @@ pub(crate) fn find_hazards<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> Vec<Hazard<'a>> {
+) -> Vec<DataHazard<'a>> {
     let container = containers
         .iter()
         .find(|container| container.service == name && !container.is_stand_in);
     let mut hazards = Vec::new();
-    if !may_have_data(plan, name) {
+    if !is_subject_to_data_checks(plan, name) {
         return hazards;
     }
     if !plan.local.contains(name) {
-        hazards
-            .extend(describe_data_left_behind(plan, name, container).map(Hazard::DataLeftBehind));
+        hazards.extend(
+            describe_data_left_behind(plan, name, container).map(DataHazard::DataLeftBehind),
+        );
     } else if !plan.cluster.is_guest {
         // A guest skips the remaining checks, since no client in the cluster uses a guest's
         // services.
-        match remote_data(plan, name) {
+        match find_data_on_other_hosts(plan, name) {
             Some(from) => hazards.extend(moved_without_data_hazard(plan, name, from)),
             None => {
                 hazards.extend(
@@ -157,13 +161,13 @@ pub(crate) fn find_hazards<'a>(
                         .filter_map(|from| changed_mount_source_hazard(plan, name, from)),
                 );
                 hazards.extend(
-                    empty_mount_on_home(plan, name)
+                    unexpectedly_empty_home_mount(plan, name)
                         .filter(|_| container.is_none())
-                        .map(Hazard::LostHome),
+                        .map(DataHazard::LostHome),
                 );
             }
         }
-        let last = container.or_else(|| plan.removed_container(name));
+        let last = container.or_else(|| plan.container_saved_by_down(name));
         hazards.extend(last.and_then(|container| changed_data_path_hazard(plan, container)));
         hazards.extend(second_writer_hazard(plan, name, containers));
     }
@@ -174,20 +178,20 @@ fn moved_without_data_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     from: RemoteData,
-) -> Option<Hazard<'a>> {
+) -> Option<DataHazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let original = OriginalContainer {
+    let original = DataOriginRunState {
         is_running: from.service.is_running,
         last_run: from.service.last_run,
     };
-    let was_here = plan.previous.services.contains(name) || was_home(plan, name);
+    let was_here = plan.previous.services.contains(name) || is_former_home(plan, name);
     let defect_of = |mount: &ServiceMount| {
         let was_used = was_here
             || mount
                 .real_source
                 .as_ref()
-                .is_some_and(|source| was_source_used(plan, source));
-        copy_defect(original, project.mount_contents(mount), was_used)
+                .is_some_and(|source| was_mount_source_used(plan, source));
+        find_data_copy_defect(original, project.mount_contents(mount), was_used)
     };
     // Among the mounts that hold a valid copy, find the highest `FileState`. The result tells
     // whether real data was copied to this host, or only files that the service never modified.
@@ -212,7 +216,7 @@ fn moved_without_data_hazard<'a>(
     if let Some((mount, defect)) =
         lacking.min_by_key(|(mount, _)| project.mount_contents(mount).files == FileState::Unwritten)
     {
-        return Some(Hazard::MovedWithoutData {
+        return Some(DataHazard::MovedWithoutData {
             from,
             mount: Some(mount),
             defect,
@@ -228,10 +232,10 @@ fn moved_without_data_hazard<'a>(
     } else {
         FileState::Unwritten
     };
-    (copied < Some(needed)).then_some(Hazard::MovedWithoutData {
+    (copied < Some(needed)).then_some(DataHazard::MovedWithoutData {
         from,
         mount: None,
-        defect: CopyDefect::Empty,
+        defect: DataCopyDefect::Empty,
     })
 }
 
@@ -239,12 +243,12 @@ fn changed_mount_source_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     from: MountRecord,
-) -> Option<Hazard<'a>> {
+) -> Option<DataHazard<'a>> {
     let scan = &plan.project.scan;
     let mut to = plan.project.next_mount_source(name, &from);
     to.take_if(|to| *to == from.source && is_detached_volume(plan, &from));
     let copy = scan.contents_of(to.as_ref());
-    let container = plan.last_container(&from.service);
+    let container = plan.current_or_removed_container(&from.service);
     let is_running = container.is_some_and(|container| container.is_running);
     let is_at_stake = match scan.contents_of(Some(&from.source)).files {
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
@@ -256,20 +260,23 @@ fn changed_mount_source_hazard<'a>(
         FileState::Unwritten => to.is_some() && !copy.has_files(),
         FileState::Data => true,
     };
-    let original = OriginalContainer {
+    let original = DataOriginRunState {
         is_running,
         last_run: container.and_then(|container| container.last_run),
     };
-    let defect = copy_defect(
+    let defect = find_data_copy_defect(
         original,
         copy,
         to.as_ref()
-            .is_some_and(|source| was_source_used(plan, source)),
+            .is_some_and(|source| was_mount_source_used(plan, source)),
     )?;
-    is_at_stake.then_some(Hazard::ChangedMountSource { from, to, defect })
+    is_at_stake.then_some(DataHazard::ChangedMountSource { from, to, defect })
 }
 
-fn changed_data_path_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard<'a>> {
+fn changed_data_path_hazard<'a>(
+    plan: &Plan<'a>,
+    container: &LocalContainer,
+) -> Option<DataHazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.contents_of(Some(&record.source)).files;
@@ -278,7 +285,7 @@ fn changed_data_path_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> 
         let relinked = mount_with_changed_symlink(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !has_log_directory_name(mount.source.as_ref()))
         {
-            return Some(Hazard::ChangedDataPath {
+            return Some(DataHazard::ChangedDataPath {
                 display_name: mount.display_name(),
                 path: record.path.clone(),
             });
@@ -291,7 +298,7 @@ fn changed_data_path_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> 
             let is_changed =
                 next.is_some_and(|next| changed_data_path(service, record, path, next).is_some());
             if is_changed && files == FileState::Data {
-                return Some(Hazard::ChangedDataPath {
+                return Some(DataHazard::ChangedDataPath {
                     display_name: variable.clone(),
                     path: path.clone(),
                 });
@@ -302,7 +309,7 @@ fn changed_data_path_hazard<'a>(plan: &Plan<'a>, container: &LocalContainer) -> 
 }
 
 /// Where a variable such as `PGDATA` points after it stops pointing to the existing data.
-pub(crate) enum NewDataPath {
+pub(crate) enum ChangedDataPathTarget {
     /// The variable now points to another directory in the same mount. Holds that directory's path
     /// in the current container.
     Sibling(PathBuf),
@@ -317,15 +324,17 @@ pub(crate) fn changed_data_path(
     record: &MountRecord,
     old: &str,
     new: &str,
-) -> Option<NewDataPath> {
+) -> Option<ChangedDataPathTarget> {
     let subdirectory = Path::new(old).strip_prefix(&record.path).ok()?;
     let moved = service
         .data_mount_with_source(&record.source)
         .filter(|_| !service.has_data_mount_at(&record.path));
     match Path::new(new).strip_prefix(moved.map_or(&record.path, |mount| &mount.target)) {
         Ok(next) if next == subdirectory => None,
-        Ok(next) => Some(NewDataPath::Sibling(Path::new(&record.path).join(next))),
-        Err(_) => Some(NewDataPath::OutsideOfMount),
+        Ok(next) => Some(ChangedDataPathTarget::Sibling(
+            Path::new(&record.path).join(next),
+        )),
+        Err(_) => Some(ChangedDataPathTarget::OutsideOfMount),
     }
 }
 
@@ -366,7 +375,7 @@ fn describe_data_left_behind(
     }
     let was_chosen = plan.previous.services.contains(name);
     let had_plain_compose = plan.is_first_run() && !plan.cluster.is_guest;
-    let was_taken_down = was_chosen && plan.removed_container(name).is_some();
+    let was_taken_down = was_chosen && plan.container_saved_by_down(name).is_some();
     let is_in_use = |mount: &&ServiceMount| {
         let contents = project.mount_contents(mount);
         container.is_some()
@@ -389,7 +398,7 @@ fn describe_data_left_behind(
         let is_called = if record.service == name {
             was_chosen
         } else {
-            plan.recorded_home(&record.service)
+            plan.recorded_home_hostname(&record.service)
                 .is_none_or(|home| *home == plan.cluster.hostname)
         };
         (is_called || had_plain_compose)
@@ -398,7 +407,7 @@ fn describe_data_left_behind(
     match current_mount_records(plan, name).into_iter().find(is_left) {
         Some(record) => Some(format!("{} at {}", record.source, record.path)),
         None => container
-            .and_then(|_| service.data_label())
+            .and_then(|_| service.stores_data_label_value())
             .map(|_| "its container".to_owned()),
     }
 }
@@ -410,7 +419,7 @@ fn second_writer_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> Option<Hazard<'a>> {
+) -> Option<DataHazard<'a>> {
     let project = plan.project;
     let running = containers.iter().filter(|container| container.is_running);
     let writers = running.flat_map(|container| {
@@ -440,15 +449,16 @@ fn second_writer_hazard<'a>(
         is_new(&record.source)
             && project.scan.contents_of(Some(&record.source)).files == FileState::Data
     })?;
-    Some(Hazard::SecondWriter { container, record })
+    Some(DataHazard::SecondWriter { container, record })
 }
 
 /// Returns the empty mount if this host is the service's home (the host recorded as holding its
 /// data) but unexpectedly has no data. An empty mount is expected if the previous run placed the
 /// service here, as after `down -v`.
-fn empty_mount_on_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
+fn unexpectedly_empty_home_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let has_callers = plan.service_names().any(|other| plan.runs_elsewhere(other));
-    let is_unexpected =
-        has_callers && plan.data_home(name).is_some() && !plan.previous.services.contains(name);
-    empty_mount_without_other_data(plan, name).filter(|_| is_unexpected)
+    let is_unexpected = has_callers
+        && plan.home_if_stateful(name).is_some()
+        && !plan.previous.services.contains(name);
+    empty_mount_if_none_has_data(plan, name).filter(|_| is_unexpected)
 }

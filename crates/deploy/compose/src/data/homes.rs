@@ -8,12 +8,12 @@
 
 use catalog::HomeReason;
 
-use super::{local::has_files, remote::remote_data};
+use super::{local::has_files_in_data_mounts, remote::find_data_on_other_hosts};
 use crate::{plan::Plan, project::LocalContainer, rules::CheckCode};
 
 /// Whether this host is a former home of the service.
-pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
-    plan.data_home(name)
+pub(crate) fn is_former_home(plan: &Plan<'_>, name: &str) -> bool {
+    plan.home_if_stateful(name)
         .is_some_and(|home| home.former_hosts.contains(&plan.cluster.hostname))
 }
 
@@ -32,7 +32,7 @@ pub fn has_handed_over_data(
     else {
         return false;
     };
-    let is_decided = home.reason.is_operator_decision() || was_home(plan, name);
+    let is_decided = home.reason.is_operator_decision() || is_former_home(plan, name);
     match container {
         Some(plain) if plain.is_unmanaged() => is_decided && !plain.is_running,
         Some(_) => true,
@@ -42,14 +42,14 @@ pub fn has_handed_over_data(
 
 /// Whether this host has an outdated copy of the service's data: the previous run placed the
 /// service here, but another host has since become its home.
-pub fn has_outdated_copy(plan: &Plan<'_>, name: &str) -> bool {
+pub fn has_outdated_data_copy(plan: &Plan<'_>, name: &str) -> bool {
     plan.previous.services.contains(name)
         && !plan.previous.copies.contains(name)
         && plan.home_elsewhere(name).is_some()
 }
 
 /// Whether another host runs an instance of the service that gets traffic or soon will.
-pub(crate) fn has_healthy_remote_copy(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn has_healthy_remote_instance(plan: &Plan<'_>, name: &str) -> bool {
     let silent = plan
         .cluster
         .homes
@@ -64,18 +64,18 @@ pub(crate) fn has_healthy_remote_copy(plan: &Plan<'_>, name: &str) -> bool {
 /// also runs them. Traffic is balanced over both hosts. A service stops being a forced copy when
 /// this host becomes its home. If it remained one, it would still get traffic after the data later
 /// moved away.
-pub fn record_forced_copies(plan: &mut Plan<'_>) {
-    let is_copy = |name: &&str| match plan.data_home(name) {
+pub fn record_forced_duplicate_services(plan: &mut Plan<'_>) {
+    let is_copy = |name: &&str| match plan.home_if_stateful(name) {
         Some(home) if home.host == plan.cluster.hostname => false,
         _ if plan.previous.copies.contains(*name) => true,
-        _ => !has_outdated_copy(plan, name) && has_healthy_remote_copy(plan, name),
+        _ => !has_outdated_data_copy(plan, name) && has_healthy_remote_instance(plan, name),
     };
     let copies = plan.local.iter().copied().filter(is_copy);
     plan.placement.copies = copies.map(str::to_owned).collect();
 }
 
 /// The services whose home becomes this host, each with the reason.
-pub fn new_homes<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
+pub fn services_gaining_home_here<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
     let added = plan.local.iter().copied().filter(|name| {
         !plan.previous.services.contains(*name) && !plan.placement.copies.contains(*name)
     });
@@ -88,13 +88,15 @@ fn reason_to_become_home(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
     let service = &plan.project.services[name];
     // `homes` is `None` with an older agent, which does not record homes.
     plan.cluster.homes.as_ref()?;
-    if !plan.is_announced(name) || service.data_label() == Some(false) {
+    if !plan.is_announced_to_cluster(name) || service.stores_data_label_value() == Some(false) {
         return None;
     }
-    remote_data(plan, name)?;
-    let is_lost =
-        plan.data_home(name).is_some_and(|home| !home.is_member) || plan.runs_elsewhere(name);
-    let is_copied = has_files(plan, name)
+    find_data_on_other_hosts(plan, name)?;
+    let is_lost = plan
+        .home_if_stateful(name)
+        .is_some_and(|home| !home.is_member)
+        || plan.runs_elsewhere(name);
+    let is_copied = has_files_in_data_mounts(plan, name)
         && !plan
             .placement
             .overridden

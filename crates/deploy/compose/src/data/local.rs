@@ -63,14 +63,14 @@ pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     };
     own.filter(matters)
         .cloned()
-        .chain(leftover_volume(plan, name))
+        .chain(guess_former_data_volume(plan, name))
         .collect()
 }
 
 /// Whether the record is for an anonymous volume whose container was removed, so that Compose will
 /// not mount it again.
 pub(crate) fn is_detached_volume(plan: &Plan<'_>, record: &MountRecord) -> bool {
-    record.source.is_anonymous() && plan.removed_container(&record.service).is_some()
+    record.source.is_anonymous() && plan.container_saved_by_down(&record.service).is_some()
 }
 
 /// Whether the new service `name` looks like a rename of the removed service in `record`.
@@ -79,7 +79,7 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
         && !plan.runs_elsewhere(name);
-    let orphan = plan.last_container(&record.service);
+    let orphan = plan.current_or_removed_container(&record.service);
     let removed = RemovedService {
         path: &record.path,
         image: orphan.and_then(|orphan| orphan.image.as_deref()),
@@ -100,7 +100,7 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
 /// Guesses which leftover volume held the service's data. After `docker compose down`, nothing
 /// links a volume to its service. So if the service's named volume is empty, and a volume that no
 /// service mounts has data, that volume is assumed to be the service's.
-fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
+fn guess_former_data_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     if !plan.is_first_run() || !plan.containers.is_empty() {
         return None;
     }
@@ -116,7 +116,7 @@ fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
 
 /// Whether a container has already run with this mount source. If so, that container may have
 /// written the files in it, so they do not prove that data was copied there.
-pub(super) fn was_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
+pub(super) fn was_mount_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     let is_there = |record: &MountRecord| record.source == *source;
     // A container that never ran does not count: some users run `docker compose create` before
     // copying data.
@@ -153,8 +153,8 @@ pub fn changes_data_source(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Returns a data mount that would be empty when the local service starts. Ignores the mounts of a
 /// running container, and anonymous volumes that the existing container keeps.
-pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
-    let container = plan.service_container(name);
+pub fn find_empty_data_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
+    let container = plan.newest_non_stand_in_container(name);
     plan.project.services[name].data_mounts().find(|mount| {
         let is_kept = container.is_some_and(|own| {
             own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
@@ -162,13 +162,13 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> 
         !plan.project.mount_contents(mount).has_files()
             && !is_kept
             && mount.role != MountRole::Logs
-            && !was_left_empty(plan, name, mount)
+            && !was_empty_at_sidecar_down(plan, name, mount)
     })
 }
 
 /// Whether an empty mount was already empty when `sidecar down` ran, rather than having been
 /// deleted or recreated since.
-fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
+fn was_empty_at_sidecar_down(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let mut saved = plan
         .previous
         .saved_containers
@@ -190,40 +190,44 @@ fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     })
 }
 
-/// Like [`empty_mount`], but returns `None` if another mount has data, because the empty one may
-/// then be unused.
-pub(crate) fn empty_mount_without_other_data<'a>(
+/// Like [`find_empty_data_mount`], but returns `None` if another mount has data, because the empty
+/// one may then be unused.
+pub(crate) fn empty_mount_if_none_has_data<'a>(
     plan: &Plan<'a>,
     name: &str,
 ) -> Option<&'a ServiceMount> {
     let mut mounts = plan.project.services[name].data_mounts();
     let has_data = mounts.any(|mount| plan.project.mount_contents(mount).files == FileState::Data);
-    empty_mount(plan, name).filter(|_| !has_data)
+    find_empty_data_mount(plan, name).filter(|_| !has_data)
 }
 
 /// Whether this host has files in any mount of a service.
-pub fn has_files(plan: &Plan<'_>, name: &str) -> bool {
+pub fn has_files_in_data_mounts(plan: &Plan<'_>, name: &str) -> bool {
     let mut mounts = plan.project.services[name].data_mounts();
     mounts.any(|mount| plan.project.mount_contents(mount).has_files())
 }
 
 /// Stores in the plan's placement which mount sources hold each service's data once the plan is
 /// applied.
-pub fn record_mounts(plan: &mut Plan<'_>) {
+pub fn record_mounts_in_placement(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());
     for record in &mut records {
         // Keep the mount records of a removed service until the cluster forgets which host holds
         // its data, in case the service returns under a new name.
         let is_waiting = !project.services.contains_key(&record.service)
-            && plan.recorded_home(&record.service) == Some(&plan.cluster.hostname)
+            && plan.recorded_home_hostname(&record.service) == Some(&plan.cluster.hostname)
             && !project
                 .services
                 .keys()
                 .any(|name| is_renamed_from(plan, name, record));
         record.is_former |= !is_waiting;
     }
-    for name in plan.local.iter().filter(|name| may_have_data(plan, name)) {
+    for name in plan
+        .local
+        .iter()
+        .filter(|name| is_subject_to_data_checks(plan, name))
+    {
         for mount in project.services[*name].data_mounts() {
             if let Some((source, now)) = mount.real_source.as_ref().zip(project.scan.at) {
                 upsert_record(&mut records, &mount.to_mount_record(name, source, now));
@@ -242,15 +246,15 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
     plan.placement.records = records;
     let mut saved = plan.previous.saved_containers.clone();
     saved.retain(|saved| {
-        plan.local.contains(&*saved.service) && !saved.is_outdated(plan.containers)
+        plan.local.contains(&*saved.service) && !saved.is_superseded_by(plan.containers)
     });
     plan.placement.saved_containers = saved;
 }
 
 /// Whether the data-loss checks apply to a service. Jobs and one-off tools are exempt, because they
 /// have no clients.
-pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
-    plan.project.services[name].data_label() != Some(false)
+pub fn is_subject_to_data_checks(plan: &Plan<'_>, name: &str) -> bool {
+    plan.project.services[name].stores_data_label_value() != Some(false)
         && !plan.project.is_job(name)
         && !plan.tools.contains(name)
 }
@@ -258,9 +262,11 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
 /// Whether a mount's files are not the service's own data. That is the case for a temporary
 /// directory of the host, and for files that an inactive service shares with an active one.
 pub(super) fn holds_unrelated_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
-    let active = plan.service_names().filter(|other| plan.is_active(other));
+    let active = plan
+        .service_names()
+        .filter(|other| plan.is_part_of_running_project(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
     mount.is_temporary_directory()
-        || (!plan.is_active(name)
+        || (!plan.is_part_of_running_project(name)
             && mounts.any(|theirs| plan.project.share_local_files(mount, theirs)))
 }

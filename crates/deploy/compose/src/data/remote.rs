@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use discovery::docker::placement::DataService;
+use discovery::docker::placement::StatefulService;
 
-use super::local::{current_mount_records, empty_mount_without_other_data};
+use super::local::{current_mount_records, empty_mount_if_none_has_data};
 use crate::plan::Plan;
 
 /// The data that a service's clients use, when it is on another host.
@@ -16,15 +16,16 @@ pub(crate) struct RemoteData {
     pub(super) hosts: BTreeSet<String>,
     /// The state of the service on the remote host. If that host is dead, the service still counts
     /// as running, because nobody stopped it so that its data could be copied safely.
-    pub(super) service: DataService,
+    pub(super) service: StatefulService,
 }
 
 /// Finds a local service's data on other hosts. Returns `None` if the data is on this host, or
 /// there is none.
-pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
+pub(crate) fn find_data_on_other_hosts(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     // Clients always use this host's data if the service is hidden from the cluster, or if the user
     // forced it to run here as well as on another host.
-    if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden() {
+    if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden_from_discovery()
+    {
         return None;
     }
     let copies = plan.remote_instances_with_other_data(name);
@@ -35,7 +36,7 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     }
     let inventory = plan.cluster.inventories.for_host(hosts.first()?);
     let mut service = inventory
-        .and_then(|inventory| plan.find_in_inventory(name, inventory))
+        .and_then(|inventory| plan.find_data_entry_in_inventory(name, inventory))
         .unwrap_or_default();
     service.is_running |= has_instance;
     Some(RemoteData { hosts, service })
@@ -51,23 +52,26 @@ fn data_host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a 
     }
     let records = current_mount_records(plan, name);
     let earlier_name = records.iter().find(|record| record.service != name);
-    if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
+    if let Some(home) = earlier_name.and_then(|record| plan.recorded_home_hostname(&record.service))
+    {
         return (home != own).then_some(home);
     }
     // Once a home (the host with the current data) is recorded, the data on all other hosts is
     // outdated. But the record may name this host, which has not run the service recently. Trust
     // such a record only if a user chose it and the data is actually here.
     let is_named = plan
-        .data_home(name)
+        .home_if_stateful(name)
         .is_some_and(|home| home.reason.is_operator_decision());
     let outdates = |home: &String| {
-        home != own || (is_named && empty_mount_without_other_data(plan, name).is_none())
+        home != own || (is_named && empty_mount_if_none_has_data(plan, name).is_none())
     };
-    let traced = plan.cluster.other_inventories().find(|other| {
-        plan.find_in_inventory(name, other).is_some_and(|trace| {
-            plan.recorded_home(&trace.service)
-                .is_none_or(|home| *home == other.host || !outdates(home))
-        })
+    let traced = plan.cluster.other_hosts_inventories().find(|other| {
+        plan.find_data_entry_in_inventory(name, other)
+            .is_some_and(|trace| {
+                plan.recorded_home_hostname(&trace.service)
+                    .is_none_or(|home| *home == other.host || !outdates(home))
+            })
     });
-    plan.data_host(name).or_else(|| Some(&traced?.host))
+    plan.remote_host_with_data(name)
+        .or_else(|| Some(&traced?.host))
 }

@@ -1,7 +1,7 @@
 //! Orders one host's steps and groups them into batches. Does no I/O.
 //!
-//! [`DependencyGraph::next_work`] decides the order. Replacements that are ready at the same time
-//! share a step, unless one service calls the other or memory is short.
+//! [`DependencyGraph::indices_of_next_work`] decides the order. Replacements that are ready at the
+//! same time share a step, unless one service calls the other or memory is short.
 //!
 //! Servers of the same application may be *backups* of each other behind a load balancer, as `blue`
 //! and `green` are. They are never stopped together, and one that is down comes back before another
@@ -10,57 +10,58 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    changes::Changes,
-    release::{Release, Replacement, Step, Strategy},
+    changes::DeployChanges,
+    release::{DeployStep, Release, Replacement, ReplacementStrategy},
 };
 use crate::{
     project::LocalContainer,
-    rules::{Action, DependencyGraph, PendingWork, UndeclaredCallOrdering},
+    rules::{DependencyGraph, PendingWork, ServiceAction, UndeclaredCallOrdering},
 };
 
 /// Maximum number of services replaced in parallel, unless `--parallel` is given.
 const PARALLEL_REPLACEMENTS_MAX: usize = 16;
 /// Estimated memory use of the processes that perform one replacement, in KiB.
-const REPLACEMENT_MEMORY_KIB: u64 = 64 << 10;
+const MEMORY_PER_REPLACEMENT_KIB: u64 = 64 << 10;
 
 /// The steps that each service needs.
-type StepsByService<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;
+type StepsByService<'a> = BTreeMap<&'a str, Vec<DeployStep<'a>>>;
 
 /// Puts the steps in order, and adds steps that wait for the started services to become healthy.
 pub(super) fn order_steps<'a>(
     release: &Release<'a>,
-    changes: &Changes,
+    changes: &DeployChanges,
     mut pending: StepsByService<'a>,
-) -> Vec<Step<'a>> {
+) -> Vec<DeployStep<'a>> {
     pending.retain(|_, steps| !steps.is_empty());
     let project = release.project;
     let graph = &DependencyGraph::new(
         &Vec::from_iter(project.service_names()),
         |name, other| project.services[name].depends_on.contains_key(other),
-        |name, other| release.is_local(name) && project.refers_to(name, other),
+        |name, other| release.is_local(name) && project.mentions_hostname_of(name, other),
         UndeclaredCallOrdering::Advisory,
     );
     let mut urgent =
         graph.priority_services(&pending_work(&pending), |work| release.is_job(work.service));
     // Start stand-ins early: they replace nothing, and jobs need them to resolve the services that
     // they call.
-    let is_stand_in_start =
-        |name: &&&str| matches!(pending[*name][..], [Step::Start(_)]) && !release.is_local(name);
+    let is_stand_in_start = |name: &&&str| {
+        matches!(pending[*name][..], [DeployStep::Start(_)]) && !release.is_local(name)
+    };
     urgent.extend(pending.keys().filter(is_stand_in_start));
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
     while let [name, ref equals @ ..] =
-        next_services(release, changes, graph, &pending, &urgent)[..]
+        services_ready_for_next_step(release, changes, graph, &pending, &urgent)[..]
     {
         for step in pending.remove(name).unwrap_or_default() {
             match step {
-                Step::Check(services) => unchecked.extend(services),
-                Step::Start(_) => {
+                DeployStep::Check(services) => unchecked.extend(services),
+                DeployStep::Start(_) => {
                     add_start_step(release, changes, &mut steps, name);
                     unchecked.extend(Some(name).filter(|name| release.is_local(name)));
                 }
-                Step::Replace(mut together) => {
+                DeployStep::Replace(mut together) => {
                     for other in equals {
-                        if let [Step::Replace(more)] = &pending[other][..]
+                        if let [DeployStep::Replace(more)] = &pending[other][..]
                             && can_run_in_parallel(release, changes, graph, &together, &more[0])
                         {
                             together.extend_from_slice(more);
@@ -84,7 +85,9 @@ pub(super) fn order_steps<'a>(
                         // During `sidecar up`, an earlier stage may have started the backup
                         // (failover) service.
                         let is_up = has_start_step(&steps, backup)
-                            || release.containers(backup).any(LocalContainer::is_up);
+                            || release
+                                .initial_containers(backup)
+                                .any(LocalContainer::is_up);
                         let is_starting = is_up && is_down_or_unfinished(release, changes, backup);
                         if is_starting
                             && !pending.contains_key(backup)
@@ -94,21 +97,23 @@ pub(super) fn order_steps<'a>(
                             to_check.push(backup);
                         }
                     }
-                    steps.extend((!to_check.is_empty()).then_some(Step::Check(to_check)));
-                    steps.push(Step::Replace(together));
+                    steps.extend((!to_check.is_empty()).then_some(DeployStep::Check(to_check)));
+                    steps.push(DeployStep::Replace(together));
                 }
-                Step::Job(_) | Step::Retire(_) | Step::Remove { .. } => steps.push(step),
+                DeployStep::Job(_) | DeployStep::Retire(_) | DeployStep::Remove { .. } => {
+                    steps.push(step);
+                }
             }
         }
     }
-    steps.extend((!unchecked.is_empty()).then_some(Step::Check(unchecked)));
+    steps.extend((!unchecked.is_empty()).then_some(DeployStep::Check(unchecked)));
     steps
 }
 
 /// Whether the replacement `new` can run in parallel with `others`.
 fn can_run_in_parallel(
     release: &Release<'_>,
-    changes: &Changes,
+    changes: &DeployChanges,
     graph: &DependencyGraph<'_>,
     others: &[Replacement<'_>],
     new: &Replacement<'_>,
@@ -120,22 +125,23 @@ fn can_run_in_parallel(
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
     let backups = failover_services(release, changes, new);
     let stops_backup = others.iter().any(|other| {
-        other.strategy != Strategy::StartFirst
+        other.strategy != ReplacementStrategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
     });
     // Do not run in parallel if a service has to get its IP address back because other containers
     // have cached it. Docker assigns the lowest free address, so a parallel start could take it.
     let must_keep_address = all().any(|one| {
-        one.strategy != Strategy::StartFirst && changes.has_address_caching_callers(one.services[0])
+        one.strategy != ReplacementStrategy::StartFirst
+            && changes.has_address_caching_callers(one.services[0])
     });
     let second_copy = |one: &Replacement<'_>| match one.strategy {
-        Strategy::StartFirst | Strategy::ViaTemporary => {
+        ReplacementStrategy::StartFirst | ReplacementStrategy::ViaTemporary => {
             changes.memory.used.get(one.services[0]).copied()
         }
-        Strategy::StopFirst(_) => Some(0),
+        ReplacementStrategy::StopFirst(_) => Some(0),
     };
     let needed: Option<u64> = all()
-        .map(|one| Some(second_copy(one)? + REPLACEMENT_MEMORY_KIB))
+        .map(|one| Some(second_copy(one)? + MEMORY_PER_REPLACEMENT_KIB))
         .sum();
     let has_capacity = match changes.options.parallel {
         Some(number) => others.len() < number.get(),
@@ -154,11 +160,11 @@ fn can_run_in_parallel(
 /// guess is not used.
 fn failover_services<'a>(
     release: &Release<'a>,
-    changes: &Changes,
+    changes: &DeployChanges,
     replacement: &Replacement<'_>,
 ) -> Vec<&'a str> {
     let Replacement { services, strategy } = replacement;
-    if *strategy == Strategy::StartFirst
+    if *strategy == ReplacementStrategy::StartFirst
         || changes
             .options
             .parallel
@@ -171,24 +177,25 @@ fn failover_services<'a>(
     let is_server = |name: &str| {
         release.is_local(name)
             && !release.is_job(name)
-            && (release.service(name).network_mode == "host" || release.has_port(name, changes))
+            && (release.service(name).network_mode == "host"
+                || release.declares_or_listens_on_port(name, changes))
     };
     let stopped: Vec<_> = services.iter().filter(|name| is_server(name)).collect();
     let is_backup = |other: &&str| {
         !services.contains(other)
             && stopped
                 .iter()
-                .any(|name| release.project.run_same_application(name, other))
+                .any(|name| release.project.have_same_image_or_dockerfile(name, other))
             && is_server(other)
     };
     release.services().filter(is_backup).collect()
 }
 
 /// Whether a service has worked before, but is now down or has an unfinished deploy.
-fn is_down_or_unfinished(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
+fn is_down_or_unfinished(release: &Release<'_>, changes: &DeployChanges, name: &str) -> bool {
     changes.record.ports.contains_key(name)
         && (changes.record.unfinished.contains_key(name)
-            || !release.containers(name).any(LocalContainer::is_up))
+            || !release.initial_containers(name).any(LocalContainer::is_up))
 }
 
 /// Adds a service to the last `Start` step if possible, so that one Compose run starts several
@@ -196,42 +203,42 @@ fn is_down_or_unfinished(release: &Release<'_>, changes: &Changes, name: &str) -
 /// within one run Compose would wait for that without a timeout.
 fn add_start_step<'a>(
     release: &Release<'a>,
-    changes: &Changes,
-    steps: &mut Vec<Step<'a>>,
+    changes: &DeployChanges,
+    steps: &mut Vec<DeployStep<'a>>,
     name: &'a str,
 ) {
-    let mut health_dependencies = release.service(name).healthy_dependencies();
+    let mut health_dependencies = release.service(name).dependencies_required_healthy();
     // Start a service on its own if its IP address matters. Containers that start together may get
     // each other's addresses.
     let has_known_address = |name: &str| {
-        release.containers(name).any(LocalContainer::is_up)
+        release.initial_containers(name).any(LocalContainer::is_up)
             || changes.has_address_caching_callers(name)
     };
     match steps.last_mut() {
-        Some(Step::Start(services))
+        Some(DeployStep::Start(services))
             if !has_known_address(name)
                 && !has_known_address(services[0])
                 && !health_dependencies.any(|other| services.contains(&other)) =>
         {
             services.push(name);
         }
-        _ => steps.push(Step::Start(vec![name])),
+        _ => steps.push(DeployStep::Start(vec![name])),
     }
 }
 
-fn has_start_step(steps: &[Step<'_>], name: &str) -> bool {
+fn has_start_step(steps: &[DeployStep<'_>], name: &str) -> bool {
     steps
         .iter()
-        .any(|step| matches!(step, Step::Start(services) if services.contains(&name)))
+        .any(|step| matches!(step, DeployStep::Start(services) if services.contains(&name)))
 }
 
 fn pending_work<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
     let work = pending.iter().map(|(service, steps)| {
         let (action, companions) = match &steps[..] {
-            [Step::Start(_)] => (Action::Start, &[][..]),
-            [Step::Job(_)] => (Action::Run, &[][..]),
-            [Step::Replace(own)] => (Action::Replace, &own[0].services[..]),
-            _ => (Action::Check, &[][..]),
+            [DeployStep::Start(_)] => (ServiceAction::Start, &[][..]),
+            [DeployStep::Job(_)] => (ServiceAction::Run, &[][..]),
+            [DeployStep::Replace(own)] => (ServiceAction::Replace, &own[0].services[..]),
+            _ => (ServiceAction::Check, &[][..]),
         };
         PendingWork {
             service,
@@ -243,9 +250,9 @@ fn pending_work<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
 }
 
 /// Returns the services whose steps can run next.
-fn next_services<'a>(
+fn services_ready_for_next_step<'a>(
     release: &Release<'a>,
-    changes: &Changes,
+    changes: &DeployChanges,
     graph: &DependencyGraph<'_>,
     pending: &StepsByService<'a>,
     urgent: &BTreeSet<&str>,
@@ -256,20 +263,22 @@ fn next_services<'a>(
     let preference = |work: &PendingWork<'_>| {
         let name = work.service;
         let awaits_backup = recovering.iter().any(|other| match &pending[name][..] {
-            [Step::Replace(own)] => failover_services(release, changes, &own[0]).contains(other),
+            [DeployStep::Replace(own)] => {
+                failover_services(release, changes, &own[0]).contains(other)
+            }
             _ => false,
         });
         let is_callee = |other: &&str| *other != name && graph.calls(name, other);
         [
             names.iter().any(is_callee),
             awaits_backup,
-            work.action != Action::Start,
+            work.action != ServiceAction::Start,
             // Replace the project's entry point (a service with a fixed host port) last. Assume
             // that it calls all other services, since sidecar cannot read its config file to see
             // which ones it really calls.
             release.service(name).has_fixed_port(),
         ]
     };
-    let next = graph.next_work(&pending_work(pending), urgent, preference);
+    let next = graph.indices_of_next_work(&pending_work(pending), urgent, preference);
     next.into_iter().map(|position| names[position]).collect()
 }

@@ -67,7 +67,12 @@ pub(super) fn write_build_overrides(
     builds.retain(|(_, build)| {
         build.context.as_deref().is_some_and(has_root) || has_root_as_additional(build)
     });
-    if builds.is_empty() || ProjectDirectory::open(&root)?.record.variables().is_empty() {
+    if builds.is_empty()
+        || ProjectDirectory::open(&root)?
+            .record
+            .all_stored_variables()
+            .is_empty()
+    {
         return Ok(None);
     }
 

@@ -10,19 +10,19 @@ use std::{
 use sys::subprocess::lines::next_line_async;
 use tokio::{io::BufReader, net::unix::pipe, process::Command};
 
-use super::effects::{Progress, SINGLE_TASK_NUMBER};
+use super::effects::{DEFAULT_PROGRESS_TASK, ProgressReporter};
 use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
 
 /// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
 /// end.
-const BUFFERED_LINES_MAX: usize = 2000;
+const BUFFERED_OUTPUT_LINES_MAX: usize = 2000;
 
 /// Runs a Compose build or pull without a timeout. On a terminal, only the latest output line is
 /// shown. Otherwise all lines are printed once an uncached build step runs, so that CI keeps the
 /// log of a real build.
-pub(super) async fn run(
+pub(super) async fn run_with_buffered_output(
     mut command: Command,
-    progress: &dyn Progress,
+    progress: &dyn ProgressReporter,
     console: Console,
 ) -> io::Result<ExitStatus> {
     let (output, input) = io::pipe()?;
@@ -40,16 +40,16 @@ pub(super) async fn run(
         if line.contains(UNSET_WARNING_SUFFIX) {
             continue;
         }
-        is_shown |= !progress.shows_details_live() && is_uncached_step(&line);
+        is_shown |= !progress.shows_waiting_reasons_live() && is_uncached_step(&line);
         if !is_shown && !line.is_empty() {
-            progress.show_detail(SINGLE_TASK_NUMBER, &line);
+            progress.show_waiting_reason(DEFAULT_PROGRESS_TASK, &line);
         }
-        if held.len() == BUFFERED_LINES_MAX {
+        if held.len() == BUFFERED_OUTPUT_LINES_MAX {
             held.pop_front();
         }
         held.push_back(line);
         if is_shown {
-            progress.show_detail(SINGLE_TASK_NUMBER, "");
+            progress.show_waiting_reason(DEFAULT_PROGRESS_TASK, "");
             held.drain(..).for_each(|line| (console.line)(&line));
         }
     }

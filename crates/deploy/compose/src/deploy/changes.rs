@@ -13,7 +13,7 @@ use crate::options::{DeployOptions, Stage};
 /// How the existing containers differ from the release, and the resources available for replacing
 /// them.
 #[derive(Debug, Default)]
-pub struct Changes {
+pub struct DeployChanges {
     /// IDs of the containers that are to be replaced.
     pub outdated: BTreeSet<String>,
     pub options: DeployOptions,
@@ -82,28 +82,28 @@ impl SharedNetwork {
     }
 }
 
-impl Changes {
+impl DeployChanges {
     /// Whether an earlier run left unfinished state in the release record, or a container snapshot.
     /// The last stage of a deploy clears both.
-    pub fn has_unfinished_run_state(&self) -> bool {
+    pub fn has_interrupted_deploy_state(&self) -> bool {
         !(self.record.unfinished.is_empty()
             && self.record.pending_addresses.is_empty()
             && self.snapshots.is_empty())
     }
 
-    pub(crate) fn networks_of(&self, service: &str) -> impl Iterator<Item = &SharedNetwork> {
+    pub(crate) fn shared_networks_of(&self, service: &str) -> impl Iterator<Item = &SharedNetwork> {
         self.shared_networks
             .iter()
             .filter(move |network| network.service == service)
     }
 
     pub(crate) fn has_address_caching_callers(&self, service: &str) -> bool {
-        self.networks_of(service).next().is_some()
+        self.shared_networks_of(service).next().is_some()
     }
 
     /// Returns the IP addresses of a service that containers calling it directly may have cached.
-    pub(crate) fn cached_addresses(&self, service: &str) -> Vec<IpAddr> {
-        self.networks_of(service)
+    pub(crate) fn ips_cached_by_callers(&self, service: &str) -> Vec<IpAddr> {
+        self.shared_networks_of(service)
             .flat_map(|network| network.addresses.clone())
             .collect()
     }

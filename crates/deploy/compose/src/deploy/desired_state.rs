@@ -3,8 +3,8 @@
 use deploy_state::{DesiredDeployState, DesiredServiceState};
 
 use super::{
-    changes::Changes,
-    release::{Release, Step},
+    changes::DeployChanges,
+    release::{DeployStep, Release},
 };
 
 impl Release<'_> {
@@ -12,8 +12,8 @@ impl Release<'_> {
     /// `named` lists the services of a partial deploy.
     pub fn desired_state(
         &self,
-        steps: &[Step<'_>],
-        changes: &Changes,
+        steps: &[DeployStep<'_>],
+        changes: &DeployChanges,
         named: &[String],
     ) -> DesiredDeployState {
         let (project, is_partial) = (self.plan.project, !named.is_empty());
@@ -26,10 +26,10 @@ impl Release<'_> {
             .filter(|name| project.services.contains_key(*name) && !self.is_job(name))
         {
             let own = self
-                .containers(name)
+                .initial_containers(name)
                 .filter(|container| !container.is_stand_in);
             let replicas = if self.is_local(name) {
-                self.replicas(name)
+                self.replica_count(name)
             } else {
                 0
             };
@@ -52,8 +52,8 @@ impl Release<'_> {
                     DesiredServiceState {
                         qualified: self.qualified_name(name),
                         replicas,
-                        is_worker: project.ports(name).is_empty(),
-                        may_finish: project.may_exit(name),
+                        is_worker: project.declared_and_implied_ports(name).is_empty(),
+                        may_finish: project.may_run_to_completion(name),
                         has_work,
                         outdated: outdated.map(|container| container.id.clone()).collect(),
                     },

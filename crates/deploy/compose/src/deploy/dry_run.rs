@@ -12,11 +12,11 @@ use futures_util::future::try_join_all;
 use problem::{Error, Problem};
 
 use super::{
-    changes::Changes, effects::Engine as _, engine::DockerEngine, images::image_id,
+    changes::DeployChanges, effects::ContainerEngine as _, engine::DockerEngine, images::image_id,
     release::Release,
 };
 use crate::{
-    compose_cli::process::run_with_stderr,
+    compose_cli::process::run_capturing_stdout_and_stderr,
     errors::command_error,
     override_file::recreation::has_current_settings,
     project::{LocalContainer, Project},
@@ -29,35 +29,44 @@ pub(super) async fn predict_changes(
     engine: &DockerEngine,
     release: &Release<'_>,
     has_provided_images: bool,
-) -> Result<Changes, Error> {
-    let services = Vec::from_iter(release.services().filter(|name| release.replicas(name) > 0));
+) -> Result<DeployChanges, Error> {
+    let services = Vec::from_iter(
+        release
+            .services()
+            .filter(|name| release.replica_count(name) > 0),
+    );
     let mut compared = Vec::from_iter(release.plan.containers);
     compared.retain(|container| services.contains(&container.service.as_str()));
-    if services.is_empty() || are_known_to_be_current(release, &compared) {
-        return Ok(Changes::default());
+    if services.is_empty() || are_known_to_be_up_to_date(release, &compared) {
+        return Ok(DeployChanges::default());
     }
     let overrides = override_without_copied_files(release.project);
     let extra_file = (!overrides.is_empty()).then_some("--file=-");
-    let mut line = engine.compose_command(extra_file.as_slice()).with_args([
-        "--dry-run",
-        "up",
-        "--no-start",
-        "--no-build",
-        "--pull=never",
-    ]);
+    let mut line = engine
+        .compose_command_plain_output(extra_file.as_slice())
+        .with_args([
+            "--dry-run",
+            "up",
+            "--no-start",
+            "--no-build",
+            "--pull=never",
+        ]);
     for name in &services {
-        let count = release.containers(name).count();
+        let count = release.initial_containers(name).count();
         if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
             // Compose cannot simulate a replacement without the image. Simulate scaling to zero
             // instead, which also makes the containers show up as outdated.
             line.args.push(format!("--scale={name}=0"));
-        } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
+        } else if count > release.replica_count(name)
+            && release.service(name).container_name.is_none()
+        {
             // Keep the current number of containers. Otherwise Compose would remove the surplus
             // ones without saying whether they are outdated.
             line.args.push(format!("--scale={name}={count}"));
         }
     }
-    let report = run_with_stderr(&line.with_args(services), overrides.as_bytes()).await;
+    let report =
+        run_capturing_stdout_and_stderr(&line.with_args(services), overrides.as_bytes()).await;
     let report = report.map_err(|cause| {
         command_error(
             "`docker compose up --dry-run` failed, so nothing was changed",
@@ -85,7 +94,7 @@ pub(super) async fn predict_changes(
     if engine.hashes_dependencies {
         for container in compared {
             if changes.outdated.contains(&container.id)
-                && is_unchanged(engine, release, container).await
+                && is_container_up_to_date(engine, release, container).await
             {
                 changes.outdated.remove(&container.id);
             }
@@ -98,7 +107,7 @@ pub(super) async fn predict_changes(
 /// the Compose dry run. The config hashes are enough to tell. An earlier dry run, in the preflight
 /// checks, already compared images, networks and volumes, and the hashes cover everything that can
 /// have changed since.
-fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
+fn are_known_to_be_up_to_date(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
     let plan = release.plan;
     let Some(outdated) = plan
         .stage
@@ -134,7 +143,7 @@ fn override_without_copied_files(project: &Project) -> String {
     text
 }
 
-async fn is_unchanged(
+async fn is_container_up_to_date(
     engine: &DockerEngine,
     release: &Release<'_>,
     container: &LocalContainer,
@@ -143,7 +152,7 @@ async fn is_unchanged(
     let calls_directly = service.depends_on.keys().any(|other| {
         release.plan.local.contains(other.as_str())
             && !release.is_job(other)
-            && !release.is_announced(other)
+            && !release.is_announced_to_cluster(other)
     });
     has_current_settings(release.plan, container)
         && !calls_directly
@@ -154,8 +163,8 @@ async fn is_unchanged(
 pub(crate) fn parse_dry_run_output(
     report: &str,
     containers: &[&LocalContainer],
-) -> Result<Changes, Error> {
-    let mut changes = Changes::default();
+) -> Result<DeployChanges, Error> {
+    let mut changes = DeployChanges::default();
     let mut events = BTreeMap::<&str, Vec<&str>>::new();
     for line in report.lines() {
         let words = line.split_whitespace();

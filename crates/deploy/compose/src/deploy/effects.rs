@@ -15,16 +15,16 @@ use problem::{Error, Exit, ProblemCode};
 
 use super::{record::ReleaseRecord, snapshots::Snapshot};
 use crate::{
-    engine::forwarder::Forwarder,
+    engine::forwarder::ForwarderSpec,
     files::DeployPhase,
     project::{ComposeService, LocalContainer},
 };
 
 /// Docker operations on the containers of one project on this host.
-pub trait Engine {
+pub trait ContainerEngine {
     /// Handle to a container that only reserves IP addresses. The container exits no later than the
     /// deploy command.
-    type Placeholder;
+    type IpPlaceholder;
 
     /// The containers of a service, running or not.
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error>;
@@ -32,11 +32,11 @@ pub trait Engine {
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listening_sockets(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
-    async fn last_run(&self, id: &str) -> LastRun;
+    async fn container_last_run(&self, id: &str) -> LastRun;
     /// Returns the last lines of a container's log, or none if its log driver keeps no log.
     async fn last_log_lines(&self, id: &str) -> Vec<String>;
     /// Runs `docker compose up` for these services, without their dependencies.
-    async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
+    async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
     async fn start(&self, id: &str) -> Result<(), Error>;
     /// Stops a container as Compose does: first runs the service's stop hooks, and then gives the
     /// container its configured grace period.
@@ -48,7 +48,7 @@ pub trait Engine {
     /// Removes a container, and keeps its volumes.
     async fn remove(&self, id: &str) -> Result<(), Error>;
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
-    async fn has_image_of(&self, container: &LocalContainer) -> bool;
+    async fn is_container_image_present(&self, container: &LocalContainer) -> bool;
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
     /// Recreates a container from a snapshot, and returns its ID. `restored_ids` maps the old IDs
     /// of already restored containers to their new IDs. The map is needed because this container
@@ -62,17 +62,18 @@ pub trait Engine {
     async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error>;
     /// Starts a placeholder container, which only reserves IP addresses in `network`. Returns it
     /// with those addresses.
-    async fn start_placeholder(
+    async fn start_ip_placeholder(
         &self,
         network: &str,
-    ) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
-    async fn stop_placeholder(&self, placeholder: Self::Placeholder);
+    ) -> Result<(Self::IpPlaceholder, Vec<IpAddr>), Error>;
+    async fn stop_ip_placeholder(&self, placeholder: Self::IpPlaceholder);
     /// Creates the image for forwarder containers, unless it exists.
     async fn ensure_forwarder_image(&self) -> Result<(), Error>;
     /// Starts a forwarder: a container that takes over a service's temporary IP address and
     /// forwards its connections. It gets the lowest free address of its network.
-    async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
-    async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
+    async fn start_forwarder(&self, forwarder: &ForwarderSpec<'_>)
+    -> Result<LocalContainer, Error>;
+    async fn store_release_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
     /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as this
     /// `phase` of the deploy requires.
     fn update_mounted_files(&self, services: &[&str], phase: DeployPhase) -> Result<(), Error>;
@@ -89,14 +90,14 @@ pub enum RecreatePolicy {
 }
 
 /// Requests to this host's agent. Services are identified by their cluster-wide names.
-pub trait Agent {
+pub trait AgentApi {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
     /// Returns the health check result of a local instance. While the instance is drained, its
     /// status shows only the drain, but this still returns the check's result.
     async fn health_check_result(&self, id: &str) -> Result<HealthCheckResult, Error>;
     /// Returns each instance's call counts for the last minute, from all hosts.
     async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
-    async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
+    async fn ports_that_received_calls(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
     /// Drains an instance: stops routing new calls to it for the duration `timeout`. Waits up to
     /// `wait` for all hosts to confirm the drain, and up to `idle` for open calls to finish.
     async fn drain(
@@ -111,11 +112,15 @@ pub trait Agent {
     async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
     /// Stops routing to the service's local instances for a few seconds. The instances in `except`
     /// keep their traffic. Routing stops only while some other instance can take the traffic.
-    async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error>;
-    async fn end_traffic_hold(&self, service: &str) -> Result<(), Error>;
+    async fn pause_routing_to_local_instances(
+        &self,
+        service: &str,
+        except: &[&str],
+    ) -> Result<(), Error>;
+    async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
-    async fn acquire_lock(&self, service: &str) -> Result<DeployLockResponse, Error>;
-    async fn release_lock(&self, service: &str) -> Result<(), Error>;
+    async fn try_acquire_deploy_lock(&self, service: &str) -> Result<DeployLockResponse, Error>;
+    async fn release_deploy_lock(&self, service: &str) -> Result<(), Error>;
     async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
     /// Compares this host's services with the deploy's desired state. With `include_peers`, also
     /// compares the services of the deploy's other hosts.
@@ -146,20 +151,21 @@ pub struct InstanceCallStats {
 }
 
 /// The task number to use when no tasks run in parallel.
-pub const SINGLE_TASK_NUMBER: usize = 0;
+pub const DEFAULT_PROGRESS_TASK: usize = 0;
 
 /// Reports progress to the user. Parallel tasks are identified by number, and each has one action
 /// at a time.
-pub trait Progress {
+pub trait ProgressReporter {
     /// Begins an action, and marks the task's previous action as successful.
-    fn begin(&self, task: usize, subject: &str, action: &str);
-    /// Whether the user sees the text from [`Progress::show_detail`] at once, as on a terminal.
-    fn shows_details_live(&self) -> bool;
+    fn begin_action(&self, task: usize, subject: &str, action: &str);
+    /// Whether the user sees the text from [`ProgressReporter::show_waiting_reason`] at once, as on
+    /// a terminal.
+    fn shows_waiting_reasons_live(&self) -> bool;
 
     /// Shows what the current action is waiting for.
-    fn show_detail(&self, task: usize, show_detail: &str);
+    fn show_waiting_reason(&self, task: usize, show_detail: &str);
     /// Ends the task's current action, if it has one.
-    fn end(&self, task: usize, ending: ActionOutcome<'_>);
+    fn end_action(&self, task: usize, ending: ActionOutcome<'_>);
     /// Prints a warning that the user may need to act on.
     fn warn(&self, text: &str);
 

@@ -1,4 +1,4 @@
-//! The production implementation of [`Engine`], which uses Docker and Compose.
+//! The production implementation of [`ContainerEngine`], which uses Docker and Compose.
 //!
 //! Compose creates and starts each container, since it also copies secrets into it and runs its
 //! hooks. Ctrl-C never cuts an action short, so the caller always knows what to undo.
@@ -14,14 +14,16 @@ use docker::{DockerClient, LastRun};
 use problem::Error;
 
 use super::{
-    effects::{Engine, RecreatePolicy},
+    effects::{ContainerEngine, RecreatePolicy},
     logs,
     record::ReleaseRecord,
     snapshots::{self, Snapshot},
 };
 use crate::{
     compose_cli::process::{CommandLine, run_without_timeout},
-    engine::{self, PlacementStore, forwarder::Forwarder, image, placeholder::Placeholder},
+    engine::{
+        self, PlacementStore, forwarder::ForwarderSpec, image, placeholder::AddressPlaceholder,
+    },
     errors::{DockerErrorContext as _, command_error},
     files::{DeployPhase, ProjectDirectory},
     project::{ComposeService, LocalContainer},
@@ -40,22 +42,24 @@ pub struct DockerEngine {
 }
 
 impl DockerEngine {
-    pub(super) fn compose_command_for_user(&self, arguments: &[&str]) -> CommandLine {
+    pub(super) fn compose_command_default_output(&self, arguments: &[&str]) -> CommandLine {
         self.compose.clone().with_args(arguments)
     }
 
-    pub(super) fn compose_command(&self, arguments: &[&str]) -> CommandLine {
-        self.compose_command_for_user(&[&["--ansi=never", "--progress=plain"], arguments].concat())
+    pub(super) fn compose_command_plain_output(&self, arguments: &[&str]) -> CommandLine {
+        self.compose_command_default_output(
+            &[&["--ansi=never", "--progress=plain"], arguments].concat(),
+        )
     }
 
-    async fn run_up(
+    async fn run_compose_up(
         &self,
         flags: &[&str],
         services: &[&str],
         existing: RecreatePolicy,
     ) -> Result<(), Error> {
-        let mut line =
-            self.compose_command(&[&["up", "--no-build", "--pull=never"], flags].concat());
+        let mut line = self
+            .compose_command_plain_output(&[&["up", "--no-build", "--pull=never"], flags].concat());
         match existing {
             RecreatePolicy::ReplaceOutdated => {}
             RecreatePolicy::ReplaceAll => line.args.push("--force-recreate".to_owned()),
@@ -76,8 +80,8 @@ impl DockerEngine {
     }
 }
 
-impl Engine for DockerEngine {
-    type Placeholder = Placeholder;
+impl ContainerEngine for DockerEngine {
+    type IpPlaceholder = AddressPlaceholder;
 
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error> {
         engine::containers_with_label(
@@ -89,7 +93,7 @@ impl Engine for DockerEngine {
     }
 
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error> {
-        let described = self.docker.inspect_full(id).await;
+        let described = self.docker.inspect_container(id).await;
         let described = described.context("cannot inspect a container")?;
         Ok(LocalContainer::new(&self.project, &described))
     }
@@ -101,20 +105,25 @@ impl Engine for DockerEngine {
         engine::listening_sockets(container)
     }
 
-    async fn last_run(&self, id: &str) -> LastRun {
-        self.docker.last_run(id).await
+    async fn container_last_run(&self, id: &str) -> LastRun {
+        self.docker.fetch_last_container_run(id).await
     }
 
     async fn last_log_lines(&self, id: &str) -> Vec<String> {
         logs::last_lines(&self.docker, id).await
     }
 
-    async fn up(&self, services: &[&str], mut existing: RecreatePolicy) -> Result<(), Error> {
+    async fn compose_up(
+        &self,
+        services: &[&str],
+        mut existing: RecreatePolicy,
+    ) -> Result<(), Error> {
         if self.hashes_dependencies {
             // In this Compose version, `--no-deps` would give the containers a different config
             // hash. So first create them without that flag, using `up --no-start`. This leaves the
             // dependencies unchanged, since they are already deployed.
-            self.run_up(&["--no-start"], services, existing).await?;
+            self.run_compose_up(&["--no-start"], services, existing)
+                .await?;
             if matches!(
                 existing,
                 RecreatePolicy::ReplaceOutdated | RecreatePolicy::ReplaceAll
@@ -122,12 +131,15 @@ impl Engine for DockerEngine {
                 existing = RecreatePolicy::Keep;
             }
         }
-        self.run_up(&["--detach", "--no-deps"], services, existing)
+        self.run_compose_up(&["--detach", "--no-deps"], services, existing)
             .await
     }
 
     async fn start(&self, id: &str) -> Result<(), Error> {
-        self.docker.start(id).await.context("`docker start` failed")
+        self.docker
+            .start_container(id)
+            .await
+            .context("`docker start` failed")
     }
 
     async fn stop(
@@ -137,22 +149,25 @@ impl Engine for DockerEngine {
     ) -> Result<(), Error> {
         engine::run_stop_hooks(&self.docker, container, service).await;
         self.docker
-            .stop(&container.id)
+            .stop_container(&container.id)
             .await
             .context("`docker stop` failed")
     }
 
     async fn remove(&self, id: &str) -> Result<(), Error> {
-        self.docker.remove(id).await.context("`docker rm` failed")
+        self.docker
+            .remove_container(id)
+            .await
+            .context("`docker rm` failed")
     }
 
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error> {
-        let renamed = self.docker.rename(id, name).await;
+        let renamed = self.docker.rename_container(id, name).await;
         renamed.context(format!("cannot rename the new container to {name}"))
     }
 
-    async fn has_image_of(&self, container: &LocalContainer) -> bool {
-        self.docker.image(&container.image_id).await.is_ok()
+    async fn is_container_image_present(&self, container: &LocalContainer) -> bool {
+        self.docker.inspect_image(&container.image_id).await.is_ok()
     }
 
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
@@ -179,23 +194,29 @@ impl Engine for DockerEngine {
         removed.context(format!("cannot remove the image {}", snapshot.image))
     }
 
-    async fn start_placeholder(&self, network: &str) -> Result<(Placeholder, Vec<IpAddr>), Error> {
-        let started = Placeholder::start(network).await;
+    async fn start_ip_placeholder(
+        &self,
+        network: &str,
+    ) -> Result<(AddressPlaceholder, Vec<IpAddr>), Error> {
+        let started = AddressPlaceholder::start(network).await;
         let what = || format!("cannot reserve an IP address in the network {network}");
         let placeholder = started.map_err(|cause| command_error(&what(), &cause))?;
         let addresses = self.inspect(&placeholder.id).await?.addresses;
         Ok((placeholder, addresses))
     }
 
-    async fn stop_placeholder(&self, placeholder: Placeholder) {
+    async fn stop_ip_placeholder(&self, placeholder: AddressPlaceholder) {
         placeholder.stop().await;
     }
 
     async fn ensure_forwarder_image(&self) -> Result<(), Error> {
-        image::ensure_image(&self.docker, image::FORWARDER_IMAGE).await
+        image::ensure_sidecar_binary_image(&self.docker, image::FORWARDER_IMAGE).await
     }
 
-    async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {
+    async fn start_forwarder(
+        &self,
+        forwarder: &ForwarderSpec<'_>,
+    ) -> Result<LocalContainer, Error> {
         let started = forwarder.start(&self.docker, &self.project).await;
         let id = started.context(format!(
             "cannot keep the temporary IP address of {}",
@@ -208,21 +229,22 @@ impl Engine for DockerEngine {
         let Some(root) = &self.upload_directory else {
             return Ok(());
         };
-        let changed = ProjectDirectory::open(root)
-            .and_then(|mut directory| directory.apply_phase(phase, Some(services)));
+        let changed = ProjectDirectory::open(root).and_then(|mut directory| {
+            directory.update_mounted_files_for_phase(phase, Some(services))
+        });
         changed.map_err(|error| {
             command_error("cannot update the bind-mounted files", &error.to_string())
         })
     }
 
-    async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
+    async fn store_release_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
         let store = PlacementStore::open(&self.docker, &self.project).await?;
         // Without a stored placement there is nowhere to put the record. The command has already
         // warned about that.
-        let Some(mut body) = store.body().cloned() else {
+        let Some(mut body) = store.stored_placement_body().cloned() else {
             return Ok(());
         };
         record.write_to(&mut body);
-        store.replace(&self.project, body).await
+        store.replace_stored_placement(&self.project, body).await
     }
 }

@@ -8,7 +8,7 @@ use problem::{Error, Problem, ProblemCode};
 
 use super::{
     build_context, build_log,
-    effects::{ActionOutcome, Engine as _, Progress, SINGLE_TASK_NUMBER},
+    effects::{ActionOutcome, ContainerEngine as _, DEFAULT_PROGRESS_TASK, ProgressReporter},
     engine::DockerEngine,
     record::ReleaseRecord,
     release::Release,
@@ -25,7 +25,7 @@ use crate::{
 /// Environment variable that disables BuildKit's default attestations. With the containerd image
 /// store, attestations give each build of the same files a new image ID, which would look like a
 /// new release.
-const NO_ATTESTATIONS_VARIABLE: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
+const NO_ATTESTATIONS_ENV_VAR: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// Builds and pulls the images of a release. Does neither in a dry run.
 pub async fn build_and_pull(
@@ -33,7 +33,7 @@ pub async fn build_and_pull(
     release: &Release<'_>,
 
     options: &DeployOptions,
-    progress: &dyn Progress,
+    progress: &dyn ProgressReporter,
     console: Console,
 ) -> Result<(), Error> {
     if options.dry_run {
@@ -46,19 +46,21 @@ pub async fn build_and_pull(
         progress,
         console,
     };
-    provider.build(&services_to_build(release, options)).await?;
-    provider.pull(options).await
+    provider
+        .build_images(&services_to_build(release, options))
+        .await?;
+    provider.pull_images(options).await
 }
 
 struct ImagePreparer<'a> {
     engine: &'a DockerEngine,
     release: &'a Release<'a>,
-    progress: &'a dyn Progress,
+    progress: &'a dyn ProgressReporter,
     console: Console,
 }
 
 impl ImagePreparer<'_> {
-    async fn build(&self, services: &[&str]) -> Result<(), Error> {
+    async fn build_images(&self, services: &[&str]) -> Result<(), Error> {
         let private =
             build_context::write_build_overrides(self.engine, self.release.project, services)?;
         self.console
@@ -72,19 +74,20 @@ impl ImagePreparer<'_> {
             let image = self
                 .engine
                 .docker
-                .image(&self.release.project.image_name(name))
+                .inspect_image(&self.release.project.image_name(name))
                 .await;
             before.extend(image.map(|image| (*name, image)));
         }
         let outcome = self.run_compose(BUILD_ACTION, &arguments, services).await;
         // Record the build even if it failed, since it may have finished some of its images.
-        self.console.warn_if_failed(self.record_build(before).await);
+        self.console
+            .warn_if_failed(self.record_superseded_images(before).await);
         outcome.map_err(|error| error.problem.with_code(ProblemCode::BuildFailed).into())
     }
 
     /// Records the images that this build superseded, and removes those superseded by earlier
     /// builds.
-    async fn record_build(&self, before: BTreeMap<&str, Image>) -> Result<(), Error> {
+    async fn record_superseded_images(&self, before: BTreeMap<&str, Image>) -> Result<(), Error> {
         let engine = self.engine;
         let mut replaced = Vec::new();
         for (name, old) in before {
@@ -98,7 +101,7 @@ impl ImagePreparer<'_> {
         if replaced.is_empty() {
             return Ok(());
         }
-        let mut record = stored_record(engine).await?;
+        let mut record = load_release_record(engine).await?;
         for (name, old, new) in replaced {
             if let Some(tag) = &self.release.service(name).image {
                 let is_known = record
@@ -121,7 +124,7 @@ impl ImagePreparer<'_> {
                 .extend(record.previous_images.insert(name.to_owned(), old.id));
         }
         remove_superseded_images(engine, &mut record).await;
-        engine.store_record(&record).await
+        engine.store_release_record(&record).await
     }
 
     /// Whether an image came from a registry. Normally only pulled images have a digest. With the
@@ -132,14 +135,14 @@ impl ImagePreparer<'_> {
         let has_classic_store = async || {
             self.engine
                 .docker
-                .info()
+                .daemon_info()
                 .await
                 .is_ok_and(|info| !info.has_containerd_store())
         };
         has_digest && (image.label(PROJECT_LABEL).is_none() || has_classic_store().await)
     }
 
-    async fn pull(&self, options: &DeployOptions) -> Result<(), Error> {
+    async fn pull_images(&self, options: &DeployOptions) -> Result<(), Error> {
         // Without `--policy=always`, Compose skips existing images that have
         // `pull_policy: missing`.
         const PULL_ALWAYS_ARGS: &[&str] = &["pull", "--policy=always"];
@@ -155,7 +158,7 @@ impl ImagePreparer<'_> {
                 &services,
             )
             .await;
-        outcome.map_err(|error| error.fix(login_hint()))?;
+        outcome.map_err(|error| error.fix(docker_login_hint()))?;
         if !options.no_build {
             return Ok(());
         }
@@ -165,10 +168,10 @@ impl ImagePreparer<'_> {
             if image_id(self.engine, self.release, name).await.is_none() {
                 let warning =
                     Problem::warning("images", format!("cannot pull the image of {name}"));
-                self.console.warn([warning.fix(login_hint())]);
+                self.console.warn([warning.fix(docker_login_hint())]);
             }
         }
-        let tags = stored_record(self.engine).await?.overwritten_tags;
+        let tags = load_release_record(self.engine).await?.overwritten_tags;
         // Pull again the tags that a local build has overwritten. If that fails, the built image
         // can still run, so the failure only causes the warning below.
         if self
@@ -180,14 +183,15 @@ impl ImagePreparer<'_> {
             .await
             .is_err()
         {
-            self.progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Failed);
+            self.progress
+                .end_action(DEFAULT_PROGRESS_TASK, ActionOutcome::Failed);
         }
         for name in self.services_with_overwritten_tags(&tags).await {
             let what = format!(
                 "{name} keeps the image that was built on this host, because the pull did not replace it"
             );
             self.console
-                .warn([Problem::warning("images", what).fix(login_hint())]);
+                .warn([Problem::warning("images", what).fix(docker_login_hint())]);
         }
         Ok(())
     }
@@ -199,7 +203,7 @@ impl ImagePreparer<'_> {
         for name in self
             .release
             .services()
-            .filter(|name| self.release.replicas(name) > 0)
+            .filter(|name| self.release.replica_count(name) > 0)
         {
             let service = self.release.service(name);
             if let Some(built) = service.image.as_ref().and_then(|tag| tags.get(tag))
@@ -231,24 +235,26 @@ impl ImagePreparer<'_> {
                 .warn([warning.fix("to see its name, run `docker compose config --quiet`")]);
         }
         self.progress
-            .begin(SINGLE_TASK_NUMBER, &services.join(", "), action);
+            .begin_action(DEFAULT_PROGRESS_TASK, &services.join(", "), action);
         let mut command = self
             .engine
-            .compose_command_for_user(arguments)
+            .compose_command_default_output(arguments)
             .with_args(services)
             .to_command();
 
-        if env::var_os(NO_ATTESTATIONS_VARIABLE).is_none() {
-            command.env(NO_ATTESTATIONS_VARIABLE, "1");
+        if env::var_os(NO_ATTESTATIONS_ENV_VAR).is_none() {
+            command.env(NO_ATTESTATIONS_ENV_VAR, "1");
         }
-        let cause = match build_log::run(command, self.progress, self.console).await {
-            Ok(status) if status.success() => {
-                self.progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Done);
-                return Ok(());
-            }
-            Ok(status) => format!("Compose failed ({status}); see its output above"),
-            Err(error) => format!("cannot run Compose: {error}"),
-        };
+        let cause =
+            match build_log::run_with_buffered_output(command, self.progress, self.console).await {
+                Ok(status) if status.success() => {
+                    self.progress
+                        .end_action(DEFAULT_PROGRESS_TASK, ActionOutcome::Done);
+                    return Ok(());
+                }
+                Ok(status) => format!("Compose failed ({status}); see its output above"),
+                Err(error) => format!("cannot run Compose: {error}"),
+            };
         Err(command_error(
             &format!("cannot {action} the images, so nothing was changed"),
             &cause,
@@ -258,7 +264,7 @@ impl ImagePreparer<'_> {
 
 /// Returns a hint to run `docker login` as the user who runs the deploy. The user matters because
 /// logins are per user, and some deploys run as root.
-fn login_hint() -> String {
+fn docker_login_hint() -> String {
     let login = match (rustix::process::geteuid().is_root(), env::var("USER")) {
         (true, _) if env::var_os("SUDO_USER").is_some() => {
             "`sudo docker login`, since this deploy runs as root,".to_owned()
@@ -288,7 +294,10 @@ pub async fn services_to_pull<'a>(
     let built = services_to_build(release, options);
     let image_of = |name: &str| release.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-    for name in release.services().filter(|name| release.replicas(name) > 0) {
+    for name in release
+        .services()
+        .filter(|name| release.replica_count(name) > 0)
+    {
         let Some(image) = image_of(name).filter(|image| *image != image::STAND_IN_IMAGE) else {
             continue;
         };
@@ -305,7 +314,7 @@ pub async fn services_to_pull<'a>(
         }
     }
     for (image, users) in if_missing {
-        if engine.docker.image(image).await.is_err() {
+        if engine.docker.inspect_image(image).await.is_err() {
             pulled.extend(users);
         }
     }
@@ -319,14 +328,17 @@ pub(super) async fn image_id(
     release: &Release<'_>,
     name: &str,
 ) -> Option<String> {
-    let image = engine.docker.image(&release.project.image_name(name)).await;
+    let image = engine
+        .docker
+        .inspect_image(&release.project.image_name(name))
+        .await;
     Some(image.ok()?.id)
 }
 
-async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
+async fn load_release_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
     let store = PlacementStore::open(&engine.docker, &engine.project).await?;
     Ok(ReleaseRecord::read(
-        store.body(),
+        store.stored_placement_body(),
         &snapshots::list_snapshots(&engine.docker, &engine.project).await?,
     ))
 }
@@ -337,7 +349,11 @@ async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
 async fn remove_superseded_images(engine: &DockerEngine, record: &mut ReleaseRecord) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {
-        if docker.image(&tag).await.is_ok_and(|image| image.id == id) {
+        if docker
+            .inspect_image(&tag)
+            .await
+            .is_ok_and(|image| image.id == id)
+        {
             record.overwritten_tags.insert(tag, id);
         }
     }
@@ -348,7 +364,7 @@ async fn remove_superseded_images(engine: &DockerEngine, record: &mut ReleaseRec
             .any(|previous| *previous == id);
         let is_garbage = !is_previous
             && docker
-                .image(&id)
+                .inspect_image(&id)
                 .await
                 .is_ok_and(|image| !image.is_tagged());
         if is_garbage && docker.remove_unused_image(&id).await.is_err() {

@@ -1,10 +1,10 @@
-//! Inspects the host to collect the [`Changes`]. Read-only.
+//! Inspects the host to collect the [`DeployChanges`]. Read-only.
 
 use problem::Error;
 
 use super::{
-    changes::Changes, dry_run, effects::Engine as _, engine::DockerEngine, memory, neighbours,
-    record::ReleaseRecord, release::Release, snapshots,
+    changes::DeployChanges, dry_run, effects::ContainerEngine as _, engine::DockerEngine, memory,
+    neighbours, record::ReleaseRecord, release::Release, snapshots,
 };
 use crate::{
     engine::PlacementStore, errors::DockerErrorContext as _, options::DeployOptions,
@@ -15,7 +15,7 @@ pub async fn collect_changes(
     engine: &DockerEngine,
     release: &Release<'_>,
     options: &DeployOptions,
-) -> Result<Changes, Error> {
+) -> Result<DeployChanges, Error> {
     let (docker, containers) = (&engine.docker, release.plan.containers);
     let stored = async {
         let snapshots = snapshots::list_snapshots(docker, &engine.project).await?;
@@ -28,7 +28,7 @@ pub async fn collect_changes(
         dry_run::predict_changes(engine, release, !options.dry_run),
         stored
     )?;
-    changes.record = ReleaseRecord::read(store.body(), &snapshots);
+    changes.record = ReleaseRecord::read(store.stored_placement_body(), &snapshots);
     changes.snapshots = snapshots;
     changes.options = options.clone();
     for container in containers {
@@ -42,8 +42,8 @@ pub async fn collect_changes(
     // IP addresses can change even if no container is outdated. A stopped service may start, or a
     // `SidecarDirect` service may get an ingress (a stand-in for its published ports).
     let may_change_address = |name: &str| {
-        let is_down = !release.containers(name).any(LocalContainer::is_up);
-        release.has_direct_callers(name)
+        let is_down = !release.initial_containers(name).any(LocalContainer::is_up);
+        release.allows_calls_without_stand_in(name)
             || changes.record.pending_addresses.contains_key(name)
             || (is_down && changes.record.addresses.contains_key(name))
     };

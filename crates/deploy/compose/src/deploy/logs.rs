@@ -12,7 +12,7 @@ const LOG_TAIL_LINES: usize = 15;
 const SECRET_NAME_KEYWORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
 /// Minimum length in bytes of a secret that is masked in logs. Shorter values, such as `true`,
 /// occur in any log.
-const SECRET_BYTES_MIN: usize = 6;
+const MASKED_SECRET_BYTES_MIN: usize = 6;
 /// Maximum size in bytes of a Compose secret's file that is read to mask its contents in logs.
 const SECRET_FILE_BYTES_MAX: u64 = 1 << 20;
 const SECRET_MASK: &str = "***";
@@ -58,7 +58,7 @@ pub fn collect_secrets(project: &Project) -> Vec<String> {
     let lines = values.iter().flat_map(|value| value.lines()).map(str::trim);
     let mut secrets = Vec::from_iter(
         lines
-            .filter(|line| line.len() >= SECRET_BYTES_MIN)
+            .filter(|line| line.len() >= MASKED_SECRET_BYTES_MIN)
             .map(str::to_owned),
     );
     // Sort the longest secrets first. If a secret contains a shorter one, masking the shorter one

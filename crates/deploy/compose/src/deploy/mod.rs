@@ -38,8 +38,8 @@ mod steps;
 pub use net::linux::project_lock as lock;
 
 pub use self::{
-    changes::Changes,
+    changes::DeployChanges,
     engine::DockerEngine,
-    release::{Release, Replacement, Step, Strategy},
+    release::{DeployStep, Release, Replacement, ReplacementStrategy},
     rollout::Rollout,
 };

@@ -23,26 +23,30 @@ pub(super) async fn find_shared_networks(
     let mut running = docker.clone().list_containers().await?.containers;
     running.retain(Container::is_running);
     for (key, network) in &release.project.networks {
-        let described = match docker.network(&network.name).await {
+        let described = match docker.inspect_network(&network.name).await {
             Err(EngineError::NotFound { .. }) => continue,
             described => described?,
         };
         let subnets = described.subnets().filter_map(|subnet| subnet.parse().ok());
         let subnets: Vec<IpNet> = subnets.collect();
         let bridge = (described.driver == "bridge").then_some(&network.name);
-        let is_member = |other: &&Container| other.networks().any(|(name, _)| name == network.name);
+        let is_member = |other: &&Container| {
+            other
+                .network_names_and_addresses()
+                .any(|(name, _)| name == network.name)
+        };
         let others = Vec::from_iter(running.iter().filter(is_member));
         for service in release.services() {
-            let mut addresses = last_addresses(release, record, service);
+            let mut addresses = last_known_ip_addresses(release, record, service);
             addresses.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
             let was_down = release.service(service).networks.contains_key(key)
-                && has_been_down(release, record, service);
+                && may_have_stopped_since_deploy(release, record, service);
             if addresses.is_empty() && !was_down {
                 continue;
             }
             let callers = others
                 .iter()
-                .filter(|other| may_cache_address(release, other, service));
+                .filter(|other| may_cache_service_ip(release, other, service));
             let neighbours = Vec::from_iter(callers.map(|other| other.display_name().to_owned()));
             if neighbours.is_empty() {
                 continue;
@@ -54,12 +58,12 @@ pub(super) async fn find_shared_networks(
                 service: service.to_owned(),
                 neighbours,
                 bridge: bridge
-                    .filter(|_| are_addresses_certain(release, record, service))
+                    .filter(|_| are_last_ip_addresses_certain(release, record, service))
                     .cloned(),
                 subnets: subnets.clone(),
                 addresses,
                 was_down,
-                forwarders_max: forwarder_capacity(&described, &others)
+                forwarders_max: additional_forwarders_max(&described, &others)
                     + forwarders.clone().count(),
                 forwarders: forwarders.clone().map(|one| one.id.clone()).collect(),
                 temporary_addresses: forwarders.flat_map(|one| one.addresses()).collect(),
@@ -71,9 +75,9 @@ pub(super) async fn find_shared_networks(
 
 /// Returns how many more forwarder containers fit in a network. Together they may take half of its
 /// free IP addresses.
-fn forwarder_capacity(network: &Network, members: &[&Container]) -> usize {
+fn additional_forwarders_max(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
-        .pools()
+        .ipam_pools()
         .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
     let addresses = ranges.map(|range: Ipv4Net| range.hosts().size_hint().0);
     // Subtract one address for the gateway. An IPv6-only network counts as having unlimited
@@ -91,7 +95,7 @@ fn forwarder_capacity(network: &Network, members: &[&Container]) -> usize {
     (free / 2).saturating_sub(forwarders)
 }
 
-pub(crate) fn last_addresses(
+pub(crate) fn last_known_ip_addresses(
     release: &Release<'_>,
     record: &ReleaseRecord,
     service: &str,
@@ -99,10 +103,12 @@ pub(crate) fn last_addresses(
     if let Some(pending) = record.pending_addresses.get(service) {
         return pending.clone();
     }
-    let running = release.containers(service).filter(|one| one.is_up());
+    let running = release
+        .initial_containers(service)
+        .filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
-        Some(recorded) if present.is_empty() && release.should_record_addresses(service) => {
+        Some(recorded) if present.is_empty() && release.should_record_ip_addresses(service) => {
             recorded.clone()
         }
         _ => present,
@@ -112,17 +118,25 @@ pub(crate) fn last_addresses(
 /// Whether the service's last IP addresses are known for certain. They can be uncertain if the
 /// service is down now, since a restart after the last deploy could have changed them. In that case
 /// the recorded addresses are no better a guess than the lowest free addresses of the network.
-fn are_addresses_certain(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
-    let mut containers = release.containers(service);
-    release.has_direct_callers(service)
+fn are_last_ip_addresses_certain(
+    release: &Release<'_>,
+    record: &ReleaseRecord,
+    service: &str,
+) -> bool {
+    let mut containers = release.initial_containers(service);
+    release.allows_calls_without_stand_in(service)
         || record.pending_addresses.contains_key(service)
         || containers.any(|container| container.is_up() || container.has_started_once)
 }
 
 /// Whether the service may have stopped since the last deploy. A container releases its IP address
 /// whenever it stops.
-fn has_been_down(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
-    let mut containers = release.containers(service).peekable();
+fn may_have_stopped_since_deploy(
+    release: &Release<'_>,
+    record: &ReleaseRecord,
+    service: &str,
+) -> bool {
+    let mut containers = release.initial_containers(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
         // If the service has not got all its old addresses back after an unfinished deploy, count
         // it as down. A caller that restarted meanwhile may have cached the address of a temporary
@@ -135,13 +149,13 @@ fn has_been_down(release: &Release<'_>, record: &ReleaseRecord, service: &str) -
         return !pending.iter().all(is_held);
     }
     match containers.peek() {
-        _ if !release.has_direct_callers(service) => false,
+        _ if !release.allows_calls_without_stand_in(service) => false,
         Some(_) => containers.any(|container| !container.is_up() || container.restarts > 0),
         None => record.addresses.contains_key(service),
     }
 }
 
-fn may_cache_address(release: &Release<'_>, container: &Container, service: &str) -> bool {
+fn may_cache_service_ip(release: &Release<'_>, container: &Container, service: &str) -> bool {
     let label = |name| container.label(name);
     if label(STAND_IN_LABEL).is_some() || forwarder::forwarded_service(container).is_some() {
         return false;
@@ -151,8 +165,10 @@ fn may_cache_address(release: &Release<'_>, container: &Container, service: &str
         // ingress, a stand-in for a local service's published ports, which is called only on those
         // ports.
         let is_stand_in = release.owning_service(service).is_none()
-            && release.containers(service).all(|old| old.is_stand_in);
-        return (is_stand_in || release.has_direct_callers(service))
+            && release
+                .initial_containers(service)
+                .all(|old| old.is_stand_in);
+        return (is_stand_in || release.allows_calls_without_stand_in(service))
             && label(SERVICE_LABEL) != Some(service);
     }
     // If the service has settings for a reverse proxy that reads container settings, assume that

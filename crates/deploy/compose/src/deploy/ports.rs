@@ -17,7 +17,7 @@ pub(crate) type Ports = BTreeSet<u16>;
 /// The TCP ports that one release of a service declared, listened on and received calls at.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct PortUse {
+pub(crate) struct ReleasePortUsage {
     /// Ports declared in the Compose file.
     pub(crate) declared: Ports,
     /// The declared ports plus those that the image exposes.
@@ -39,7 +39,7 @@ pub(crate) struct RequiredPorts {
     any: bool,
 }
 
-impl PortUse {
+impl ReleasePortUsage {
     /// Returns the ports required of the next release, given its declared and exposed ports.
     pub(crate) fn required_ports(&self, declared: &Ports, exposed: &Ports) -> RequiredPorts {
         let exposed = declared | exposed;
@@ -123,7 +123,7 @@ impl RequiredPorts {
                          listen on 0.0.0.0"
                     )
                 }
-                None => format!("it {}, but {expectation}", describe_listening(&open)),
+                None => format!("it {}, but {expectation}", describe_listening_ports(&open)),
             },
         )
     }
@@ -138,7 +138,7 @@ pub(crate) fn reachable_ports(listeners: &[SocketAddr]) -> Ports {
 }
 
 /// Describes the open ports as a phrase for a message, such as "listens on port 80".
-pub(crate) fn describe_listening(open: &Ports) -> String {
+pub(crate) fn describe_listening_ports(open: &Ports) -> String {
     if open.is_empty() {
         return "does not listen on any port".to_owned();
     }
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     /// Reads words such as `80do`: the port is `d`eclared, in the `i`mage, `o`pen or `c`alled.
-    fn release(words: &str) -> PortUse {
+    fn release(words: &str) -> ReleasePortUsage {
         let with = |letters: &[char]| {
             let marked = words
                 .split_whitespace()
@@ -166,7 +166,7 @@ mod tests {
                 .map(|word| word.trim_matches(char::is_alphabetic).parse().unwrap())
                 .collect()
         };
-        PortUse {
+        ReleasePortUsage {
             declared: with(&['d']),
             exposed: with(&['d', 'i']),
             open: with(&['o']),

@@ -10,7 +10,7 @@ use discovery::docker::placement::PlacementBody;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{ports::PortUse, snapshots::Snapshot};
+use super::{ports::ReleasePortUsage, snapshots::Snapshot};
 
 /// Per-service state that one deploy leaves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ use super::{ports::PortUse, snapshots::Snapshot};
 pub struct ReleaseRecord {
     /// The ports of each service's last working release. The next release is checked against them,
     /// even if no old container is left.
-    pub(crate) ports: BTreeMap<String, PortUse>,
+    pub(crate) ports: BTreeMap<String, ReleasePortUsage>,
     /// The services whose new containers have neither passed their checks nor been rolled back.
     /// Each maps to the IDs of its *predecessors*: the containers that served before, which a
     /// rollback restores.
@@ -71,18 +71,18 @@ impl ReleaseRecord {
         body.portless = self
             .ports
             .keys()
-            .filter(|service| self.listens_on_no_port(service))
+            .filter(|service| self.is_known_to_have_no_ports(service))
             .cloned()
             .collect();
     }
 
-    pub(crate) fn listens_on_no_port(&self, service: &str) -> bool {
+    pub(crate) fn is_known_to_have_no_ports(&self, service: &str) -> bool {
         self.ports
             .get(service)
             .is_some_and(|ports| ports.open.is_empty() && ports.declared.is_empty())
     }
 
-    pub(crate) fn predecessors(&self, service: &str) -> &[String] {
+    pub(crate) fn rollback_container_ids(&self, service: &str) -> &[String] {
         self.unfinished.get(service).map_or(&[], Vec::as_slice)
     }
 }

@@ -14,9 +14,9 @@ use super::{
     settings::DEFAULT_STOP_GRACE_PERIOD,
 };
 use crate::{
-    output::{self, StopFirst},
+    output::{self, StopFirstNotice},
     plan::Plan,
-    project::{ComposeService, LocalContainer, Project, mount::Persistence},
+    project::{ComposeService, LocalContainer, Project, mount::DataPersistence},
 };
 
 /// The version of a project that this host is to run.
@@ -28,7 +28,7 @@ pub struct Release<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step<'a> {
+pub enum DeployStep<'a> {
     /// Starts the containers of services that have no running container to replace.
     Start(Vec<&'a str>),
     /// Waits until services are healthy.
@@ -44,7 +44,7 @@ pub enum Step<'a> {
     Remove { service: &'a str, kept: usize },
 }
 
-impl<'a> Step<'a> {
+impl<'a> DeployStep<'a> {
     pub fn services(&self) -> Vec<&'a str> {
         match self {
             Self::Start(services) | Self::Check(services) => services.clone(),
@@ -63,11 +63,11 @@ impl<'a> Step<'a> {
 pub struct Replacement<'a> {
     /// The service, followed by the services that must be replaced together with it.
     pub services: Vec<&'a str>,
-    pub strategy: Strategy,
+    pub strategy: ReplacementStrategy,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Strategy {
+pub enum ReplacementStrategy {
     /// The new containers start beside the old ones.
     StartFirst,
     /// Temporary containers start beside the old ones. They serve until the permanent containers
@@ -89,7 +89,7 @@ pub fn format_service_names(containers: &[LocalContainer]) -> String {
 }
 
 /// Like [`Release::progress_label`], for a step on these containers.
-pub(super) fn progress_label_of(containers: &[LocalContainer]) -> String {
+pub(super) fn progress_label_for_containers(containers: &[LocalContainer]) -> String {
     let services = |are_stand_ins| {
         let own = containers
             .iter()
@@ -129,7 +129,7 @@ impl<'a> Release<'a> {
         &self.project.services[name]
     }
 
-    pub fn replicas(&self, name: &str) -> usize {
+    pub fn replica_count(&self, name: &str) -> usize {
         self.service(name).replicas()
     }
 
@@ -151,32 +151,35 @@ impl<'a> Release<'a> {
     }
 
     /// Whether the service's containers are announced to the cluster as instances.
-    pub fn is_announced(&self, name: &str) -> bool {
+    pub fn is_announced_to_cluster(&self, name: &str) -> bool {
         self.project
             .services
             .get(name)
-            .is_some_and(|service| !service.is_hidden())
+            .is_some_and(|service| !service.is_hidden_from_discovery())
     }
 
     /// Whether the `SidecarDirect` label lets the project's containers call the service without a
     /// stand-in. Returns `true` if that applies to either the old or the new release.
-    pub(super) fn has_direct_callers(&self, name: &str) -> bool {
-        self.plan.is_direct(name) || self.plan.was_direct(name)
+    pub(super) fn allows_calls_without_stand_in(&self, name: &str) -> bool {
+        self.plan.is_direct(name) || self.plan.container_has_direct_label(name)
     }
 
     /// Whether the deploy records the service's IP addresses, so that the next deploy knows them
     /// even if the service is down then.
-    pub(super) fn should_record_addresses(&self, name: &str) -> bool {
-        self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
+    pub(super) fn should_record_ip_addresses(&self, name: &str) -> bool {
+        self.allows_calls_without_stand_in(name)
+            || (self.plan.local.contains(name) && !self.is_job(name))
     }
 
     /// Whether the service keeps data. This matters for a rollback, since the new version may
     /// already have changed that data.
     pub(super) fn is_stateful(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {
-            Some(own) => own.persistence(self.has_anonymous_volume(name)) == Persistence::Stateful,
+            Some(own) => {
+                own.persistence(self.has_anonymous_volume(name)) == DataPersistence::Stateful
+            }
             None => self
-                .containers(name)
+                .initial_containers(name)
                 .any(|container| container.has_writable_mount),
         }
     }
@@ -189,7 +192,7 @@ impl<'a> Release<'a> {
                     .project
                     .services
                     .get(*name)
-                    .is_some_and(ComposeService::asks_for_rollback)
+                    .is_some_and(ComposeService::has_rollback_failure_action)
         })
     }
 
@@ -200,9 +203,9 @@ impl<'a> Release<'a> {
     }
 
     /// Returns the services whose old containers stop before the new ones start in these steps.
-    pub fn stop_first_services(&self, steps: &[Step<'_>]) -> Vec<StopFirst> {
+    pub fn services_stopped_before_start(&self, steps: &[DeployStep<'_>]) -> Vec<StopFirstNotice> {
         let replacements = steps.iter().flat_map(|step| match step {
-            Step::Replace(together) => &together[..],
+            DeployStep::Replace(together) => &together[..],
             _ => &[],
         });
         replacements
@@ -210,23 +213,26 @@ impl<'a> Release<'a> {
             .collect()
     }
 
-    pub(super) fn stop_first_notice(&self, replacement: &Replacement<'_>) -> Option<StopFirst> {
-        let Strategy::StopFirst(reason) = replacement.strategy else {
+    pub(super) fn stop_first_notice(
+        &self,
+        replacement: &Replacement<'_>,
+    ) -> Option<StopFirstNotice> {
+        let ReplacementStrategy::StopFirst(reason) = replacement.strategy else {
             return None;
         };
         let (name, mut reason) = (replacement.services[0], reason.to_owned());
         if self.service(name).has_fixed_port() && self.plan.can_have_ingress(name) {
-            let setting = self.plan.fix_wording().ingress_setting();
+            let setting = self.plan.fix_wording().ingress_setting_hint();
             reason += &format!("; {setting} would keep its published ports open");
         }
-        Some(StopFirst {
+        Some(StopFirstNotice {
             service: name.to_owned(),
             reason,
         })
     }
 
     /// The containers of services that the project no longer has.
-    pub fn orphans(&self) -> impl Iterator<Item = &'a LocalContainer> + use<'a> {
+    pub fn orphan_containers(&self) -> impl Iterator<Item = &'a LocalContainer> + use<'a> {
         let (project, containers) = (self.project, self.plan.containers.iter());
         containers.filter(move |container| !project.services.contains_key(&container.service))
     }
@@ -238,7 +244,7 @@ impl<'a> Release<'a> {
 
     /// Returns how long the open calls to a container of this service may take to finish before it
     /// is stopped.
-    pub fn grace_period(&self, name: &str) -> Duration {
+    pub fn drain_grace_period(&self, name: &str) -> Duration {
         let service = self.project.services.get(name);
         service.map_or(DEFAULT_STOP_GRACE_PERIOD, ComposeService::grace_period)
     }
@@ -246,7 +252,10 @@ impl<'a> Release<'a> {
     /// The TCP ports that the Compose file declares for a service.
     pub(super) fn declared_ports(&self, name: &str) -> Ports {
         let project = self.plan.project;
-        let all = project.services.get(name).map(|_| project.ports(name));
+        let all = project
+            .services
+            .get(name)
+            .map(|_| project.declared_and_implied_ports(name));
         let tcp = all
             .into_iter()
             .flatten()
@@ -264,7 +273,7 @@ impl<'a> Release<'a> {
         if let Some(listeners) = listeners {
             return ports::reachable_ports(listeners);
         }
-        let Some(instance) = self.instance(container) else {
+        let Some(instance) = self.catalog_instance(container) else {
             return Ports::new();
         };
         let has_default_check =
@@ -288,7 +297,7 @@ impl<'a> Release<'a> {
     }
 
     /// The containers of a service at the beginning of the run.
-    pub(super) fn containers<'name>(
+    pub(super) fn initial_containers<'name>(
         &self,
         name: &'name str,
     ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a, 'name> {
@@ -297,13 +306,13 @@ impl<'a> Release<'a> {
 
     /// Returns the container's entry in the cluster's service catalog, as it was at the start of
     /// the deploy run.
-    pub fn instance(&self, container: &LocalContainer) -> Option<&'a Instance> {
+    pub fn catalog_instance(&self, container: &LocalContainer) -> Option<&'a Instance> {
         let mut instances = self.plan.cluster.instances.iter();
         instances.find(|instance| instance.id == container.id && !instance.is_gone())
     }
 
     /// Whether the container was created during this deploy run.
-    pub fn is_new(&self, container: &LocalContainer) -> bool {
+    pub fn is_created_by_this_run(&self, container: &LocalContainer) -> bool {
         self.plan
             .containers
             .iter()
@@ -311,7 +320,7 @@ impl<'a> Release<'a> {
     }
 
     pub(super) fn has_anonymous_volume(&self, name: &str) -> bool {
-        self.containers(name)
+        self.initial_containers(name)
             .any(|container| container.anonymous_volume.is_some())
     }
 }

@@ -24,7 +24,7 @@ impl ComposeService {
     }
 
     /// Time for which a new container has to stay healthy.
-    pub(super) fn monitor_period(&self) -> Duration {
+    pub(super) fn configured_monitor_period(&self) -> Duration {
         let monitor = self.deploy.update_config.monitor.as_deref();
         monitor
             .and_then(parse_duration)
@@ -40,7 +40,7 @@ impl ComposeService {
     }
 
     /// Returns the services in `depends_on` that must be healthy before this service starts.
-    pub(super) fn healthy_dependencies(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn dependencies_required_healthy(&self) -> impl Iterator<Item = &str> {
         let dependencies = self.depends_on.iter();
         let healthy = dependencies.filter(|(_, dependency)| {
             dependency.condition == Condition::Healthy && dependency.is_required()
@@ -52,7 +52,7 @@ impl ComposeService {
         self.deploy.update_config.order
     }
 
-    pub(super) fn asks_for_rollback(&self) -> bool {
+    pub(super) fn has_rollback_failure_action(&self) -> bool {
         self.deploy.update_config.failure_action == FailureAction::Rollback
     }
 
@@ -70,7 +70,7 @@ impl ComposeService {
     }
 
     /// Returns the reason, if any, why new containers cannot run alongside `old` existing ones.
-    pub(super) fn start_first_blocker(&self, old: usize) -> Option<&'static str> {
+    pub(super) fn reason_against_start_first(&self, old: usize) -> Option<&'static str> {
         let has_fixed_address = self
             .networks
             .values()

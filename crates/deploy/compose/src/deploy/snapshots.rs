@@ -48,7 +48,7 @@ pub(super) async fn list_snapshots(
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
     for name in docker.image_names(&filters).await.context(what)? {
-        let image = docker.image(&name).await.context(what)?;
+        let image = docker.inspect_image(&name).await.context(what)?;
         snapshots.extend(Snapshot::parse(
             &name,
             image.label(ROLLBACK_SNAPSHOT_LABEL).unwrap_or_default(),
@@ -60,13 +60,18 @@ pub(super) async fn list_snapshots(
 /// Tags the images of a project's containers, so that the containerd store does not delete them.
 pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
     let what = "cannot tag the images of the running containers for a rollback";
-    if !docker.info().await.context(what)?.has_containerd_store() {
+    if !docker
+        .daemon_info()
+        .await
+        .context(what)?
+        .has_containerd_store()
+    {
         return Ok(());
     }
-    let containers = engine::containers(docker, project).await?;
+    let containers = engine::list_project_containers(docker, project).await?;
     for container in containers.iter().filter(|container| !container.is_stand_in) {
         match docker
-            .tag(&container.image_id, PINNED_IMAGE_REPOSITORY, &container.id)
+            .tag_image(&container.image_id, PINNED_IMAGE_REPOSITORY, &container.id)
             .await
         {
             // The image is already gone, which only matters if a snapshot is needed.
@@ -94,7 +99,7 @@ pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
             && !names
                 .iter()
                 .any(|other| other.starts_with(&format!("{SNAPSHOT_REPOSITORY}/{id}")))
-            && let Err(EngineError::NotFound { .. }) = docker.inspect_full(id).await
+            && let Err(EngineError::NotFound { .. }) = docker.inspect_container(id).await
         {
             docker.remove_image(name).await.context(what)?;
         }
@@ -117,14 +122,14 @@ impl Snapshot {
         container: &LocalContainer,
     ) -> Result<Self, EngineError> {
         let id = &container.id;
-        let label = docker.inspect_raw(id).await?.to_string();
+        let label = docker.inspect_container_json(id).await?.to_string();
         // Keep the image tag, because the cluster shows it as the service's version.
         let tag = container.image_tag();
         let tag = if tag.is_empty() { "latest" } else { tag };
         let repository = format!("{SNAPSHOT_REPOSITORY}/{id}");
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
         docker
-            .commit(id, &repository, tag, (ROLLBACK_SNAPSHOT_LABEL, &label))
+            .commit_container_to_image(id, &repository, tag, (ROLLBACK_SNAPSHOT_LABEL, &label))
             .await?;
         Ok(snapshot)
     }

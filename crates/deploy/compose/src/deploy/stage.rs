@@ -1,6 +1,6 @@
 //! Restricts a host's steps to the stage that `sidecar up` requested. Does no I/O.
 
-use super::release::{Release, Step};
+use super::release::{DeployStep, Release};
 use crate::options::{Stage, StageKind};
 
 impl<'a> Release<'a> {
@@ -16,21 +16,23 @@ impl<'a> Release<'a> {
         &self,
         stage: &Stage,
         name: &'a str,
-        steps: &mut Vec<Step<'a>>,
+        steps: &mut Vec<DeployStep<'a>>,
     ) {
         let Some(owner) = self.owning_service(name) else {
             // Keep a stand-in's steps in every stage: callers need it from the first stage on.
             return;
         };
         let is_subject = |name: &str| stage.subjects.iter().any(|subject| subject == name);
-        let has_subject = |step: &Step<'_>| matches!(step, Step::Replace(together) if together[0].services.iter().copied().any(is_subject));
+        let has_subject = |step: &DeployStep<'_>| matches!(step, DeployStep::Replace(together) if together[0].services.iter().copied().any(is_subject));
         match stage.kind {
             StageKind::Remove => {
-                steps.retain(|step| matches!(step, Step::Replace(_) | Step::Remove { .. }));
+                steps.retain(|step| {
+                    matches!(step, DeployStep::Replace(_) | DeployStep::Remove { .. })
+                });
             }
             // Only check health here. If a container exited after the `Start` stage, it must not be
             // started again.
-            StageKind::Check if is_subject(name) => *steps = vec![Step::Check(vec![name])],
+            StageKind::Check if is_subject(name) => *steps = vec![DeployStep::Check(vec![name])],
             StageKind::Check => steps.clear(),
             StageKind::Start | StageKind::Release => {
                 steps.retain(|step| is_subject(owner) || has_subject(step));
@@ -40,20 +42,20 @@ impl<'a> Release<'a> {
 
     /// Drops the removals of orphans (services no longer in the Compose file), except those that
     /// free something which a service of this stage needs. The last stage keeps all removals.
-    pub(super) fn restrict_orphan_steps(
+    pub(super) fn restrict_orphan_steps_to_stage(
         &self,
         stage: &Stage,
-        steps: &[Step<'a>],
-        first: &mut Vec<Step<'a>>,
-        last: &mut Vec<Step<'a>>,
+        steps: &[DeployStep<'a>],
+        first: &mut Vec<DeployStep<'a>>,
+        last: &mut Vec<DeployStep<'a>>,
     ) {
         if stage.kind == StageKind::Remove {
             return;
         }
-        let starts_local = |step: &Step<'_>| matches!(step, Step::Start(names) if names.iter().any(|name| self.is_local(name)));
+        let starts_local = |step: &DeployStep<'_>| matches!(step, DeployStep::Start(names) if names.iter().any(|name| self.is_local(name)));
         if !steps.iter().any(starts_local) {
             first.clear();
         }
-        last.retain(|step| matches!(step, Step::Remove { service, .. } if first.contains(&Step::Retire(service))));
+        last.retain(|step| matches!(step, DeployStep::Remove { service, .. } if first.contains(&DeployStep::Retire(service))));
     }
 }

@@ -12,30 +12,33 @@ use docker::ContainerState;
 
 use super::{
     batches,
-    changes::Changes,
-    release::{Release, Replacement, Step, Strategy},
+    changes::DeployChanges,
+    release::{DeployStep, Release, Replacement, ReplacementStrategy},
 };
 use crate::{
     options::StageKind,
-    project::{FILES_CHECKSUM_LABEL, LocalContainer, mount::Persistence, sections::UpdateOrder},
+    project::{
+        FILES_CHECKSUM_LABEL, LocalContainer, mount::DataPersistence, sections::UpdateOrder,
+    },
 };
 
 impl<'a> Release<'a> {
     /// Plans this host's steps. Also marks as outdated, in `changes`, the containers that must
     /// restart with a dependency.
-    pub fn plan_steps(&self, changes: &mut Changes) -> Vec<Step<'a>> {
+    pub fn plan_steps(&self, changes: &mut DeployChanges) -> Vec<DeployStep<'a>> {
         self.mark_dependents_outdated(changes);
         let mut actions = BTreeMap::new();
         // The override file defines each lock container as a job. It starts together with the
         // user's job that it guards.
         let is_job = |name: &str| {
-            (self.is_job(name) || self.project.is_job(name)) && self.replicas(name) > 0
+            (self.is_job(name) || self.project.is_job(name)) && self.replica_count(name) > 0
         };
         for name in self.services().filter(|name| !is_job(name)) {
-            actions.insert(name, self.steps_of(name, changes));
+            actions.insert(name, self.plan_service_steps(name, changes));
         }
         for name in self.services() {
-            if let Some([Step::Replace(replacements)]) = actions.get(name).cloned().as_deref() {
+            if let Some([DeployStep::Replace(replacements)]) = actions.get(name).cloned().as_deref()
+            {
                 for companion in &replacements[0].services[1..] {
                     actions.remove(companion);
                 }
@@ -44,19 +47,22 @@ impl<'a> Release<'a> {
         let has_changes = actions
             .values()
             .flatten()
-            .any(|step| !matches!(step, Step::Check(_)));
+            .any(|step| !matches!(step, DeployStep::Check(_)));
         let jobs = Vec::from_iter(
             self.services()
-                .filter(|name| self.is_job(name) && self.replicas(name) > 0),
+                .filter(|name| self.is_job(name) && self.replica_count(name) > 0),
         );
         // In a stage, `sidecar up` has already decided which jobs run, so treat all jobs as due.
         let are_due = has_changes
             || changes.stage.is_some()
             || jobs.iter().any(|job| self.must_run_job(job, changes));
         if are_due && !changes.options.no_jobs {
-            actions.extend(jobs.into_iter().map(|job| (job, vec![Step::Job(job)])));
+            actions.extend(
+                jobs.into_iter()
+                    .map(|job| (job, vec![DeployStep::Job(job)])),
+            );
         }
-        let (mut first, mut last) = self.orphan_removals(changes);
+        let (mut first, mut last) = self.orphan_stop_and_removal_steps(changes);
         let Some(stage) = &changes.stage else {
             return [first, batches::order_steps(self, changes, actions), last].concat();
         };
@@ -64,17 +70,18 @@ impl<'a> Release<'a> {
             self.restrict_to_stage(stage, name, steps);
         }
         let mut steps = batches::order_steps(self, changes, actions);
-        steps.retain(|step| stage.kind != StageKind::Start || !matches!(step, Step::Check(_)));
-        self.restrict_orphan_steps(stage, &steps, &mut first, &mut last);
+        steps
+            .retain(|step| stage.kind != StageKind::Start || !matches!(step, DeployStep::Check(_)));
+        self.restrict_orphan_steps_to_stage(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()
     }
 
     /// Marks more containers as outdated. These are dependents with `restart: true`, which Compose
     /// restarts with their dependency, and services that must be replaced together with an outdated
     /// one (see `services_replaced_with`).
-    fn mark_dependents_outdated(&self, changes: &mut Changes) {
-        let is_changed = |name: &'a str, changes: &Changes| {
-            self.containers(name)
+    fn mark_dependents_outdated(&self, changes: &mut DeployChanges) {
+        let is_changed = |name: &'a str, changes: &DeployChanges| {
+            self.initial_containers(name)
                 .any(|container| changes.outdated.contains(&container.id))
         };
         loop {
@@ -88,14 +95,15 @@ impl<'a> Release<'a> {
                     .any(|(other, dependency)| dependency.restart && is_changed(other, changes));
                 if restarts
                     || is_changed(name, changes)
-                    || self.changed_ingress(name, changes).is_some()
+                    || self.ingress_changed_by_deploy(name, changes).is_some()
                 {
                     let services = self.services_replaced_with(name, changes);
                     // Mark the containers as outdated only if a dependency restarts the service, or
                     // if other services must be replaced together with it.
                     if restarts || services.len() > 1 {
-                        let containers =
-                            services.into_iter().flat_map(|name| self.containers(name));
+                        let containers = services
+                            .into_iter()
+                            .flat_map(|name| self.initial_containers(name));
                         changes
                             .outdated
                             .extend(containers.map(|container| container.id.clone()));
@@ -112,7 +120,7 @@ impl<'a> Release<'a> {
     /// container of the job has succeeded since data last moved between hosts. It also has to if it
     /// has bind mounts, because the mounted files may have changed. Bind mounts are ignored if a
     /// label holds a checksum of their files.
-    fn must_run_job(&self, job: &'a str, changes: &Changes) -> bool {
+    fn must_run_job(&self, job: &'a str, changes: &DeployChanges) -> bool {
         let has_succeeded = |container: &LocalContainer| {
             container.has_succeeded()
                 && !changes.outdated.contains(&container.id)
@@ -125,7 +133,7 @@ impl<'a> Release<'a> {
                 .volumes
                 .iter()
                 .any(|mount| mount.is_bind());
-        mounts_files || !self.containers(job).any(has_succeeded)
+        mounts_files || !self.initial_containers(job).any(has_succeeded)
     }
 
     /// Returns the last time at which any of the project's data moved to another host. Jobs that
@@ -134,18 +142,18 @@ impl<'a> Release<'a> {
         let homes = self
             .plan
             .service_names()
-            .filter_map(|name| self.plan.data_home(name));
+            .filter_map(|name| self.plan.home_if_stateful(name));
         let changed = homes
             .filter(|home| !matches!(home.reason, HomeReason::FirstStart | HomeReason::Oldest));
         changed.filter_map(|home| home.since.parse().ok()).max()
     }
 
-    fn steps_of(&self, name: &'a str, changes: &Changes) -> Vec<Step<'a>> {
-        let (containers, wanted) = (self.containers(name), self.replicas(name));
+    fn plan_service_steps(&self, name: &'a str, changes: &DeployChanges) -> Vec<DeployStep<'a>> {
+        let (containers, wanted) = (self.initial_containers(name), self.replica_count(name));
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
         // Detect a service that has never worked, such as a failed migration that keeps restarting.
         // Its new container is allowed to exit, unlike one that replaces a working container.
-        let never_worked = self.plan.project.may_exit(name)
+        let never_worked = self.plan.project.may_run_to_completion(name)
             && changes
                 .record
                 .unfinished
@@ -160,101 +168,116 @@ impl<'a> Release<'a> {
         // running beside the real service.
         let has_old = old.iter().any(|container| !container.is_stand_in);
         let is_replaced = has_old
-            || !changes.record.predecessors(name).is_empty()
+            || !changes.record.rollback_container_ids(name).is_empty()
             || changes.record.pending_addresses.contains_key(name);
         if wanted > 0 && self.is_local(name) && is_replaced {
-            return vec![Step::Replace(vec![self.plan_replacement(name, changes)])];
+            return vec![DeployStep::Replace(vec![
+                self.plan_replacement(name, changes),
+            ])];
         }
         let mut steps = Vec::new();
         if has_old || containers.count() > wanted {
             let kept = if has_old { 0 } else { wanted };
-            steps.push(Step::Remove {
+            steps.push(DeployStep::Remove {
                 service: name,
                 kept,
             });
         }
         if current.len() < wanted {
-            steps.push(Step::Start(vec![name]));
+            steps.push(DeployStep::Start(vec![name]));
         } else if wanted > 0
             && self.is_local(name)
             && !current
                 .iter()
                 .all(|container| self.passed_deploy_and_is_healthy(container, changes))
         {
-            steps.push(Step::Check(vec![name]));
+            steps.push(DeployStep::Check(vec![name]));
         }
         steps
     }
 
     /// Whether a container passed the checks of the deploy that created it, and was healthy or
     /// drained when this run began.
-    fn passed_deploy_and_is_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
+    fn passed_deploy_and_is_healthy(
+        &self,
+        container: &LocalContainer,
+        changes: &DeployChanges,
+    ) -> bool {
         let name = &container.service;
-        let is_unchecked =
-            changes.record.listens_on_no_port(name) && !self.has_user_health_check(container);
+        let is_unchecked = changes.record.is_known_to_have_no_ports(name)
+            && !self.has_user_health_check(container);
         let is_acceptable =
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
-        let is_instance = self.is_announced(name) && container.has_labels;
+        let is_instance = self.is_announced_to_cluster(name) && container.has_labels;
         container.health.is_passing()
             && container.status != ContainerState::Paused
             && !changes.record.unfinished.contains_key(name)
-            && (!is_instance || self.instance(container).is_some_and(is_acceptable))
+            && (!is_instance || self.catalog_instance(container).is_some_and(is_acceptable))
     }
 
-    fn plan_replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
+    fn plan_replacement(&self, name: &'a str, changes: &DeployChanges) -> Replacement<'a> {
         let services = self.services_replaced_with(name, changes);
-        let strategy = if self.changed_ingress(name, changes).is_some() {
-            Strategy::StopFirst("its published ports move to another container")
+        let strategy = if self.ingress_changed_by_deploy(name, changes).is_some() {
+            ReplacementStrategy::StopFirst("its published ports move to another container")
         } else if services.len() > 1 {
-            Strategy::StopFirst("other containers share its namespaces or volumes")
+            ReplacementStrategy::StopFirst("other containers share its namespaces or volumes")
         } else {
             self.choose_strategy(name, changes)
         };
         Replacement { services, strategy }
     }
 
-    fn choose_strategy(&self, name: &str, changes: &Changes) -> Strategy {
+    fn choose_strategy(&self, name: &str, changes: &DeployChanges) -> ReplacementStrategy {
         let service = self.service(name);
         let old = self
-            .containers(name)
+            .initial_containers(name)
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
         let reason = match (
             service.update_order(),
-            service.start_first_blocker(old.count()),
+            service.reason_against_start_first(old.count()),
         ) {
             // Only Compose's own recreation passes an anonymous volume on to the new container.
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
             (UpdateOrder::StopFirst, _) => "its update_config has `order: stop-first`",
             (UpdateOrder::Unstated, _) if service.is_stateful() => "it is stateful",
             // Even with `SidecarData=false`, two servers must not write to one mount source.
-            (UpdateOrder::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
+            (UpdateOrder::Unstated, _)
+                if self.plan.container_data_persistence(name) != DataPersistence::Stateless =>
+            {
                 "it has a writable mount"
             }
             (_, Some(blocker)) => blocker,
-            (UpdateOrder::StartFirst, None) => return Strategy::StartFirst,
-            _ if self.has_direct_callers(name) => {
+            (UpdateOrder::StartFirst, None) => return ReplacementStrategy::StartFirst,
+            _ if self.allows_calls_without_stand_in(name) => {
                 "clients connect to it directly, so it must keep its IP address"
             }
-            _ if !self.has_port(name, changes) => {
+            _ if !self.declares_or_listens_on_port(name, changes) => {
                 "it has no port, and may be a scheduler that must not run twice"
             }
             // The ingress label implies `order: start-first`.
-            _ if self.ingress_of(name).is_some() => return Strategy::StartFirst,
-            _ if changes.has_address_caching_callers(name) => return Strategy::ViaTemporary,
-            _ => return Strategy::StartFirst,
+            _ if self.ingress_of(name).is_some() => return ReplacementStrategy::StartFirst,
+            _ if changes.has_address_caching_callers(name) => {
+                return ReplacementStrategy::ViaTemporary;
+            }
+            _ => return ReplacementStrategy::StartFirst,
         };
-        Strategy::StopFirst(reason)
+        ReplacementStrategy::StopFirst(reason)
     }
 
     /// Whether the Compose file declares a port for the service, or its process listens on one.
     /// `EXPOSE` is ignored, as it may be meant for another service with the same image.
-    pub(super) fn has_port(&self, name: &str, changes: &Changes) -> bool {
+    pub(super) fn declares_or_listens_on_port(&self, name: &str, changes: &DeployChanges) -> bool {
         let listens = |container: &LocalContainer| {
             !self
                 .open_ports(container, changes.listeners.get(&container.id))
                 .is_empty()
         };
-        !self.plan.project.ports(name).is_empty() || self.containers(name).any(listens)
+        !self
+            .plan
+            .project
+            .declared_and_implied_ports(name)
+            .is_empty()
+            || self.initial_containers(name).any(listens)
     }
 
     /// Returns the service's ingress: the stand-in container that publishes its ports, or did so
@@ -270,25 +293,25 @@ impl<'a> Release<'a> {
     /// Returns the service's ingress if this deploy changes it: the ingress takes over the
     /// published ports, hands them back, or is outdated. The service and its ingress are then
     /// rolled back together.
-    fn changed_ingress(&self, name: &str, changes: &Changes) -> Option<&'a str> {
+    fn ingress_changed_by_deploy(&self, name: &str, changes: &DeployChanges) -> Option<&'a str> {
         let ingress = self.ingress_of(name)?;
-        let is_wanted = self.replicas(ingress) > 0;
+        let is_wanted = self.replica_count(ingress) > 0;
         let takes_ports = is_wanted
             && self
-                .containers(name)
+                .initial_containers(name)
                 .any(|container| !container.host_ports.is_empty());
         let goes = self
-            .containers(ingress)
+            .initial_containers(ingress)
             .any(|container| !is_wanted || changes.outdated.contains(&container.id));
         (takes_ports || goes || changes.record.unfinished.contains_key(ingress)).then_some(ingress)
     }
 
     /// Returns the service, followed by its *companions*, which are replaced with it: a changed
     /// ingress, and the services that share its namespaces or volumes, directly or indirectly.
-    fn services_replaced_with(&self, name: &'a str, changes: &Changes) -> Vec<&'a str> {
+    fn services_replaced_with(&self, name: &'a str, changes: &DeployChanges) -> Vec<&'a str> {
         let mut services = vec![name];
-        services.extend(self.changed_ingress(name, changes));
-        let is_running = |other: &&str| !self.is_job(other) && self.replicas(other) > 0;
+        services.extend(self.ingress_changed_by_deploy(name, changes));
+        let is_running = |other: &&str| !self.is_job(other) && self.replica_count(other) > 0;
         while let Some(joiner) = self.services().filter(is_running).find(|other| {
             !services.contains(other)
                 && services
@@ -303,11 +326,17 @@ impl<'a> Release<'a> {
     /// Returns two lists of steps for orphans (services no longer in the Compose file). The first
     /// list runs before all other steps, and stops the orphans whose port, name or data a renamed
     /// service may need. The second list runs after all other steps, and removes the orphans.
-    fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
+    fn orphan_stop_and_removal_steps(
+        &self,
+        changes: &DeployChanges,
+    ) -> (Vec<DeployStep<'a>>, Vec<DeployStep<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
-        for orphan in self.orphans().filter(|_| changes.options.remove_orphans) {
+        for orphan in self
+            .orphan_containers()
+            .filter(|_| changes.options.remove_orphans)
+        {
             let service = orphan.service.as_str();
-            let removal = Step::Remove { service, kept: 0 };
+            let removal = DeployStep::Remove { service, kept: 0 };
             if last.contains(&removal) {
                 continue;
             }
@@ -315,7 +344,7 @@ impl<'a> Release<'a> {
                 || orphan.has_fixed_port_or_address()
                 || orphan.has_writable_mount
             {
-                first.push(Step::Retire(service));
+                first.push(DeployStep::Retire(service));
             }
             last.push(removal);
         }
@@ -329,13 +358,13 @@ impl<'a> Release<'a> {
 
     /// Returns the services that would run nowhere after this deploy: they now run only on this
     /// host, and the new placement leaves them out.
-    pub fn abandoned_services(&self) -> Vec<&'a str> {
+    pub fn services_losing_last_host(&self) -> Vec<&'a str> {
         let (plan, names) = (self.plan, self.plan.service_names());
         let is_abandoned = |name: &&'a str| {
             plan.previous.services.contains(*name)
                 && !plan.local.contains(name)
                 && self
-                    .containers(name)
+                    .initial_containers(name)
                     .any(|container| container.is_up() && !container.is_stand_in)
                 && !plan.remote_instances(name).any(Instance::is_alive)
         };

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use discovery::docker::project::FORWARDER_LABEL;
+use discovery::docker::project::ADDRESS_FORWARDER_LABEL;
 use docker::{Container, ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::json;
@@ -15,7 +15,7 @@ use super::{image, inspect_containers};
 use crate::stand_in::FORWARDER_COMMAND;
 
 #[derive(Debug)]
-pub struct Forwarder<'a> {
+pub struct ForwarderSpec<'a> {
     pub(crate) service: &'a str,
     pub(crate) network: &'a str,
     /// The IP address that the forwarder should get, which also makes its name unique.
@@ -25,14 +25,17 @@ pub struct Forwarder<'a> {
     pub(crate) ports: &'a BTreeSet<u16>,
 }
 
-impl Forwarder<'_> {
+impl ForwarderSpec<'_> {
     /// Starts the forwarder, and returns its container ID.
     pub(crate) async fn start(
         &self,
         docker: &DockerClient,
         project: &str,
     ) -> Result<String, EngineError> {
-        let mut command = vec![image::BINARY_PATH.to_owned(), FORWARDER_COMMAND.to_owned()];
+        let mut command = vec![
+            image::BINARY_PATH_IN_IMAGE.to_owned(),
+            FORWARDER_COMMAND.to_owned(),
+        ];
         command.extend(self.targets.iter().map(ToString::to_string));
         command.extend(self.ports.iter().map(ToString::to_string));
         let settings = json!({
@@ -40,7 +43,7 @@ impl Forwarder<'_> {
             "Cmd": command,
             "StopSignal": "SIGKILL",
             "Labels": {
-                FORWARDER_LABEL: format!("{project}/{}", self.service),
+                ADDRESS_FORWARDER_LABEL: format!("{project}/{}", self.service),
                 "SidecarDiscover": "false",
                 "traefik.enable": "false",
             },
@@ -57,9 +60,9 @@ impl Forwarder<'_> {
         let id = docker
             .create_container(&format!("sidecar-forwarder-{address}"), settings)
             .await?;
-        if let Err(error) = docker.start(&id).await {
+        if let Err(error) = docker.start_container(&id).await {
             // Ignore errors: with `AutoRemove`, Docker has usually removed the container already.
-            let _ = docker.remove(&id).await;
+            let _ = docker.remove_container(&id).await;
             return Err(error);
         }
         Ok(id)
@@ -68,7 +71,7 @@ impl Forwarder<'_> {
 
 /// Returns the project and the service of a forwarder; `None` for any other container.
 pub(crate) fn forwarded_service(container: &Container) -> Option<(&str, &str)> {
-    parse_label(container.label(FORWARDER_LABEL)?)
+    parse_label(container.label(ADDRESS_FORWARDER_LABEL)?)
 }
 
 fn parse_label(value: &str) -> Option<(&str, &str)> {
@@ -79,11 +82,11 @@ pub async fn list_for_project(
     docker: &DockerClient,
     project: &str,
 ) -> Result<Vec<ContainerInspect>, Error> {
-    let mut all = inspect_containers(docker, &[Filter::Label(FORWARDER_LABEL)]).await?;
+    let mut all = inspect_containers(docker, &[Filter::Label(ADDRESS_FORWARDER_LABEL)]).await?;
     all.retain(|container| {
         container
             .config
-            .label(FORWARDER_LABEL)
+            .label(ADDRESS_FORWARDER_LABEL)
             .and_then(parse_label)
             .is_some_and(|(own, _)| own == project)
     });

@@ -10,7 +10,7 @@ use docker::{DockerClient, EngineError, with_timeout};
 use problem::Error;
 
 use crate::{
-    compose_cli::process::{COMMAND_TIMEOUT, CommandLine, run},
+    compose_cli::process::{COMMAND_TIMEOUT, CommandLine, run_capturing_stdout},
     errors::{command_error, describe_engine_error},
 };
 
@@ -26,20 +26,23 @@ pub const STAND_IN_IMAGE: &str = "sidecar-stand-in-never-pull:made-by-sidecar-co
 /// older binary without the forwarder command.
 pub(crate) const FORWARDER_IMAGE: &str = "sidecar-forwarder:1";
 /// Path of the sidecar binary in the stand-in and forwarder images.
-pub(crate) const BINARY_PATH: &str = "/sidecar";
+pub(crate) const BINARY_PATH_IN_IMAGE: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Creates the stand-in image, unless it exists.
 pub async fn ensure_stand_in_image(docker: &DockerClient) -> Result<(), Error> {
-    ensure_image(docker, STAND_IN_IMAGE).await
+    ensure_sidecar_binary_image(docker, STAND_IN_IMAGE).await
 }
 
 /// Creates an image with this name from the running sidecar binary, unless the image exists.
 ///
 /// Docker syncs a tag to disk, but not the image's files, so a power failure could leave a tagged
 /// but damaged image. The image therefore gets its name only after its files are synced.
-pub(crate) async fn ensure_image(docker: &DockerClient, name: &str) -> Result<(), Error> {
-    if docker.image(name).await.is_ok() {
+pub(crate) async fn ensure_sidecar_binary_image(
+    docker: &DockerClient,
+    name: &str,
+) -> Result<(), Error> {
+    if docker.inspect_image(name).await.is_ok() {
         return Ok(());
     }
     let fail = |cause: String| command_error(&format!("cannot create the image {name}"), &cause);
@@ -52,22 +55,22 @@ pub(crate) async fn ensure_image(docker: &DockerClient, name: &str) -> Result<()
         .map_err(|error| fail(describe_engine_error(&error)))?;
     // Sync all file systems, because only root could find out which ones Docker uses. Syncing an
     // unrelated one may hang, so use a child process and ignore failure.
-    let _ = run(&CommandLine::new(&["sync"]), &[]).await;
-    with_timeout(COMMAND_TIMEOUT, tag_draft_image(docker, &draft, name))
+    let _ = run_capturing_stdout(&CommandLine::new(&["sync"]), &[]).await;
+    with_timeout(COMMAND_TIMEOUT, rename_draft_image(docker, &draft, name))
         .await
         .map_err(|error| fail(describe_engine_error(&error)))
 }
 
-async fn tag_draft_image(
+async fn rename_draft_image(
     docker: &DockerClient,
     draft: &str,
     name: &str,
 ) -> Result<(), EngineError> {
     // Another project's deploy may have created the image first, and may already run containers
     // from it.
-    if docker.image(name).await.is_err() {
+    if docker.inspect_image(name).await.is_err() {
         let (repository, tag) = name.split_once(':').unwrap_or_default();
-        docker.tag(draft, repository, tag).await?;
+        docker.tag_image(draft, repository, tag).await?;
     }
     docker.remove_image(draft).await
 }
@@ -79,7 +82,7 @@ fn build_image_archive(draft: &str) -> io::Result<Vec<u8>> {
     append_tar_entry(&mut archive, "draft", draft.as_bytes());
     append_tar_entry(
         &mut archive,
-        &BINARY_PATH[1..],
+        &BINARY_PATH_IN_IMAGE[1..],
         &fs::read("/proc/self/exe")?,
     );
     // Include the shared libraries: a binary from `cargo install` is dynamically linked.

@@ -38,11 +38,11 @@ pub fn project_label(project: &str) -> String {
 
 /// Lists the containers of all projects, with one request.
 pub async fn list_all_containers(docker: &DockerClient) -> Result<Vec<Container>, Error> {
-    let listed = docker.list_labelled(NOT_ONE_OFF_LABEL).await;
+    let listed = docker.list_containers_with_label(NOT_ONE_OFF_LABEL).await;
     listed.context("cannot list the containers")
 }
 
-pub async fn containers(
+pub async fn list_project_containers(
     docker: &DockerClient,
     project: &str,
 ) -> Result<Vec<LocalContainer>, Error> {
@@ -83,13 +83,13 @@ pub(crate) async fn containers_with_mounts(
 
 /// Fails if `docker` connects to a different daemon than the one that the agent watches, given by
 /// `identity`.
-pub async fn require_daemon_identity(
+pub async fn require_docker_daemon_matches(
     docker: &DockerClient,
     identity: &[String],
 ) -> Result<(), Error> {
     // Ignore an error here: if the daemon is unreachable, a later request reports it.
     let own = docker
-        .info()
+        .daemon_info()
         .await
         .unwrap_or_default()
         .into_identity_fields();
@@ -117,11 +117,11 @@ pub async fn require_daemon_identity(
 }
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
-pub async fn inspect_external_networks(docker: &DockerClient, project: &mut Project) {
+pub async fn fill_in_external_network_details(docker: &DockerClient, project: &mut Project) {
     for key in project.external_networks_with_static_addresses() {
         // Ignore a missing network; `docker compose up` reports it.
         if let Some(network) = project.networks.get_mut(&key)
-            && let Ok(described) = docker.network(&network.name).await
+            && let Ok(described) = docker.inspect_network(&network.name).await
         {
             network.add_inspected_details(&described);
         }
@@ -129,7 +129,7 @@ pub async fn inspect_external_networks(docker: &DockerClient, project: &mut Proj
 }
 
 /// Returns the host path of the agent's stand-in directory, as the Docker daemon sees it.
-pub async fn stand_in_directory_host_path(
+pub async fn resolve_stand_in_dir_on_host(
     docker: &DockerClient,
     directory: &StandInDirectory,
 ) -> Result<String, Error> {
@@ -172,7 +172,7 @@ pub async fn inspect_containers(
     docker: &DockerClient,
     filters: &[Filter<'_>],
 ) -> Result<Vec<ContainerInspect>, Error> {
-    let described = docker.inspect_matching(filters).await;
+    let described = docker.inspect_matching_containers(filters).await;
     described.context("cannot list the containers")
 }
 
@@ -185,14 +185,16 @@ pub async fn run_stop_hooks(
 ) {
     let service = service.filter(|_| container.is_up() && !container.is_stand_in);
     for hook in service.iter().flat_map(|service| &service.pre_stop) {
-        let _ = docker.exec(&container.id, &hook.to_exec()).await;
+        let _ = docker
+            .exec_in_container(&container.id, &hook.to_exec())
+            .await;
     }
 }
 
 /// The listening TCP sockets of a running container; `None` if this user cannot see them.
 pub fn listening_sockets(container: &LocalContainer) -> Option<Vec<SocketAddr>> {
     let process = ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
-    Some(process.sockets(&container.id)?.tcp)
+    Some(process.bound_sockets(&container.id)?.tcp)
 }
 
 /// Lists the Docker volumes that match `filters`. They are sorted by name, so that messages about
@@ -201,7 +203,7 @@ pub async fn list_volumes(
     docker: &DockerClient,
     filters: &[Filter<'_>],
 ) -> Result<Vec<Volume>, Error> {
-    let listed = docker.volumes(filters).await;
+    let listed = docker.list_volumes(filters).await;
     let mut volumes = listed.context("cannot list the volumes")?;
     volumes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(volumes)

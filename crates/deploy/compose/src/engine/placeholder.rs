@@ -1,7 +1,7 @@
 //! A container that reserves an IP address. It exits when its stdin closes, so a killed command
 //! leaves none behind.
 
-use sys::subprocess::program_output::{failure_message, piped_command};
+use sys::subprocess::program_output::{piped_command, summarize_failure_stderr};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     process::Child,
@@ -15,13 +15,13 @@ use crate::{compose_cli::process::COMMAND_TIMEOUT, engine::image, stand_in::PLAC
 const HOSTNAME_LINE_BYTES_MAX: u64 = 128;
 
 #[derive(Debug)]
-pub struct Placeholder {
+pub struct AddressPlaceholder {
     pub(crate) id: String,
     /// The `docker run` process, which forwards stdin to the container.
     client: Child,
 }
 
-impl Placeholder {
+impl AddressPlaceholder {
     /// Starts a placeholder in `network`, and waits until it runs.
     pub(crate) async fn start(network: &str) -> Result<Self, String> {
         let mut command = piped_command(&[
@@ -36,7 +36,7 @@ impl Placeholder {
             "--network",
             network,
             image::STAND_IN_IMAGE,
-            image::BINARY_PATH,
+            image::BINARY_PATH_IN_IMAGE,
             PLACEHOLDER_COMMAND,
         ]);
         // Shield the placeholder from Ctrl-C, because the rollback still needs it.
@@ -50,7 +50,7 @@ impl Placeholder {
             }
             let id = line.trim().to_owned();
             if id.is_empty() {
-                let reason = failure_message("docker", &client.wait_with_output().await?);
+                let reason = summarize_failure_stderr("docker", &client.wait_with_output().await?);
                 return Err(std::io::Error::other(reason.unwrap_or_default()));
             }
             Ok(Self { id, client })

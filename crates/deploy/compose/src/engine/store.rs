@@ -7,8 +7,8 @@
 use std::{collections::BTreeSet, path::Path};
 
 use discovery::docker::placement::{
-    DataService, PLACEMENT_FORMAT_VERSION, PLACEMENT_LABEL, Peer, PlacementBody, PlacementHeader,
-    StoredPlacement, VOLUME_PREFIX,
+    ComposeNetworkPeer, PLACEMENT_FORMAT_VERSION, PLACEMENT_LABEL, PlacementBody, PlacementHeader,
+    StatefulService, StoredPlacement, VOLUME_PREFIX,
 };
 use docker::{DockerClient, Filter, with_timeout};
 use problem::Error;
@@ -19,7 +19,7 @@ use super::list_volumes;
 use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
     errors::{DockerErrorContext as _, command_error},
-    plan::{Placement, Plan, links::link_target_stand_in},
+    plan::{Placement, Plan, links::stand_in_name_for_links},
     project::{LocalContainer, MountSource, Project, SavedContainer},
 };
 
@@ -72,14 +72,14 @@ impl PlacementStore {
         placement.map(Some).map_err(|_| unreadable())
     }
 
-    pub(crate) fn body(&self) -> Option<&PlacementBody> {
+    pub(crate) fn stored_placement_body(&self) -> Option<&PlacementBody> {
         self.latest.as_ref()?.body.as_ref()
     }
 
     /// Stores the placement of a plan. The release records that `sidecar deploy` stored in the same
     /// volume are preserved.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
-        self.replace(
+        self.replace_stored_placement(
             &plan.project.name,
             self.updated_placement_body(plan, first_file),
         )
@@ -87,41 +87,44 @@ impl PlacementStore {
     }
 
     /// Whether the placement of a plan is stored already.
-    pub(crate) fn is_up_to_date(&self, plan: &Plan<'_>) -> bool {
-        self.body().is_some_and(|stored| {
+    pub(crate) fn has_stored_placement_of(&self, plan: &Plan<'_>) -> bool {
+        self.stored_placement_body().is_some_and(|stored| {
             *stored == self.updated_placement_body(plan, stored.file.as_ref())
         })
     }
 
     fn updated_placement_body(&self, plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
         let mut body = placement_body(plan, first_file);
-        if let Some(earlier) = self.body() {
+        if let Some(earlier) = self.stored_placement_body() {
             body.releases = earlier.releases.clone();
             body.portless = &earlier.portless & &body.local;
             body.portless
-                .retain(|name| plan.project.ports(name).is_empty());
+                .retain(|name| plan.project.declared_and_implied_ports(name).is_empty());
         }
         body
     }
 
     /// Stores the placement of a project without containers, and drops the record of its deploys.
-    pub async fn reset(&self, placement: &Placement) -> Result<(), Error> {
-        let earlier = self.body().cloned().unwrap_or_default();
+    pub async fn store_without_deploy_records(&self, placement: &Placement) -> Result<(), Error> {
+        let earlier = self.stored_placement_body().cloned().unwrap_or_default();
         let body = PlacementBody {
             file: earlier.file,
             has_data: earlier.has_data,
             local: placement.services.clone(),
             decisions: json!(placement),
-            data: data_services(placement),
+            data: data_inventory_entries(placement),
             ..PlacementBody::default()
         };
-        self.replace(&placement.project, body).await
+        self.replace_stored_placement(&placement.project, body)
+            .await
     }
 
     /// Saves the facts about these containers in the stored placement, replacing earlier entries
     /// for the same services. Does nothing for a project that only plain Compose has deployed.
-    pub async fn save_containers(&self, containers: Vec<SavedContainer>) -> Result<(), Error> {
-        let (Some(mut placement), Some(earlier)) = (self.placement()?, self.body()) else {
+    pub async fn save_container_facts(&self, containers: Vec<SavedContainer>) -> Result<(), Error> {
+        let (Some(mut placement), Some(earlier)) =
+            (self.placement()?, self.stored_placement_body())
+        else {
             return Ok(());
         };
         let saved = &mut placement.saved_containers;
@@ -129,14 +132,19 @@ impl PlacementStore {
         saved.extend(containers);
         let body = PlacementBody {
             decisions: json!(placement),
-            data: data_services(&placement),
+            data: data_inventory_entries(&placement),
             ..earlier.clone()
         };
-        self.replace(&placement.project, body).await
+        self.replace_stored_placement(&placement.project, body)
+            .await
     }
 
     /// Stores `body` in a new volume, and only then removes the old volumes.
-    pub(crate) async fn replace(&self, project: &str, body: PlacementBody) -> Result<(), Error> {
+    pub(crate) async fn replace_stored_placement(
+        &self,
+        project: &str,
+        body: PlacementBody,
+    ) -> Result<(), Error> {
         let body = Some(body);
         let number = match &self.latest {
             Some(latest) if latest.body == body => return Ok(()),
@@ -189,14 +197,15 @@ fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
             .map(|(name, service)| (name.clone(), service.is_stateful()))
             .collect(),
         decisions: json!(plan.placement),
-        data: data_services(&plan.placement),
+        data: data_inventory_entries(&plan.placement),
         ..PlacementBody::default()
     };
     for (name, service) in &plan.project.services {
-        let stand_in = link_target_stand_in(plan, name).filter(|_| plan.is_active(name));
+        let stand_in =
+            stand_in_name_for_links(plan, name).filter(|_| plan.is_part_of_running_project(name));
         if stand_in.is_some() || plan.local.contains(name.as_str()) {
             let networks = service.networks.keys().cloned().collect();
-            body.peers.push(Peer {
+            body.peers.push(ComposeNetworkPeer {
                 service: name.clone(),
                 networks,
                 stand_in,
@@ -210,17 +219,17 @@ fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
 
 /// Returns this host's inventory of service data, with one entry per mount. Other hosts read it to
 /// learn where a service's data is.
-pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
+pub(crate) fn data_inventory_entries(placement: &Placement) -> Vec<StatefulService> {
     let present = placement.records.iter().filter(|record| !record.is_former);
     let services = present.map(|record| {
         let saved = placement
             .saved_containers
             .iter()
             .filter(|saved| saved.service == record.service);
-        let mut service = DataService {
+        let mut service = StatefulService {
             service: record.service.clone(),
             last_run: saved.filter_map(|saved| saved.last_run).max(),
-            ..DataService::default()
+            ..StatefulService::default()
         };
         match record.source {
             MountSource::Path(_) => service.directory_paths.push(record.path.clone()),

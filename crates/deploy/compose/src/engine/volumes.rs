@@ -32,14 +32,14 @@ const SCAN_MOUNT_PATH: &str = "/volume";
 
 /// Fills in `project.scan`. Returns a warning for each unreadable volume, which is assumed to have
 /// data.
-pub async fn scan_project(
+pub async fn scan_project_mounts_for_data(
     docker: &DockerClient,
     project: &mut Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Placement>,
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
-    let records = plan::mount_records(previous, containers);
+    let records = plan::known_data_mount_records(previous, containers);
     let mut scan = MountScan {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
@@ -48,15 +48,15 @@ pub async fn scan_project(
         similar_containers: Vec::new(),
     };
     if !scan.foreign_mounts.is_empty() {
-        scan.similar_containers = containers_of_similar_projects(docker, project).await;
+        scan.similar_containers = similar_project_container_names(docker, project).await;
     }
     let mut volumes_to_scan = Vec::new();
-    for source in sources_to_scan(project, chosen, previous, &records) {
+    for source in mount_sources_to_scan(project, chosen, previous, &records) {
         match &source {
             MountSource::Path(_) => scan_bind_source(project, source, &records, &mut scan),
             // Scanning a volume needs a temporary container. So if a volume stays mounted as
             // before, just assume that it has data.
-            _ if is_source_unchanged(project, &source, containers) => {
+            _ if is_source_still_mounted(project, &source, containers) => {
                 scan.contents.push((source, FileState::Data.into()));
             }
             _ => volumes_to_scan.push(source),
@@ -77,7 +77,7 @@ pub async fn scan_project(
 
 /// Lists the volumes and directories that the data-loss checks need to know about: first those in
 /// use now, then those in the Compose file.
-pub(crate) fn sources_to_scan(
+pub(crate) fn mount_sources_to_scan(
     project: &Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Placement>,
@@ -131,12 +131,12 @@ fn abandoned_log_directories(project: &Project, records: &[MountRecord]) -> Vec<
 
 /// Whether existing containers mount `source`, and all their services will still mount it after
 /// this run.
-fn is_source_unchanged(
+fn is_source_still_mounted(
     project: &Project,
     source: &MountSource,
     containers: &[LocalContainer],
 ) -> bool {
-    let mut records = plan::mount_records(None, containers);
+    let mut records = plan::known_data_mount_records(None, containers);
     records.retain(|record| record.source == *source);
     !records.is_empty()
         && records.iter().all(|record| {
@@ -159,7 +159,7 @@ async fn mounts_of_other_projects(
         mount
             .real_source
             .as_ref()
-            .is_some_and(|source| !is_source_unchanged(project, source, containers))
+            .is_some_and(|source| !is_source_still_mounted(project, source, containers))
     });
     let paths: Vec<_> = new
         .map(|mount| mount.target.trim_end_matches('/'))
@@ -187,7 +187,7 @@ async fn mounts_of_other_projects(
 
 /// Names the containers of projects that may be this project under an earlier name, because the two
 /// have most services in common.
-async fn containers_of_similar_projects(docker: &DockerClient, project: &Project) -> Vec<String> {
+async fn similar_project_container_names(docker: &DockerClient, project: &Project) -> Vec<String> {
     let mut containers = engine::list_all_containers(docker)
         .await
         .unwrap_or_default();
@@ -303,7 +303,7 @@ async fn scan_volumes(
 /// Returns the time at which a volume got its files. Falls back to the volume's creation time if
 /// this user cannot read the files.
 async fn volume_populated_at(docker: &DockerClient, name: &str) -> Option<Timestamp> {
-    let volume = docker.volume(name).await.ok()?;
+    let volume = docker.inspect_volume(name).await.ok()?;
     let created = volume.created_at.filter(|time| !time.is_empty())?;
     let path = volume.mountpoint.filter(|path| !path.is_empty())?;
     let (contents, _) = contents::scan_host_path(path.as_ref(), None);
@@ -311,7 +311,7 @@ async fn volume_populated_at(docker: &DockerClient, name: &str) -> Option<Timest
 }
 
 async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, String> {
-    has_files_in(
+    mount_source_has_files_at(
         docker,
         &MountSource::Volume(volume.to_owned()),
         Path::new(""),
@@ -321,7 +321,7 @@ async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, St
 
 /// Whether an existing mount source has files at a relative path. Reads through a temporary
 /// container, since only root can open Docker's files directly.
-pub(crate) async fn has_files_in(
+pub(crate) async fn mount_source_has_files_at(
     docker: &DockerClient,
     source: &MountSource,
     path: &Path,
@@ -333,12 +333,12 @@ pub(crate) async fn has_files_in(
     };
     let settings = json!({
         "Image": image::STAND_IN_IMAGE,
-        "Cmd": [image::BINARY_PATH],
+        "Cmd": [image::BINARY_PATH_IN_IMAGE],
         "Labels": { "SidecarDiscover": "false" },
         "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{SCAN_MOUNT_PATH}:{options}", source.name())] },
     });
     let path = PathBuf::from_iter(Path::new(SCAN_MOUNT_PATH).join(path).components());
-    has_files_at(
+    temp_container_has_files_at(
         docker,
         settings,
         &path.to_string_lossy(),
@@ -349,13 +349,13 @@ pub(crate) async fn has_files_in(
 
 /// Whether a volume has files that a newly created volume would lack. A new volume is not always
 /// empty: Docker fills it with the files that `image` has at the mount path `target`.
-pub async fn has_files_beyond_image(
+pub async fn volume_has_files_not_from_image(
     docker: &DockerClient,
     volume: &str,
     image: Option<&str>,
     target: &str,
 ) -> bool {
-    if docker.volume(volume).await.is_err()
+    if docker.inspect_volume(volume).await.is_err()
         || image::ensure_stand_in_image(docker).await.is_err()
         || volume_has_data(docker, volume).await == Ok(false)
     {
@@ -363,7 +363,9 @@ pub async fn has_files_beyond_image(
     }
     let settings = json!({ "Image": image, "Cmd": ["none"], "Labels": { "SidecarDiscover": "false" }, "HostConfig": { "NetworkMode": "none" } });
     image.is_none()
-        || has_files_at(docker, settings, target, VolumeCleanup::RemoveAnonymous).await != Ok(true)
+        || temp_container_has_files_at(docker, settings, target, VolumeCleanup::RemoveAnonymous)
+            .await
+            != Ok(true)
 }
 
 /// What happens to the volumes of a temporary container.
@@ -375,7 +377,7 @@ enum VolumeCleanup {
 }
 
 /// Whether `path` has files in a temporary container, which is created but never started.
-async fn has_files_at(
+async fn temp_container_has_files_at(
     docker: &DockerClient,
     settings: Value,
     path: &str,
@@ -397,7 +399,7 @@ async fn has_files_at(
     };
     let outcome = timeout(COMMAND_TIMEOUT, copy).await;
     let removed = match volumes {
-        VolumeCleanup::Keep => with_timeout(COMMAND_TIMEOUT, docker.remove(&id)).await,
+        VolumeCleanup::Keep => with_timeout(COMMAND_TIMEOUT, docker.remove_container(&id)).await,
         VolumeCleanup::RemoveAnonymous => {
             with_timeout(COMMAND_TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await
         }

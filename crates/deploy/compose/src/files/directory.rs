@@ -13,13 +13,13 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{RetentionPolicy, StateFile},
+    files::state_file::{OldCopyPolicy, StateFile},
     json,
 };
 
 use super::{
     content::{self, FileContent},
-    environment::Environment,
+    environment::ForwardedVariables,
     history::History,
     manifest::Manifest,
     root::{self, ConfinedDirectory, content_of},
@@ -31,7 +31,7 @@ const UPLOAD_RECORD_FILE: StateFile = StateFile {
     name: "sent.json",
     version: 1,
     bytes_max: 256 << 20,
-    kind: RetentionPolicy::Secret,
+    kind: OldCopyPolicy::Secret,
     consequence_if_lost: "`sidecar up` no longer replaces files that are not in Git",
 };
 /// Subdirectory with the file contents of unfinished changes, named by blob ID.
@@ -101,11 +101,11 @@ pub(super) struct FileChange {
 
 impl UploadRecord {
     /// Returns all stored variables, including those that `sidecar.yaml` no longer lists.
-    pub fn variables(&self) -> Environment {
+    pub fn all_stored_variables(&self) -> ForwardedVariables {
         self.history.all_variables(&self.manifest.environment)
     }
 
-    pub fn copy_state(&self, source: &str) -> Option<DataCopyState> {
+    pub fn data_copy_state(&self, source: &str) -> Option<DataCopyState> {
         match self.fingerprints.get(source) {
             Some(fingerprint) => Some(DataCopyState {
                 fingerprint: fingerprint.clone(),
@@ -115,7 +115,7 @@ impl UploadRecord {
         }
     }
 
-    pub fn add_copy(&mut self, copy: UnfinishedDataCopy, state: DataCopyState) {
+    pub fn record_unfinished_data_copy(&mut self, copy: UnfinishedDataCopy, state: DataCopyState) {
         self.fingerprints.remove(&copy.source);
         self.copy_states.insert(copy.source.clone(), state);
         if !self.copies.contains(&copy) {
@@ -130,24 +130,24 @@ impl UploadRecord {
         Some(&self.changes[position.ok()?])
     }
 
-    pub fn was_sent(&self, path: &str, found: &FileContent) -> bool {
+    pub fn was_content_uploaded(&self, path: &str, found: &FileContent) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.content.id == found.id)
             || self
                 .unfinished_change(path)
-                .is_some_and(|change| change.involves_content(&found.id))
+                .is_some_and(|change| change.has_version_with_blob_id(&found.id))
     }
 
     /// The paths of the sent files, and those that a rollback would restore.
-    pub(super) fn paths(&self) -> BTreeSet<String> {
+    pub(super) fn uploaded_and_pending_paths(&self) -> BTreeSet<String> {
         let changed = self.changes.iter().map(|change| change.path.clone());
         self.manifest.paths().chain(changed).collect()
     }
 }
 
 impl FileChange {
-    pub(super) fn involves_content(&self, id: &str) -> bool {
+    pub(super) fn has_version_with_blob_id(&self, id: &str) -> bool {
         [&self.before, &self.found, &self.after]
             .into_iter()
             .flatten()
@@ -227,7 +227,7 @@ impl ProjectDirectory {
         {
             let id = stored.file_name();
             let mut changes = self.record.changes.iter();
-            if !changes.any(|change| change.involves_content(&id.to_string_lossy())) {
+            if !changes.any(|change| change.has_version_with_blob_id(&id.to_string_lossy())) {
                 fs::remove_file(stored.path()).map_err(prefix_error_with_path(&stored.path()))?;
             }
         }
@@ -236,7 +236,7 @@ impl ProjectDirectory {
 
     /// Records that these services now run on this host, so the data that an unfinished move copied
     /// for them counts as their real data.
-    pub fn mark_data_copies_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
+    pub fn mark_moved_data_as_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let UploadRecord {
             copies,
             copy_states,
@@ -257,7 +257,11 @@ impl ProjectDirectory {
 
     /// Updates the files that `services` mount for a deploy phase: a rollback restores their old
     /// contents, and the other phases write the new ones. `None` means all services.
-    pub fn apply_phase(&mut self, phase: DeployPhase, services: Option<&[&str]>) -> io::Result<()> {
+    pub fn update_mounted_files_for_phase(
+        &mut self,
+        phase: DeployPhase,
+        services: Option<&[&str]>,
+    ) -> io::Result<()> {
         let is_selected =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
         let mut due = Vec::new();
@@ -300,23 +304,24 @@ impl ProjectDirectory {
         due: &[(&FileChange, Option<&FileContent>)],
         source: &dyn Fn(&str, &FileContent) -> PathBuf,
     ) -> io::Result<()> {
-        let root = ConfinedDirectory::new(self.root.clone(), self.record.paths());
+        let root =
+            ConfinedDirectory::new(self.root.clone(), self.record.uploaded_and_pending_paths());
         // Delete first, since a deleted file may be in the way of a new directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
         for (change, wanted) in deleted
             .clone()
             .chain(due.iter().filter(|(_, wanted)| wanted.is_some()))
         {
-            let found = root.content(&change.path)?;
+            let found = root.identify_content(&change.path)?;
             // Skip a file that the service or a user has modified since the preflight check.
             if found.as_ref() == *wanted
-                || found.is_some_and(|found| !change.involves_content(&found.id))
+                || found.is_some_and(|found| !change.has_version_with_blob_id(&found.id))
             {
                 continue;
             }
             match (
                 wanted,
-                self.database_use(&change.path, &self.record.manifest),
+                self.detect_sqlite_use(&change.path, &self.record.manifest),
             ) {
                 (_, DatabaseUse::Written) | (None, DatabaseUse::Opened) => {}
                 (Some(wanted), _) => root.write_file(
@@ -342,23 +347,27 @@ impl ProjectDirectory {
 
     /// Whether the host's file at `path` has content from a checkout: either the content that was
     /// uploaded earlier, or the content in the `next` manifest.
-    pub(super) fn is_from_checkout(&self, path: &str, next: &Manifest) -> bool {
+    pub(super) fn file_matches_checkout_version(&self, path: &str, next: &Manifest) -> bool {
         let Ok(Some(found)) = content_of(&self.root.join(path)) else {
             return false;
         };
-        self.record.was_sent(path, &found)
+        self.record.was_content_uploaded(path, &found)
             || next
                 .entry(path)
                 .is_some_and(|new| new.content.id == found.id)
     }
 
-    pub(super) fn database_use(&self, path: &str, next: &Manifest) -> DatabaseUse {
+    pub(super) fn detect_sqlite_use(&self, path: &str, next: &Manifest) -> DatabaseUse {
         DatabaseUse::detect(&self.root, path, |journal| {
-            self.is_from_checkout(journal, next)
+            self.file_matches_checkout_version(journal, next)
         })
     }
 
-    pub(super) fn store_content(&self, content: &FileContent, source: &Path) -> io::Result<()> {
+    pub(super) fn store_content_by_blob_id(
+        &self,
+        content: &FileContent,
+        source: &Path,
+    ) -> io::Result<()> {
         let path = format!("{FILE_CONTENTS_DIRECTORY}/{}", content.id);
         self.state_directory()?
             .write_file(&path, &mut root::open(source)?, 0o600)
@@ -366,7 +375,7 @@ impl ProjectDirectory {
 
     /// Backs up a file under a name that includes its blob ID, so that no backup overwrites
     /// another.
-    pub(super) fn back_up(&self, path: &str) -> io::Result<()> {
+    pub(super) fn back_up_host_file(&self, path: &str) -> io::Result<()> {
         let file = self.root.join(path);
         let id = content_of(&file)?.unwrap_or_default().id;
         self.state_directory()?.write_file(

@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 
 /// The variables listed in sidecar.yaml. Values may be secrets; `None` means unset.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Environment(pub BTreeMap<String, Option<String>>);
+pub struct ForwardedVariables(pub BTreeMap<String, Option<String>>);
 
-impl fmt::Debug for Environment {
+impl fmt::Debug for ForwardedVariables {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.0.keys()).finish()
     }
 }
 
-impl Environment {
+impl ForwardedVariables {
     pub fn from_shell(names: &[String]) -> io::Result<Self> {
         let read = |name: &String| match env::var(name) {
             Err(VarError::NotUnicode(_)) => Err(io::Error::other(format!(

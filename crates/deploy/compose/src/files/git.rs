@@ -8,7 +8,7 @@ use std::{
 };
 
 use deploy_state::DIRTY_SUFFIX;
-use sys::subprocess::program_output::run_blocking;
+use sys::subprocess::program_output::run_blocking_with_input;
 
 const SUBMODULE_MODE: &str = " 160000 ";
 const LFS_POINTER_PREFIX: &[u8] = b"version https://git-lfs.";
@@ -79,7 +79,7 @@ fn run_git_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
             .env("GIT_CONFIG_NOSYSTEM", "1");
     }
     git.args(["--no-optional-locks", "-c", "core.fsmonitor=false"]);
-    let output = run_blocking(git.args(args), "").ok()?;
+    let output = run_blocking_with_input(git.args(args), "").ok()?;
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -100,7 +100,7 @@ pub fn current_commit(directory: &Path) -> Option<String> {
 /// Whether the checked-out commit is a proper ancestor of `commit`, which a host has reported.
 pub fn is_head_behind(directory: &Path, commit: &str) -> bool {
     let is_ancestor = |pair: [&str; 2]| {
-        run_blocking(
+        run_blocking_with_input(
             git_command(directory)
                 .args(["merge-base", "--is-ancestor", "--"])
                 .args(pair),
@@ -112,7 +112,7 @@ pub fn is_head_behind(directory: &Path, commit: &str) -> bool {
 }
 
 fn ls_files(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
-    let listed = run_blocking(
+    let listed = run_blocking_with_input(
         git_command(directory).args(["ls-files", "-z"]).args(flags),
         "",
     )?
@@ -133,7 +133,7 @@ pub fn tracked_files(directory: &Path) -> io::Result<Vec<String>> {
 
 /// The tracked paths that a clone has left out: submodules, files outside a sparse checkout, and
 /// files of Git LFS.
-pub fn missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
+pub fn paths_missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
     let left_out = |line: &String| {
         let (head, name) = line.split_once('\t')?;
         let path = directory.join(name);
@@ -211,11 +211,11 @@ pub fn tracked_files_at(directory: &Path, path: &str) -> Option<Vec<String>> {
 }
 
 /// Whether the repository that contains `directory` has an object with this ID.
-pub fn has_object(directory: &Path, id: &str) -> bool {
+pub fn repository_has_object(directory: &Path, id: &str) -> bool {
     let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_id
         && is_in_repository(directory)
-        && run_blocking(git_command(directory).args(["cat-file", "-e", id]), "").is_ok()
+        && run_blocking_with_input(git_command(directory).args(["cat-file", "-e", id]), "").is_ok()
 }
 
 pub fn is_in_repository(directory: &Path) -> bool {

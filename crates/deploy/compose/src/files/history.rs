@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::environment::Environment;
+use super::environment::ForwardedVariables;
 
 /// Number of successful deploys that a host remembers.
 const PAST_DEPLOYS_MAX: usize = 50;
@@ -18,7 +18,7 @@ const PAST_DEPLOYS_MAX: usize = 50;
 pub struct History {
     /// The values of variables that the installed release does not list. Compose does not get them,
     /// but a return to the previous release may need them.
-    pub(super) unlisted: Environment,
+    pub(super) unlisted: ForwardedVariables,
     /// The commit that was being deployed when each variable got its stored value.
     pub commits: BTreeMap<String, String>,
     /// Successful deploys, oldest first.
@@ -46,9 +46,9 @@ pub struct PastDeploy {
 impl History {
     /// Returns all stored variables: the `listed` ones (those in `sidecar.yaml`) and the unlisted
     /// ones.
-    pub(super) fn all_variables(&self, listed: &Environment) -> Environment {
+    pub(super) fn all_variables(&self, listed: &ForwardedVariables) -> ForwardedVariables {
         let all = self.unlisted.values().chain(listed.values());
-        Environment(
+        ForwardedVariables(
             all.map(|(name, value)| (name.clone(), Some(value.clone())))
                 .collect(),
         )
@@ -59,8 +59,8 @@ impl History {
     /// `self.unlisted`.
     pub(super) fn store_variables(
         &mut self,
-        listed: &mut Environment,
-        new: &Environment,
+        listed: &mut ForwardedVariables,
+        new: &ForwardedVariables,
         commit: Option<&String>,
     ) {
         let old = self.all_variables(listed);
@@ -82,7 +82,11 @@ impl History {
 
     /// Keeps the values of variables that the `next` release no longer lists, in case of a
     /// rollback.
-    pub(super) fn retain_unlisted_variables(&mut self, listed: &Environment, next: &Environment) {
+    pub(super) fn keep_dropped_variable_values(
+        &mut self,
+        listed: &ForwardedVariables,
+        next: &ForwardedVariables,
+    ) {
         self.unlisted = self.all_variables(listed);
         self.unlisted.0.retain(|name, _| !next.0.contains_key(name));
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     content::{FileContent, SYMLINK_MODE},
-    environment::Environment,
+    environment::ForwardedVariables,
     mount::ProjectMount,
     tree::{is_placeholder, is_within, parent_directories, relative_path},
 };
@@ -22,25 +22,25 @@ pub struct Manifest {
     /// The Compose files (`-f`). `env_files` has the values of `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
-    pub labels: Vec<Label>,
+    pub labels: Vec<ServiceLabel>,
     /// The files, sorted by path.
     pub entries: Vec<ManifestEntry>,
     /// The env files and secrets that the project uses but the sender's checkout lacks. Each host
     /// keeps its own copy of them.
     pub absent: Vec<String>,
-    pub links: Vec<Link>,
+    pub links: Vec<ProjectSymlink>,
     /// Paths that are neither sent nor deleted.
     pub excluded: Vec<String>,
     /// Paths that are sent although Git does not track them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub included: Vec<String>,
-    #[serde(skip_serializing_if = "Environment::is_empty")]
-    pub environment: Environment,
+    #[serde(skip_serializing_if = "ForwardedVariables::is_empty")]
+    pub environment: ForwardedVariables,
 }
 
 crate::tuple_struct! {
     /// A container label derived from `sidecar.yaml`.
-    pub struct Label {
+    pub struct ServiceLabel {
         pub service: String,
         pub name: String,
         pub value: String,
@@ -49,7 +49,7 @@ crate::tuple_struct! {
 
 crate::tuple_struct! {
     /// A symbolic link to another path of the project.
-    pub struct Link {
+    pub struct ProjectSymlink {
         pub path: String,
         pub target: String,
     }
@@ -107,10 +107,12 @@ impl Manifest {
     /// Resolves a path that goes through one of the project's symlinks. Returns `None` for any
     /// other path.
     pub fn resolve_link(&self, path: &str) -> Option<String> {
-        self.links.iter().find_map(|Link { path: link, target }| {
-            let rest = relative_path(Path::new(link), Path::new(path))?;
-            Some(format!("{target}/{rest}").trim_matches('/').to_owned())
-        })
+        self.links
+            .iter()
+            .find_map(|ProjectSymlink { path: link, target }| {
+                let rest = relative_path(Path::new(link), Path::new(path))?;
+                Some(format!("{target}/{rest}").trim_matches('/').to_owned())
+            })
     }
 
     /// Moves the entries whose path goes through one of the project's symlinks to their real paths,
@@ -154,7 +156,7 @@ impl Manifest {
         is_within(path, &self.excluded)
     }
 
-    pub fn includes(&self, path: &str) -> bool {
+    pub fn is_under_include_path(&self, path: &str) -> bool {
         is_within(path, &self.included)
     }
 
@@ -180,7 +182,7 @@ impl Manifest {
 
     /// Returns a fingerprint of the files that a service mounts, or an empty string if there are
     /// none.
-    pub fn mount_fingerprint(&self, service: &str, mounts: &[ProjectMount]) -> String {
+    pub fn mounted_files_fingerprint(&self, service: &str, mounts: &[ProjectMount]) -> String {
         let mut text = String::new();
         for ManifestEntry {
             path,

@@ -32,12 +32,12 @@ mod upload;
 
 pub use self::{
     directory::{DataCopyState, DeployPhase, ProjectDirectory, UnfinishedDataCopy},
-    environment::Environment,
-    manifest::{Label, Link, Manifest, ManifestEntry},
+    environment::ForwardedVariables,
+    manifest::{Manifest, ManifestEntry, ProjectSymlink, ServiceLabel},
     mount::ProjectMount,
-    parent::ParentDirectory,
+    parent::UploadParentDirectory,
     root::perform_operation,
-    rule::Conflict,
+    rule::UploadConflict,
     scratch::ScratchDirectory,
     tree::{STATE_DIRECTORY, prefix_error_with_path, relative_path},
     upload::Upload,

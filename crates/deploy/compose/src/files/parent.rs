@@ -16,7 +16,7 @@ use super::{
 
 /// A directory above the one in which a project runs.
 #[derive(Debug)]
-pub struct ParentDirectory<'a> {
+pub struct UploadParentDirectory<'a> {
     pub root: &'a Path,
     /// The directory of the Compose file, relative to `root`.
     pub base: &'a str,
@@ -26,10 +26,10 @@ pub struct ParentDirectory<'a> {
     pub mounts: Vec<PathBuf>,
 }
 
-impl ParentDirectory<'_> {
+impl UploadParentDirectory<'_> {
     /// Returns an error if nothing indicates that this directory belongs to the project, in which
     /// case an upload must not write to it.
-    pub fn ownership_error(&self, manifest: &Manifest) -> Option<Problem> {
+    pub fn unrelated_directory_error(&self, manifest: &Manifest) -> Option<Problem> {
         let record = self.root.join(STATE_DIRECTORY);
         let belongs = record.is_dir()
             || self.is_tracked
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn parent_is_accepted_only_with_evidence() {
-        let is_accepted = |change: fn(&mut ParentDirectory<'_>)| {
+        let is_accepted = |change: fn(&mut UploadParentDirectory<'_>)| {
             let srv = tempfile::tempdir().unwrap();
             let readme = srv.path().join("README");
             fs::write(&readme, "shop").unwrap();
@@ -102,7 +102,7 @@ mod tests {
                     ..ManifestEntry::default()
                 });
             fs::write(&readme, "all projects of this host").unwrap();
-            let mut parent = ParentDirectory {
+            let mut parent = UploadParentDirectory {
                 root: srv.path(),
                 base: "api",
                 is_tracked: false,
@@ -113,7 +113,7 @@ mod tests {
                 entries: entries.into(),
                 ..Manifest::default()
             };
-            parent.ownership_error(&manifest).is_none()
+            parent.unrelated_directory_error(&manifest).is_none()
         };
         assert!(!is_accepted(|_| {}));
         assert!(is_accepted(|parent| parent.is_tracked = true));

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use sys::{
     files::draft::DraftFile,
     json,
-    subprocess::program_output::{failure_message, run_blocking},
+    subprocess::program_output::{run_blocking_with_input, summarize_failure_stderr},
 };
 
 use super::tree::prefix_error_with_path;
@@ -59,7 +59,7 @@ impl FileOperation {
         let output = sudo
             .stdin(File::open(&path).map_err(prefix_error_with_path(&path))?)
             .output()?;
-        failure_message("sudo", &output)
+        summarize_failure_stderr("sudo", &output)
             .map_or(Ok(output.stdout), |text| Err(io::Error::other(text)))
     }
 }
@@ -71,7 +71,7 @@ pub(super) fn can_sudo() -> bool {
 }
 
 pub fn try_sudo() -> io::Result<()> {
-    run_blocking(sudo_self_command()?.arg("--version"), "").map(drop)
+    run_blocking_with_input(sudo_self_command()?.arg("--version"), "").map(drop)
 }
 
 /// Whether the file at `path` has an owner or group that this user cannot assign to a replacement

@@ -60,7 +60,7 @@ impl ConfinedDirectory {
         Ok((!is_redirected).then(|| self.directory.join(path)))
     }
 
-    pub(super) fn content(&self, path: &str) -> io::Result<Option<FileContent>> {
+    pub(super) fn identify_content(&self, path: &str) -> io::Result<Option<FileContent>> {
         self.resolve(path)?
             .map_or(Ok(None), |file| content_of(&file))
     }
@@ -207,7 +207,7 @@ fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result
         if replaces {
             draft.sync()?;
         }
-        draft.persist(path)
+        draft.rename_to(path)
     };
     write().map_err(prefix_error_with_path(path))
 }

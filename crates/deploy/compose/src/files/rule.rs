@@ -15,7 +15,7 @@ use super::{
 
 /// Everything that is needed to decide what an upload does with one path.
 #[derive(Debug)]
-pub(super) struct FileFacts<'a> {
+pub(super) struct UploadPathFacts<'a> {
     pub(super) path: &'a str,
     /// The file's manifest entry in the release that is being uploaded. The next field, `old`, is
     /// its entry in the previous upload to this host.
@@ -59,7 +59,7 @@ pub(super) enum FileAction {
 
 /// A reason to reject the upload of a file, or to warn about it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Conflict {
+pub struct UploadConflict {
     pub problem: Problem,
     /// The blob ID of the content that would be lost. There is no conflict if Git has that blob.
     pub id: String,
@@ -68,7 +68,7 @@ pub struct Conflict {
     pub is_of_other_sender: bool,
 }
 
-impl Conflict {
+impl UploadConflict {
     /// Whether this conflict reports the same problem as `other`. For example, two files in one
     /// data directory give duplicate conflicts.
     pub(super) fn duplicates(&self, other: &Self) -> bool {
@@ -77,7 +77,7 @@ impl Conflict {
     }
 }
 
-impl From<Problem> for Conflict {
+impl From<Problem> for UploadConflict {
     fn from(problem: Problem) -> Self {
         Self {
             problem,
@@ -89,14 +89,14 @@ impl From<Problem> for Conflict {
 
 const PROBLEM_CATEGORY: &str = "files";
 
-impl FileFacts<'_> {
+impl UploadPathFacts<'_> {
     /// Decides what the upload does with the file. If a conflict is returned too, the action may
     /// only be carried out once the conflict is resolved.
     pub(super) fn decide_action(
         &self,
         is_in_git: &dyn Fn(&str) -> bool,
-    ) -> (FileAction, Option<Conflict>) {
-        let wanted = self.wanted_content();
+    ) -> (FileAction, Option<UploadConflict>) {
+        let wanted = self.content_to_write();
         if let Some(mount) = self.writable
             && let Some(judged) = self.decide_in_writable_mount(mount, wanted.as_ref())
         {
@@ -105,7 +105,7 @@ impl FileFacts<'_> {
         if wanted.as_ref() == self.found {
             return (FileAction::Keep, None);
         }
-        if let Some(problem) = self.live_data_problem() {
+        if let Some(problem) = self.live_data_overwrite_problem() {
             return (FileAction::Keep, Some(problem.into()));
         }
         let is_lost =
@@ -123,7 +123,7 @@ impl FileFacts<'_> {
             {
                 return (
                     FileAction::Keep,
-                    Some(self.kept_as_data_warning(service).into()),
+                    Some(self.host_file_kept_warning(service).into()),
                 );
             }
             if self.is_included
@@ -139,7 +139,7 @@ impl FileFacts<'_> {
 
     /// Returns a problem if the upload would replace or delete a file that a service uses for data.
     /// This applies even if Git has a copy of the file.
-    fn live_data_problem(&self) -> Option<Problem> {
+    fn live_data_overwrite_problem(&self) -> Option<Problem> {
         let path = self.path;
         if self.new.is_some() {
             return (self.database_use == DatabaseUse::Written).then(|| {
@@ -161,7 +161,7 @@ impl FileFacts<'_> {
         ))
     }
 
-    fn kept_as_data_warning(&self, service: &str) -> Problem {
+    fn host_file_kept_warning(&self, service: &str) -> Problem {
         Problem::warning(
             PROBLEM_CATEGORY,
             format!(
@@ -178,7 +178,7 @@ impl FileFacts<'_> {
 
     /// Returns the content and mode that the file should have after the upload. The file keeps the
     /// permissions that it has on the host, except when the release changes them.
-    fn wanted_content(&self) -> Option<FileContent> {
+    fn content_to_write(&self) -> Option<FileContent> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
         let is_alike = |found: &&FileContent| {
@@ -196,7 +196,7 @@ impl FileFacts<'_> {
         &self,
         mount: WritableMount<'_>,
         wanted: Option<&FileContent>,
-    ) -> Option<(FileAction, Option<Conflict>)> {
+    ) -> Option<(FileAction, Option<UploadConflict>)> {
         let (path, directory) = (self.path, mount.path);
         let Some(new) = self.new else {
             return (mount.data.is_some() || !self.was_sent).then_some((FileAction::Keep, None));
@@ -249,7 +249,7 @@ impl FileFacts<'_> {
         Some((FileAction::Withhold, is_missed.then(|| problem.into())))
     }
 
-    fn overwrite_conflict(&self, found: &FileContent) -> Option<Conflict> {
+    fn overwrite_conflict(&self, found: &FileContent) -> Option<UploadConflict> {
         let path = self.path;
         if !self.was_sent {
             let verb = if self.new.is_some() {
@@ -276,7 +276,7 @@ impl FileFacts<'_> {
                 )),
                 None => problem,
             };
-            return Some(Conflict {
+            return Some(UploadConflict {
                 id: found.id.clone(),
                 ..problem.into()
             });
@@ -293,7 +293,7 @@ impl FileFacts<'_> {
             "to deploy yours, add --replace-secrets; to keep the host's, list it under `exclude` \
              in sidecar.yaml",
         );
-        Some(Conflict {
+        Some(UploadConflict {
             is_of_other_sender: true,
             ..problem.into()
         })

@@ -14,7 +14,7 @@ use super::{
     ProjectMount,
     content::{self, FileContent},
     directory::{DeployPhase, ProjectDirectory},
-    manifest::{Link, Manifest, ManifestEntry},
+    manifest::{Manifest, ManifestEntry, ProjectSymlink},
     scratch::ScratchDirectory,
     tree::{STATE_DIRECTORY, relative_path, walk},
     upload::Upload,
@@ -82,7 +82,7 @@ impl Site {
         let scratch = ScratchDirectory::create(self.home.path().join("scratch")).unwrap();
 
         let upload = Upload::begin(&self.root(), scratch, manifest).unwrap();
-        for entry in upload.missing_files() {
+        for entry in upload.files_missing_on_host() {
             let source = content::open(&checkout.join(upload.path_in_checkout(entry)));
             upload.receive_file(entry, &mut source.unwrap()).unwrap();
         }
@@ -112,7 +112,7 @@ impl Site {
             });
         }
         let mut upload = self.receive(manifest, laptop.path());
-        let view = upload.build_preview_directory().unwrap();
+        let view = upload.build_post_upload_preview().unwrap();
         for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
@@ -123,19 +123,19 @@ impl Site {
             ..ProjectMount::default()
         });
         if let Some(conflict) = upload
-            .plan_changes(&mounts, &["web", "db"], &["web", "db"])
+            .plan_file_changes(&mounts, &["web", "db"], &["web", "db"])
             .first()
         {
             return Err(conflict.problem.what.clone());
         }
-        upload.install().unwrap();
+        upload.write_to_project_directory().unwrap();
         Ok(())
     }
 
     fn follow(&self, event: DeployPhase) {
         ProjectDirectory::open(&self.root())
             .unwrap()
-            .apply_phase(event, None)
+            .update_mounted_files_for_phase(event, None)
             .unwrap();
     }
 }
@@ -323,16 +323,19 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
         });
         let manifest = Manifest {
             entries: entries.into(),
-            links: Vec::from_iter(is_inside.then(|| Link {
+            links: Vec::from_iter(is_inside.then(|| ProjectSymlink {
                 path: "secrets".into(),
                 target: target.into(),
             })),
             ..Manifest::default()
         };
         let mut upload = site.receive(manifest, &laptop.root());
-        upload.build_preview_directory().unwrap();
-        assert_eq!(upload.plan_changes(&[], &[], &[]).is_empty(), is_inside);
-        upload.install().unwrap();
+        upload.build_post_upload_preview().unwrap();
+        assert_eq!(
+            upload.plan_file_changes(&[], &[], &[]).is_empty(),
+            is_inside
+        );
+        upload.write_to_project_directory().unwrap();
         assert_eq!(site.read("secrets/key").is_some(), is_inside);
     }
 }
@@ -376,7 +379,7 @@ fn mounted_file_waits_for_the_turn_of_its_service() {
     for (service, text) in [("db", "1"), ("web", "2")] {
         ProjectDirectory::open(&site.root())
             .unwrap()
-            .apply_phase(DeployPhase::Start, Some(&[service]))
+            .update_mounted_files_for_phase(DeployPhase::Start, Some(&[service]))
             .unwrap();
         assert_eq!(site.read("conf/a").unwrap(), text);
     }

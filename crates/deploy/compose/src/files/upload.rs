@@ -1,5 +1,5 @@
-//! Uploads one release into the project's directory. Only [`Upload::install`] modifies that
-//! directory.
+//! Uploads one release into the project's directory. Only [`Upload::write_to_project_directory`]
+//! modifies that directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use super::{
     mount::ProjectMount,
     privileged::{can_sudo, has_foreign_owner},
     root::{self, ConfinedDirectory, TEMPORARY_FILE_NAME, content_of},
-    rule::{Conflict, FileAction, FileFacts, WritableMount},
+    rule::{FileAction, UploadConflict, UploadPathFacts, WritableMount},
     scratch::{FILES_SUBDIRECTORY, ScratchDirectory},
     tree::{
         STATE_DIRECTORY, is_placeholder, may_be_data, parent_directories, relative_path, walk_files,
@@ -75,8 +75,8 @@ impl Upload {
             .retain(|entry| !Path::new(&entry.path).starts_with(STATE_DIRECTORY));
         manifest
             .environment
-            .fill_unset_from(&directory.record.variables());
-        let mut paths = directory.record.paths();
+            .fill_unset_from(&directory.record.all_stored_variables());
+        let mut paths = directory.record.uploaded_and_pending_paths();
         paths.extend(manifest.paths());
         if old.project.is_empty() {
             paths.extend(symlinks_replaced_by_directories(root, &manifest));
@@ -98,7 +98,9 @@ impl Upload {
                 (Err(_), None) if stays => {}
                 // Git cannot restore included files, so keep them if an older sidecar.yaml does not
                 // list them.
-                (Err(_), _) if old.includes(&path) && !manifest.includes(&path) => {}
+                (Err(_), _)
+                    if old.is_under_include_path(&path)
+                        && !manifest.is_under_include_path(&path) => {}
                 (Err(_), _)
                     if parent_became_symlink(root, &path, directory.last_saved())
                         && file.is_some() => {}
@@ -129,16 +131,18 @@ impl Upload {
     }
 
     /// The release's files, each with the content that the host currently has.
-    fn entries(&self) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContent>)> {
+    fn entries_with_host_content(
+        &self,
+    ) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContent>)> {
         self.found
             .iter()
             .filter_map(|(path, found)| Some((self.manifest.entry(path)?, found.as_ref())))
     }
 
     /// The files whose content the host lacks.
-    pub fn missing_files(&self) -> Vec<&ManifestEntry> {
+    pub fn files_missing_on_host(&self) -> Vec<&ManifestEntry> {
         let lacking = self
-            .entries()
+            .entries_with_host_content()
             .filter(|(entry, found)| found.is_none_or(|found| found.id != entry.content.id));
         lacking.map(|(entry, _)| entry).collect()
     }
@@ -159,7 +163,7 @@ impl Upload {
             .write_file(&entry.path, bytes, entry.content.mode)?;
         if self
             .received
-            .content(&entry.path)?
+            .identify_content(&entry.path)?
             .is_none_or(|content| content.id != entry.content.id)
         {
             return Err(io::Error::other(format!(
@@ -172,35 +176,35 @@ impl Upload {
 
     /// Builds a view of the project's directory as it will be after the upload, and returns its
     /// path.
-    pub fn build_preview_directory(&self) -> io::Result<PathBuf> {
+    pub fn build_post_upload_preview(&self) -> io::Result<PathBuf> {
         let root = &self.directory.root;
         let deleted = self
             .found
             .iter()
             .filter(|(path, found)| found.is_some() && self.manifest.entry(path).is_none());
         self.scratch
-            .override_mirrored_paths(deleted.map(|(path, _)| (root.join(path), None)))?;
+            .redirect_or_hide_mirrored_paths(deleted.map(|(path, _)| (root.join(path), None)))?;
         let received = self
-            .missing_files()
+            .files_missing_on_host()
             .into_iter()
             .filter(|entry| entry.content.mode != content::SYMLINK_MODE);
         let files = received.map(|entry| (entry, self.scratch.file_path(&entry.path)));
         // Recreate every symlink in the preview, since an unchanged link may lead to a changed
         // file.
         let links = self
-            .entries()
+            .entries_with_host_content()
             .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
             .map(|(entry, _)| {
                 let link = self.content_path(&entry.path);
                 (entry, fs::read_link(&link).unwrap_or(link))
             });
-        self.scratch.override_mirrored_paths(
+        self.scratch.redirect_or_hide_mirrored_paths(
             links
                 .chain(files)
                 .map(|(entry, target)| (root.join(&entry.path), Some(target))),
         )?;
         self.scratch
-            .override_mirrored_paths([(root.join(STATE_DIRECTORY), None)])?;
+            .redirect_or_hide_mirrored_paths([(root.join(STATE_DIRECTORY), None)])?;
         let record = UploadRecord {
             manifest: self.manifest.clone(),
             changes: Vec::new(),
@@ -226,9 +230,9 @@ impl Upload {
 
     /// Copies the files that the host already had into the scratch directory, so that a build has
     /// all of them.
-    pub fn copy_existing_files(&self) -> io::Result<()> {
+    pub fn copy_host_files_to_scratch(&self) -> io::Result<()> {
         let of_release = self
-            .entries()
+            .entries_with_host_content()
             .map(|(entry, _)| (&entry.path, entry.content.mode));
         let of_host = self
             .host_only_files()
@@ -265,31 +269,31 @@ impl Upload {
 
     /// Decides what to do with each file, and returns the conflicts. `chosen` are the services
     /// placed on the host, and `running` those that run there now.
-    pub fn plan_changes(
+    pub fn plan_file_changes(
         &mut self,
         mounts: &[ProjectMount],
         chosen: &[&str],
         running: &[&str],
-    ) -> Vec<Conflict> {
+    ) -> Vec<UploadConflict> {
         let with_files = mounts.iter().filter(|mount| {
             mount.is_writable && self.found.iter().any(|(path, _)| mount.contains(path))
         });
         let data: Vec<_> = with_files
             .filter_map(|mount| Some((&mount.path, self.find_data_file(&mount.path)?)))
             .collect();
-        let (mut conflicts, mut manifest) = (Vec::<Conflict>::new(), self.manifest.clone());
+        let (mut conflicts, mut manifest) = (Vec::<UploadConflict>::new(), self.manifest.clone());
         for (path, found) in &self.found {
             let mounts_of_file = || mounts.iter().filter(|mount| mount.contains(path));
-            let facts = FileFacts {
+            let facts = UploadPathFacts {
                 path,
                 new: self.manifest.entry(path),
                 old: self.directory.record.manifest.entry(path),
                 found: found.as_ref(),
                 was_sent: found
                     .as_ref()
-                    .is_some_and(|found| self.directory.record.was_sent(path, found)),
-                is_included: self.manifest.includes(path),
-                database_use: self.directory.database_use(path, &self.manifest),
+                    .is_some_and(|found| self.directory.record.was_content_uploaded(path, found)),
+                is_included: self.manifest.is_under_include_path(path),
+                database_use: self.directory.detect_sqlite_use(path, &self.manifest),
                 is_mounted_read_write: mounts_of_file().any(|mount| mount.may_be_empty),
                 file_writer: mounts_of_file()
                     .find(|mount| mount.may_be_empty && mount.path == *path)
@@ -306,9 +310,9 @@ impl Upload {
                 }),
             };
             let (action, conflict) =
-                facts.decide_action(&|id| git::has_object(&self.directory.root, id));
+                facts.decide_action(&|id| git::repository_has_object(&self.directory.root, id));
             conflicts.extend(conflict);
-            record_file_action(&mut manifest, &facts, &action);
+            update_manifest_for_action(&mut manifest, &facts, &action);
             let after = match action {
                 FileAction::Put(after) => after,
                 FileAction::Displace(after) => {
@@ -324,17 +328,20 @@ impl Upload {
                 FileAction::Keep | FileAction::Withhold => continue,
             };
             if found.is_none() && after.is_some() {
-                conflicts.extend(self.type_conflict(path));
+                conflicts.extend(self.file_vs_directory_conflict(path));
             }
-            conflicts.extend(self.missing_privilege_problem(&facts).map(Conflict::from));
+            conflicts.extend(
+                self.missing_privilege_problem(&facts)
+                    .map(UploadConflict::from),
+            );
             let mounts_of_file: Vec<_> = mounts_of_file().collect();
             let change = self.build_file_change(&facts, after, &mounts_of_file, chosen, running);
             let waits = !change.services.is_empty()
-                && !self.is_needed_before_deploy(&facts, &mounts_of_file);
+                && !self.must_write_before_service_deploy(&facts, &mounts_of_file);
             self.changes.push((change, waits));
         }
         self.manifest = manifest;
-        group_file_type_changes(&mut self.changes);
+        couple_nested_path_changes(&mut self.changes);
         if !self.displaced.is_empty() {
             let what = format!(
                 "`include` in sidecar.yaml replaces the host's own {}; a backup is saved in \
@@ -346,14 +353,14 @@ impl Upload {
         conflicts.extend(
             self.linked
                 .iter()
-                .filter_map(|linked| self.external_link_conflict(linked)),
+                .filter_map(|linked| self.outside_symlink_conflict(linked)),
         );
         conflicts.dedup_by(|one, other| one.duplicates(other));
         conflicts
     }
 
     /// Reports a problem if changing this file needs root, and the login user cannot use sudo.
-    fn missing_privilege_problem(&self, facts: &FileFacts<'_>) -> Option<Problem> {
+    fn missing_privilege_problem(&self, facts: &UploadPathFacts<'_>) -> Option<Problem> {
         let (path, file) = (facts.path, self.directory.root.join(facts.path));
         let is_private = facts.found.is_some_and(|found| found.mode & 0o004 == 0);
         let problem = if root::is_parent_read_only(&file) {
@@ -380,10 +387,10 @@ impl Upload {
 
     /// Returns a conflict if a file's path goes through a symlink that points outside the project,
     /// and the host's version of the file differs from the uploader's.
-    fn external_link_conflict(
+    fn outside_symlink_conflict(
         &self,
         LinkedEntry { offered, real_path }: &LinkedEntry,
-    ) -> Option<Conflict> {
+    ) -> Option<UploadConflict> {
         let path = &offered.path;
         let view = self.scratch.mirror_directory(&self.directory.root).ok();
         let on_host = view.and_then(|view| content_following_links(&view.join(path)));
@@ -406,7 +413,7 @@ impl Upload {
     /// running service mounts the file.
     fn build_file_change(
         &self,
-        facts: &FileFacts<'_>,
+        facts: &UploadPathFacts<'_>,
         after: Option<FileContent>,
         mounts_of_file: &[&ProjectMount],
         chosen: &[&str],
@@ -447,9 +454,9 @@ impl Upload {
     /// Whether a file must be written before the deploy reaches its service. This is the case if
     /// Compose itself reads the file, or if the file's mount source does not exist yet and would be
     /// mistaken for a data directory.
-    fn is_needed_before_deploy(
+    fn must_write_before_service_deploy(
         &self,
-        facts: &FileFacts<'_>,
+        facts: &UploadPathFacts<'_>,
         mounts_of_file: &[&ProjectMount],
     ) -> bool {
         facts.new.is_some_and(|new| new.is_setting)
@@ -469,7 +476,7 @@ impl Upload {
     }
 
     /// The files that the upload deletes from the host.
-    pub fn deletions(&self) -> impl Iterator<Item = String> {
+    pub fn paths_to_delete(&self) -> impl Iterator<Item = String> {
         let changes = self.changes.iter().map(|(change, _)| change);
         changes
             .filter(|change| change.found.is_some() && change.after.is_none())
@@ -478,13 +485,14 @@ impl Upload {
 
     /// Whether uploads control the file at `path`, as opposed to it being one of the host's own
     /// files.
-    pub fn is_managed_by_checkout(&self, path: &str) -> bool {
+    pub fn is_path_controlled_by_uploads(&self, path: &str) -> bool {
         let is_hosts_own = self.manifest.excludes(path)
             || self.manifest.absent.iter().any(|absent| absent == path);
-        !is_hosts_own && (self.manifest.entry(path).is_some() || self.is_project_file(path))
+        !is_hosts_own
+            && (self.manifest.entry(path).is_some() || self.is_declared_or_uploaded_file(path))
     }
 
-    fn is_project_file(&self, path: &str) -> bool {
+    fn is_declared_or_uploaded_file(&self, path: &str) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.is_declared)
@@ -494,7 +502,9 @@ impl Upload {
 
     /// Finds a file that is not part of the project, which marks the mount as a data directory.
     fn find_data_file(&self, mount: &str) -> Option<String> {
-        self.first_unknown_file(mount, may_be_data, |file| self.is_project_file(file))
+        self.first_unknown_file(mount, may_be_data, |file| {
+            self.is_declared_or_uploaded_file(file)
+        })
     }
 
     /// Finds the first file at or below `path` that `is_known` rejects. If a directory is
@@ -519,7 +529,7 @@ impl Upload {
     }
 
     /// Reports a conflict if the host has a file where the release has a directory, or the reverse.
-    fn type_conflict(&self, path: &str) -> Option<Conflict> {
+    fn file_vs_directory_conflict(&self, path: &str) -> Option<UploadConflict> {
         // A project symlink in the path will be replaced, so its target does not matter.
         self.installed.resolve(path).ok()??;
         let file =
@@ -527,8 +537,9 @@ impl Upload {
         if file.is_none() && !self.directory.root.join(path).exists() {
             return None;
         }
-        let is_deleted =
-            |file: &str| self.is_project_file(file) && self.manifest.entry(file).is_none();
+        let is_deleted = |file: &str| {
+            self.is_declared_or_uploaded_file(file) && self.manifest.entry(file).is_none()
+        };
         let foreign = self.first_unknown_file(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
             Problem::failed(
@@ -544,14 +555,17 @@ impl Upload {
 
     /// Whether `path` contains only project files, in their previous or new version.
     pub fn has_only_project_files(&self, path: &str) -> bool {
-        let is_unwritten = |file: &str| self.directory.is_from_checkout(file, &self.manifest);
+        let is_unwritten = |file: &str| {
+            self.directory
+                .file_matches_checkout_version(file, &self.manifest)
+        };
         self.first_unknown_file(path, |_| true, is_unwritten)
             .is_none()
     }
 
     /// Returns the paths that an earlier release uploaded through `include` in `sidecar.yaml`, and
     /// that this release lacks.
-    pub fn dropped_includes(&self) -> Vec<String> {
+    pub fn dropped_include_paths(&self) -> Vec<String> {
         let mut paths = self.directory.record.manifest.included.clone();
         paths.retain(|path| self.manifest.entries_in(path).next().is_none());
         paths
@@ -567,21 +581,21 @@ impl Upload {
         );
     }
 
-    /// Whether the upload has changes to files or to the manifest that [`Upload::install`] has not
-    /// yet written to the project directory.
-    pub fn needs_install(&self) -> bool {
+    /// Whether the upload has changes to files or to the manifest that
+    /// [`Upload::write_to_project_directory`] has not yet written to the project directory.
+    pub fn has_unwritten_changes(&self) -> bool {
         !self.is_installed
             && (!self.changes.is_empty() || self.manifest != self.directory.record.manifest)
     }
 
-    pub fn install(&mut self) -> io::Result<()> {
-        if !self.needs_install() {
+    pub fn write_to_project_directory(&mut self) -> io::Result<()> {
+        if !self.has_unwritten_changes() {
             return Ok(());
         }
         let mut directory = self.directory.clone();
         for (change, _) in &self.changes {
             let path = directory.root.join(&change.path);
-            if self.installed.content(&change.path)? != change.found {
+            if self.installed.identify_content(&change.path)? != change.found {
                 return Err(io::Error::other(format!(
                     "{} changed after the preflight checks; run the command again",
                     path.display()
@@ -592,18 +606,18 @@ impl Upload {
                 (&change.after, self.content_path(&change.path)),
             ] {
                 if let Some(content) = content.as_ref().filter(|_| !change.services.is_empty()) {
-                    directory.store_content(content, &source)?;
+                    directory.store_content_by_blob_id(content, &source)?;
                 }
             }
         }
         self.displaced
             .iter()
-            .try_for_each(|path| directory.back_up(path))?;
+            .try_for_each(|path| directory.back_up_host_file(path))?;
         self.store_variables(&mut directory.record);
         let UploadRecord {
             history, manifest, ..
         } = &mut directory.record;
-        history.retain_unlisted_variables(&manifest.environment, &self.manifest.environment);
+        history.keep_dropped_variable_values(&manifest.environment, &self.manifest.environment);
         manifest.clone_from(&self.manifest);
         directory.record.changes = self
             .changes
@@ -623,7 +637,7 @@ impl Upload {
 
 /// Makes the changes consistent when a directory becomes a file or symlink, or the reverse: the
 /// path must change at the same time as the files below it. `changes` must be sorted by path.
-fn group_file_type_changes(changes: &mut [(FileChange, bool)]) {
+fn couple_nested_path_changes(changes: &mut [(FileChange, bool)]) {
     let mut groups = BTreeMap::<usize, Vec<usize>>::new();
     for (index, (change, _)) in changes.iter().enumerate() {
         let position = |path: &str| {
@@ -678,7 +692,11 @@ fn parent_became_symlink(root: &Path, path: &str, last_deploy: Option<SystemTime
 
 /// Updates the manifest for a file's action: drops a withheld file, and keeps the original sender
 /// of an unchanged secret.
-fn record_file_action(manifest: &mut Manifest, facts: &FileFacts<'_>, action: &FileAction) {
+fn update_manifest_for_action(
+    manifest: &mut Manifest,
+    facts: &UploadPathFacts<'_>,
+    action: &FileAction,
+) {
     let Ok(position) = manifest.entry_index(facts.path) else {
         return;
     };
@@ -711,7 +729,9 @@ fn read_host_content(
     };
     let found = read(file).unwrap_or_else(|_| Some(FileContent::default()))?;
     let linked = new
-        .filter(|new| found.mode == content::SYMLINK_MODE && !record.was_sent(&new.path, &found))
+        .filter(|new| {
+            found.mode == content::SYMLINK_MODE && !record.was_content_uploaded(&new.path, &found)
+        })
         .and_then(|new| content_following_links(file).filter(|linked| linked.id == new.content.id));
     linked.or(Some(found))
 }

@@ -41,7 +41,7 @@ impl StandInAddresses {
     }
 
     /// Fails if a network had no free address for a stand-in.
-    pub fn check_exhaustion(&self) -> Result<(), Error> {
+    pub fn require_enough_free_addresses(&self) -> Result<(), Error> {
         let Some(network) = &self.exhausted_network else {
             return Ok(());
         };
@@ -53,7 +53,11 @@ impl StandInAddresses {
     }
 
     /// Adds the addresses of a stand-in to its settings.
-    pub(crate) fn apply(&self, name: &str, mut settings: OverrideEntry) -> OverrideEntry {
+    pub(crate) fn add_addresses_to_entry(
+        &self,
+        name: &str,
+        mut settings: OverrideEntry,
+    ) -> OverrideEntry {
         for (network, address) in self.assigned.get(name).into_iter().flatten() {
             settings.set_address(network, *address);
         }
@@ -81,7 +85,7 @@ impl StandInAddresses {
                 .newest_container(&name)
                 .filter(|container| container.is_stand_in);
             let is_in_place = plan
-                .retained_container(&name)
+                .container_kept_by_plan(&name)
                 .is_some_and(|container| usable(&container.addresses).is_some());
             let address = match container.and_then(|container| usable(&container.fixed_addresses)) {
                 Some(address) => Some(address),

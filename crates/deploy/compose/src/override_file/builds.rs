@@ -17,7 +17,10 @@ const ADDITIONAL_CONTEXTS_KEY: &str = "additional_contexts";
 /// Returns the settings to add to the `build` section of a service that runs on this host, or null
 /// if there are none.
 pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
-    match (remote_build(plan, name), &plan.project.services[name].build) {
+    match (
+        build_defined_by_remote_service(plan, name),
+        &plan.project.services[name].build,
+    ) {
         (Some(build), _) => redirect_remote_contexts(plan, build, build.whole.clone()),
         (None, Some(build)) => redirect_remote_contexts(plan, build, Value::Null),
         (None, None) => Value::Null,
@@ -30,7 +33,9 @@ pub(crate) fn build_only_services(plan: &Plan<'_>) -> BTreeMap<String, OverrideE
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
     let mut open: Vec<_> = here
-        .filter_map(|name| remote_build(plan, name).or_else(|| services[*name].build.as_ref()))
+        .filter_map(|name| {
+            build_defined_by_remote_service(plan, name).or_else(|| services[*name].build.as_ref())
+        })
         .collect();
     while let Some(build) = open.pop() {
         for (_, name) in remote_service_contexts(plan, build) {
@@ -56,7 +61,10 @@ pub(crate) fn build_only_services(plan: &Plan<'_>) -> BTreeMap<String, OverrideE
 }
 
 /// Returns the build of a service's image, if only a service on another host defines it.
-fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build>> {
+fn build_defined_by_remote_service<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+) -> Option<&'a WithRawJson<Build>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let image = service
         .image
@@ -70,7 +78,7 @@ fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build
     {
         return None;
     }
-    let (_, builder) = builders.min_by_key(|(name, _)| !plan.is_active(name))?;
+    let (_, builder) = builders.min_by_key(|(name, _)| !plan.is_part_of_running_project(name))?;
     builder.build.as_ref()
 }
 

@@ -18,7 +18,7 @@ use crate::{
 /// Makes a job wait for its lock container, and returns that container's settings.
 ///
 /// `job` has the job's override settings, and `container` the settings common to all stand-ins.
-pub(crate) fn add_lock(
+pub(crate) fn add_lock_container_dependency(
     plan: &Plan<'_>,
     name: &str,
     job: &mut OverrideEntry,
@@ -29,7 +29,7 @@ pub(crate) fn add_lock(
     let dependencies = transitive_dependencies(project, name).into_iter();
     let dependencies = Vec::from_iter(dependencies.map(|name| cluster_name(project, name)));
     container.entrypoint = vec![
-        image::BINARY_PATH.to_owned(),
+        image::BINARY_PATH_IN_IMAGE.to_owned(),
         LOCK_COMMAND.to_owned(),
         cluster_name(project, name),
     ];

@@ -14,15 +14,15 @@ pub mod renewal;
 pub mod unmanaged;
 
 use discovery::docker::project::{
-    DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL,
+    SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL, STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
 };
-use net::linux::stand_in::{PARTNER_PREFIX, PARTNER_SERVICES_MAX, format_port};
+use net::linux::stand_in::{LISTED_PARTNER_SERVICES_MAX, PARTNER_TOKEN_PREFIX, format_port};
 use serde_json::json;
 
 use self::{
     addresses::StandInAddresses,
     override_entry::OverrideEntry,
-    recreation::is_recreated_by_plan,
+    recreation::is_recreation_caused_by_sidecar,
     renewal::{has_older_image, stand_in_grace_period, stand_in_image},
 };
 use crate::{
@@ -36,7 +36,7 @@ use crate::{
         targets::{PROJECT_NAME_PLACEHOLDER, split_link},
     },
     stand_in::{
-        HEALTHCHECK_COMMAND, HEALTHCHECK_RETRIES, PROXY_DIRECTORY, SKIPPED_JOB_COMMAND,
+        HEALTHCHECK_COMMAND, HEALTHCHECK_RETRIES, PROXY_SOCKET_DIRECTORY, SKIPPED_JOB_COMMAND,
         STAND_IN_COMMAND,
     },
 };
@@ -53,10 +53,15 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let base = |name| base_stand_in_entry(plan, name, directory);
     for (name, service) in &plan.project.services {
         if plan.runs_here(name) {
-            let mut settings = local_entry(plan, name);
+            let mut settings = local_service_entry(plan, name);
             if plan.is_job_needing_lock(name) {
-                let lock =
-                    jobs::add_lock(plan, name, &mut settings, base(name), cluster_service_name);
+                let lock = jobs::add_lock_container_dependency(
+                    plan,
+                    name,
+                    &mut settings,
+                    base(name),
+                    cluster_service_name,
+                );
                 text += &lock.to_yaml(&plan.lock_service_name(name), "");
             }
             text += &settings.to_yaml(name, "");
@@ -68,7 +73,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             }
         } else {
             let settings = match plan.placement.stand_ins.get(name) {
-                Some(placement) => addresses.apply(
+                Some(placement) => addresses.add_addresses_to_entry(
                     name,
                     replacing_stand_in_entry(base(name), plan, name, placement),
                 ),
@@ -85,14 +90,18 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
         if plan.placement.doubled.contains(name) {
             let added = plan.adjacent_stand_in_name(name);
             let settings = match plan.adjacent_stand_ins.contains(name.as_str()) {
-                true => addresses.apply(&added, adjacent_stand_in_entry(base(name), plan, name)),
+                true => addresses.add_addresses_to_entry(
+                    &added,
+                    adjacent_stand_in_entry(base(name), plan, name),
+                ),
                 false => base(name).scaled_to_zero(),
             };
             text += &settings.to_yaml(&added, "");
         }
         let added = plan.ingress_name(name);
         if plan.has_ingress(name) {
-            let settings = addresses.apply(&added, ingress_entry(base(name), plan, name));
+            let settings =
+                addresses.add_addresses_to_entry(&added, ingress_entry(base(name), plan, name));
             text += &settings.to_yaml(&added, "");
         } else if plan.has_ingress_container(name) {
             text += &base(name).scaled_to_zero().to_yaml(&added, "");
@@ -114,10 +123,10 @@ fn cluster_service_name(project: &Project, name: &str) -> String {
 }
 
 /// Returns the override settings for a service that runs on this host.
-fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
+fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let guesses = &plan.placement.guesses[name];
-    let announced = match plan.retained_container(name) {
+    let announced = match plan.container_kept_by_plan(name) {
         Some(container) => container.announced.clone(),
         None => plan.placement.announced.iter().cloned().collect(),
     };
@@ -131,9 +140,9 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     settings.set_label(SERVICE_NAME_LABEL, &cluster_service_name(project, name));
     settings.set_label(SERVICES_LABEL, &announced.join(","));
     if plan.placement.copies.contains(name) {
-        settings.set_label(DATA_LABEL, DATA_LABEL_COPY_VALUE);
-    } else if service.label(DATA_LABEL).is_none() && service.data_mount().is_some() {
-        settings.set_label(DATA_LABEL, "true");
+        settings.set_label(STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE);
+    } else if service.label(STATEFUL_LABEL).is_none() && service.first_data_mount().is_some() {
+        settings.set_label(STATEFUL_LABEL, "true");
     }
     if plan.placement.http.contains(name) && service.label("ProxyMode").is_none() {
         settings.set_label("ProxyMode", "http");
@@ -156,7 +165,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     for callee in project
         .callees(name)
         .chain([name])
-        .filter(|callee| plan.is_active(callee))
+        .filter(|callee| plan.is_part_of_running_project(callee))
     {
         if plan.adjacent_stand_ins.contains(callee) {
             settings.start_after(&plan.adjacent_stand_in_name(callee));
@@ -172,7 +181,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.adjacent_stand_ins.contains(callee)
-            && (!plan.runs_here(callee) || is_recreated_by_plan(plan, callee))
+            && (!plan.runs_here(callee) || is_recreation_caused_by_sidecar(plan, callee))
         {
             let mut copy = dependency.whole.clone();
             copy["restart"] = json!(false);
@@ -183,7 +192,8 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     // container before it creates this one.
     for other in project.container_name_conflicts(name) {
         if !plan.runs_here(other)
-            && (plan.is_active(other) || plan.superseding_service(other).is_some())
+            && (plan.is_part_of_running_project(other)
+                || plan.service_that_took_hostname(other).is_some())
         {
             settings.start_after(other);
         }
@@ -213,11 +223,16 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
     let project = plan.project;
     let service = cluster_service_name(project, name);
     let mut entrypoint = vec![
-        image::BINARY_PATH.to_owned(),
+        image::BINARY_PATH_IN_IMAGE.to_owned(),
         STAND_IN_COMMAND.to_owned(),
         service.clone(),
     ];
-    entrypoint.extend(project.ports(name).into_iter().map(format_port));
+    entrypoint.extend(
+        project
+            .declared_and_implied_ports(name)
+            .into_iter()
+            .map(format_port),
+    );
     let mut settings = OverrideEntry {
         image: Some(image::STAND_IN_IMAGE.to_owned()),
         pull_policy: Some("never"),
@@ -232,7 +247,7 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
         volumes: json!([{
             "type": "bind",
             "source": directory.replace('$', "$$"),
-            "target": format!("/{PROXY_DIRECTORY}"),
+            "target": format!("/{PROXY_SOCKET_DIRECTORY}"),
             "read_only": true,
             "bind": { "create_host_path": true },
         }]),
@@ -261,15 +276,15 @@ fn replacing_stand_in_entry(
     let (project, service) = (plan.project, &plan.project.services[name]);
     set_image_and_grace_period(&mut settings, plan, name);
     let args = &mut settings.entrypoint;
-    match plan.retained_container(name) {
+    match plan.container_kept_by_plan(name) {
         Some(container) => {
             let kept = container.entrypoint.iter();
             args.extend(
-                kept.filter(|word| word.starts_with(PARTNER_PREFIX))
+                kept.filter(|word| word.starts_with(PARTNER_TOKEN_PREFIX))
                     .cloned(),
             );
         }
-        None => args.extend(shared_hostname_arguments(project, name)),
+        None => args.extend(shared_hostname_service_args(project, name)),
     }
     for (label, value) in &service.labels {
         settings
@@ -288,7 +303,10 @@ fn replacing_stand_in_entry(
         settings.container_name.clone_from(&service.container_name);
     }
     settings.hostname.clone_from(&service.hostname);
-    let ports = project.ports(name).into_iter().map(format_port);
+    let ports = project
+        .declared_and_implied_ports(name)
+        .into_iter()
+        .map(format_port);
     settings.expose = ports.chain(placement.image_ports.iter().cloned()).collect();
     for (network, attachment) in &service.networks {
         // Copy the service's network settings only in a network that is private to this host. In
@@ -323,7 +341,7 @@ fn replacing_stand_in_entry(
         };
         // The timeout is practically infinite, because each health check blocks until the service's
         // state changes; see `stand_in::health`.
-        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH, HEALTHCHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
+        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH_IN_IMAGE, HEALTHCHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
 }
@@ -340,7 +358,7 @@ fn adjacent_stand_in_entry(
     }
     set_image_and_grace_period(&mut settings, plan, &plan.adjacent_stand_in_name(name));
     let args = &mut settings.entrypoint;
-    let retained = plan.retained_container(&plan.adjacent_stand_in_name(name));
+    let retained = plan.container_kept_by_plan(&plan.adjacent_stand_in_name(name));
     match retained.filter(|container| !container.entrypoint.is_empty()) {
         // Keep the existing container's arguments, so that Compose does not recreate it. Outdated
         // arguments do no harm: the stand-in opens more ports when the proxy asks for them, and if
@@ -355,9 +373,9 @@ fn adjacent_stand_in_entry(
                     .cloned(),
             );
         }
-        None => args.extend(shared_hostname_arguments(plan.project, name)),
+        None => args.extend(shared_hostname_service_args(plan.project, name)),
     }
-    if !plan.is_active(name) {
+    if !plan.is_part_of_running_project(name) {
         settings.profiles.clone_from(&service.profiles);
     }
     settings.hide_from_traefik();
@@ -390,14 +408,19 @@ fn ingress_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> Ov
 
 /// Returns the stand-in's arguments that list its *partners*: the services that share one of its
 /// hostnames.
-fn shared_hostname_arguments(project: &Project, name: &str) -> Vec<String> {
+fn shared_hostname_service_args(project: &Project, name: &str) -> Vec<String> {
     let names = project.host_names(name);
     let partners = project
         .callees(name)
         .filter(|other| !project.host_names(other).is_disjoint(&names));
     partners
-        .take(PARTNER_SERVICES_MAX)
-        .map(|other| format!("{PARTNER_PREFIX}{}", cluster_service_name(project, other)))
+        .take(LISTED_PARTNER_SERVICES_MAX)
+        .map(|other| {
+            format!(
+                "{PARTNER_TOKEN_PREFIX}{}",
+                cluster_service_name(project, other)
+            )
+        })
         .collect()
 }
 
@@ -405,7 +428,7 @@ fn shared_hostname_arguments(project: &Project, name: &str) -> Vec<String> {
 fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) -> OverrideEntry {
     settings.image = Some(stand_in_image(plan, job).to_owned());
     settings.network_mode = Some("none");
-    settings.entrypoint = [image::BINARY_PATH, SKIPPED_JOB_COMMAND, job]
+    settings.entrypoint = [image::BINARY_PATH_IN_IMAGE, SKIPPED_JOB_COMMAND, job]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");
@@ -420,8 +443,8 @@ fn wrong_host_error_entry(
     plan: &Plan<'_>,
     name: &str,
 ) -> OverrideEntry {
-    let hint = plan.suggested_host_text(name).replace('$', "$$");
-    settings.entrypoint = [image::BINARY_PATH, STAND_IN_COMMAND, &hint, "run"]
+    let hint = plan.describe_host_to_use(name).replace('$', "$$");
+    settings.entrypoint = [image::BINARY_PATH_IN_IMAGE, STAND_IN_COMMAND, &hint, "run"]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");

@@ -29,9 +29,9 @@ use api_types::Instance;
 use crate::{
     plan::{
         Plan, StaleSettingsIssue,
-        links::{NameResolution, name_resolutions},
+        links::{NameResolution, resolve_hostnames_for_caller},
     },
-    project::{LocalContainer, Project, mount::Persistence, targets::hostname_link_target},
+    project::{LocalContainer, Project, mount::DataPersistence, targets::hostname_link_target},
 };
 
 /// Which containers are recreated to fix a [`StaleSettingsIssue`].
@@ -50,23 +50,27 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     for name in plan.containers.iter().map(|container| &container.service) {
         // If a service joins another container's namespaces or volumes, `up` puts that container's
         // ID into the settings. The hashes then always differ, so do not compare them.
-        let is_joined = plan.runs_here(name) && services[name].joined_services().next().is_some();
+        let is_joined = plan.runs_here(name)
+            && services[name]
+                .namespace_and_volume_providers()
+                .next()
+                .is_some();
         let is_same = |container: &LocalContainer| {
             is_joined || hashes.get(name).is_none_or(|hash| *hash == container.hash)
         };
-        if !plan.retained_container(name).is_some_and(is_same) {
+        if !plan.container_kept_by_plan(name).is_some_and(is_same) {
             plan.recreated.insert(name, None);
         }
     }
-    plan.choose_adjacent_stand_ins();
+    plan.plan_adjacent_stand_ins();
     for name in &plan.local | &plan.tools {
         let mut issues = stale_settings_issues(plan, name);
         issues.sort_by_key(|(recreate, _)| *recreate);
         issues.dedup();
         // Data that is marked as disposable counts too, because even a cache should not be lost
         // needlessly.
-        let has_data = service_and_namespace_sharers(plan, name)
-            .any(|name| plan.persistence(name) != Persistence::Stateless);
+        let has_data = services_recreated_together(plan, name)
+            .any(|name| plan.container_data_persistence(name) != DataPersistence::Stateless);
         match issues.first() {
             Some((recreate, issue))
                 if *recreate == RecreateScope::All
@@ -82,7 +86,7 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     let joiners = plan
         .recreated
         .keys()
-        .flat_map(|name| service_and_namespace_sharers(plan, name));
+        .flat_map(|name| services_recreated_together(plan, name));
     for name in Vec::from_iter(joiners) {
         plan.recreated.entry(name).or_default();
     }
@@ -99,8 +103,8 @@ pub fn plan_dependent_recreations(plan: &mut Plan<'_>, overridden_project: &Proj
             let is_dependency = overridden_project.services[name]
                 .depends_on
                 .contains_key(*other);
-            let was_dependency =
-                plan.is_moving(other) && plan.project.callees(name).any(|callee| callee == *other);
+            let was_dependency = plan.is_moving_between_hosts(other)
+                && plan.project.callees(name).any(|callee| callee == *other);
             (is_added && is_dependency) || was_dependency
         };
         if plan
@@ -118,19 +122,19 @@ pub fn plan_dependent_recreations(plan: &mut Plan<'_>, overridden_project: &Proj
 
 /// Whether a container's config hash matches its service's current settings.
 pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) -> bool {
-    plan.retained_container(&container.service).is_some()
+    plan.container_kept_by_plan(&container.service).is_some()
         && plan.hashes.get(&container.service) == Some(&container.hash)
 }
 
 /// Whether `docker compose up` recreates a service for a reason that sidecar introduces: the
 /// service moves between hosts, or it has a [`StaleSettingsIssue`].
-pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
-    plan.is_moving(name) || plan.recreated.get(name).is_some_and(Option::is_some)
+pub(crate) fn is_recreation_caused_by_sidecar(plan: &Plan<'_>, name: &str) -> bool {
+    plan.is_moving_between_hosts(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
 
 /// Returns a service, plus the local services that join its namespaces or volumes. Compose
 /// recreates them all together.
-fn service_and_namespace_sharers<'a>(
+fn services_recreated_together<'a>(
     plan: &Plan<'a>,
     name: &'a str,
 ) -> impl Iterator<Item = &'a str> {
@@ -143,16 +147,16 @@ fn stale_settings_issues<'a>(
     plan: &Plan<'a>,
     name: &'a str,
 ) -> Vec<(RecreateScope, StaleSettingsIssue)> {
-    let Some(container) = plan.retained_container(name) else {
+    let Some(container) = plan.container_kept_by_plan(name) else {
         return Vec::new();
     };
-    let (resolutions, mut issues) = (name_resolutions(plan, name), Vec::new());
+    let (resolutions, mut issues) = (resolve_hostnames_for_caller(plan, name), Vec::new());
     for (host, target) in &container.links {
         let resolution = resolutions.get(host.as_str());
         issues.extend(
-            match linked_direct_service(plan, host, target, resolution) {
-                Some(callee) => needless_stand_in_issue(plan, name, host, callee),
-                None => recreate_scope_for_wrong_link(plan, name, host, target, resolution)
+            match direct_service_behind_link(plan, host, target, resolution) {
+                Some(callee) => direct_call_via_stand_in_issue(plan, name, host, callee),
+                None => recreate_scope_for_stale_link(plan, name, host, target, resolution)
                     .map(|recreate| (recreate, StaleSettingsIssue::WrongLink(host.clone()))),
             },
         );
@@ -179,7 +183,7 @@ fn stale_settings_issues<'a>(
 
 /// Returns the service with the label `SidecarDirect`, if any, whose stand-in is the target of the
 /// link from `host` to `target`.
-fn linked_direct_service<'a>(
+fn direct_service_behind_link<'a>(
     plan: &Plan<'a>,
     host: &str,
     target: &str,
@@ -193,7 +197,7 @@ fn linked_direct_service<'a>(
     })
 }
 
-fn needless_stand_in_issue(
+fn direct_call_via_stand_in_issue(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
@@ -206,12 +210,12 @@ fn needless_stand_in_issue(
     }
     // If the caller has data, report this issue only in the deploy in which the callee gets the
     // label `SidecarDirect`. Such a caller is usually a database, which calls few services.
-    let should_report =
-        plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
+    let should_report = plan.container_data_persistence(caller) == DataPersistence::Stateless
+        || !plan.container_has_direct_label(callee);
     should_report.then_some((RecreateScope::WithoutData, issue))
 }
 
-fn recreate_scope_for_wrong_link(
+fn recreate_scope_for_stale_link(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
@@ -260,9 +264,9 @@ fn call_routing_issue(
             StaleSettingsIssue::NoLink(callee.to_owned()),
         ));
     }
-    if caller.is_running && invalidates_cached_address(plan, callee, link) {
+    if caller.is_running && invalidates_callers_cached_ip(plan, callee, link) {
         let recreate = match has_better_link {
-            true if is_dependent && plan.is_moving(callee) => RecreateScope::All,
+            true if is_dependent && plan.is_moving_between_hosts(callee) => RecreateScope::All,
             true => RecreateScope::WithoutData,
             false => RecreateScope::None,
         };
@@ -280,15 +284,15 @@ fn call_routing_issue(
             .next()
             .map(|_| RecreateScope::None)?
     };
-    let is_worth_a_note =
-        is_dependent || plan.persistence(&caller.service) == Persistence::Stateless;
+    let is_worth_a_note = is_dependent
+        || plan.container_data_persistence(&caller.service) == DataPersistence::Stateless;
     is_worth_a_note.then(|| (recreate, StaleSettingsIssue::NoLink(callee.to_owned())))
 }
 
 /// Whether `up` replaces the container to which `link` resolves for `callee`, so that the caller's
 /// cached address becomes invalid. A new version of a local service does not count, because plain
 /// Compose has the same effect.
-fn invalidates_cached_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
+fn invalidates_callers_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
     let adjacent_stand_in =
         link.and_then(|_| plan.newest_container(&plan.adjacent_stand_in_name(callee)));
     adjacent_stand_in
@@ -296,7 +300,7 @@ fn invalidates_cached_address(plan: &Plan<'_>, callee: &str, link: Option<&Strin
         .is_some_and(|container| {
             container.is_running
                 && plan.recreated.contains_key(container.service.as_str())
-                && (container.is_stand_in || plan.is_moving(callee))
+                && (container.is_stand_in || plan.is_moving_between_hosts(callee))
                 && (plan.project.has_ports_or_dependents(callee)
                     || !announced_ports(plan, callee).is_empty())
         })

@@ -21,7 +21,7 @@ const STABLE_RESTART_UPTIME: Duration = Duration::from_secs(10);
 /// Otherwise it marks only those that have failed, for example because their image is damaged.
 pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
     for stand_in in outdated_stand_ins(plan) {
-        if is_requested || has_failed(plan, stand_in) {
+        if is_requested || has_stand_in_failed(plan, stand_in) {
             plan.recreated.insert(&stand_in.service, None);
         }
     }
@@ -30,7 +30,7 @@ pub fn mark_stand_ins_for_recreation(plan: &mut Plan<'_>, is_requested: bool) {
 /// Returns the retained stand-ins and lock containers that have an older binary, or that Docker
 /// would kill before their callers on shutdown.
 pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
-    let needed = new_grace_period(plan);
+    let needed = grace_period_for_new_stand_ins(plan);
     let is_outdated = |container: &&LocalContainer| {
         let name = &container.service;
         container.is_stand_in
@@ -44,14 +44,14 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
 /// is that container's image, even if it is from an older sidecar version.
 pub(crate) fn stand_in_image<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     let kept = plan
-        .retained_container(name)
+        .container_kept_by_plan(name)
         .and_then(|container| container.image.as_deref());
     kept.unwrap_or(image::STAND_IN_IMAGE)
 }
 
 /// Whether any stand-in keeps an image of an older version. If so, no container may be using the
 /// current stand-in image, and an image prune could delete it.
-pub fn keeps_older_image(plan: &Plan<'_>) -> bool {
+pub fn any_stand_in_keeps_older_image(plan: &Plan<'_>) -> bool {
     let mut containers = plan.containers.iter();
     containers.any(|one| one.is_stand_in && has_older_image(plan, &one.service))
 }
@@ -62,17 +62,17 @@ pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
 
 /// The `stop_grace_period` of a stand-in.
 pub(crate) fn stand_in_grace_period(plan: &Plan<'_>, name: &str) -> Option<Duration> {
-    match plan.retained_container(name) {
+    match plan.container_kept_by_plan(name) {
         // A stand-in with an older image has no `stop_grace_period`, so Docker's default applies.
         Some(_) if has_older_image(plan, name) => None,
         Some(container) => container.stop_timeout,
-        None => Some(new_grace_period(plan)),
+        None => Some(grace_period_for_new_stand_ins(plan)),
     }
 }
 
 /// Whether a stand-in container has exited with an error or is in a restart loop. A container in a
 /// restart loop may be up at this moment, with no exit code.
-fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
+fn has_stand_in_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     if !container.is_up() {
         return container.exit_code != 0;
     }
@@ -84,7 +84,7 @@ fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
 /// Returns the `stop_grace_period` for new stand-ins: the longest grace period of any service in
 /// the project, plus a margin. Remote services count too, since any of them may move to this host.
 /// The value is rounded down to whole seconds, as Docker stores it.
-fn new_grace_period(plan: &Plan<'_>) -> Duration {
+fn grace_period_for_new_stand_ins(plan: &Plan<'_>) -> Duration {
     let periods = plan
         .project
         .services

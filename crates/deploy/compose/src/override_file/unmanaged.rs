@@ -7,7 +7,7 @@ use discovery::docker::project::{SERVICE_NAME_LABEL, STAND_IN_LABEL};
 use problem::Problem;
 
 use crate::{
-    compose_cli::{ComposeFiles, FileSelection, OverrideFile},
+    compose_cli::{ComposeFileSelection, ComposeFiles, OverrideFile},
     plan::{Placement, Plan},
     project::{ComposeService, LocalContainer, Project, ServiceMount},
 };
@@ -60,7 +60,7 @@ pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
 /// Whether plain Compose started this container although the last placement does not put its
 /// service on this host, and another host runs the service and has its data. A stand-in may replace
 /// such a container without `--force`.
-pub fn is_stray_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
+pub fn is_unplanned_stateful_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
         let mut others = plan.remote_instances(name);
@@ -75,15 +75,15 @@ pub fn is_stray_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
 }
 
 /// Warns that Compose started a second container of a stateful service (see
-/// [`is_stray_container`]), and says where the data that it wrote stays.
+/// [`is_unplanned_stateful_container`]), and says where the data that it wrote stays.
 pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();
     let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
     let mount = plan.project.services[name]
-        .data_mount()
+        .first_data_mount()
         .map(ServiceMount::display_name);
-    let host = plan.data_host(name).unwrap_or_default();
+    let host = plan.remote_host_with_data(name).unwrap_or_default();
     let problem = Problem::warning(
         "data",
         format!("a second {name} was started on {}", plan.cluster.hostname),
@@ -101,7 +101,7 @@ pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> P
 
 /// Whether the user's own `docker compose up` reads the override file. `as_loaded` is the project
 /// as that command sees it, and `intended` is the project with the override file applied.
-pub fn is_override_read(as_loaded: &Project, intended: &Project) -> bool {
+pub fn compose_reads_override_file(as_loaded: &Project, intended: &Project) -> bool {
     fn role_labels(service: &ComposeService) -> [Option<&str>; 2] {
         [
             service.label(SERVICE_NAME_LABEL),
@@ -122,7 +122,7 @@ pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) 
         let planned = plan.project.services.get(name);
         let is_started =
             service.profiles.is_empty() || planned.is_some_and(|planned| planned.is_switched_on);
-        let is_elsewhere = planned.is_some() && plan.data_host(name).is_some();
+        let is_elsewhere = planned.is_some() && plan.remote_host_with_data(name).is_some();
         // A guest is not a cluster member, so the cluster never knows its services.
         let is_as_planned = plan.local.contains(name)
             && (plan.cluster.is_guest || service.label(SERVICE_NAME_LABEL).is_some());
@@ -130,7 +130,8 @@ pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) 
             && !is_as_planned
             && service.label(STAND_IN_LABEL).is_none()
             && !as_loaded.is_job(name)
-            && (service.is_stateful() || (is_elsewhere && service.data_label() != Some(false)))
+            && (service.is_stateful()
+                || (is_elsewhere && service.stores_data_label_value() != Some(false)))
     };
     let services = as_loaded.services.iter();
     let unplanned = services.filter(|(name, service)| is_unplanned(name, service));
@@ -139,7 +140,7 @@ pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) 
 
 /// Whether the user passes the override file to Compose explicitly, judging by the newest
 /// container.
-pub fn is_override_passed(
+pub fn user_passes_override_file(
     target: &OverrideFile,
     files: &ComposeFiles,
     previous: &Placement,
@@ -153,7 +154,7 @@ pub fn is_override_passed(
         // given with `-f`, version 0.4.0 always relied on the user to pass the override file too.
         return target.previous.as_ref().is_some_and(|own| {
             own.is_passed
-                || (own.is_from_version_0_4_0() && files.selection == FileSelection::Flags)
+                || (own.is_from_version_0_4_0() && files.selection == ComposeFileSelection::Flags)
         });
     };
     let target = &target.path;
@@ -164,7 +165,7 @@ pub fn is_override_passed(
     // Compose reads an override file with a default name by itself. So such a file only counts as
     // passed if the container was also created with all of the user's current files.
     was_read(target)
-        && (!ComposeFiles::is_default_name(target)
+        && (!ComposeFiles::has_default_override_name(target)
             || files.user_files.iter().all(|path| was_read(path)))
 }
 
@@ -190,7 +191,7 @@ pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
             _ if plan.local.contains(name.as_str()) && !service.is_stateful() => false,
             _ => is_first_call && is_alone,
         };
-        if !is_wanted || plan.runs_elsewhere(name) || plan.data_host(name).is_some() {
+        if !is_wanted || plan.runs_elsewhere(name) || plan.remote_host_with_data(name).is_some() {
             continue;
         }
         let qualified = project.qualified_name(name);
@@ -207,8 +208,9 @@ pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
                     announced,
                 )
         });
-        let warning = other
-            .map(|other| routes::other_project_problem(&qualified, &other.name, &other.hostname));
+        let warning = other.map(|other| {
+            routes::runs_under_other_project_problem(&qualified, &other.name, &other.hostname)
+        });
         if let Some(warning) = warning
             && !warnings
                 .iter()

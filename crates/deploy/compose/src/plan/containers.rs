@@ -5,7 +5,7 @@ use docker::RestartPolicy;
 use net::linux::stand_in::format_port;
 
 use super::{Plan, placement::InferredSettings};
-use crate::project::{LocalContainer, mount::Persistence};
+use crate::project::{LocalContainer, mount::DataPersistence};
 
 impl<'a> Plan<'a> {
     /// The containers of a service at the beginning of the run.
@@ -25,22 +25,22 @@ impl<'a> Plan<'a> {
     }
 
     /// The newest container of a service, unless that is a stand-in.
-    pub fn service_container(&self, name: &str) -> Option<&'a LocalContainer> {
+    pub fn newest_non_stand_in_container(&self, name: &str) -> Option<&'a LocalContainer> {
         self.newest_container(name).filter(|own| !own.is_stand_in)
     }
 
     /// Returns a service's container that no longer exists, from the facts that `sidecar down`
     /// saved about it.
-    pub(crate) fn removed_container(&self, name: &str) -> Option<&LocalContainer> {
+    pub(crate) fn container_saved_by_down(&self, name: &str) -> Option<&LocalContainer> {
         self.removed_containers
             .iter()
             .find(|removed| removed.service == name)
     }
 
     /// The container that last ran a service on this host, even if it has been removed.
-    pub fn last_container(&self, name: &str) -> Option<&LocalContainer> {
-        self.service_container(name)
-            .or_else(|| self.removed_container(name))
+    pub fn current_or_removed_container(&self, name: &str) -> Option<&LocalContainer> {
+        self.newest_non_stand_in_container(name)
+            .or_else(|| self.container_saved_by_down(name))
     }
 
     /// The containers whose restart policy `sidecar down` has suspended, and that run after this
@@ -79,40 +79,42 @@ impl<'a> Plan<'a> {
 
     /// Returns a service's newest container if the plan keeps it: sidecar created it, and it is
     /// neither recreated nor swapped with a stand-in.
-    pub(crate) fn retained_container(&self, name: &str) -> Option<&'a LocalContainer> {
+    pub(crate) fn container_kept_by_plan(&self, name: &str) -> Option<&'a LocalContainer> {
         self.newest_container(name).filter(|container| {
-            !container.is_unmanaged() && !self.is_moving(name) && !self.recreated.contains_key(name)
+            !container.is_unmanaged()
+                && !self.is_moving_between_hosts(name)
+                && !self.recreated.contains_key(name)
         })
     }
 
     /// Whether a service moves to or from this host, so that its container replaces a stand-in or
     /// is replaced by one.
-    pub(crate) fn is_moving(&self, name: &str) -> bool {
+    pub(crate) fn is_moving_between_hosts(&self, name: &str) -> bool {
         self.newest_container(name)
             .is_some_and(|container| container.is_stand_in == self.runs_here(name))
     }
 
     /// Classifies the data of a service's current container. A service that keeps no container on
     /// this host counts as stateless.
-    pub(crate) fn persistence(&self, name: &str) -> Persistence {
+    pub(crate) fn container_data_persistence(&self, name: &str) -> DataPersistence {
         match self.newest_container(name) {
             Some(container) if !container.is_stand_in && self.runs_here(name) => {
                 self.project.services[name].persistence(container.anonymous_volume.is_some())
             }
-            _ => Persistence::Stateless,
+            _ => DataPersistence::Stateless,
         }
     }
 
     pub(crate) fn infer_settings(&mut self) {
         for name in &self.local | &self.tools {
             let guesses = match self
-                .retained_container(name)
+                .container_kept_by_plan(name)
                 .and_then(|_| self.previous.guesses.get(name))
             {
                 Some(kept) => kept.clone(),
                 None => InferredSettings {
                     ports: self.implied_ports(name),
-                    is_worker: self.project.is_worker(name),
+                    is_worker: self.project.is_worker_without_healthcheck(name),
                 },
             };
             // A worker gets a label that makes the agent always consider it healthy. So stop

@@ -15,7 +15,7 @@ use crate::{
 
 const FTP_PORT: u16 = 21;
 /// Substrings of flags and variables that list a cluster's members.
-const CLUSTERING_KEYWORDS: [&str; 11] = [
+const PEER_LIST_KEYWORDS: [&str; 11] = [
     "cluster", "join", "master", "node", "peer", "quorum", "replica", "routes", "seed", "sentinel",
     "slave",
 ];
@@ -33,10 +33,13 @@ const TRUSTED_PROXY_KEYWORDS: [[&str; 2]; 6] = [
 const BYPASS_STAND_IN_ADVICE: &str =
     "run it on the same host as its clients, with the label SidecarDirect=true";
 
-pub fn multi_host_notes(plan: &Plan<'_>) -> Vec<String> {
-    let mut notes = Vec::from_iter(allow_list_note(plan));
+pub fn multi_host_caveats(plan: &Plan<'_>) -> Vec<String> {
+    let mut notes = Vec::from_iter(ip_allow_list_note(plan));
     notes.extend(clustering_note(plan));
-    for name in plan.service_names().filter(|name| plan.is_active(name)) {
+    for name in plan
+        .service_names()
+        .filter(|name| plan.is_part_of_running_project(name))
+    {
         notes.extend(passive_ftp_note(plan, name));
         notes.extend(host_network_note(plan, name));
     }
@@ -46,7 +49,7 @@ pub fn multi_host_notes(plan: &Plan<'_>) -> Vec<String> {
 /// Warns if an application is configured to trust its reverse proxy by hostname. The application
 /// compares the address of that hostname with each client's address, and they do not match behind a
 /// stand-in.
-pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
+pub fn trusted_proxy_hostname_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     let project = plan.project;
     for (variable, value) in &project.services[name].environment {
         let upper_case = variable.to_uppercase();
@@ -78,13 +81,13 @@ pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
 
 /// Warns that IP allow lists see a stand-in's address instead of the caller's. Such a list can be
 /// in any config file, so this warns whenever callers have static addresses.
-fn allow_list_note(plan: &Plan<'_>) -> Option<String> {
+fn ip_allow_list_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut callers = Vec::new();
     for (name, service) in &project.services {
         let is_served_here =
             |callee| plan.local.contains(callee) && !plan.is_called_directly(callee);
-        if plan.is_active(name)
+        if plan.is_part_of_running_project(name)
             && service
                 .networks
                 .values()
@@ -114,7 +117,7 @@ fn clustering_note(plan: &Plan<'_>) -> Option<String> {
         if service.image.is_none()
             || service.build.is_some()
             || project.is_job(name)
-            || !plan.is_active(name)
+            || !plan.is_part_of_running_project(name)
         {
             continue;
         }
@@ -157,9 +160,7 @@ fn lists_host_as_cluster_peer(service: &ComposeService, host: &str) -> bool {
             setting
                 .split(|char| !is_hostname_char(char))
                 .any(|word| word == host)
-                && CLUSTERING_KEYWORDS
-                    .iter()
-                    .any(|word| context.contains(word))
+                && PEER_LIST_KEYWORDS.iter().any(|word| context.contains(word))
         })
 }
 
@@ -172,7 +173,9 @@ fn is_behind_stand_in(plan: &Plan<'_>, name: &str) -> bool {
 fn passive_ftp_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let mut variables = service.environment.keys();
-    let is_ftp = project.ports(name).contains(&(Protocol::Tcp, FTP_PORT))
+    let is_ftp = project
+        .declared_and_implied_ports(name)
+        .contains(&(Protocol::Tcp, FTP_PORT))
         || variables.any(|variable| variable.contains("PASV"));
     (is_ftp && is_behind_stand_in(plan, name)).then(|| {
         format!(

@@ -14,7 +14,7 @@ impl Plan<'_> {
     }
 
     /// Whether the service's existing container has the label `SidecarDirect`.
-    pub(crate) fn was_direct(&self, name: &str) -> bool {
+    pub(crate) fn container_has_direct_label(&self, name: &str) -> bool {
         self.containers_of(name)
             .any(|own| own.is_direct && !own.is_stand_in)
     }

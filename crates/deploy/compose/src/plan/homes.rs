@@ -1,15 +1,15 @@
 //! The hosts that have the data of a service, as far as the cluster knows. Does no I/O.
 
 use api_types::{Home, Instance};
-use discovery::docker::{inventory::Inventory, placement::DataService};
+use discovery::docker::{inventory::ProjectDataInventory, placement::StatefulService};
 
 use super::Plan;
-use crate::project::{MountSource, mount::Persistence, servers::RemovedService};
+use crate::project::{MountSource, mount::DataPersistence, servers::RemovedService};
 
 impl<'a> Plan<'a> {
     /// Returns a service's recorded home (the host that holds its data). Returns `None` if none is
     /// recorded, or if the service is no longer stateful.
-    pub fn data_home(&self, name: &str) -> Option<&'a Home> {
+    pub fn home_if_stateful(&self, name: &str) -> Option<&'a Home> {
         let home = self.home_record(name)?;
         let service = &self.project.services[name];
         let is_without_data = |instance: &Instance| {
@@ -20,18 +20,20 @@ impl<'a> Plan<'a> {
         // The image may declare a volume that the Compose file does not show. Assume that it does,
         // except when the instance on the service's home reports that it has no data.
         let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
-        (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
+        (service.persistence(may_have_volume) == DataPersistence::Stateful).then_some(home)
     }
 
     /// Returns a service's recorded home (the host that holds its data) if that is another host.
     /// Returns `None` for a job or on a guest, since those are not announced to the cluster.
     pub fn home_elsewhere(&self, name: &str) -> Option<&'a Home> {
-        let home = self.data_home(name).filter(|_| self.is_announced(name))?;
+        let home = self
+            .home_if_stateful(name)
+            .filter(|_| self.is_announced_to_cluster(name))?;
         (home.host != self.cluster.hostname).then_some(home)
     }
 
     /// Whether the service's containers on this host would be announced to the cluster.
-    pub(crate) fn is_announced(&self, name: &str) -> bool {
+    pub(crate) fn is_announced_to_cluster(&self, name: &str) -> bool {
         !self.cluster.is_guest && !self.project.is_job(name)
     }
 
@@ -44,9 +46,9 @@ impl<'a> Plan<'a> {
         }
         let service = &self.project.services[name];
         let is_copy =
-            |other: &&Instance| service.persistence(has_data(other)) == Persistence::Stateful;
+            |other: &&Instance| service.persistence(has_data(other)) == DataPersistence::Stateful;
         let copies = self.remote_instances(name).filter(is_copy);
-        if let Some(home) = self.data_home(name) {
+        if let Some(home) = self.home_if_stateful(name) {
             return copies
                 .filter(|_| home.host != self.cluster.hostname)
                 .collect();
@@ -61,8 +63,8 @@ impl<'a> Plan<'a> {
 
     /// Returns the remote host that has a service's data, if any. This is the service's recorded
     /// home or, without such a record, the host on which the service was last seen with data.
-    pub fn data_host(&self, name: &str) -> Option<&str> {
-        if let Some(home) = self.data_home(name) {
+    pub fn remote_host_with_data(&self, name: &str) -> Option<&str> {
+        if let Some(home) = self.home_if_stateful(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
         }
         // If no running instance has data, ignore what an earlier release or agent classified as
@@ -75,7 +77,7 @@ impl<'a> Plan<'a> {
         // a stand-in's `data_host` may still name that host.
         let has_deleted = |host: &str| {
             let inventory = self.cluster.inventories.for_host(host);
-            inventory.is_some_and(|inventory| !self.is_in_inventory(name, inventory))
+            inventory.is_some_and(|inventory| !self.inventory_lists_service(name, inventory))
         };
         let is_deleted = |record: &Instance| record.is_removed() && has_deleted(&record.hostname);
         let records = self
@@ -92,20 +94,24 @@ impl<'a> Plan<'a> {
 
     /// Whether another host's inventory shows that the host has data of this service, or is meant
     /// to run the service.
-    pub(crate) fn is_in_inventory(&self, name: &str, inventory: &Inventory) -> bool {
+    pub(crate) fn inventory_lists_service(
+        &self,
+        name: &str,
+        inventory: &ProjectDataInventory,
+    ) -> bool {
         inventory.chosen.iter().any(|chosen| chosen == name)
-            || self.find_in_inventory(name, inventory).is_some()
+            || self.find_data_entry_in_inventory(name, inventory).is_some()
     }
 
     /// Returns an inventory's entry for a service, under its current name or one that the Compose
     /// file no longer has.
-    pub(crate) fn find_in_inventory(
+    pub(crate) fn find_data_entry_in_inventory(
         &self,
         name: &str,
-        inventory: &Inventory,
-    ) -> Option<DataService> {
+        inventory: &ProjectDataInventory,
+    ) -> Option<StatefulService> {
         let (project, service) = (self.project, &self.project.services[name]);
-        let is_meant = |other: &&DataService| {
+        let is_meant = |other: &&StatefulService| {
             let mut paths = other.volume_paths.iter().chain(&other.directory_paths);
             if other.service == name {
                 service.is_stateful() || !other.volume_paths.is_empty()
@@ -143,14 +149,14 @@ impl<'a> Plan<'a> {
             .volumes
             .iter()
             .any(may_be_own)
-            .then(|| DataService {
+            .then(|| StatefulService {
                 service: name.to_owned(),
-                ..DataService::default()
+                ..StatefulService::default()
             })
     }
 
     /// The recorded home of a service, even one that is no longer in the Compose file.
-    pub(crate) fn recorded_home(&self, name: &str) -> Option<&'a String> {
+    pub(crate) fn recorded_home_hostname(&self, name: &str) -> Option<&'a String> {
         Some(&self.home_record(name)?.host)
     }
 

@@ -5,7 +5,7 @@
 //! service. The ingress is a stand-in that deploys do not replace.
 
 use discovery::{
-    docker::project::{INGRESS_LABEL, NAMED_PORTS_MAX},
+    docker::project::{PUBLISHED_BY_STAND_IN_LABEL, STAND_IN_PORTS_MAX},
     parse_bool,
 };
 
@@ -19,7 +19,7 @@ impl Plan<'_> {
 
     /// Whether the label `SidecarIngress` would give a service an ingress on this host.
     pub(crate) fn can_have_ingress(&self, name: &str) -> bool {
-        self.publishes_ports_on_member(name) && self.ingress_blocker(name).is_none()
+        self.publishes_ports_on_member(name) && self.reason_against_ingress(name).is_none()
     }
 
     /// Whether this host has an ingress container for the service, even one that is no longer
@@ -30,7 +30,7 @@ impl Plan<'_> {
     }
 
     pub(crate) fn asks_for_ingress(&self, name: &str) -> bool {
-        let label = self.project.services[name].label(INGRESS_LABEL);
+        let label = self.project.services[name].label(PUBLISHED_BY_STAND_IN_LABEL);
         label.and_then(parse_bool) == Some(true)
     }
 
@@ -47,12 +47,12 @@ impl Plan<'_> {
 
     /// Returns the reason, if any, why an ingress could not forward all of a service's published
     /// ports.
-    pub(crate) fn ingress_blocker(&self, name: &str) -> Option<String> {
+    pub(crate) fn reason_against_ingress(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count = service.declared_ports().len() + project.implied_ports(name).len();
         Some(if project.is_job(name) {
             format!("{name} is a one-off job, which gets no traffic")
-        } else if service.is_hidden() {
+        } else if service.is_hidden_from_discovery() {
             format!(
                 "{name} has the label SidecarDiscover=false, so sidecar routes no traffic to it"
             )
@@ -61,8 +61,8 @@ impl Plan<'_> {
             format!(
                 "{name} has `network_mode: {mode}`, but must be in one of the project's networks"
             )
-        } else if count > NAMED_PORTS_MAX {
-            format!("{name} has {count} ports, and sidecar forwards at most {NAMED_PORTS_MAX}")
+        } else if count > STAND_IN_PORTS_MAX {
+            format!("{name} has {count} ports, and sidecar forwards at most {STAND_IN_PORTS_MAX}")
         } else {
             let port = service
                 .ports

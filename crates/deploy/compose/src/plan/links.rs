@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     plan::Plan,
-    project::targets::{hostname_link_target, split_link, target_alias},
+    project::targets::{hostname_link_target, network_alias_of_link_target, split_link},
 };
 
 /// What a hostname resolves to for one caller.
@@ -26,7 +26,7 @@ pub(crate) struct NameResolution<'a> {
 }
 
 /// Returns the hostnames under which `caller` can reach services other than jobs.
-pub(crate) fn name_resolutions<'a>(
+pub(crate) fn resolve_hostnames_for_caller<'a>(
     plan: &Plan<'a>,
     caller: &'a str,
 ) -> BTreeMap<&'a str, NameResolution<'a>> {
@@ -35,7 +35,7 @@ pub(crate) fn name_resolutions<'a>(
     let mut resolutions = BTreeMap::<&str, NameResolution<'_>>::new();
     for (callee, other) in &project.services {
         if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
-            for name in project.dns_names_in(callee, is_shared) {
+            for name in project.dns_names_in_networks(callee, is_shared) {
                 resolutions.entry(name).or_default().services.insert(callee);
             }
         }
@@ -47,7 +47,7 @@ pub(crate) fn name_resolutions<'a>(
             _ if !services.is_subset(&callees) => None,
             _ if services
                 .iter()
-                .all(|callee| has_by_name_aliases(plan, callee)) =>
+                .all(|callee| stand_in_has_hostname_aliases(plan, callee)) =>
             {
                 Some(hostname_link_target(name))
             }
@@ -69,15 +69,16 @@ pub(crate) fn name_resolutions<'a>(
 
 /// The `external_links` of a local service or tool.
 pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
-    let link = |name: &str, target: &str| format!("{}:{name}", target_alias(target));
-    if let Some(container) = plan.retained_container(caller) {
+    let link =
+        |name: &str, target: &str| format!("{}:{name}", network_alias_of_link_target(target));
+    if let Some(container) = plan.container_kept_by_plan(caller) {
         return container
             .links
             .iter()
             .map(|(name, target)| link(name, target))
             .collect();
     }
-    let resolutions = name_resolutions(plan, caller).into_iter();
+    let resolutions = resolve_hostnames_for_caller(plan, caller).into_iter();
     resolutions
         .filter_map(|(name, resolution)| Some(link(name, &resolution.target?)))
         .collect()
@@ -86,13 +87,15 @@ pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String
 /// Returns the network aliases in `network` that other containers' links use to reach the service
 /// `name`.
 pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<String> {
-    let mut aliases = vec![target_alias(name)];
-    if has_by_name_aliases(plan, name) {
-        let names = plan.project.dns_names_in(name, |other| other == network);
+    let mut aliases = vec![network_alias_of_link_target(name)];
+    if stand_in_has_hostname_aliases(plan, name) {
+        let names = plan
+            .project
+            .dns_names_in_networks(name, |other| other == network);
         aliases.extend(
             names
                 .into_iter()
-                .map(|name| target_alias(&hostname_link_target(name))),
+                .map(|name| network_alias_of_link_target(&hostname_link_target(name))),
         );
     }
     aliases
@@ -103,7 +106,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
 /// whose address callers may have cached.
 pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
-        .retained_container(name)
+        .container_kept_by_plan(name)
         .is_some_and(|container| container.targets.contains(name));
     plan.placement.stand_ins.contains_key(name)
         && (plan.cluster.is_guest || (has_target && !plan.previous.doubled.contains(name)))
@@ -111,7 +114,7 @@ pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Returns the stand-in through which linked callers reach a service, by its name in the override
 /// file.
-pub(crate) fn link_target_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
+pub(crate) fn stand_in_name_for_links(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.adjacent_stand_ins.contains(name) {
         true => Some(plan.adjacent_stand_in_name(name)),
         false => links_to_replacing_stand_in(plan, name).then(|| name.to_owned()),
@@ -120,10 +123,10 @@ pub(crate) fn link_target_stand_in(plan: &Plan<'_>, name: &str) -> Option<String
 
 /// Whether a service's stand-in has the network aliases of the form `NAME.by-name`. A stand-in from
 /// version 0.4.0 lacks them, and is not recreated just to add them.
-fn has_by_name_aliases(plan: &Plan<'_>, name: &str) -> bool {
+fn stand_in_has_hostname_aliases(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.adjacent_stand_ins.contains(name) {
-        true => plan.retained_container(&plan.adjacent_stand_in_name(name)),
-        false => plan.retained_container(name),
+        true => plan.container_kept_by_plan(&plan.adjacent_stand_in_name(name)),
+        false => plan.container_kept_by_plan(name),
     };
     container.is_none_or(|container| container.targets.contains(&hostname_link_target(name)))
 }

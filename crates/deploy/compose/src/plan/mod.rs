@@ -25,9 +25,9 @@ pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_types::{AgentStatus, Homes, Instance, Inventories, Mode};
-use discovery::docker::inventory::Inventory;
-use docker::EngineKind;
+use api_types::{AgentStatus, Homes, Instance, Mode, ProjectDataInventories};
+use discovery::docker::inventory::ProjectDataInventory;
+use docker::DaemonVariant;
 use problem::Problem;
 
 use self::links::links_to_replacing_stand_in;
@@ -51,7 +51,7 @@ pub struct ClusterFacts {
     /// Whether the agent supports job locks.
     pub has_locks: bool,
     /// The kind of container engine on this host.
-    pub engine: EngineKind,
+    pub engine: DaemonVariant,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
     /// The recorded homes (which host holds each stateful service's data), or `None` if the agent
@@ -61,7 +61,7 @@ pub struct ClusterFacts {
     pub older_agents: Option<Problem>,
     /// Each host's list of this project's services and data. Fetched only if a service moves to
     /// this host, or may have exited on another.
-    pub inventories: Inventories,
+    pub inventories: ProjectDataInventories,
 }
 
 impl ClusterFacts {
@@ -70,7 +70,7 @@ impl ClusterFacts {
         self.instances.iter().filter(move |one| one.name == service)
     }
 
-    pub(crate) fn other_inventories(&self) -> impl Iterator<Item = &Inventory> {
+    pub(crate) fn other_hosts_inventories(&self) -> impl Iterator<Item = &ProjectDataInventory> {
         let all = self.inventories.hosts.iter();
         all.filter(|other| other.host != self.hostname)
     }
@@ -170,11 +170,11 @@ impl<'a> Plan<'a> {
             arriving: names().filter(is_arriving).collect(),
             local: match cluster.is_guest {
                 true => chosen.collect(),
-                false => include_required_jobs(project, chosen.collect()),
+                false => with_job_dependencies(project, chosen.collect()),
             },
             containers,
-            removed_containers: previous.removed_containers(containers),
-            records: mount_records(Some(&previous), containers),
+            removed_containers: previous.saved_containers_missing_from(containers),
+            records: known_data_mount_records(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
             adjacent_stand_ins: BTreeSet::new(),
@@ -186,7 +186,7 @@ impl<'a> Plan<'a> {
             placement: Placement {
                 project: project.name.clone(),
                 services,
-                announced: announced_services(project, &previous),
+                announced: service_names_to_announce(project, &previous),
                 ..Placement::default()
             },
             previous,
@@ -201,13 +201,13 @@ impl<'a> Plan<'a> {
             }
             if !plan.runs_here(name)
                 && !plan.remote_tools.contains_key(name)
-                && plan.superseding_service(name).is_none()
+                && plan.service_that_took_hostname(name).is_none()
                 && let Some(stand_in) = plan.plan_stand_in(name)
             {
                 plan.placement.stand_ins.insert(name.to_owned(), stand_in);
             }
         }
-        plan.choose_adjacent_stand_ins();
+        plan.plan_adjacent_stand_ins();
         plan.infer_settings();
         plan
     }
@@ -225,7 +225,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(crate) fn choose_adjacent_stand_ins(&mut self) {
+    pub(crate) fn plan_adjacent_stand_ins(&mut self) {
         if self.cluster.is_guest {
             return;
         }
@@ -338,7 +338,7 @@ impl<'a> Plan<'a> {
             self.local.iter().copied().filter(requires)
         };
         let is_placed = |name: &str| self.placement.services.contains(name);
-        let starts = |name: &str| is_placed(name) || services[name].is_enabled();
+        let starts = |name: &str| is_placed(name) || services[name].is_enabled_by_profiles();
         is_placed(name) || reachable_from(name, dependants).into_iter().any(starts)
     }
 
@@ -348,10 +348,11 @@ impl<'a> Plan<'a> {
         let names = self.project.services.keys();
         let is_unplaced = |name: &&'a str| {
             let service = &self.project.services[*name];
-            let is_visible =
-                !service.is_hidden() && !self.project.is_job(name) && !self.cluster.is_guest;
+            let is_visible = !service.is_hidden_from_discovery()
+                && !self.project.is_job(name)
+                && !self.cluster.is_guest;
             is_visible
-                && self.is_active(name)
+                && self.is_part_of_running_project(name)
                 && service.replicas() > 0
                 && !self.runs_here(name)
                 && !self.runs_elsewhere(name)
@@ -363,8 +364,8 @@ impl<'a> Plan<'a> {
     /// Whether the service is placed on another host and may have exited there, leaving no
     /// instance.
     fn may_have_finished_elsewhere(&self, name: &str) -> bool {
-        let others = self.cluster.other_inventories();
-        self.project.may_exit(name)
+        let others = self.cluster.other_hosts_inventories();
+        self.project.may_run_to_completion(name)
             && others
                 .flat_map(|other| &other.chosen)
                 .any(|chosen| chosen == name)
@@ -421,10 +422,13 @@ impl<'a> Plan<'a> {
         };
         let previous = self.previous.stand_ins.get(name);
         let mut stand_in = previous.cloned().unwrap_or_else(new);
-        stand_in.data_host = self.data_host(name).map(str::to_owned);
+        stand_in.data_host = self.remote_host_with_data(name).map(str::to_owned);
         stand_in.has_check |= is_dependency && (is_running || !service.has_no_replicas());
-        stand_in.is_active = self.is_active(name);
-        if is_running && service.has_proxy_settings() && project.ports(name).is_empty() {
+        stand_in.is_active = self.is_part_of_running_project(name);
+        if is_running
+            && service.has_proxy_settings()
+            && project.declared_and_implied_ports(name).is_empty()
+        {
             let ports = self.remote_instances(name).flat_map(Instance::named_ports);
             stand_in.image_ports = ports
                 .filter(|port| !port.observed)
@@ -442,7 +446,7 @@ impl<'a> Plan<'a> {
 }
 
 /// Returns all known mount records, the oldest first.
-pub(crate) fn mount_records(
+pub(crate) fn known_data_mount_records(
     previous: Option<&Placement>,
     containers: &[LocalContainer],
 ) -> Vec<MountRecord> {
@@ -450,7 +454,7 @@ pub(crate) fn mount_records(
         .map(|previous| previous.records.clone())
         .unwrap_or_default();
     let removed = previous
-        .map(|previous| previous.removed_containers(containers))
+        .map(|previous| previous.saved_containers_missing_from(containers))
         .unwrap_or_default();
     for container in containers
         .iter()
@@ -466,7 +470,7 @@ pub(crate) fn mount_records(
 }
 
 /// Returns these services, and the jobs that they wait for.
-fn include_required_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
+fn with_job_dependencies<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     while let Some(name) = open.pop() {
         if let Some(service) = project.services.get(name)
@@ -482,7 +486,7 @@ fn include_required_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BT
 /// Returns the list of the project's service names that its containers announce to the cluster in a
 /// label. The previous list is kept as long as all its services exist, so that adding a service
 /// changes no container's label.
-fn announced_services(project: &Project, previous: &Placement) -> BTreeSet<String> {
+fn service_names_to_announce(project: &Project, previous: &Placement) -> BTreeSet<String> {
     let earlier = &previous.announced;
     if !earlier.is_empty()
         && earlier

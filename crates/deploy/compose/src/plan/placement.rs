@@ -134,7 +134,7 @@ impl Placement {
 
     /// Returns the placement to store after `sidecar down --volumes`. It keeps only the services
     /// that still have data on this host.
-    pub fn after_teardown(
+    pub fn retain_services_with_data(
         mut self,
         remaining: &[Volume],
         is_empty: fn(&MountSource) -> bool,
@@ -177,7 +177,10 @@ impl Placement {
 
     /// Returns the containers that `sidecar down` saved, for those services that have no container
     /// in `present`.
-    pub(crate) fn removed_containers(&self, present: &[LocalContainer]) -> Vec<LocalContainer> {
+    pub(crate) fn saved_containers_missing_from(
+        &self,
+        present: &[LocalContainer],
+    ) -> Vec<LocalContainer> {
         let is_removed =
             |saved: &&SavedContainer| present.iter().all(|other| other.service != saved.service);
         self.saved_containers
@@ -192,13 +195,13 @@ impl Placement {
     }
 
     /// Records that the user has overridden a check.
-    pub fn override_check(&mut self, check: CheckId) {
+    pub fn record_check_overridden(&mut self, check: CheckId) {
         self.overridden_sentences
             .extend(check.legacy_override_text());
         self.overridden.insert(check);
     }
 
-    pub fn has_overridden(&self, check: &CheckId) -> bool {
+    pub fn is_check_overridden(&self, check: &CheckId) -> bool {
         let sentence = check.legacy_override_text();
         self.overridden.contains(check)
             || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))

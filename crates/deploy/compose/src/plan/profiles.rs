@@ -17,19 +17,23 @@ use crate::{plan::Plan, rules::order::reachable_from};
 impl<'a> Plan<'a> {
     /// Whether a service counts as part of the running project. A service in a Compose profile does
     /// not always count, since the user may never enable that profile.
-    pub fn is_active(&self, name: &str) -> bool {
-        self.is_in_use(name) || (self.was_active(name) && self.superseding_service(name).is_none())
+    pub fn is_part_of_running_project(&self, name: &str) -> bool {
+        self.is_enabled_or_runs_elsewhere(name)
+            || (self.was_active(name) && self.service_that_took_hostname(name).is_none())
     }
 
     /// Returns the service that took over one of this service's hostnames, as after switching from
     /// the profile `cpu` to `gpu`. A stand-in for the old service would get half of the calls.
-    pub fn superseding_service(&self, name: &str) -> Option<&'a str> {
-        if self.is_in_use(name) || !self.was_active(name) {
+    pub fn service_that_took_hostname(&self, name: &str) -> Option<&'a str> {
+        if self.is_enabled_or_runs_elsewhere(name) || !self.was_active(name) {
             return None;
         }
         let (project, names) = (self.project, self.project.host_names(name));
         let mut others = project.service_names();
-        others.find(|other| !project.host_names(other).is_disjoint(&names) && self.is_in_use(other))
+        others.find(|other| {
+            !project.host_names(other).is_disjoint(&names)
+                && self.is_enabled_or_runs_elsewhere(other)
+        })
     }
 
     /// Decides for each one-off command service, such as a backup, whether it can run on this host
@@ -40,7 +44,7 @@ impl<'a> Plan<'a> {
         while let Some((name, needed)) = self
             .tools
             .iter()
-            .find_map(|name| Some((*name, self.required_remote_service(name, &commands)?)))
+            .find_map(|name| Some((*name, self.service_to_colocate_with(name, &commands)?)))
         {
             self.tools.remove(name);
             self.remote_tools.insert(name, needed);
@@ -50,7 +54,7 @@ impl<'a> Plan<'a> {
     /// Returns the text that completes the message "use a host that runs …": the name of a service
     /// and, if known, one of its hosts. The message is shown for a service that has no container on
     /// this host.
-    pub fn suggested_host_text(&self, name: &str) -> String {
+    pub fn describe_host_to_use(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
         // Jobs are not in the catalog, so find a job's host through the services that depend on the
@@ -66,15 +70,17 @@ impl<'a> Plan<'a> {
             .filter(|instance| !instance.down)
             .map(|instance| &*instance.hostname)
             .min();
-        match self.data_host(needed).or(running) {
+        match self.remote_host_with_data(needed).or(running) {
             Some(host) => format!("{}, such as {host}", project.qualified_name(needed)),
             None => project.qualified_name(needed),
         }
     }
 
-    fn is_in_use(&self, name: &str) -> bool {
+    fn is_enabled_or_runs_elsewhere(&self, name: &str) -> bool {
         let service = &self.project.services[name];
-        service.is_enabled() || self.starts_regardless_of_profile(name) || self.runs_elsewhere(name)
+        service.is_enabled_by_profiles()
+            || self.starts_regardless_of_profile(name)
+            || self.runs_elsewhere(name)
     }
 
     /// Whether a service counted as part of the running project before this deploy. Such a service
@@ -100,12 +106,13 @@ impl<'a> Plan<'a> {
         commands.retain(|name| {
             let is_server = || {
                 project.services[*name].always_restarts()
-                    && (project.has_ports_or_dependents(name) || self.has_unshared_volume(name))
+                    && (project.has_ports_or_dependents(name)
+                        || self.has_volume_unused_locally(name))
             };
             !self.local.contains(name)
-                && !self.is_in_use(name)
+                && !self.is_enabled_or_runs_elsewhere(name)
                 && !self.was_active(name)
-                && project.ports(name).is_empty()
+                && project.declared_and_implied_ports(name).is_empty()
                 && !is_server()
                 && !self.is_referenced_by_address(name)
         });
@@ -134,16 +141,20 @@ impl<'a> Plan<'a> {
 
     /// Returns the service on whose host a one-off command has to run, or `None` if this host has
     /// everything that the command uses.
-    fn required_remote_service(&self, name: &'a str, commands: &BTreeSet<&str>) -> Option<&'a str> {
-        let (project, has_other_volume) = (self.project, self.has_unshared_volume(name));
+    fn service_to_colocate_with(
+        &self,
+        name: &'a str,
+        commands: &BTreeSet<&str>,
+    ) -> Option<&'a str> {
+        let (project, has_other_volume) = (self.project, self.has_volume_unused_locally(name));
         let is_missing = |other: &&str| {
             let is_required = project.services[name]
                 .required_dependencies()
                 .any(|required| required == *other);
-            let may_own_files =
-                self.is_active(other) || (has_other_volume && !commands.contains(other));
-            (is_required && (project.is_job(other) || !self.is_active(other)))
-                || (may_own_files && !project.shared_resources(name, other).is_empty())
+            let may_own_files = self.is_part_of_running_project(other)
+                || (has_other_volume && !commands.contains(other));
+            (is_required && (project.is_job(other) || !self.is_part_of_running_project(other)))
+                || (may_own_files && !project.shared_mounts_and_namespaces(name, other).is_empty())
         };
         let others = project.service_names();
         match others
@@ -151,12 +162,14 @@ impl<'a> Plan<'a> {
             .find(is_missing)
         {
             Some(other) => Some(self.remote_tools.get(other).copied().unwrap_or(other)),
-            None => (has_other_volume && self.data_host(name).is_some()).then_some(name),
+            None => {
+                (has_other_volume && self.remote_host_with_data(name).is_some()).then_some(name)
+            }
         }
     }
 
     /// Whether a service has a named volume that no local service mounts.
-    pub fn has_unshared_volume(&self, name: &str) -> bool {
+    pub fn has_volume_unused_locally(&self, name: &str) -> bool {
         let project = self.project;
         let local = || {
             self.local

@@ -14,8 +14,8 @@ use discovery::{
         compose::SERVICE_LABEL,
         placement::CONFIG_FILES_LABEL,
         project::{
-            CALLED_DIRECTLY_LABEL, DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL,
-            SERVICES_LABEL, STAND_IN_LABEL,
+            CALLED_DIRECTLY_LABEL, SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL,
+            STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
         },
     },
     parse_bool,
@@ -32,7 +32,7 @@ use crate::project::{
 /// The longest time that Compose takes from creating a container to starting it. If a container's
 /// start time is later than that, it was restarted manually or by a reboot, which Docker's restart
 /// count does not show.
-const CREATE_TO_START_DELAY_MAX: Duration = Duration::from_secs(20);
+const CREATE_TO_FIRST_START_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
@@ -124,7 +124,7 @@ impl LocalContainer {
         let (networks, mounts) = (&container.network_settings, container.mounts());
         let label = |name| config.label(name).unwrap_or_default();
         let created = parse_docker_time(&container.created).unwrap_or(Timestamp::EPOCH);
-        let fixed_addresses: Vec<_> = networks.fixed_addresses().collect();
+        let fixed_addresses: Vec<_> = networks.static_addresses().collect();
         Self {
             id: short_id(&container.id).to_owned(),
             name: container.name().to_owned(),
@@ -137,14 +137,14 @@ impl LocalContainer {
             is_out_of_memory: state.exit_code != 0 && state.is_out_of_memory == Some(true),
             has_started_once: container.restart_count == 0
                 && parse_docker_time(&state.started_at)
-                    .is_some_and(|at| at.since(created) < CREATE_TO_START_DELAY_MAX),
+                    .is_some_and(|at| at.since(created) < CREATE_TO_FIRST_START_TIME_MAX),
             restarts: container.restart_count,
             restart_policy: container.restart_policy(),
             health: state.health.status,
             health_output: state.health.output().to_owned(),
             first_check_after: (state.health.status == HealthState::Starting
-                && !state.health.has_result())
-            .then(|| config.check_interval()),
+                && !state.health.has_run_at_least_once())
+            .then(|| config.healthcheck_interval()),
             check_label: config.label("HealthCheck").map(str::to_owned),
             process: state.pid,
             has_host_network: container.has_host_network(),
@@ -168,7 +168,7 @@ impl LocalContainer {
                 .iter()
                 .filter_map(|mount| mount_record(label(SERVICE_LABEL), mount, created))
                 .collect(),
-            path_variables: path_variables(&config.env),
+            path_variables: parse_data_path_variables(&config.env),
             variables: variable_digests(&config.env),
             binds: mounts
                 .iter()
@@ -186,7 +186,7 @@ impl LocalContainer {
                 .split_terminator(',')
                 .map(str::to_owned)
                 .collect(),
-            is_accepted_copy: label(DATA_LABEL) == DATA_LABEL_COPY_VALUE,
+            is_accepted_copy: label(STATEFUL_LABEL) == STATEFUL_LABEL_COPY_VALUE,
             created: container.created.clone(),
             files: label(CONFIG_FILES_LABEL)
                 .split(',')
@@ -197,11 +197,11 @@ impl LocalContainer {
             entrypoint: config.entrypoint.clone(),
             links: networks
                 .links()
-                .filter_map(|link| targets::parse_link(link, project))
+                .filter_map(|link| targets::parse_generated_link(link, project))
                 .collect(),
             targets: networks
                 .aliases()
-                .filter_map(|alias| targets::parse_alias(alias, project))
+                .filter_map(|alias| targets::strip_stand_in_alias_suffix(alias, project))
                 .collect(),
             addresses: networks.addresses().collect(),
             fixed_addresses,
@@ -290,7 +290,7 @@ fn mount_record(service: &str, mount: &ContainerMount, since: Timestamp) -> Opti
     })
 }
 
-pub(crate) fn path_variables(environment: &[String]) -> Vec<(String, String)> {
+pub(crate) fn parse_data_path_variables(environment: &[String]) -> Vec<(String, String)> {
     let variables = environment.iter().filter_map(|entry| entry.split_once('='));
     let paths = variables.filter(|(name, value)| name.contains("DATA") && value.starts_with('/'));
     paths

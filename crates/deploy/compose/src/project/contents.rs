@@ -19,7 +19,7 @@ use crate::{
 
 /// Maximum number of files and directories that one scan reads. A volume with more entries is
 /// assumed to hold data.
-const SCANNED_ENTRIES_MAX: usize = 10_000;
+const SCANNED_DIRECTORY_ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
 const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
@@ -28,7 +28,7 @@ const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 /// write to a volume, so unlike in a project directory, a `.git` or `.env` counts as data.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
     let mut header = [0; TAR_BLOCK_BYTES];
-    for _ in 0..SCANNED_ENTRIES_MAX {
+    for _ in 0..SCANNED_DIRECTORY_ENTRIES_MAX {
         archive.read_exact(&mut header).await?;
         if header == [0; TAR_BLOCK_BYTES] {
             return Ok(false);
@@ -142,7 +142,7 @@ fn ends_with_newline(mut file: File) -> bool {
 }
 
 fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
-    for entry in sample_data_entries(root, SCANNED_ENTRIES_MAX) {
+    for entry in sample_data_entries(root, SCANNED_DIRECTORY_ENTRIES_MAX) {
         let (path, metadata) = entry?;
         if !metadata.is_dir() && (path != root || metadata.len() > 0) {
             visit(&path, &metadata);

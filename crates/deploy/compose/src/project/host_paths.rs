@@ -23,7 +23,7 @@ const HOST_IDENTITY_FILES: [&str; 11] = [
 
 /// Directories that belong to the host when mounted as a whole. Paths below them may belong to a
 /// project.
-const STANDARD_DIRECTORIES: [&str; 10] = [
+const STANDARD_HOST_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
 /// Directories that belong to the operating system or to Docker, together with everything below
@@ -55,7 +55,11 @@ impl ServiceMount {
 impl ComposeService {
     /// Whether `mount` exposes the host itself rather than project files. Certificates under `/etc`
     /// count as project files.
-    pub fn exposes_host(&self, mount: &ServiceMount, project_directory: &Path) -> bool {
+    pub fn mount_exposes_host_system(
+        &self,
+        mount: &ServiceMount,
+        project_directory: &Path,
+    ) -> bool {
         let path = Path::new(&mount.source);
         let is_monitor = self
             .volumes
@@ -69,7 +73,7 @@ impl ComposeService {
             _ => {
                 (is_monitor && !path.is_file())
                     || HOST_IDENTITY_FILES.iter().any(|name| path.ends_with(name))
-                    || STANDARD_DIRECTORIES
+                    || STANDARD_HOST_DIRECTORIES
                         .iter()
                         .any(|directory| path == Path::new(directory))
                     || SYSTEM_DIRECTORY_TREES

@@ -20,7 +20,7 @@ use std::{
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{CALLED_DIRECTLY_LABEL, DATA_LABEL, NAMED_PORTS_MAX},
+    docker::project::{CALLED_DIRECTLY_LABEL, STAND_IN_PORTS_MAX, STATEFUL_LABEL},
     parse_bool,
 };
 use docker::RestartPolicy;
@@ -35,10 +35,10 @@ pub use self::{
     storage::{FileState, MountContents, MountRecord, MountScan, MountSource},
 };
 use self::{
-    mount::Persistence,
+    mount::DataPersistence,
     sections::{
-        Build, Condition, Dependency, Deploy, Healthcheck, Hook, Network, NetworkAttachment, Port,
-        Volume, Volumes, WithRawJson,
+        Build, Condition, Dependency, DeploySection, Healthcheck, Network, NetworkAttachment, Port,
+        PreStopHook, Volume, Volumes, WithRawJson,
     },
 };
 
@@ -102,9 +102,9 @@ pub struct ComposeService {
     pub network_mode: String,
     restart: String,
     pub(crate) scale: Option<i64>,
-    pub(crate) deploy: Deploy,
+    pub(crate) deploy: DeploySection,
     pub(crate) stop_grace_period: Option<String>,
-    pub(crate) pre_stop: Vec<Hook>,
+    pub(crate) pre_stop: Vec<PreStopHook>,
     pub(crate) pull_policy: String,
     pub(crate) mac_address: Option<String>,
     pid: String,
@@ -138,7 +138,7 @@ impl Project {
     }
 
     /// Marks the bind mounts that hold source code. `directory` is the project directory.
-    pub(crate) fn mark_source_mounts(&mut self, directory: &Path) {
+    pub(crate) fn mark_source_code_mounts(&mut self, directory: &Path) {
         let directory = Path::new(".").join(directory).canonicalize().ok();
         for service in self.services.values_mut() {
             let context = service.build_context().map(str::to_owned);
@@ -182,25 +182,25 @@ impl Project {
                 .networks
                 .keys()
                 .any(|network| networks.contains_key(network));
-            *name != caller && is_near && !service.is_hidden() && !self.is_job(name)
+            *name != caller && is_near && !service.is_hidden_from_discovery() && !self.is_job(name)
         });
         callees.map(|(name, _)| name.as_str())
     }
 
     /// All names that Docker's DNS has for a service.
     pub fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
-        self.dns_names_in(name, |_| true)
+        self.dns_names_in_networks(name, |_| true)
     }
 
     /// Whether the caller's variables or command mention one of the callee's hostnames.
-    pub fn refers_to(&self, caller: &str, callee: &str) -> bool {
+    pub fn mentions_hostname_of(&self, caller: &str, callee: &str) -> bool {
         let mut hosts = self.host_names(callee).into_iter();
         hosts.any(|host| self.services[caller].mentions_host(host))
     }
 
     /// Returns a service's DNS names, including its aliases in the networks that `is_selected`
     /// accepts.
-    pub(crate) fn dns_names_in<'a>(
+    pub(crate) fn dns_names_in_networks<'a>(
         &'a self,
         name: &'a str,
         is_selected: impl Fn(&str) -> bool,
@@ -232,10 +232,10 @@ impl Project {
     }
 
     /// A service's ports according to the Compose file, whether declared or implied.
-    pub fn ports(&self, name: &str) -> BTreeSet<PortKey> {
+    pub fn declared_and_implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
         let mut ports = self.services[name].declared_ports();
         ports.extend(self.implied_ports(name));
-        ports.into_iter().take(NAMED_PORTS_MAX).collect()
+        ports.into_iter().take(STAND_IN_PORTS_MAX).collect()
     }
 
     /// Ports that a service does not declare, but that appear in reverse proxy settings or in an
@@ -267,7 +267,7 @@ impl Project {
     /// Whether a service looks like a background worker and has no health check of its own. The
     /// agent's default check, which probes the ports that the image exposes, would fail for such a
     /// service.
-    pub fn is_worker(&self, name: &str) -> bool {
+    pub fn is_worker_without_healthcheck(&self, name: &str) -> bool {
         self.runs_other_command_in_shared_image(name) && !self.services[name].has_health_check()
     }
 
@@ -282,14 +282,14 @@ impl Project {
     /// Whether a service may be a worker that merely inherited `EXPOSE` from a server's image: it
     /// shares an image or overrides the entry point, declares no port, and no other service refers
     /// to it.
-    pub(crate) fn may_be_worker(&self, name: &str) -> bool {
+    pub(crate) fn may_be_background_worker(&self, name: &str) -> bool {
         let Some(service) = self.services.get(name) else {
             return false;
         };
         let mut others = self.services.keys().filter(|other| *other != name);
         (self.shares_image(name) || !service.entrypoint.is_null())
             && !self.has_ports_or_dependents(name)
-            && !others.any(|other| self.refers_to(other, name))
+            && !others.any(|other| self.mentions_hostname_of(other, name))
     }
 
     /// Whether another service has the same image or build. Jobs do not count.
@@ -309,7 +309,8 @@ impl Project {
     /// Whether a service has a port in the Compose file, or another service depends on it.
     pub fn has_ports_or_dependents(&self, name: &str) -> bool {
         let mut others = self.services.values();
-        others.any(|other| other.depends_on.contains_key(name)) || !self.ports(name).is_empty()
+        others.any(|other| other.depends_on.contains_key(name))
+            || !self.declared_and_implied_ports(name).is_empty()
     }
 
     /// Whether a service joins the namespaces or volumes of another.
@@ -328,7 +329,7 @@ impl Project {
             .services
             .get(owner)
             .and_then(|owner| owner.container_name.as_deref());
-        let joined = self.services[user].joined_services();
+        let joined = self.services[user].namespace_and_volume_providers();
         joined.filter_map(move |(key, joined)| {
             (joined == owner || Some(joined) == container_name).then_some(key)
         })
@@ -351,7 +352,7 @@ impl Project {
 
     /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ,
     /// as those of a canary do.
-    pub(crate) fn run_same_application(&self, one: &str, other: &str) -> bool {
+    pub(crate) fn have_same_image_or_dockerfile(&self, one: &str, other: &str) -> bool {
         let image = |name: &str| image_repository(&self.image_name(name)).to_owned();
         let dockerfile = |name: &str| {
             let build = self.services[name].build.as_ref()?;
@@ -362,7 +363,7 @@ impl Project {
     }
 
     /// Names the mounts and namespaces that two services share, and that cannot span hosts.
-    pub fn shared_resources(&self, name: &str, other_name: &str) -> Vec<String> {
+    pub fn shared_mounts_and_namespaces(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
         for (user, owner) in [(name, other_name), (other_name, name)] {
@@ -371,7 +372,8 @@ impl Project {
                     .map(|key| format!("`{key}`")),
             );
         }
-        let may_differ = service.data_label() == Some(false) && other.data_label() == Some(false);
+        let may_differ = service.stores_data_label_value() == Some(false)
+            && other.stores_data_label_value() == Some(false);
         for mount in service.volumes.iter().filter(|_| !may_differ) {
             if other
                 .volumes
@@ -427,10 +429,10 @@ impl Project {
     }
 
     /// Whether a service may exit successfully on its own, such as one that seeds a bucket.
-    pub fn may_exit(&self, name: &str) -> bool {
-        self.services
-            .get(name)
-            .is_some_and(|service| !service.always_restarts() && self.ports(name).is_empty())
+    pub fn may_run_to_completion(&self, name: &str) -> bool {
+        self.services.get(name).is_some_and(|service| {
+            !service.always_restarts() && self.declared_and_implied_ports(name).is_empty()
+        })
     }
 
     /// Whether any service mounts this volume or host path.
@@ -475,7 +477,7 @@ impl Project {
     pub fn share_local_files(&self, one: &ServiceMount, other: &ServiceMount) -> bool {
         if one.kind != other.kind
             || one.source.is_empty()
-            || !(one.holds_data() || other.holds_data())
+            || !(one.may_store_service_files() || other.may_store_service_files())
         {
             return false;
         }
@@ -498,7 +500,7 @@ impl ComposeService {
         self.label("SidecarProject").filter(|name| !name.is_empty())
     }
 
-    pub fn is_hidden(&self) -> bool {
+    pub fn is_hidden_from_discovery(&self) -> bool {
         self.label("SidecarDiscover").and_then(parse_bool) == Some(false)
     }
 
@@ -507,7 +509,7 @@ impl ComposeService {
     }
 
     /// Whether plain Compose would start the service: it has no profile, or an active one.
-    pub fn is_enabled(&self) -> bool {
+    pub fn is_enabled_by_profiles(&self) -> bool {
         self.profiles.is_empty() || self.is_switched_on
     }
 
@@ -547,33 +549,37 @@ impl ComposeService {
 
     /// The value of the label `SidecarData`, by which the user says whether the service stores
     /// data.
-    pub fn data_label(&self) -> Option<bool> {
-        self.label(DATA_LABEL).and_then(parse_bool)
+    pub fn stores_data_label_value(&self) -> Option<bool> {
+        self.label(STATEFUL_LABEL).and_then(parse_bool)
     }
 
     /// Classifies the service's data. The caller supplies `has_anonymous_volume`, since only a
     /// container reveals the volumes that its image declares.
-    pub(crate) fn persistence(&self, has_anonymous_volume: bool) -> Persistence {
-        match self.data_label() {
-            Some(true) => Persistence::Stateful,
-            _ if self.data_mount().is_none() && !has_anonymous_volume => Persistence::Stateless,
-            Some(false) => Persistence::Disposable,
-            None => Persistence::Stateful,
+    pub(crate) fn persistence(&self, has_anonymous_volume: bool) -> DataPersistence {
+        match self.stores_data_label_value() {
+            Some(true) => DataPersistence::Stateful,
+            _ if self.first_data_mount().is_none() && !has_anonymous_volume => {
+                DataPersistence::Stateless
+            }
+            Some(false) => DataPersistence::Disposable,
+            None => DataPersistence::Stateful,
         }
     }
 
     /// Whether the Compose file alone shows that the service is stateful.
     pub fn is_stateful(&self) -> bool {
-        self.persistence(false) == Persistence::Stateful
+        self.persistence(false) == DataPersistence::Stateful
     }
 
     /// The first mount in which the service may store data.
-    pub fn data_mount(&self) -> Option<&ServiceMount> {
+    pub fn first_data_mount(&self) -> Option<&ServiceMount> {
         self.data_mounts().next()
     }
 
     pub fn data_mounts(&self) -> impl Iterator<Item = &ServiceMount> {
-        self.volumes.iter().filter(|mount| mount.holds_data())
+        self.volumes
+            .iter()
+            .filter(|mount| mount.may_store_service_files())
     }
 
     /// Whether the service has a data mount at this container path.
@@ -589,7 +595,7 @@ impl ComposeService {
 
     /// Returns this service's first data mount that lies inside a directory which `other` mounts as
     /// source code.
-    pub fn data_mount_in_source_tree_of(&self, other: &Self) -> Option<&ServiceMount> {
+    pub fn data_mount_inside_code_mount_of(&self, other: &Self) -> Option<&ServiceMount> {
         self.volumes.iter().find(|inner| {
             let mut outer = other.volumes.iter();
             !inner.is_source && outer.any(|outer| outer.is_source && outer.contains(inner))
@@ -621,7 +627,7 @@ impl ComposeService {
 
     /// Returns the services whose namespaces or volumes this service joins, each with the Compose
     /// key that does so.
-    pub fn joined_services(&self) -> impl Iterator<Item = (&'static str, &str)> {
+    pub fn namespace_and_volume_providers(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let modes = [
             ("network_mode", &self.network_mode),
             ("pid", &self.pid),
@@ -640,7 +646,7 @@ impl ComposeService {
     /// Whether the service's variables or command contain this hostname.
     pub fn mentions_host(&self, host: &str) -> bool {
         let mut words = self
-            .config_strings()
+            .env_values_and_command_words()
             .flat_map(|text| text.split(|char| !is_hostname_char(char)));
         words.any(|word| word == host)
     }
@@ -656,12 +662,12 @@ impl ComposeService {
         let mut variables = self.environment.iter();
         variables.any(|(name, value)| *value == host && is_for_hosts(name))
             || self
-                .config_strings()
+                .env_values_and_command_words()
                 .any(|text| host_of_url(text) == Some(host))
     }
 
     /// Returns the values of the service's variables, and the words of its command.
-    fn config_strings(&self) -> impl Iterator<Item = &str> {
+    fn env_values_and_command_words(&self) -> impl Iterator<Item = &str> {
         let words = self.command.as_array().into_iter().flatten();
         self.environment
             .values()
@@ -672,7 +678,7 @@ impl ComposeService {
     /// The ports that the service's variables and command use together with this hostname.
     fn ports_used_with_hostname(&self, host: &str) -> Vec<u16> {
         let mut ports = Vec::new();
-        for text in self.config_strings() {
+        for text in self.env_values_and_command_words() {
             ports.extend(ports_after_prefix(&format!("{host}:"), text));
             if format!("{text}/").contains(&format!("http://{host}/")) {
                 ports.push(80);

@@ -44,7 +44,7 @@ impl MountRole {
 
 /// Whether a service has data to protect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Persistence {
+pub(crate) enum DataPersistence {
     Stateless,
     /// The service has a data mount, but also the label `SidecarData=false`.
     Disposable,
@@ -102,7 +102,7 @@ impl ServiceMount {
     }
 
     /// Whether a service may store files in this mount.
-    pub(crate) fn holds_data(&self) -> bool {
+    pub(crate) fn may_store_service_files(&self) -> bool {
         matches!(self.role, MountRole::Data | MountRole::Logs)
     }
 
@@ -175,7 +175,7 @@ impl ServiceMount {
     /// Whether this mount's source contains the data of the mount `inner`.
     pub(crate) fn contains(&self, inner: &Self) -> bool {
         self.source.len() > 1
-            && inner.holds_data()
+            && inner.may_store_service_files()
             && Path::new(&inner.source).starts_with(&self.source)
     }
 

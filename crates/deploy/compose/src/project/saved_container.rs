@@ -72,7 +72,7 @@ impl SavedContainer {
     }
 
     /// Whether the service has been started or recreated since these facts were saved.
-    pub(crate) fn is_outdated(&self, containers: &[LocalContainer]) -> bool {
+    pub(crate) fn is_superseded_by(&self, containers: &[LocalContainer]) -> bool {
         containers.iter().any(|container| {
             container.service == self.service
                 && (container.is_running || container.created.parse().ok() > self.last_run)

@@ -143,7 +143,7 @@ pub(crate) struct Healthcheck {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Deploy {
+pub(crate) struct DeploySection {
     pub(crate) replicas: Option<i64>,
     pub(crate) update_config: UpdateConfig,
     pub(crate) restart_policy: Option<DeployRestartPolicy>,
@@ -203,7 +203,7 @@ pub(crate) enum UpdateOrder {
 /// An entry of `pre_stop`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Hook {
+pub(crate) struct PreStopHook {
     command: Option<Vec<String>>,
     user: String,
     working_dir: String,
@@ -211,7 +211,7 @@ pub(crate) struct Hook {
     environment: Map<String, Value>,
 }
 
-impl Hook {
+impl PreStopHook {
     pub(crate) fn to_exec(&self) -> ExecCommand {
         let words = self.command.iter().flatten();
         let variables = self.environment.iter().filter_map(|(name, value)| {
@@ -260,7 +260,7 @@ impl Network {
     /// Adds the driver, subnets and used addresses of an external network, which only Docker knows.
     pub(crate) fn add_inspected_details(&mut self, described: &docker::Network) {
         self.driver = Some(described.driver.clone());
-        self.ipam.config = described.pools().cloned().collect();
+        self.ipam.config = described.ipam_pools().cloned().collect();
         self.used = described.used_addresses().collect();
     }
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Project {
-    pub fn add_labels(
+    pub fn add_labels_from_upload(
         &mut self,
         directory: &ProjectDirectory,
         variable: impl Fn(&str) -> Option<String>,
@@ -32,7 +32,7 @@ impl Project {
                     None => grant["content"].as_str().map(str::to_owned),
                 }
             });
-            manifest.mount_fingerprint(name, &mounts) + &copied.collect::<String>()
+            manifest.mounted_files_fingerprint(name, &mounts) + &copied.collect::<String>()
         });
         let contents: Vec<_> = contents.collect();
         for (service, contents) in self
@@ -69,9 +69,9 @@ impl Project {
             };
             mounts.extend(binds.filter_map(|bind| {
                 Some(ProjectMount {
-                    is_writable: bind.holds_data()
+                    is_writable: bind.may_store_service_files()
                         && !bind.is_source
-                        && service.data_label() != Some(false),
+                        && service.stores_data_label_value() != Some(false),
                     may_be_empty: !bind.read_only,
                     ..read_only(&bind.source)?
                 })

@@ -5,26 +5,29 @@
 pub(crate) const PROJECT_NAME_PLACEHOLDER: &str = "${COMPOSE_PROJECT_NAME}";
 
 /// Returns the hostname and target of a container's link, or `None` for a user-defined link.
-pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> {
+pub(crate) fn parse_generated_link(link: &str, project: &str) -> Option<(String, String)> {
     let (alias, name) = split_link(link);
-    Some((name.to_owned(), parse_alias(alias, project)?))
+    Some((
+        name.to_owned(),
+        strip_stand_in_alias_suffix(alias, project)?,
+    ))
 }
 
 /// Strips the project suffix from a network alias that sidecar generated. Returns `None` for a
 /// user-defined alias.
-pub(crate) fn parse_alias(alias: &str, project: &str) -> Option<String> {
+pub(crate) fn strip_stand_in_alias_suffix(alias: &str, project: &str) -> Option<String> {
     alias
-        .strip_suffix(&alias_suffix(project))
+        .strip_suffix(&stand_in_alias_suffix(project))
         .map(str::to_owned)
 }
 
-pub(crate) fn target_alias(target: &str) -> String {
-    target.to_owned() + &alias_suffix(PROJECT_NAME_PLACEHOLDER)
+pub(crate) fn network_alias_of_link_target(target: &str) -> String {
+    target.to_owned() + &stand_in_alias_suffix(PROJECT_NAME_PLACEHOLDER)
 }
 
 /// Returns the suffix of the network aliases that sidecar generates for stand-ins. It includes the
 /// project name, because projects may share a network.
-fn alias_suffix(project: &str) -> String {
+fn stand_in_alias_suffix(project: &str) -> String {
     format!(".{project}.stand-in")
 }
 

@@ -92,7 +92,7 @@ impl FixWording {
     }
 
     /// Like [`FixWording::how_to_mark_disposable`], for all services that share a mount.
-    pub fn how_to_mark_all_disposable(self) -> &'static str {
+    pub fn how_to_mark_sharers_disposable(self) -> &'static str {
         self.for_deploy_or_up(
             "give each service the label SidecarData=false",
             "set `data: false` for each under `services` in sidecar.yaml",
@@ -111,7 +111,7 @@ impl FixWording {
 
     /// Returns the label or setting that keeps published ports open during a deploy, for use in
     /// advice.
-    pub fn ingress_setting(self) -> &'static str {
+    pub fn ingress_setting_hint(self) -> &'static str {
         self.for_deploy_or_up(
             "the label SidecarIngress=true",
             "`ingress: true` in sidecar.yaml",
@@ -127,7 +127,7 @@ impl FixWording {
     }
 
     /// Returns the flag or setting that makes the proxy treat a service as HTTP, for use in advice.
-    pub fn http_setting(self, service: &str) -> String {
+    pub fn http_setting_hint(self, service: &str) -> String {
         self.for_deploy_or_up(
             format!("`--http {service}`"),
             "`http: true` in sidecar.yaml".to_owned(),

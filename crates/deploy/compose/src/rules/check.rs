@@ -93,7 +93,7 @@ impl FailedCheck {
         Self::new(CheckCode::DataAtRisk, [service], problem.about(service))
     }
 
-    pub fn is_about_data(&self) -> bool {
+    pub fn is_data_check(&self) -> bool {
         matches!(
             self.id.code,
             CheckCode::SecondCopy
@@ -112,14 +112,14 @@ impl FailedCheck {
 
     /// Whether `--force` can override this check. Together with `--move-data`, `--force` never
     /// overrides a data check, because that would leave behind data that the user asked to move.
-    pub fn may_override(&self, options: &DeployOptions) -> bool {
-        !(options.move_data && self.is_about_data())
+    pub fn can_be_forced(&self, options: &DeployOptions) -> bool {
+        !(options.move_data && self.is_data_check())
     }
 
     /// Converts the check into the problem to print. If `--force` overrides the check, the problem
     /// becomes a warning and loses its suggested fix, which would make it read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
-        match options.force && self.may_override(options) {
+        match options.force && self.can_be_forced(options) {
             true => self.problem.into_warning().fix("").with_command(""),
             false => self.problem,
         }

@@ -46,7 +46,7 @@ pub struct HostDataFacts<'a> {
 
 /// Whether the data of a service follows it to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DataCopyMode {
+pub enum DataMoveMode {
     No,
     /// The user has passed `--move-data`.
     Requested,
@@ -56,7 +56,7 @@ pub enum DataCopyMode {
 }
 
 #[derive(Debug, Default)]
-pub struct DataDecision {
+pub struct DataPlacementDecision {
     pub failed_checks: Vec<FailedCheck>,
     /// The indices of the hosts that hold the service's data before and after the run. This is also
     /// set for a forced move, which copies nothing but must still leave only one home.
@@ -81,9 +81,9 @@ pub enum PlacementConflict {
 pub fn decide_data_placement(
     service: &str,
     hosts: &[HostDataFacts<'_>],
-    copying: DataCopyMode,
+    copying: DataMoveMode,
     advice: FixWording,
-) -> DataDecision {
+) -> DataPlacementDecision {
     let positions = |test: fn(&HostDataFacts<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
@@ -91,26 +91,26 @@ pub fn decide_data_placement(
     let targets = positions(|host| host.is_target);
     let runs_on_data = |host: &usize| holders.contains(host) && hosts[*host].is_placed;
     let risks = Vec::from_iter(hosts.iter().flat_map(|host| host.risks.clone()));
-    let report = |failed_checks| DataDecision {
+    let report = |failed_checks| DataPlacementDecision {
         failed_checks,
-        ..DataDecision::default()
+        ..DataPlacementDecision::default()
     };
-    let refuse = |conflict| DataDecision {
+    let refuse = |conflict| DataPlacementDecision {
         conflict: Some(conflict),
-        ..DataDecision::default()
+        ..DataPlacementDecision::default()
     };
     match (&holders[..], &targets[..]) {
-        _ if copying == DataCopyMode::Planned => DataDecision::default(),
+        _ if copying == DataMoveMode::Planned => DataPlacementDecision::default(),
         ([], &[target]) => {
             let unreached = check_data_host_is_included(service, hosts, &hosts[target], advice);
             report(unreached.into_iter().chain(risks).collect())
         }
         _ if hosts.iter().all(|host| host.data == DataState::None) => report(risks),
         ([from], [to]) if from == to => report(risks),
-        (&[from], &[to]) => DataDecision {
+        (&[from], &[to]) => DataPlacementDecision {
             failed_checks: Vec::new(),
             change_of_home: Some((from, to)),
-            conflict: (copying == DataCopyMode::No)
+            conflict: (copying == DataMoveMode::No)
                 .then_some(PlacementConflict::OtherHost { from, to }),
         },
         // Copies on several hosts are acceptable if the target host has one of them and no host

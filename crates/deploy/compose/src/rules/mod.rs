@@ -11,6 +11,6 @@ pub mod verification;
 pub use self::{
     advice::FixWording,
     check::{CheckCode, CheckId, FailedCheck},
-    data::{DataCopyMode, DataState, HostDataFacts},
-    order::{Action, DependencyGraph, PendingWork, UndeclaredCallOrdering},
+    data::{DataMoveMode, DataState, HostDataFacts},
+    order::{DependencyGraph, PendingWork, ServiceAction, UndeclaredCallOrdering},
 };

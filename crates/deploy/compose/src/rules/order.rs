@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
+pub enum ServiceAction {
     /// Checks the health of a service that already runs the new version.
     Check,
     Replace,
@@ -22,7 +22,7 @@ pub enum Action {
 #[derive(Debug, Clone, Copy)]
 pub struct PendingWork<'a> {
     pub service: &'a str,
-    pub action: Action,
+    pub action: ServiceAction,
     /// All services that are replaced in the same step, since they share a namespace.
     pub companions: &'a [&'a str],
 }
@@ -119,7 +119,7 @@ impl<'a> DependencyGraph<'a> {
         match (work.action, other.action) {
             // A job waits for the replacement of a service in its `depends_on`, but not of one that
             // its settings merely mention.
-            (Action::Run, Action::Replace) => {
+            (ServiceAction::Run, ServiceAction::Replace) => {
                 has_one_way_edge(&self.requires, work.service, other.service)
             }
             _ => self.starts_after(work.service, other.service),
@@ -136,7 +136,8 @@ impl<'a> DependencyGraph<'a> {
         let needs = |priority_work: &PendingWork<'_>, other: &PendingWork<'_>| match self.calls {
             _ if priority_work.service == other.service => true,
             UndeclaredCallOrdering::Advisory => {
-                other.action == Action::Start && self.calls(priority_work.service, other.service)
+                other.action == ServiceAction::Start
+                    && self.calls(priority_work.service, other.service)
             }
             UndeclaredCallOrdering::Binding => self.waits_for(priority_work, other),
         };
@@ -155,7 +156,7 @@ impl<'a> DependencyGraph<'a> {
 
     /// Returns the indices in `pending` of the work to do next. The result is empty only if
     /// `pending` is. Among otherwise equal work, that with the lowest `preference` is chosen.
-    pub fn next_work<P: Ord>(
+    pub fn indices_of_next_work<P: Ord>(
         &self,
         pending: &[PendingWork<'_>],
         urgent: &BTreeSet<&str>,

@@ -70,13 +70,15 @@ pub enum KeepReason<'a> {
 
 /// Decides whether to delete a volume. `files` are the readable versions of the project: the
 /// checkout's and the deployed one.
-pub fn decide_volume<'a>(
+pub fn decide_volume_deletion<'a>(
     project: &str,
     volume: VolumeFacts<'a>,
     files: &[VolumeDeclarations],
 ) -> VolumeAction<'a> {
     let name = volume.name;
-    let is_declared = files.iter().any(|file| file.owns(project, name));
+    let is_declared = files
+        .iter()
+        .any(|file| file.declares_non_external_volume(project, name));
     let is_related = match volume.owner {
         Some(owner) => owner == project,
         // The volume has no project label, for example because it was copied by hand. Treat it as
@@ -117,27 +119,27 @@ impl VolumeDeclarations {
         {
             // If a volume's declaration was changed to `external`, also keep the volume that
             // Compose created earlier for that declaration. Compose keeps it too.
-            if declared.has_name(project, key, volume.name)
+            if declared.resolves_to_name(project, key, volume.name)
                 || volume.name == format!("{project}_{key}")
             {
                 return Some(KeepReason::External);
             }
             has_unknown_name |= declared.name == VolumeName::Unknown;
         }
-        let may_be_meant =
-            self.is_incomplete || (has_unknown_name && !self.owns(project, volume.name));
+        let may_be_meant = self.is_incomplete
+            || (has_unknown_name && !self.declares_non_external_volume(project, volume.name));
         (may_be_meant && !volume.is_own_anonymous).then_some(KeepReason::MaybeExternal)
     }
 
-    fn owns(&self, project: &str, name: &str) -> bool {
-        self.volumes
-            .iter()
-            .any(|(key, declared)| !declared.is_external && declared.has_name(project, key, name))
+    fn declares_non_external_volume(&self, project: &str, name: &str) -> bool {
+        self.volumes.iter().any(|(key, declared)| {
+            !declared.is_external && declared.resolves_to_name(project, key, name)
+        })
     }
 }
 
 impl VolumeDeclaration {
-    fn has_name(&self, project: &str, key: &str, name: &str) -> bool {
+    fn resolves_to_name(&self, project: &str, key: &str, name: &str) -> bool {
         match &self.name {
             VolumeName::Fixed(fixed) => name == fixed,
             VolumeName::Derived if self.is_external => name == key,
@@ -214,13 +216,13 @@ mod tests {
             (anonymous, vec![], Delete),
         ] {
             assert_eq!(
-                decide_volume("shop", volume, &files),
+                decide_volume_deletion("shop", volume, &files),
                 expected,
                 "{volume:?} {files:?}"
             );
             files.reverse();
             assert_eq!(
-                decide_volume("shop", volume, &files),
+                decide_volume_deletion("shop", volume, &files),
                 expected,
                 "{volume:?} {files:?}"
             );

@@ -12,7 +12,7 @@ use std::{
 };
 
 use api_types::{DeployProgress, DifferenceKind};
-use deploy_state::{CallCount, Difference, ServiceStatus};
+use deploy_state::{CallCount, ServiceStatus, StateDifference};
 use problem::{Error, Exit, Problem};
 use sys::text::format_list;
 
@@ -21,14 +21,14 @@ use sys::text::format_list;
 pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a deploy waits for a failing service to recover. Failed calls are counted over a window
 /// of the same length.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVICE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for more calls if some have failed, but too few to decide.
 pub const INCONCLUSIVE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
 /// early.
-const FAILED_CALLS_MIN: u64 = 3;
+const FAILED_CALLS_TO_FAIL_DEPLOY: u64 = 3;
 /// Maximum number of other failed services that a deploy error lists.
-const REPORTED_FAILURES_MAX: usize = 3;
+const LISTED_FAILED_SERVICES_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub enum VerificationScope<'a> {
@@ -46,14 +46,14 @@ pub enum VerificationScope<'a> {
 }
 
 impl VerificationScope<'_> {
-    fn covers(self, status: &ServiceStatus) -> bool {
+    fn includes_service(self, status: &ServiceStatus) -> bool {
         let is_settled = matches!(
             status.progress,
             DeployProgress::Passed | DeployProgress::Unchanged
         );
         match self {
             Self::Crashes => {
-                let is_crash = |found: &Difference| {
+                let is_crash = |found: &StateDifference| {
                     matches!(
                         found.kind,
                         DifferenceKind::Stopped | DifferenceKind::Restarting
@@ -83,7 +83,7 @@ impl ErrorRateVerdict {
     pub fn from_calls(calls: CallCount) -> Self {
         if calls.errors as f64 <= calls.error_limit * calls.total.max(calls.errors) as f64 {
             Self::Acceptable
-        } else if calls.errors < FAILED_CALLS_MIN {
+        } else if calls.errors < FAILED_CALLS_TO_FAIL_DEPLOY {
             Self::Doubtful
         } else {
             Self::Failing
@@ -101,13 +101,13 @@ pub fn sum_calls(all: impl IntoIterator<Item = CallCount>) -> CallCount {
         })
 }
 
-pub fn describe_calls(CallCount { total, errors, .. }: CallCount) -> String {
+pub fn describe_failed_call_count(CallCount { total, errors, .. }: CallCount) -> String {
     format!("{errors} of {total} requests to it failed")
 }
 
 /// The state of one polling loop that waits for services to be stable.
 #[derive(Debug)]
-pub struct Verification<'a> {
+pub struct StabilityVerification<'a> {
     scope: VerificationScope<'a>,
     timeout: Duration,
     /// The restart count of each failed container when it was first seen, by container ID.
@@ -121,24 +121,28 @@ pub struct WaitReason<'a> {
     pub reason: String,
 }
 
-impl<'a> Verification<'a> {
+impl<'a> StabilityVerification<'a> {
     /// Starts a verification of the services in `scope`. `timeout` is the value of `--timeout`.
     pub fn new(scope: VerificationScope<'a>, timeout: Option<Duration>) -> Self {
         Self {
             scope,
-            timeout: timeout.unwrap_or(RECOVERY_TIMEOUT),
+            timeout: timeout.unwrap_or(SERVICE_RECOVERY_TIMEOUT),
             restarts: HashMap::new(),
         }
     }
 
     /// Evaluates one poll of the services' statuses. Returns `None` if the deploy may continue,
     /// `Some` with a reason if it must keep waiting, and an error if a service has failed.
-    pub fn evaluate<'s>(
+    pub fn evaluate_statuses<'s>(
         &mut self,
         statuses: &'s [ServiceStatus],
         waited: Duration,
     ) -> Result<Option<WaitReason<'s>>, Error> {
-        let covered = Vec::from_iter(statuses.iter().filter(|status| self.scope.covers(status)));
+        let covered = Vec::from_iter(
+            statuses
+                .iter()
+                .filter(|status| self.scope.includes_service(status)),
+        );
         let mut wait_reason = None;
         for &status in &covered {
             let (reason, is_final) = if let Some(difference) = &status.difference {
@@ -154,12 +158,12 @@ impl<'a> Verification<'a> {
                 // A service that was deployed in an earlier step may have failed calls because of a
                 // dependency that a later step has since replaced. So fail the service only after
                 // waiting long enough for those older calls to drop out of the count.
-                let is_own_fault =
-                    matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
+                let is_own_fault = matches!(self.scope, VerificationScope::Peers(_))
+                    || waited >= SERVICE_RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
-                    ErrorRateVerdict::Failing => (describe_calls(calls), is_own_fault),
+                    ErrorRateVerdict::Failing => (describe_failed_call_count(calls), is_own_fault),
                     ErrorRateVerdict::Doubtful if waited < INCONCLUSIVE_CALLS_TIMEOUT => {
-                        (describe_calls(calls), false)
+                        (describe_failed_call_count(calls), false)
                     }
                     ErrorRateVerdict::Doubtful | ErrorRateVerdict::Acceptable => continue,
                 }
@@ -171,7 +175,9 @@ impl<'a> Verification<'a> {
                 );
                 return Err(Error::new(
                     Exit::Unhealthy,
-                    problem.about(status_label(status)).because(reason),
+                    problem
+                        .about(format_service_on_host(status))
+                        .because(reason),
                 ));
             }
             wait_reason.get_or_insert(WaitReason { status, reason });
@@ -179,7 +185,11 @@ impl<'a> Verification<'a> {
         Ok(wait_reason)
     }
 
-    fn is_permanent_failure(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
+    fn is_permanent_failure(
+        &mut self,
+        status: &ServiceStatus,
+        difference: &StateDifference,
+    ) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
             // Another restart fails the deploy only if the container replaces a working one. Any
@@ -198,7 +208,7 @@ impl<'a> Verification<'a> {
     }
 }
 
-fn status_label(status: &ServiceStatus) -> String {
+fn format_service_on_host(status: &ServiceStatus) -> String {
     format!("{} on {}", status.service, status.host)
 }
 
@@ -211,7 +221,7 @@ pub struct FailedContainer<'a> {
 }
 
 impl<'a> FailedContainer<'a> {
-    fn from_difference(status: &'a ServiceStatus, difference: &'a Difference) -> Option<Self> {
+    fn from_difference(status: &'a ServiceStatus, difference: &'a StateDifference) -> Option<Self> {
         let id = difference.container.as_deref()?;
         let container = status.containers.iter().find(|own| own.id == id)?;
         Some(Self {
@@ -227,7 +237,7 @@ impl<'a> FailedContainer<'a> {
 pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
     let covered = statuses
         .iter()
-        .filter(|status| VerificationScope::All.covers(status));
+        .filter(|status| VerificationScope::All.includes_service(status));
     covered
         .filter_map(|status| {
             let warning = status.warning.as_ref()?;
@@ -253,7 +263,7 @@ pub fn add_other_failures<'a>(
     let mut sentences = Vec::new();
     for status in statuses
         .iter()
-        .filter(|status| VerificationScope::All.covers(status))
+        .filter(|status| VerificationScope::All.includes_service(status))
     {
         let Some(difference) = &status.difference else {
             continue;
@@ -261,14 +271,14 @@ pub fn add_other_failures<'a>(
         if status.baseline.was_failing() {
             failed_before.insert(&status.service);
         }
-        if failed.len() < REPORTED_FAILURES_MAX
+        if failed.len() < LISTED_FAILED_SERVICES_MAX
             && let Some(container) = FailedContainer::from_difference(status, difference)
             && error.problem.subject != container.id
         {
-            if error.problem.subject != status_label(status) {
+            if error.problem.subject != format_service_on_host(status) {
                 sentences.push(format!(
                     "{} failed too: {}",
-                    status_label(status),
+                    format_service_on_host(status),
                     difference.text
                 ));
             }
@@ -297,7 +307,7 @@ pub fn add_other_failures<'a>(
 #[cfg(test)]
 mod tests {
     use api_types::PreDeployBehaviour;
-    use deploy_state::Baseline;
+    use deploy_state::PreDeployBaseline;
 
     use super::*;
 
@@ -305,15 +315,15 @@ mod tests {
         ServiceStatus {
             service: "web".into(),
             progress: DeployProgress::Passed,
-            baseline: Baseline {
+            baseline: PreDeployBaseline {
                 is_replaced: true,
                 ..PreDeployBehaviour::Steady.into()
             },
-            difference: kind.map(|kind| Difference {
+            difference: kind.map(|kind| StateDifference {
                 kind,
                 restarts,
                 container: Some("a".into()),
-                ..Difference::default()
+                ..StateDifference::default()
             }),
             calls: Some(CallCount {
                 total: errors,
@@ -325,11 +335,11 @@ mod tests {
     }
 
     fn verdict(
-        verification: &mut Verification<'_>,
+        verification: &mut StabilityVerification<'_>,
         statuses: &[ServiceStatus],
         seconds: u64,
     ) -> &'static str {
-        match verification.evaluate(statuses, Duration::from_secs(seconds)) {
+        match verification.evaluate_statuses(statuses, Duration::from_secs(seconds)) {
             Ok(None) => "pass",
             Ok(Some(_)) => "wait",
             Err(_) => "fail",
@@ -338,7 +348,7 @@ mod tests {
 
     #[test]
     fn one_crash_is_watched_and_a_second_one_fails() {
-        let verification = &mut Verification::new(VerificationScope::Crashes, None);
+        let verification = &mut StabilityVerification::new(VerificationScope::Crashes, None);
         let restarting = |count| [passed(Some(DifferenceKind::Restarting), count, 0)];
         assert_eq!(verdict(verification, &restarting(4), 0), "wait");
         assert_eq!(verdict(verification, &[passed(None, 0, 0)], 5), "pass");
@@ -355,7 +365,7 @@ mod tests {
     #[test]
     fn new_or_unchanged_container_may_crash_until_the_timeout() {
         for baseline in [PreDeployBehaviour::Absent, PreDeployBehaviour::Steady] {
-            let verification = &mut Verification::new(VerificationScope::All, None);
+            let verification = &mut StabilityVerification::new(VerificationScope::All, None);
             for (seconds, expected) in [(0, "wait"), (59, "wait"), (60, "fail")] {
                 let statuses = crashing(baseline.clone(), seconds);
                 assert_eq!(verdict(verification, &statuses, seconds), expected);
@@ -372,7 +382,7 @@ mod tests {
             (VerificationScope::Peers(&["web"]), "fail"),
             (VerificationScope::All, "fail"),
         ] {
-            let verification = &mut Verification::new(scope, None);
+            let verification = &mut StabilityVerification::new(scope, None);
             assert_eq!(verdict(verification, &statuses, 60), expected, "{scope:?}");
         }
         let mut error = Error::msg("web failed");
@@ -409,7 +419,11 @@ mod tests {
             (VerificationScope::All, errors([1, 1]), 30, "pass"),
         ] {
             assert_eq!(
-                verdict(&mut Verification::new(scope, None), &statuses, seconds),
+                verdict(
+                    &mut StabilityVerification::new(scope, None),
+                    &statuses,
+                    seconds
+                ),
                 expected,
                 "{scope:?} {seconds}"
             );

@@ -19,11 +19,11 @@ use tokio::{
 /// How long the forwarder waits without any connection before it exits. The time is just above the
 /// ten minutes for which Docker's DNS lets a client cache an address.
 const IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(11 * 60);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const TARGET_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of open connections. Further clients wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 8192;
+const FORWARDED_CONNECTIONS_MAX: usize = 8192;
 
 struct Forwarder {
     targets: Vec<IpAddr>,
@@ -63,20 +63,20 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 async fn serve(listeners: Vec<(TcpListener, u16)>, targets: Vec<IpAddr>, idle_time: Duration) {
     let forwarder = Arc::new(Forwarder {
         targets,
-        permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        permits: Arc::new(Semaphore::new(FORWARDED_CONNECTIONS_MAX)),
         used: Notify::new(),
     });
     let mut tasks = JoinSet::new();
     for (listener, port) in listeners {
-        tasks.spawn(forwarder.clone().accept(listener, port));
+        tasks.spawn(forwarder.clone().accept_and_forward(listener, port));
     }
     while timeout(idle_time, forwarder.used.notified()).await.is_ok()
-        || forwarder.permits.available_permits() < CONNECTIONS_MAX
+        || forwarder.permits.available_permits() < FORWARDED_CONNECTIONS_MAX
     {}
 }
 
 impl Forwarder {
-    async fn accept(self: Arc<Self>, listener: TcpListener, port: u16) {
+    async fn accept_and_forward(self: Arc<Self>, listener: TcpListener, port: u16) {
         for number in (0..self.targets.len()).cycle() {
             let Ok((client, _)) = listener.accept().await else {
                 sleep(ACCEPT_RETRY_DELAY).await;
@@ -97,7 +97,8 @@ impl Forwarder {
     async fn forward(&self, mut client: TcpStream, port: u16, first: usize) -> io::Result<()> {
         let (earlier, later) = self.targets.split_at(first);
         for target in later.iter().chain(earlier) {
-            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((*target, port))).await;
+            let connected =
+                timeout(TARGET_CONNECT_TIMEOUT, TcpStream::connect((*target, port))).await;
             if let Ok(Ok(mut server)) = connected {
                 self.used.notify_one();
                 client.set_nodelay(true)?;

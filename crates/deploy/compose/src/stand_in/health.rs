@@ -17,22 +17,23 @@ use std::{
     time::Duration,
 };
 
-use sys::task::sleep_until_some;
+use sys::task::sleep_until_or_forever;
 use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
 /// Name of the abstract Unix socket through which health check processes reach the stand-in. It
 /// exists only in the container's network namespace.
-const CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
+const HEALTH_CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// Number of failed checks that make the container unhealthy. A check that Docker cannot start
 /// counts too.
 pub(crate) const HEALTHCHECK_RETRIES: u32 = 3;
 /// How long the stand-in waits before it answers a health check again although its state has not
-/// changed. This delay applies to the first such repeat, and `STATE_REPEAT_INTERVAL` to later ones.
-const FIRST_STATE_REPEAT_DELAY: Duration = Duration::from_secs(20);
-const STATE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+/// changed. This delay applies to the first such repeat, and `HEALTH_REPEAT_INTERVAL` to later
+/// ones.
+const FIRST_HEALTH_REPEAT_DELAY: Duration = Duration::from_secs(20);
+const HEALTH_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A health check counts as late if it arrives this long after the last reply. The value is below
 /// the 30 s after which Docker gives up starting a check.
-const LATE_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
+const LATE_HEALTH_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
 /// Maximum number of health checks that wait for a reply. If another one arrives, the oldest is
 /// dropped and fails.
 const PENDING_HEALTH_CHECKS_MAX: usize = 16;
@@ -41,7 +42,7 @@ const PENDING_HEALTH_CHECKS_MAX: usize = 16;
 /// say whether the service is routable.
 pub(super) fn run_health_check() -> io::Result<()> {
     let mut is_routed = [0];
-    UnixStream::connect_addr(&SocketAddr::from_abstract_name(CHECK_SOCKET_NAME)?)?
+    UnixStream::connect_addr(&SocketAddr::from_abstract_name(HEALTH_CHECK_SOCKET_NAME)?)?
         .read_exact(&mut is_routed)?;
     match is_routed {
         [0] => Err(io::Error::other("the service has no healthy instance")),
@@ -52,7 +53,7 @@ pub(super) fn run_health_check() -> io::Result<()> {
 /// Replies to health checks forever.
 pub(super) async fn serve_checks(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
     serve_checks_on(
-        UnixListener::bind(format!("\0{CHECK_SOCKET_NAME}"))?,
+        UnixListener::bind(format!("\0{HEALTH_CHECK_SOCKET_NAME}"))?,
         is_routed_rx,
     )
     .await
@@ -77,7 +78,7 @@ async fn serve_checks_on(
                 }
                 checks.push(accepted?.0);
             }
-            () = sleep_until_some(due) => {
+            () = sleep_until_or_forever(due) => {
                 // Reply to all waiting checks, since Docker may still be waiting for any of them.
                 for mut check in checks.drain(..) {
                     let _ = check.write_all(&[u8::from(schedule.is_routed == Some(true))]).await;
@@ -112,7 +113,7 @@ impl ReplySchedule {
     /// reply.
     fn record_check(&mut self, unanswered: usize, now: Instant) {
         self.replies
-            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_CHECK_THRESHOLD);
+            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_HEALTH_CHECK_THRESHOLD);
     }
 
     fn record_reply(&mut self, now: Instant) {
@@ -127,8 +128,8 @@ impl ReplySchedule {
             HEALTHCHECK_RETRIES
         };
         Some(match self.replies {
-            Some((count, at)) if count == needed => at + FIRST_STATE_REPEAT_DELAY,
-            Some((count, at)) if count > needed => at + STATE_REPEAT_INTERVAL,
+            Some((count, at)) if count == needed => at + FIRST_HEALTH_REPEAT_DELAY,
+            Some((count, at)) if count > needed => at + HEALTH_REPEAT_INTERVAL,
             _ => now,
         })
     }
@@ -161,7 +162,7 @@ mod tests {
         schedule.set_routed(true);
         schedule.record_reply(start);
         schedule.record_reply(start);
-        let now = start + LATE_CHECK_THRESHOLD;
+        let now = start + LATE_HEALTH_CHECK_THRESHOLD;
         schedule.record_check(0, now);
         assert_eq!(schedule.next_reply_time(now), Some(now));
     }

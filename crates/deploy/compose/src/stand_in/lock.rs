@@ -10,14 +10,14 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{PROXY_DIRECTORY, print_to_stderr};
+use super::{PROXY_SOCKET_DIRECTORY, print_to_stderr};
 
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the lock container keeps retrying while agents are unreachable, as during an agent
 /// restart. This timeout does not apply to waiting for another host's job, which has no limit.
 const AGENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the agent's reply to a lock request. The agent has to query several hosts first.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const LOCK_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn wait_for_lock(job: &str, dependencies: &[String]) -> io::Result<()> {
     let request = LockRequest {
@@ -66,7 +66,11 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
 
 async fn request_lock(request: &LockRequest) -> AgentReply {
     let query = AgentQuery::Lock(request.clone());
-    let reply = timeout(REPLY_TIMEOUT, query.send(Path::new(PROXY_DIRECTORY))).await;
+    let reply = timeout(
+        LOCK_REPLY_TIMEOUT,
+        query.send(Path::new(PROXY_SOCKET_DIRECTORY)),
+    )
+    .await;
     let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     reply.unwrap_or_else(|error| {
         AgentReply::Failed(format!(

@@ -24,7 +24,9 @@ use std::{
     time::Duration,
 };
 
-use net::linux::stand_in::{Message, PROTOCOL_VERSION, StandInChannel, parse_partner, parse_port};
+use net::linux::stand_in::{
+    Message, PROTOCOL_VERSION, StandInChannel, parse_partner_token, parse_port,
+};
 use sys::backoff::Backoff;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -50,7 +52,7 @@ pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
 pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
 /// The path, relative to the working directory, at which the container mounts the directory with
 /// the proxy's socket.
-pub(crate) const PROXY_DIRECTORY: &str = "proxy";
+pub(crate) const PROXY_SOCKET_DIRECTORY: &str = "proxy";
 /// The first delay between attempts to connect to the proxy. The delay grows up to
 /// `RECONNECT_DELAY_MAX`.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
@@ -64,7 +66,7 @@ const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs the helper process that `args` selects: a stand-in, its health check, a lock container, a
 /// placeholder or a forwarder. Returns its exit code, or `None` if `args` is any other command
 /// line.
-pub fn run(args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+pub fn run_if_helper_subcommand(args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let args = Vec::from_iter(args.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match args.as_slice() {
         [command] if command == HEALTHCHECK_COMMAND => health::run_health_check(),
@@ -120,7 +122,7 @@ fn is_one_off() -> bool {
 
 async fn serve(service: &str, args: &[String]) -> io::Result<()> {
     let ports = Vec::from_iter(args.iter().filter_map(|word| parse_port(word)));
-    let partners = Vec::from_iter(args.iter().filter_map(|word| parse_partner(word)));
+    let partners = Vec::from_iter(args.iter().filter_map(|word| parse_partner_token(word)));
     if ports.len() + partners.len() < args.len() {
         return Err(io::Error::other(format!(
             "this container is a stand-in, which only forwards traffic and cannot run commands; \
@@ -153,12 +155,16 @@ async fn serve(service: &str, args: &[String]) -> io::Result<()> {
         }
     };
     tokio::select! {
-        error = stand_in.run_reconnect_loop() => return Err(error),
+        error = stand_in.reconnect_to_proxy_forever() => return Err(error),
         outcome = health::serve_checks(is_routed_rx) => outcome?,
         () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
-        let _ = timeout(CONNECTION_CLOSE_TIMEOUT, channel.shut_down_and_wait()).await;
+        let _ = timeout(
+            CONNECTION_CLOSE_TIMEOUT,
+            channel.shut_down_and_wait_for_peer(),
+        )
+        .await;
     }
     Ok(())
 }
@@ -184,10 +190,10 @@ struct StandIn<'a> {
 impl StandIn<'_> {
     /// Connects to the proxy, and reconnects after each disconnect. Returns only if no proxy can
     /// ever connect again.
-    async fn run_reconnect_loop(&mut self) -> io::Error {
+    async fn reconnect_to_proxy_forever(&mut self) -> io::Error {
         let mut backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
         self.log_state_change("waiting for a healthy instance");
-        if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
+        if StandInChannel::connect(Path::new(PROXY_SOCKET_DIRECTORY)).is_err() {
             // There is no proxy to say whether the service is up, so reopen the ports that were
             // open when the container last ran.
             self.sockets.reopen_stored_ports();
@@ -206,8 +212,10 @@ impl StandIn<'_> {
             }
             // Remove the socket filters that the last proxy attached. The next proxy may be version
             // 0.4.0, which would not know that it has to remove them.
-            self.sockets.remove_connect_filters();
-            if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
+            self.sockets.remove_syn_blocking_filters();
+            if std::fs::metadata(PROXY_SOCKET_DIRECTORY)
+                .is_ok_and(|directory| directory.nlink() == 0)
+            {
                 // Exit, so that Docker restarts the container and mounts the new directory.
                 return io::Error::other("the agent's state directory was removed");
             }
@@ -229,7 +237,7 @@ impl StandIn<'_> {
 
     /// Connects to the proxy, and handles its messages until it closes the connection.
     async fn serve_proxy_connection(&mut self, backoff: &mut Backoff) -> io::Result<()> {
-        let channel = StandInChannel::connect(Path::new(PROXY_DIRECTORY))?;
+        let channel = StandInChannel::connect(Path::new(PROXY_SOCKET_DIRECTORY))?;
         let hello = Message::Hello {
             version: PROTOCOL_VERSION,
             service: self.service.to_owned(),
@@ -240,7 +248,8 @@ impl StandIn<'_> {
         channel.send(&hello, None).await?;
         let former = self.channel.replace(channel);
         self.former_channels.extend(former);
-        self.former_channels.retain(|former| !former.is_closed());
+        self.former_channels
+            .retain(|former| !former.has_peer_closed());
         while let Some(channel) = &self.channel
             && let Ok((message, _)) = channel.receive().await
         {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use net::linux::stand_in::{PORTS_MAX, accept_syns, format_port, parse_port};
+use net::linux::stand_in::{PORTS_PER_STAND_IN_MAX, format_port, parse_port, stop_dropping_syns};
 use routes::PortKey;
 use socket2::{Domain, Socket, Type};
 
@@ -59,9 +59,9 @@ impl Sockets {
     }
 
     /// Removes the socket filters that a proxy attached to delay new connections.
-    pub(super) fn remove_connect_filters(&self) {
+    pub(super) fn remove_syn_blocking_filters(&self) {
         for (_, socket) in &self.0 {
-            accept_syns(socket.as_fd());
+            stop_dropping_syns(socket.as_fd());
         }
     }
 
@@ -76,9 +76,9 @@ impl Sockets {
             .iter()
             .position(|(open, _)| *open == port)
             .unwrap_or(self.0.len());
-        if index == PORTS_MAX {
+        if index == PORTS_PER_STAND_IN_MAX {
             return Err(io::Error::other(format!(
-                "the stand-in has reached its limit of {PORTS_MAX} ports"
+                "the stand-in has reached its limit of {PORTS_PER_STAND_IN_MAX} ports"
             )));
         }
         if index == self.0.len() {

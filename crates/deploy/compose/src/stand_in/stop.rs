@@ -9,11 +9,11 @@ use std::{path::Path, time::Duration};
 use net::linux::job_lock::{AgentQuery, AgentReply};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::PROXY_DIRECTORY;
+use super::PROXY_SOCKET_DIRECTORY;
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for the agent's reply. The agent may have to query Docker first.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const STOP_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the agent lets the stand-in exit. Returns at once on a guest, if there is no agent,
 /// or if the agent has version 0.5.0. The wait has no timeout of its own, and ends at the latest
@@ -25,7 +25,11 @@ pub(super) async fn wait_for_callers_to_stop(service: &str) {
             service: service.to_owned(),
             waited: signalled.elapsed(),
         };
-        let reply = timeout(REPLY_TIMEOUT, query.send(Path::new(PROXY_DIRECTORY))).await;
+        let reply = timeout(
+            STOP_REPLY_TIMEOUT,
+            query.send(Path::new(PROXY_SOCKET_DIRECTORY)),
+        )
+        .await;
         if !matches!(reply, Ok(Ok(AgentReply::Held(_)))) {
             return;
         }

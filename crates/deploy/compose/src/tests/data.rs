@@ -3,13 +3,13 @@
 use std::slice;
 
 use catalog::Timestamp;
-use discovery::docker::{inventory::Inventory, placement::DataService};
+use discovery::docker::{inventory::ProjectDataInventory, placement::StatefulService};
 
 use super::*;
 use crate::{
     data::{
-        data_warnings::find_warnings,
-        local::{changes_data_source, record_mounts},
+        data_warnings::find_data_warnings,
+        local::{changes_data_source, record_mounts_in_placement},
     },
     options::Stage,
     project::MountRecord,
@@ -92,12 +92,12 @@ fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalCont
 #[test]
 fn move_needs_the_data_of_every_mount() {
     let mut cluster = cluster(&[]);
-    let stopped = DataService {
+    let stopped = StatefulService {
         service: "db".into(),
         volume_paths: vec!["/data".into()],
-        ..DataService::default()
+        ..StatefulService::default()
     };
-    cluster.inventories.hosts.push(Inventory {
+    cluster.inventories.hosts.push(ProjectDataInventory {
         chosen: Vec::new(),
         host: "there".into(),
         services: vec![stopped],
@@ -176,7 +176,7 @@ fn logs_are_left_behind_with_a_warning() {
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert_eq!(
-        find_warnings(&plan,)[0].problem.what,
+        find_data_warnings(&plan,)[0].problem.what,
         "db leaves its logs behind in /srv/1/logs"
     );
 }
@@ -190,7 +190,7 @@ fn changed_link_with_an_unknown_old_target_is_accepted_only_for_logs() {
         let (cluster, containers) = (cluster(&[]), [running(&target)]);
         assert_eq!(is_refused(&project, &cluster, &containers), is_data);
         let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
-        assert_eq!(find_warnings(&plan,).is_empty(), is_data);
+        assert_eq!(find_data_warnings(&plan,).is_empty(), is_data);
     }
 }
 
@@ -226,7 +226,7 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
             preflight::failed_checks(&plan, &stopped).is_empty()
                 && changes_data_source(&plan, "db")
         );
-        record_mounts(&mut plan);
+        record_mounts_in_placement(&mut plan);
         previous = Some(plan.placement);
     }
 }
@@ -256,7 +256,7 @@ fn empty_volume_of_a_running_redis_is_not_left_behind() {
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert!(
-        find_warnings(&plan)[0]
+        find_data_warnings(&plan)[0]
             .problem
             .what
             .contains("saves on exit")

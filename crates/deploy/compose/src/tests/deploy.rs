@@ -4,7 +4,10 @@ use docker::{ContainerState, ExecCommand};
 
 use super::*;
 use crate::{
-    deploy::{Changes, Release, Replacement, Step, Strategy, changes::SharedNetwork, dry_run},
+    deploy::{
+        DeployChanges, DeployStep, Release, Replacement, ReplacementStrategy,
+        changes::SharedNetwork, dry_run,
+    },
     options::{Stage, StageKind},
 };
 
@@ -35,7 +38,7 @@ struct Host {
     project: Project,
     containers: Vec<LocalContainer>,
     instances: Vec<Instance>,
-    changes: Changes,
+    changes: DeployChanges,
 }
 
 impl Host {
@@ -49,7 +52,7 @@ impl Host {
             project: project(services),
             containers: running.split_whitespace().map(container).collect(),
             instances: running.split_whitespace().map(instance).collect(),
-            changes: Changes::default(),
+            changes: DeployChanges::default(),
         }
     }
 
@@ -68,12 +71,14 @@ impl Host {
             .plan_steps(&mut self.changes)
             .into_iter()
             .map(|step| match step {
-                Step::Start(services) => format!("start {}", services.join(" ")),
-                Step::Check(services) => format!("check {}", services.join(" ")),
-                Step::Retire(service) => format!("stop {service}"),
-                Step::Job(job) => format!("run {job}"),
-                Step::Replace(all) => all.iter().map(replacement).collect::<Vec<_>>().join(" + "),
-                Step::Remove { service, kept } => format!("keep {kept} of {service}"),
+                DeployStep::Start(services) => format!("start {}", services.join(" ")),
+                DeployStep::Check(services) => format!("check {}", services.join(" ")),
+                DeployStep::Retire(service) => format!("stop {service}"),
+                DeployStep::Job(job) => format!("run {job}"),
+                DeployStep::Replace(all) => {
+                    all.iter().map(replacement).collect::<Vec<_>>().join(" + ")
+                }
+                DeployStep::Remove { service, kept } => format!("keep {kept} of {service}"),
             });
         Vec::from_iter(words).join(", ")
     }
@@ -81,9 +86,9 @@ impl Host {
 
 fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
     let verb = match strategy {
-        Strategy::StartFirst => "swap",
-        Strategy::ViaTemporary => "double-swap",
-        Strategy::StopFirst(_) => "recreate",
+        ReplacementStrategy::StartFirst => "swap",
+        ReplacementStrategy::ViaTemporary => "double-swap",
+        ReplacementStrategy::StopFirst(_) => "recreate",
     };
     format!("{verb} {}", services.join(" "))
 }

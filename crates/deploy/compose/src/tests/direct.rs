@@ -96,7 +96,7 @@ fn label_is_advised_for_services_of_one_image_that_name_each_other() {
     ] {
         let (project, cluster) = (project(json!({ "seed": seed, "peer": peer })), cluster(&[]));
         let plan = Plan::new(&project, names("seed peer"), None, &cluster, &[]);
-        let notes = differences::multi_host_notes(&plan).concat();
+        let notes = differences::multi_host_caveats(&plan).concat();
         assert_eq!(notes.contains("SidecarDirect=true"), is_advised, "{peer}");
     }
 }

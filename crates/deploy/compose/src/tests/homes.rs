@@ -7,10 +7,10 @@ use docker::ContainerState;
 use super::*;
 use crate::{
     data::{
-        homes::{new_homes, record_forced_copies},
-        local::empty_mount,
+        homes::{record_forced_duplicate_services, services_gaining_home_here},
+        local::find_empty_data_mount,
     },
-    deploy::{Changes, Release, Step},
+    deploy::{DeployChanges, DeployStep, Release},
 };
 
 /// A project whose database has data on this host, or none.
@@ -67,8 +67,10 @@ fn outcome(
     let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
     let failed_checks = preflight::failed_checks(&plan, &[]).into_iter();
     let codes = failed_checks.map(|check| check.id.code).collect();
-    record_forced_copies(&mut plan);
-    let reason = new_homes(&plan).first().map(|(_, reason)| *reason);
+    record_forced_duplicate_services(&mut plan);
+    let reason = services_gaining_home_here(&plan)
+        .first()
+        .map(|(_, reason)| *reason);
     (codes, reason, plan.placement.copies.contains("db"))
 }
 
@@ -217,7 +219,7 @@ fn only_a_service_that_starts_without_data_has_an_empty_mount() {
             ..LocalContainer::default()
         }];
         let plan = Plan::new(project, names("db"), None, &cluster, &containers);
-        assert_eq!(empty_mount(&plan, "db").is_some(), expected);
+        assert_eq!(find_empty_data_mount(&plan, "db").is_some(), expected);
     }
 }
 
@@ -248,7 +250,11 @@ fn job_runs_again_once_its_data_has_another_home() {
             plan: &plan,
             project: &project,
         }
-        .plan_steps(&mut Changes::default());
-        assert_eq!(steps == [Step::Job("migrate")], runs, "{reason:?} {day}");
+        .plan_steps(&mut DeployChanges::default());
+        assert_eq!(
+            steps == [DeployStep::Job("migrate")],
+            runs,
+            "{reason:?} {day}"
+        );
     }
 }

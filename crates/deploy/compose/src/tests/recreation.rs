@@ -36,10 +36,12 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
             image: value("image:").as_str().map(str::to_owned),
             entrypoint: serde_json::from_value(value("entrypoint:")).unwrap_or_default(),
             links: links
-                .filter_map(|link| targets::parse_link(link, PROJECT_NAME_PLACEHOLDER))
+                .filter_map(|link| targets::parse_generated_link(link, PROJECT_NAME_PLACEHOLDER))
                 .collect(),
             targets: texts
-                .filter_map(|alias| targets::parse_alias(alias, PROJECT_NAME_PLACEHOLDER))
+                .filter_map(|alias| {
+                    targets::strip_stand_in_alias_suffix(alias, PROJECT_NAME_PLACEHOLDER)
+                })
                 .collect(),
             stop_timeout: value("stop_grace_period:")
                 .as_str()

@@ -16,8 +16,8 @@ use self::fake::{CRASHES, Fake, FakeState, Fault, HANGS, IGNORES_STOP, RETURNS_E
 use super::*;
 use crate::{
     deploy::{
-        Changes, Release, Rollout, changes::SharedNetwork, effects::Engine as _,
-        neighbours::last_addresses,
+        DeployChanges, Release, Rollout, changes::SharedNetwork, effects::ContainerEngine as _,
+        neighbours::last_known_ip_addresses,
     },
     files::DeployPhase,
     options::{DeployOptions, Stage},
@@ -61,7 +61,7 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
         plan: &plan,
         project,
     };
-    let mut changes = Changes {
+    let mut changes = DeployChanges {
         options: DeployOptions {
             remove_orphans: true,
             parallel: NonZeroUsize::new(10),
@@ -75,10 +75,10 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
             ..Stage::default()
         }),
         snapshots: world.snapshots.clone(),
-        ..Changes::default()
+        ..DeployChanges::default()
     };
     for (name, service) in &project.services {
-        let addresses = last_addresses(&release, &world.record, name);
+        let addresses = last_known_ip_addresses(&release, &world.record, name);
         let has_neighbour = plan.is_direct(name) || service.networks.contains_key("edge");
         if has_neighbour && !addresses.is_empty() {
             changes.shared_networks.push(SharedNetwork {
@@ -511,7 +511,10 @@ async fn drain_of_an_operator_outlasts_a_failed_release() {
 async fn independent_services_share_their_watch_and_fail_by_themselves() {
     let services = json!({ "a": {}, "b": {}, "c": {}, "worker": {} });
     let world = running(&services).await;
-    assert!(world.record.listens_on_no_port("worker") && !world.record.listens_on_no_port("a"));
+    assert!(
+        world.record.is_known_to_have_no_ports("worker")
+            && !world.record.is_known_to_have_no_ports("a")
+    );
     let mut project = with_image(&services, "new");
     project.services.get_mut("b").unwrap().image = Some(CRASHES.into());
     let start = Instant::now();

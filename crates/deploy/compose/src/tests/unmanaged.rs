@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::{
-    compose_cli::{ComposeFiles, OverrideFile, Variables},
+    compose_cli::{ComposeFiles, ComposeVariables, OverrideFile},
     engine::store::last_placement,
     override_file::unmanaged::*,
 };
@@ -78,7 +78,7 @@ fn container_is_a_stray_only_against_a_choice_and_beside_the_data() {
         let cluster = cluster(others);
         let plan = Plan::new(&project, names("web"), previous.as_ref(), &cluster, &[]);
         assert_eq!(
-            is_stray_container(&plan, &running("db", has_labels)),
+            is_unplanned_stateful_container(&plan, &running("db", has_labels)),
             expected
         );
     }
@@ -90,7 +90,9 @@ fn unread_file_matters_for_each_database_that_would_start() {
     let meant = project(json!({
         "db": { "labels": { "SidecarStandIn": "shop/db" } }, "web": { "labels": { "SidecarCompose": "shop/web" } },
     }));
-    assert!(is_override_read(&meant, &meant) && !is_override_read(&plain, &meant));
+    assert!(
+        compose_reads_override_file(&meant, &meant) && !compose_reads_override_file(&plain, &meant)
+    );
     for chosen in ["web", "db"] {
         let plan = Plan::new(&plain, names(chosen), None, &cluster, &[]);
         assert_eq!(unplanned_stateful_services(&plan, &plain), ["db"]);
@@ -101,7 +103,7 @@ fn unread_file_matters_for_each_database_that_would_start() {
 #[test]
 fn newest_container_shows_whether_the_file_is_passed() {
     let flagged = ["compose.yaml", "own.yaml"].map(PathBuf::from);
-    let files = ComposeFiles::find(&flagged, &Variables::default()).unwrap();
+    let files = ComposeFiles::find(&flagged, &ComposeVariables::default()).unwrap();
     let created = |time: &str, files: &str| LocalContainer {
         created: time.into(),
         files: files.split(',').map(PathBuf::from).collect(),
@@ -112,7 +114,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
         previous,
     };
     let shows = |target: &str, containers: &[LocalContainer]| {
-        is_override_passed(
+        user_passes_override_file(
             &file(target, None),
             &files,
             &placement("", true),
@@ -135,7 +137,7 @@ fn newest_container_shows_whether_the_file_is_passed() {
     let by_default = created("1", "compose.yaml,compose.override.yaml");
     assert!(!shows("compose.override.yaml", &[by_default]));
     let released = placement("", false);
-    assert!(is_override_passed(
+    assert!(user_passes_override_file(
         &file(own, Some(released.clone())),
         &files,
         &released,
@@ -145,8 +147,13 @@ fn newest_container_shows_whether_the_file_is_passed() {
     let [mut passed, mut listed] = [placement("", true), placement("", true)];
     passed.is_passed = true;
     listed.was_listed = true;
-    assert!(!is_override_passed(&file(own, None), &files, &passed, &[]));
-    assert!(!is_override_passed(
+    assert!(!user_passes_override_file(
+        &file(own, None),
+        &files,
+        &passed,
+        &[]
+    ));
+    assert!(!user_passes_override_file(
         &file(own, None),
         &files,
         &listed,

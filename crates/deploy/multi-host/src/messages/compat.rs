@@ -96,8 +96,11 @@ fn boolean_flags(options: &mut DeployOptions) -> [(&'static str, &mut bool); 7] 
 
 /// Converts the report of a host with version 0.6.0 to the current form. That version reports only
 /// the mounts inside the project, and only whether they exist.
-pub(crate) fn upgrade_report(report: &mut HostReport) {
-    report.failed_checks.iter_mut().for_each(upgrade_check);
+pub(crate) fn convert_legacy_report(report: &mut HostReport) {
+    report
+        .failed_checks
+        .iter_mut()
+        .for_each(convert_legacy_failed_check);
     report
         .inputs
         .extend(report.mounts.iter().map(|mount| MountInput {
@@ -123,7 +126,7 @@ pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixWording) {
     let checks = report
         .failed_checks
         .iter_mut()
-        .filter(|check| check.is_about_data());
+        .filter(|check| check.is_data_check());
     for FailedCheck { problem, .. } in checks {
         problem.remedy = problem
             .remedy
@@ -133,7 +136,7 @@ pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixWording) {
 
 /// Converts a failed check from a host with version 0.6.0. In that version, only data checks have a
 /// bare service name as their subject, and all of them recommend the label `SidecarData=false`.
-fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
+fn convert_legacy_failed_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
         id.code = CheckCode::DataAtRisk;
     }
@@ -143,7 +146,7 @@ fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
     problem.cause = problem.cause.replace(&label, &key);
     problem.remedy = problem.remedy.replace(
         "give each the label SidecarData=false",
-        FixWording::Up.how_to_mark_all_disposable(),
+        FixWording::Up.how_to_mark_sharers_disposable(),
     );
 }
 

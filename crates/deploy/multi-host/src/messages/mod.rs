@@ -13,9 +13,9 @@ use std::{
 };
 
 use compose::{
-    files::{Conflict, Manifest, ProjectMount, history::PastDeploy},
-    output::StopFirst,
-    rules::{Action, DataState, FailedCheck, teardown::VolumeDeclarations},
+    files::{Manifest, ProjectMount, UploadConflict, history::PastDeploy},
+    output::StopFirstNotice,
+    rules::{DataState, FailedCheck, ServiceAction, teardown::VolumeDeclarations},
 };
 use deploy_state::ProjectRevision;
 use docker::is_anonymous_volume;
@@ -113,7 +113,7 @@ pub enum Request {
     /// Makes this host the home of these stopped services again, and restarts their containers.
     /// Returns the services whose containers a stand-in has replaced since.
     RevertMove(Vec<String>),
-    /// Lists what `sidecar down` would remove. Returns a [`Teardown`].
+    /// Lists what `sidecar down` would remove. Returns a [`TeardownPlan`].
     PlanTeardown {
         removes_volumes: bool,
         /// The volumes that the checkout's Compose files declare. Version 0.7.0 neither sends nor
@@ -171,7 +171,7 @@ impl LogSelection {
     }
 
     /// The flags of Docker and Compose that say where a log begins.
-    pub(crate) fn start_flags(&self) -> Vec<String> {
+    pub(crate) fn tail_and_since_flags(&self) -> Vec<String> {
         let tail = self.tail.iter().map(|number| format!("--tail={number}"));
         tail.chain(self.since.iter().map(|time| format!("--since={time}")))
             .collect()
@@ -241,7 +241,7 @@ pub struct HostReport {
     pub other_hosts: Vec<String>,
     #[serde(rename = "problems")]
     pub failed_checks: Vec<FailedCheck>,
-    pub conflicts: Vec<Conflict>,
+    pub conflicts: Vec<UploadConflict>,
 }
 
 compose::tuple_struct! {
@@ -326,7 +326,7 @@ pub struct MountInput {
     pub is_missing: bool,
     /// Whether the checkout provides files for this mount.
     pub is_sent: bool,
-    pub host_files: HostFiles,
+    pub host_files: HostOwnedFiles,
     /// Whether a container seems to have written these files.
     pub is_written: bool,
     /// The source that the service's current container uses for this mount. Set only if it differs
@@ -338,11 +338,11 @@ impl MountInput {
     /// Returns the mount's source on the host if that source has files which did not come from the
     /// checkout. The result may be the running container's source rather than the new one, since
     /// `~` may have resolved differently for that container.
-    pub(crate) fn host_owned_source(&self) -> Option<&String> {
+    pub(crate) fn source_with_host_owned_files(&self) -> Option<&String> {
         match self.host_files {
-            HostFiles::Some(_) => Some(&self.mount.source),
+            HostOwnedFiles::Some(_) => Some(&self.mount.source),
             _ if self.is_sent => None,
-            HostFiles::None | HostFiles::Unknown => self.previous_source.as_ref(),
+            HostOwnedFiles::None | HostOwnedFiles::Unknown => self.previous_source.as_ref(),
         }
     }
 
@@ -368,7 +368,7 @@ pub enum MountAccess {
 
 /// The files in a mount that did not come from the checkout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HostFiles {
+pub enum HostOwnedFiles {
     /// The host did not look for such files.
     #[default]
     Unknown,
@@ -432,7 +432,7 @@ pub struct ImageHistory {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PendingHostWork {
-    pub actions: Vec<(String, Action)>,
+    pub actions: Vec<(String, ServiceAction)>,
     /// Whether the host has work besides `actions`, such as updating its placement or stand-ins, or
     /// removing orphans.
     pub has_more: bool,
@@ -447,7 +447,7 @@ pub struct PendingHostWork {
     pub warnings: Vec<Problem>,
     /// Informational messages that need no action.
     pub notes: Vec<String>,
-    pub stops: Vec<StopFirst>,
+    pub stops: Vec<StopFirstNotice>,
     /// The pulled images of the services that move to or from this host.
     pub images: Vec<ServiceImage>,
     /// The data path variables, such as `PGDATA`, of each service that moves.
@@ -469,7 +469,7 @@ pub struct ServiceImage {
 /// What `sidecar down` removes on one host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Teardown {
+pub struct TeardownPlan {
     /// Whether sidecar has deployed the project, as opposed to plain Compose.
     pub is_managed: bool,
     /// The services that have containers.

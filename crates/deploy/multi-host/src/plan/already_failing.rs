@@ -54,7 +54,7 @@ impl AlreadyFailingServices {
 
     /// Splits the steps so that each already failing service has steps of its own. Each new step
     /// comes right after the step from which it was split.
-    pub fn isolate_failing_services(&self, steps: &[RunStep]) -> Vec<RunStep> {
+    pub fn split_off_failing_service_steps(&self, steps: &[RunStep]) -> Vec<RunStep> {
         let mut isolated = Vec::new();
         for step in steps {
             match step {
@@ -74,7 +74,7 @@ impl AlreadyFailingServices {
 
     /// Records that a step of an already failing service has failed again. Returns `false` if the
     /// step belongs to any other service.
-    pub fn record_isolated_failure(&mut self, step: &RunStep) -> bool {
+    pub fn give_up_on_failing_service(&mut self, step: &RunStep) -> bool {
         let Some(service) = step_services(step).find(|name| self.services.contains(*name)) else {
             return false;
         };
@@ -85,13 +85,13 @@ impl AlreadyFailingServices {
     /// Whether to skip a step because an already failing service has failed again. That service's
     /// later steps are skipped, and so are all removals, as after any failure.
     pub fn should_skip(&self, step: &RunStep) -> bool {
-        let removes = stages(step).any(|stage| stage.kind == StageKind::Remove);
+        let removes = stages_of_step(step).any(|stage| stage.kind == StageKind::Remove);
         (removes && !self.given_up.is_empty())
             || step_services(step).any(|name| self.given_up.contains(name))
     }
 }
 
-fn stages(step: &RunStep) -> impl Iterator<Item = &Stage> {
+fn stages_of_step(step: &RunStep) -> impl Iterator<Item = &Stage> {
     let stages = match step {
         RunStep::Release(stages) => &stages[..],
         RunStep::Copy(_) | RunStep::Move(_) => &[],
@@ -100,7 +100,7 @@ fn stages(step: &RunStep) -> impl Iterator<Item = &Stage> {
 }
 
 fn step_services(step: &RunStep) -> impl Iterator<Item = &String> {
-    stages(step).flat_map(|stage| &stage.subjects)
+    stages_of_step(step).flat_map(|stage| &stage.subjects)
 }
 
 /// Returns a step with only those services of `stages` that `is_kept` accepts, or `None` if there
@@ -142,7 +142,7 @@ mod tests {
             step(0, StageKind::Remove, &[]),
         ];
         let mut failing = AlreadyFailingServices::new(&[worker], &steps);
-        let steps = failing.isolate_failing_services(&steps);
+        let steps = failing.split_off_failing_service_steps(&steps);
         let names = steps
             .iter()
             .map(|step| String::from_iter(step_services(step).cloned()));
@@ -150,8 +150,8 @@ mod tests {
         assert!(!steps.iter().any(|step| failing.should_skip(step)));
 
         assert!(
-            !failing.record_isolated_failure(&steps[0])
-                && failing.record_isolated_failure(&steps[1])
+            !failing.give_up_on_failing_service(&steps[0])
+                && failing.give_up_on_failing_service(&steps[1])
         );
         let skipped = steps[2..].iter().map(|step| failing.should_skip(step));
         assert!(skipped.eq([false, true, true]));

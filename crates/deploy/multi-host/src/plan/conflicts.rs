@@ -13,7 +13,7 @@ use super::{
 };
 use crate::messages::DataMount;
 
-pub(super) fn conflict_error(
+pub(super) fn placement_conflict_error(
     name: &str,
     conflict: &PlacementConflict,
     mounts: &ClassifiedMounts<'_>,
@@ -21,7 +21,7 @@ pub(super) fn conflict_error(
     storage: &mut dyn HostStorage,
 ) -> FailedCheck {
     let hosts = mounts.hosts;
-    let copies = DataCopies::measure(name, mounts, storage);
+    let copies = DuplicateDataDetails::measure_on_hosts(name, mounts, storage);
     let disposable = advice.how_to_mark_disposable(name);
     let mut fixes = Vec::from_iter(copies.earlier_home.map(|host| {
         format!(
@@ -32,7 +32,7 @@ pub(super) fn conflict_error(
     let what = match conflict {
         PlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
-            fixes.push(how_to_move(name, old, new, advice));
+            fixes.push(data_move_advice(name, old, new, advice));
             // Suggest that the data may be just a cache only if the user has never moved this
             // service's data before.
             if new.data_state(name) != DataState::HandedOver {
@@ -97,7 +97,7 @@ pub(super) fn conflict_error(
 
 /// Details for the error about a service that has copies of its data on several hosts.
 #[derive(Default)]
-struct DataCopies<'a> {
+struct DuplicateDataDetails<'a> {
     /// A description of each copy, with its size and last write time. Volumes can only be measured
     /// if the session runs as root.
     summaries: Vec<String>,
@@ -106,8 +106,12 @@ struct DataCopies<'a> {
     earlier_home: Option<&'a str>,
 }
 
-impl<'a> DataCopies<'a> {
-    fn measure(name: &str, mounts: &ClassifiedMounts<'a>, storage: &mut dyn HostStorage) -> Self {
+impl<'a> DuplicateDataDetails<'a> {
+    fn measure_on_hosts(
+        name: &str,
+        mounts: &ClassifiedMounts<'a>,
+        storage: &mut dyn HostStorage,
+    ) -> Self {
         let hosts = mounts.hosts;
         let listed = Vec::from_iter(
             (0..hosts.len()).filter(|host| contains_name(&hosts[*host].listed, name)),
@@ -126,7 +130,7 @@ impl<'a> DataCopies<'a> {
             let destination = &hosts[host].destination;
             let is_current = mounts.data_state(host, name) == DataState::Here;
             for mount in hosts[host].data_mounts(name) {
-                if let Ok(usage) = storage.measure(MountLocation { host, mount })
+                if let Ok(usage) = storage.measure_disk_usage(MountLocation { host, mount })
                     && (is_current || usage.has_data)
                 {
                     copies.summaries.push(format!(
@@ -146,7 +150,7 @@ impl<'a> DataCopies<'a> {
 
 /// Returns advice on how to move a service's data, including any change that the user must make
 /// before `--move-data` is accepted.
-fn how_to_move(name: &str, old: &Host, new: &Host, advice: FixWording) -> String {
+fn data_move_advice(name: &str, old: &Host, new: &Host, advice: FixWording) -> String {
     let (mounts, to) = (old.data_mounts(name), &new.destination);
     let flag = advice.how_to_pass_project_flag("--move-data");
     let is_project =

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use compose::rules::{DataCopyMode, DataState, FailedCheck, data};
+use compose::rules::{DataMoveMode, DataState, FailedCheck, data};
 use problem::Problem;
 
 use super::{
@@ -11,13 +11,13 @@ use super::{
     facts::{Host, UpOptions, all_services},
     inputs::{self, MountInputCopy},
     mounts::ClassifiedMounts,
-    moves::{self, HostStorage, Move},
+    moves::{self, DataMove, HostStorage},
 };
 use crate::messages::{DataMount, Service};
 
 #[derive(Debug)]
 pub struct DataPlan {
-    pub moves: Vec<Move>,
+    pub moves: Vec<DataMove>,
     pub copies: Vec<MountInputCopy>,
     /// The failed checks of all hosts, which `--force` may override.
     pub failed_checks: Vec<FailedCheck>,
@@ -25,22 +25,29 @@ pub struct DataPlan {
     pub problems: Vec<Problem>,
 }
 
-pub fn plan(
+pub fn plan_data_transfers(
     hosts: &[Host],
     project: &str,
     options: &UpOptions,
     storage: &mut dyn HostStorage,
 ) -> DataPlan {
     let mounts = ClassifiedMounts::classify(hosts, storage);
-    let mut failed_checks = Vec::from_iter(check_lost_project_directory(&mounts));
+    let mut failed_checks = Vec::from_iter(check_unknown_previous_directory(&mounts));
     let mut moves = plan_stateful_moves(&mounts, options, storage, &mut failed_checks);
     let of_hosts = (0..hosts.len()).flat_map(|host| mounts.failed_checks(host));
-    failed_checks.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
-    let mut copies = inputs::plan(hosts, options, storage, &mut moves, &mut failed_checks);
+    failed_checks.extend(of_hosts.filter(|check| !check.is_data_check()).cloned());
+    let mut copies =
+        inputs::plan_mount_copies(hosts, options, storage, &mut moves, &mut failed_checks);
 
-    let mut outcomes = vec![inputs::check_copies(&mut copies, hosts, storage)];
+    let mut outcomes = vec![inputs::check_and_deduplicate_copies(
+        &mut copies,
+        hosts,
+        storage,
+    )];
     if options.deploy.move_data {
-        outcomes.push(moves::check_moves(&mut moves, hosts, project, storage));
+        outcomes.push(moves::check_and_fill_in_moves(
+            &mut moves, hosts, project, storage,
+        ));
     }
     let problems = outcomes
         .into_iter()
@@ -59,24 +66,24 @@ fn plan_stateful_moves(
     options: &UpOptions,
     storage: &mut dyn HostStorage,
     failed: &mut Vec<FailedCheck>,
-) -> Vec<Move> {
+) -> Vec<DataMove> {
     let copying = if options.deploy.move_data {
-        DataCopyMode::Requested
+        DataMoveMode::Requested
     } else {
-        DataCopyMode::No
+        DataMoveMode::No
     };
     let mut moves = Vec::new();
     for Service { name, .. } in all_services(mounts.hosts) {
         let facts = mounts.data_facts(name);
         // A service that is excluded from the run does not move.
-        if !options.includes(name) {
+        if !options.deploys_service(name) {
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
         }
         let decision = data::decide_data_placement(name, &facts, copying, options.fix_wording());
         failed.extend(decision.failed_checks);
         if let Some(conflict) = &decision.conflict {
-            failed.push(conflicts::conflict_error(
+            failed.push(conflicts::placement_conflict_error(
                 name,
                 conflict,
                 mounts,
@@ -94,7 +101,7 @@ fn plan_stateful_moves(
 /// Fails if data may have been left in a project directory whose location is unknown. Only
 /// containers reveal where plain Compose ran. If there are none, the deploy could start in a new
 /// directory without that data.
-fn check_lost_project_directory(mounts: &ClassifiedMounts<'_>) -> Option<FailedCheck> {
+fn check_unknown_previous_directory(mounts: &ClassifiedMounts<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts
         .iter()

@@ -2,14 +2,14 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{Action, DataState, FixWording},
+    rules::{DataState, FixWording, ServiceAction},
 };
 use deploy_state::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
     Container, DataMount, HostDescription, HostReport, ImageHistory, MountInput, PendingHostWork,
-    ProtocolRevision, Service, Teardown, compat::StageRequest,
+    ProtocolRevision, Service, TeardownPlan, compat::StageRequest,
 };
 
 /// The command-line arguments of `sidecar up`.
@@ -41,7 +41,7 @@ impl UpOptions {
         FixWording::for_up(&self.services, self.deploy.move_data)
     }
 
-    pub fn includes(&self, service: &str) -> bool {
+    pub fn deploys_service(&self, service: &str) -> bool {
         self.services.is_empty() || contains_name(&self.services, service)
     }
 }
@@ -65,7 +65,7 @@ pub struct Host {
     pub work: PendingHostWork,
     /// The result of the last comparison with the host's desired state.
     pub statuses: Vec<ServiceStatus>,
-    pub teardown: Teardown,
+    pub teardown: TeardownPlan,
 }
 
 impl Host {
@@ -108,10 +108,13 @@ impl Host {
     }
 
     /// Returns the mounts, secrets and configs of the services that this run deploys on the host.
-    pub(crate) fn mount_inputs(&self, options: &UpOptions) -> impl Iterator<Item = &MountInput> {
+    pub(crate) fn mounts_of_deployed_services(
+        &self,
+        options: &UpOptions,
+    ) -> impl Iterator<Item = &MountInput> {
         let is_deployed = |name: &str| {
             self.service(name).is_some_and(|service| {
-                service.is_local && (service.is_job || options.includes(name))
+                service.is_local && (service.is_job || options.deploys_service(name))
             })
         };
         self.report
@@ -120,7 +123,7 @@ impl Host {
             .filter(move |input| is_deployed(&input.mount.service))
     }
 
-    pub fn action_for(&self, name: &str) -> Option<Action> {
+    pub fn action_for(&self, name: &str) -> Option<ServiceAction> {
         self.work
             .actions
             .iter()

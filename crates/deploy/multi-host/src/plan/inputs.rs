@@ -10,9 +10,9 @@ use problem::{Error, Problem};
 use super::{
     facts::{Host, UpOptions, contains_name},
     mounts::services_writing_to,
-    moves::{self, HostStorage, MountLocation, Move, Transfer, describe_space_shortage},
+    moves::{self, DataMove, HostStorage, MountLocation, MountTransfer, describe_space_shortage},
 };
-use crate::messages::{DataMount, HostFiles, MountAccess, MountInput};
+use crate::messages::{DataMount, HostOwnedFiles, MountAccess, MountInput};
 
 const PROBLEM_CATEGORY: &str = "files";
 
@@ -22,7 +22,7 @@ const PROBLEM_CATEGORY: &str = "files";
 pub struct MountInputCopy {
     pub from: usize,
     pub to: usize,
-    pub transfer: Transfer,
+    pub transfer: MountTransfer,
 }
 
 /// One mount, secret or config of a service, as seen on two hosts: the one that will run the
@@ -38,7 +38,7 @@ struct MountOnTwoHosts<'a> {
     writer: Option<&'a str>,
 }
 
-enum InputAction {
+enum MountSyncAction {
     Copy,
     /// The files are moved while the service is stopped, because it may write to them.
     Move,
@@ -47,7 +47,7 @@ enum InputAction {
 
 /// Finds another host on which this mount, secret or config has files that did not come from the
 /// checkout.
-pub(crate) fn find_host_with_files<'a>(
+pub(crate) fn find_other_host_with_mount_files<'a>(
     hosts: &'a [Host],
     to: usize,
     new: &MountInput,
@@ -57,27 +57,27 @@ pub(crate) fn find_host_with_files<'a>(
         all.flat_map(|(from, host)| host.report.inputs.iter().map(move |old| (from, old)));
     // In a volume, a host cannot tell its own files from those that the image provided. So if the
     // new host already has the volume, always compare the two copies.
-    let has_volume = new.mount.is_volume() && matches!(new.host_files, HostFiles::Some(_));
+    let has_volume = new.mount.is_volume() && matches!(new.host_files, HostOwnedFiles::Some(_));
     all.find(|(_, old)| {
         old.is_in_use
             && old.access != MountAccess::Data
             && (&old.mount.service, &old.mount.target) == (&new.mount.service, &new.mount.target)
-            && (old.host_owned_source().is_some() || has_volume)
+            && (old.source_with_host_owned_files().is_some() || has_volume)
     })
 }
 
 /// Plans the copies between hosts of the files that services only read. It may also add data moves
 /// to `moves`, and failed checks to `failed`.
-pub(super) fn plan(
+pub(super) fn plan_mount_copies(
     hosts: &[Host],
     options: &UpOptions,
     storage: &mut dyn HostStorage,
-    moves: &mut Vec<Move>,
+    moves: &mut Vec<DataMove>,
     failed: &mut Vec<FailedCheck>,
 ) -> Vec<MountInputCopy> {
     let mut copies = Vec::new();
     for (to, host) in hosts.iter().enumerate() {
-        for new in host.mount_inputs(options) {
+        for new in host.mounts_of_deployed_services(options) {
             let name = &new.mount.service;
             let writers = services_writing_to(hosts, new);
             let carrier = moves.iter_mut().find(|planned| {
@@ -89,7 +89,7 @@ pub(super) fn plan(
                 Some(planned) if planned.to == to => {
                     planned.readers.push(name.clone());
                     if options.deploy.move_data && !planned.services.contains(name) {
-                        failed.extend(running_reader_warning(host, new).map(Into::into));
+                        failed.extend(reader_sees_old_directory_warning(host, new).map(Into::into));
                     }
                     continue;
                 }
@@ -98,7 +98,7 @@ pub(super) fn plan(
                 }
                 _ => {}
             }
-            let Some((from, old)) = find_host_with_files(hosts, to, new) else {
+            let Some((from, old)) = find_other_host_with_mount_files(hosts, to, new) else {
                 continue;
             };
             // Ignore a writer with `data: false`. Its files do not move to this host with it, so
@@ -123,10 +123,10 @@ pub(super) fn plan(
                 None => {}
                 // No separate copy is needed: moving a service includes all its writable files.
                 Some(_) if is_moving && old.access == MountAccess::Config => {}
-                Some(InputAction::Move) if options.deploy.move_data => {
+                Some(MountSyncAction::Move) if options.deploy.move_data => {
                     moves::add_move(moves, hosts, name, from, to);
                 }
-                Some(InputAction::Copy) if options.deploy.move_data => {
+                Some(MountSyncAction::Copy) if options.deploy.move_data => {
                     if old.is_written || (writer.is_some() && !has_local_writer) {
                         failed.push(pair.separate_copy_warning().into());
                     }
@@ -135,8 +135,10 @@ pub(super) fn plan(
                 // The service that writes these files runs on this host too. The data checks of
                 // that service already cover the files, so nothing is needed here.
                 Some(_) if has_local_writer => {}
-                Some(InputAction::Warning(relation)) => failed.push(pair.warning(relation).into()),
-                Some(InputAction::Copy | InputAction::Move) => {
+                Some(MountSyncAction::Warning(relation)) => {
+                    failed.push(pair.differing_mount_warning(relation).into());
+                }
+                Some(MountSyncAction::Copy | MountSyncAction::Move) => {
                     failed.push(pair.missing_input_error(options).into());
                 }
             }
@@ -147,7 +149,7 @@ pub(super) fn plan(
 
 /// Warns if a service that reads moved data is already running on the new host. Its container keeps
 /// seeing the directory that it mounted, even after the move replaces that directory.
-fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
+fn reader_sees_old_directory_warning(host: &Host, input: &MountInput) -> Option<Problem> {
     let name = &input.mount.service;
     let is_running = host
         .description
@@ -169,10 +171,10 @@ fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
 /// Warns of a service that stays on its host, while the data that it reads moves away.
 fn reader_left_behind_warning(
     hosts: &[Host],
-    planned: &Move,
+    planned: &DataMove,
     input: &MountInput,
 ) -> Option<Problem> {
-    if input.is_sent && input.host_owned_source().is_none() {
+    if input.is_sent && input.source_with_host_owned_files().is_none() {
         return None;
     }
     let name = &input.mount.service;
@@ -197,7 +199,7 @@ fn same_host_advice(reader: &str, writer: &str) -> String {
 }
 
 impl MountOnTwoHosts<'_> {
-    fn required_action(&self, storage: &mut dyn HostStorage) -> Option<InputAction> {
+    fn required_action(&self, storage: &mut dyn HostStorage) -> Option<MountSyncAction> {
         let (old, new) = (self.old, self.new);
         let runs = |host: &Host| host.will_run(&new.mount.service);
         let is_handed_over = !runs(&self.hosts[self.from])
@@ -210,21 +212,23 @@ impl MountOnTwoHosts<'_> {
             return None;
         }
         Some(match new.host_files {
-            HostFiles::Unknown => return None,
-            HostFiles::None if new.is_in_use && new.is_sent => return None,
-            HostFiles::None if new.is_in_use => InputAction::Warning("is empty, unlike the one"),
-            // If the checkout also provides files, the host's extra files may be mere leftovers.
-            HostFiles::None if new.is_sent && !old.is_written => {
-                InputAction::Warning("lacks the untracked files that it has")
+            HostOwnedFiles::Unknown => return None,
+            HostOwnedFiles::None if new.is_in_use && new.is_sent => return None,
+            HostOwnedFiles::None if new.is_in_use => {
+                MountSyncAction::Warning("is empty, unlike the one")
             }
-            HostFiles::None if may_move => InputAction::Move,
-            HostFiles::None => InputAction::Copy,
-            HostFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
-            HostFiles::Some(_) => match self.have_equal_files(storage) {
+            // If the checkout also provides files, the host's extra files may be mere leftovers.
+            HostOwnedFiles::None if new.is_sent && !old.is_written => {
+                MountSyncAction::Warning("lacks the untracked files that it has")
+            }
+            HostOwnedFiles::None if may_move => MountSyncAction::Move,
+            HostOwnedFiles::None => MountSyncAction::Copy,
+            HostOwnedFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
+            HostOwnedFiles::Some(_) => match self.have_equal_files(storage) {
                 Some(true) => return None,
-                Some(false) if may_move && old.is_written => InputAction::Move,
-                Some(false) => InputAction::Warning("differs from the one"),
-                None => InputAction::Warning(
+                Some(false) if may_move && old.is_written => MountSyncAction::Move,
+                Some(false) => MountSyncAction::Warning("differs from the one"),
+                None => MountSyncAction::Warning(
                     "may be outdated, because it cannot be compared with the one",
                 ),
             },
@@ -233,12 +237,12 @@ impl MountOnTwoHosts<'_> {
 
     /// Compares the files of both hosts; `None` if they are unreadable or too large.
     fn have_equal_files(&self, storage: &mut dyn HostStorage) -> Option<bool> {
-        if let (HostFiles::Some(Some(old)), HostFiles::Some(Some(new))) =
+        if let (HostOwnedFiles::Some(Some(old)), HostOwnedFiles::Some(Some(new))) =
             (self.old.host_files, self.new.host_files)
         {
             return Some(old == new);
         }
-        let Transfer { source, target, .. } = self.to_input_copy().transfer;
+        let MountTransfer { source, target, .. } = self.to_input_copy().transfer;
         let old = storage.digest(MountLocation {
             host: self.from,
             mount: &source,
@@ -254,7 +258,7 @@ impl MountOnTwoHosts<'_> {
         let source = DataMount {
             source: self
                 .old
-                .host_owned_source()
+                .source_with_host_owned_files()
                 .unwrap_or(&self.old.mount.source)
                 .clone(),
             ..self.old.mount.clone()
@@ -262,7 +266,7 @@ impl MountOnTwoHosts<'_> {
         MountInputCopy {
             from: self.from,
             to: self.to,
-            transfer: Transfer {
+            transfer: MountTransfer {
                 source,
                 target: self.new.mount.clone(),
                 bytes: 0,
@@ -303,7 +307,7 @@ impl MountOnTwoHosts<'_> {
             .fix(fix)
     }
 
-    fn warning(&self, relation: &str) -> Problem {
+    fn differing_mount_warning(&self, relation: &str) -> Problem {
         let ([from, to], name) = (self.host_names(), &self.new.mount.service);
         let what = format!(
             "{}, which {name} mounts on {to}, {relation} on {from}",
@@ -319,7 +323,7 @@ impl MountOnTwoHosts<'_> {
 
     fn separate_copy_warning(&self) -> Problem {
         let name = &self.new.mount.service;
-        let warning = self.warning("becomes a separate copy of the one");
+        let warning = self.differing_mount_warning("becomes a separate copy of the one");
         match self.writer {
             Some(_) => warning,
             None => warning.fix(format!(
@@ -331,7 +335,7 @@ impl MountOnTwoHosts<'_> {
 
 /// Fills in the size of each copy, and drops each copy whose files are already part of another
 /// copy. Returns an error for each target that already has files or lacks disk space.
-pub(crate) fn check_copies(
+pub(crate) fn check_and_deduplicate_copies(
     copies: &mut Vec<MountInputCopy>,
     hosts: &[Host],
     storage: &mut dyn HostStorage,
@@ -343,7 +347,7 @@ pub(crate) fn check_copies(
         let (
             from,
             to,
-            Transfer {
+            MountTransfer {
                 source,
                 target,
                 bytes,
@@ -355,16 +359,16 @@ pub(crate) fn check_copies(
                 .filter(|other| other.to == to)
                 .map(|other| &other.transfer)
         };
-        if earlier().any(|other| other.covers(source, target)) {
+        if earlier().any(|other| other.also_copies_mount(source, target)) {
             continue;
         }
         *bytes = storage
-            .measure(MountLocation {
+            .measure_disk_usage(MountLocation {
                 host: from,
                 mount: source,
             })?
             .used_bytes;
-        let existing = storage.measure(MountLocation {
+        let existing = storage.measure_disk_usage(MountLocation {
             host: to,
             mount: target,
         })?;

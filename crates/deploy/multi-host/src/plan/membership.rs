@@ -14,7 +14,7 @@ pub struct JoinPlan {
     pub joiners: Vec<usize>,
 }
 
-pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPlan {
+pub fn plan_cluster_joins(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPlan {
     let is_alone = |host: &Host| host.description.members.len() <= 1;
     // Prefer a host that is already in a cluster as the inviter. The other hosts have to join,
     // which restarts their agents and ends their guests' invitations.
@@ -72,7 +72,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPlan {
 }
 
 /// Returns an error for each host that has the same name as an earlier one.
-pub fn name_conflicts(hosts: &[Host]) -> Vec<Problem> {
+pub fn duplicate_hostname_errors(hosts: &[Host]) -> Vec<Problem> {
     let error = |(index, host): (usize, &Host)| {
         let name = &host.description.name;
         let other = hosts[..index]

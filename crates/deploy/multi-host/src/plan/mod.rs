@@ -30,6 +30,6 @@ pub mod versions;
 pub use self::{
     facts::{Host, UpOptions},
     membership::JoinPlan,
-    moves::Move,
+    moves::DataMove,
     schedule::RunStep,
 };

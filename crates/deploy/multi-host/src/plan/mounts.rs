@@ -17,13 +17,13 @@ use crate::messages::{MountAccess, MountInput};
 pub(super) struct ClassifiedMounts<'a> {
     pub(super) hosts: &'a [Host],
     /// The class for each host index and service name.
-    classes: BTreeMap<(usize, &'a str), MountClass>,
+    classes: BTreeMap<(usize, &'a str), DataMountDiagnosis>,
 }
 
 /// How a service's data mounts on one host are classified, after comparing the reports of all
 /// hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MountClass {
+enum DataMountDiagnosis {
     /// The host's own classification is correct.
     AsReported(DataState),
     /// The host lacks a configuration file that is mounted without `:ro`, and mistakes the path for
@@ -44,12 +44,12 @@ impl<'a> ClassifiedMounts<'a> {
                     DataState::Declared
                         if hosts.iter().any(|other| has_only_config(other, name)) =>
                     {
-                        MountClass::MissingFile
+                        DataMountDiagnosis::MissingFile
                     }
                     DataState::Here if shares_storage_with_home(hosts, index, name, storage) => {
-                        MountClass::SharedStorage
+                        DataMountDiagnosis::SharedStorage
                     }
-                    data => MountClass::AsReported(data),
+                    data => DataMountDiagnosis::AsReported(data),
                 };
                 classes.insert((index, name), class);
             }
@@ -57,18 +57,18 @@ impl<'a> ClassifiedMounts<'a> {
         Self { hosts, classes }
     }
 
-    fn mount_class(&self, host: usize, name: &str) -> MountClass {
+    fn mount_class(&self, host: usize, name: &str) -> DataMountDiagnosis {
         self.classes
             .get(&(host, name))
             .copied()
-            .unwrap_or(MountClass::AsReported(DataState::None))
+            .unwrap_or(DataMountDiagnosis::AsReported(DataState::None))
     }
 
     pub(super) fn data_state(&self, host: usize, name: &str) -> DataState {
         match self.mount_class(host, name) {
-            MountClass::AsReported(data) => data,
-            MountClass::MissingFile => DataState::None,
-            MountClass::SharedStorage => DataState::Declared,
+            DataMountDiagnosis::AsReported(data) => data,
+            DataMountDiagnosis::MissingFile => DataState::None,
+            DataMountDiagnosis::SharedStorage => DataState::Declared,
         }
     }
 
@@ -77,14 +77,14 @@ impl<'a> ClassifiedMounts<'a> {
     pub(super) fn failed_checks(&self, host: usize) -> impl Iterator<Item = &FailedCheck> {
         let reported = self.hosts[host].report.failed_checks.iter();
         reported.filter(move |check| {
-            self.mount_class(host, &check.problem.subject) != MountClass::MissingFile
+            self.mount_class(host, &check.problem.subject) != DataMountDiagnosis::MissingFile
         })
     }
 
     /// Returns each host's facts about a service's data. `decide_data_placement` uses them to
     /// decide where the service may run.
     pub(super) fn data_facts(&self, name: &str) -> Vec<HostDataFacts<'a>> {
-        let is_risk = |check: &&FailedCheck| check.is_about_data() && check.problem.subject == name;
+        let is_risk = |check: &&FailedCheck| check.is_data_check() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
             HostDataFacts {
                 display_name: &host.destination,
@@ -109,7 +109,7 @@ fn has_only_config(host: &Host, name: &str) -> bool {
             input.mount.service == name
                 && input.is_in_use
                 && input.access == MountAccess::Config
-                && input.host_owned_source().is_some()
+                && input.source_with_host_owned_files().is_some()
         })
 }
 
@@ -132,8 +132,10 @@ fn shares_storage_with_home(
     let is_shared_or_empty = |mount| {
         let target = MountLocation { host, mount };
         let source = matching_mount_on_host(hosts, home, mount);
-        source.and_then(|source| storage.is_shared(source, target)) == Some(true)
-            || storage.measure(target).is_ok_and(|usage| !usage.has_data)
+        source.and_then(|source| storage.is_same_storage(source, target)) == Some(true)
+            || storage
+                .measure_disk_usage(target)
+                .is_ok_and(|usage| !usage.has_data)
     };
     let mounts = hosts[host].data_mounts(name);
     home != host && !mounts.is_empty() && mounts.iter().all(is_shared_or_empty)

@@ -15,11 +15,11 @@ use crate::messages::{DataMount, DiskUsage, MountDigest};
 /// A planned move of some services and their data from one host to another. The services share
 /// files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Move {
+pub struct DataMove {
     pub from: usize,
     pub to: usize,
     pub services: Vec<String>,
-    pub transfers: Vec<Transfer>,
+    pub transfers: Vec<MountTransfer>,
     /// The services that mount a part of the data, and so start on the new host only after the
     /// copy.
     pub readers: Vec<String>,
@@ -29,7 +29,7 @@ pub struct Move {
 
 /// The planned copy of one volume, directory or file from one host to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transfer {
+pub struct MountTransfer {
     pub source: DataMount,
     pub target: DataMount,
     pub bytes: u64,
@@ -44,9 +44,13 @@ pub struct MountLocation<'a> {
 
 /// Queries to the hosts about their files.
 pub trait HostStorage {
-    fn measure(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error>;
+    fn measure_disk_usage(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error>;
     /// Whether both locations are the same storage, as with NFS; `None` if the hosts cannot tell.
-    fn is_shared(&mut self, source: MountLocation<'_>, target: MountLocation<'_>) -> Option<bool>;
+    fn is_same_storage(
+        &mut self,
+        source: MountLocation<'_>,
+        target: MountLocation<'_>,
+    ) -> Option<bool>;
 
     /// Checksums the files at a location. Returns `None` if the host cannot read them, or is too
     /// old for this request.
@@ -55,7 +59,13 @@ pub trait HostStorage {
 
 /// Adds a service's data move to `moves`. Services that share files or a namespace are merged into
 /// one move.
-pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
+pub(super) fn add_move(
+    moves: &mut Vec<DataMove>,
+    hosts: &[Host],
+    name: &str,
+    from: usize,
+    to: usize,
+) {
     let host = &hosts[from];
     let overlap = |one: &DataMount, other: &DataMount| {
         nested_source_path(one, other)
@@ -74,10 +84,10 @@ pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: 
     let related = moves.extract_if(.., |other| {
         (other.from, other.to) == (from, to) && other.services.iter().any(is_related)
     });
-    let mut merged = Move {
+    let mut merged = DataMove {
         from,
         to,
-        ..Move::default()
+        ..DataMove::default()
     };
     for other in related {
         merged.services.extend(other.services);
@@ -89,8 +99,8 @@ pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: 
 
 /// Checks each move, and fills in the volumes and directories that it has to copy. Returns the
 /// errors and warnings found.
-pub fn check_moves(
-    moves: &mut [Move],
+pub fn check_and_fill_in_moves(
+    moves: &mut [DataMove],
     hosts: &[Host],
     project: &str,
     storage: &mut dyn HostStorage,
@@ -149,7 +159,7 @@ struct MoveChecker<'a> {
 }
 
 impl MoveChecker<'_> {
-    fn add_transfer(&mut self, planned: &mut Move, mount: &DataMount) -> Result<(), Error> {
+    fn add_transfer(&mut self, planned: &mut DataMove, mount: &DataMount) -> Result<(), Error> {
         let host = planned.from;
         let source = MountLocation { host, mount };
         let name = &source.mount.service;
@@ -158,7 +168,7 @@ impl MoveChecker<'_> {
         let rejection = |cause: String| {
             Problem::failed("data", format!("cannot move {name} to {new}")).because(cause)
         };
-        let original = self.storage.measure(source)?;
+        let original = self.storage.measure_disk_usage(source)?;
         if original.is_of_project {
             return Ok(());
         }
@@ -174,7 +184,7 @@ impl MoveChecker<'_> {
             )));
             return Ok(());
         };
-        let has_same_target = |other: &Transfer| {
+        let has_same_target = |other: &MountTransfer| {
             other.target.source == target.mount.source && other.source.source != mount.source
         };
         if let Some(position) = planned.transfers.iter().position(has_same_target)
@@ -183,7 +193,7 @@ impl MoveChecker<'_> {
             let conflicting_source = planned.transfers.remove(position).source;
             if self
                 .storage
-                .measure(MountLocation {
+                .measure_disk_usage(MountLocation {
                     host,
                     mount: &conflicting_source,
                 })?
@@ -202,11 +212,14 @@ impl MoveChecker<'_> {
         if planned
             .transfers
             .iter()
-            .any(|transfer| transfer.covers(source.mount, target.mount))
+            .any(|transfer| transfer.also_copies_mount(source.mount, target.mount))
         {
             return Ok(());
         }
-        let (path, is_shared) = (&target.mount.source, self.storage.is_shared(source, target));
+        let (path, is_shared) = (
+            &target.mount.source,
+            self.storage.is_same_storage(source, target),
+        );
         if is_shared == Some(true) {
             self.problems.push(Problem::warning(
                 "data",
@@ -217,7 +230,7 @@ impl MoveChecker<'_> {
             ));
             return Ok(());
         }
-        let existing = self.storage.measure(target)?;
+        let existing = self.storage.measure_disk_usage(target)?;
         let needed = self.needed_bytes.entry(planned.to).or_default();
         *needed += original.used_bytes;
         if existing.has_data {
@@ -226,7 +239,7 @@ impl MoveChecker<'_> {
                 describe_usage(&original),
                 describe_usage(&existing)
             ));
-            self.problems.push(add_duplicate_data_fixes(
+            self.problems.push(suggest_fixes_for_duplicate_data(
                 problem, old, new, &existing, is_shared,
             ));
         } else if let Some(cause) = describe_space_shortage(path, existing.free_bytes, *needed) {
@@ -253,7 +266,7 @@ impl MoveChecker<'_> {
                 )),
             });
         }
-        planned.transfers.push(Transfer {
+        planned.transfers.push(MountTransfer {
             source: source.mount.clone(),
             target: target.mount.clone(),
             bytes: original.used_bytes,
@@ -272,7 +285,7 @@ pub(super) fn describe_space_shortage(path: &str, free: u64, needed: u64) -> Opt
     })
 }
 
-fn add_duplicate_data_fixes(
+fn suggest_fixes_for_duplicate_data(
     problem: Problem,
     old: &str,
     new: &str,
@@ -298,10 +311,10 @@ fn add_duplicate_data_fixes(
         )
 }
 
-impl Transfer {
+impl MountTransfer {
     /// Whether this transfer already copies the files of the mount from `source` to `target`,
     /// because it has the same target or contains that mount.
-    pub(super) fn covers(&self, source: &DataMount, target: &DataMount) -> bool {
+    pub(super) fn also_copies_mount(&self, source: &DataMount, target: &DataMount) -> bool {
         let nested = nested_source_path(&self.target, target);
         self.target.source == target.source
             || (nested.is_some() && nested == nested_source_path(&self.source, source))
@@ -327,7 +340,7 @@ pub(super) fn matching_mount_on_host<'a>(
 
 /// Warns if the same image tag means a different image on the new host. That version may reject the
 /// moved data, or upgrade its format.
-pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
+pub fn image_warnings(planned: &DataMove, hosts: &[Host]) -> Vec<Problem> {
     let (from, to) = (&hosts[planned.from], &hosts[planned.to]);
     let warning = |name: &String| {
         let [old, new] =
@@ -359,8 +372,8 @@ pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
 }
 
 /// Refuses a move if the container on the new host would look for the data at another path.
-pub fn check_data_paths(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
-    let check = |Transfer { source, .. }: &Transfer| {
+pub fn check_move_keeps_data_paths(planned: &DataMove, hosts: &[Host]) -> Vec<FailedCheck> {
+    let check = |MountTransfer { source, .. }: &MountTransfer| {
         let [old, new] = [planned.from, planned.to]
             .map(|host| hosts[host].work.data_variables.get(&source.service));
         old?.iter().find_map(|(variable, old)| {

@@ -9,18 +9,21 @@ use sys::text::{format_list, suggest::similar_names};
 use super::facts::{Host, UpOptions, all_services};
 use crate::{
     messages::HostFile,
-    project::{Settings, settings::unknown_name_message},
+    project::{SidecarYamlSettings, settings::unknown_name_message},
 };
 
 /// Sets the list of services that each host runs after this deploy. A service stays on its current
 /// hosts if the command names specific services, or if all of the service's new hosts are skipped.
-pub fn assign_placements(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
+pub fn assign_placements(hosts: &mut [Host], settings: &SidecarYamlSettings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
         !options.services.is_empty() || (settings.is_placed(name) && !reached.contains(name))
     };
     for host in hosts {
-        let listed = host.listed.iter().filter(|name| options.includes(name));
+        let listed = host
+            .listed
+            .iter()
+            .filter(|name| options.deploys_service(name));
         host.placement = listed
             .chain(host.description.services.iter().filter(stays))
             .cloned()
@@ -31,10 +34,10 @@ pub fn assign_placements(hosts: &mut [Host], settings: &Settings, options: &UpOp
 /// Fails if the services already run under another project name. This happens if the project is
 /// named after its directory, and the user deploys from a clone with a different directory name.
 /// The deploy would then start a second copy of the project, without its data.
-pub fn check_renamed_project(
+pub fn check_not_running_under_other_name(
     hosts: &[Host],
     project: &str,
-    settings: &Settings,
+    settings: &SidecarYamlSettings,
 ) -> Option<Problem> {
     let containers = || hosts.iter().flat_map(|host| &host.description.containers);
     if containers().any(|container| container.project == project) {
@@ -67,7 +70,7 @@ pub fn check_renamed_project(
 /// to no host.
 pub fn check_service_names(
     hosts: &[Host],
-    settings: &Settings,
+    settings: &SidecarYamlSettings,
     options: &UpOptions,
 ) -> Vec<Problem> {
     let all = all_services(hosts);
@@ -236,7 +239,7 @@ pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> 
 /// Reports stateful services that would start without data. If the old server is gone and the other
 /// hosts never joined it, its replacement looks like a first deploy. Only the command's flags then
 /// show that the user expects existing data.
-pub fn check_starts_without_data(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
+pub fn check_stateful_services_have_data(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();
     if !hosts.iter().all(is_new) || (options.skip.is_empty() && !options.deploy.move_data) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use compose::options::{Stage, StageKind};
 
-use super::{facts::Host, moves::Move, schedule::RunStep};
+use super::{facts::Host, moves::DataMove, schedule::RunStep};
 
 /// The progress that a `sidecar up` had made when it failed.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct FailedRun<'a> {
 impl<'a> FailedRun<'a> {
     /// Returns the completed data moves that include a service which has not yet passed its health
     /// check on the new host. The latest move comes first.
-    pub fn unconfirmed_moves(&self, hosts: &[Host]) -> Vec<&'a Move> {
+    pub fn moves_not_yet_healthy(&self, hosts: &[Host]) -> Vec<&'a DataMove> {
         let has_passed = |host: usize, name: &String| {
             let mut stages = self
                 .completed
@@ -43,7 +43,12 @@ impl<'a> FailedRun<'a> {
 
     /// Returns the stage that restores a host's services and stand-ins after the `reverted` moves,
     /// or `None` if nothing has to change.
-    pub fn repair_stage(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
+    pub fn stage_after_reverted_moves(
+        &self,
+        hosts: &[Host],
+        host: usize,
+        reverted: &[&DataMove],
+    ) -> Option<Stage> {
         let mut steps = self.completed.iter().chain(self.failed).rev();
         let last = steps.find_map(|step| step.stage_for(host));
         let applied = BTreeSet::from_iter(
@@ -75,7 +80,7 @@ impl<'a> FailedRun<'a> {
         })
     }
 
-    fn moves(&self) -> impl DoubleEndedIterator<Item = &'a Move> {
+    fn moves(&self) -> impl DoubleEndedIterator<Item = &'a DataMove> {
         self.completed.iter().filter_map(|step| match step {
             RunStep::Move(planned) => Some(planned),
             RunStep::Copy(_) | RunStep::Release(_) => None,

@@ -1,5 +1,5 @@
-//! Schedules the stages of a deploy across hosts. [`DependencyGraph::next_work`] decides the order
-//! of the services.
+//! Schedules the stages of a deploy across hosts. [`DependencyGraph::indices_of_next_work`] decides
+//! the order of the services.
 //!
 //! A running service is replaced on one host at a time. A service that runs nowhere starts on all
 //! its hosts at once. Its health is checked as late as possible, since it may depend on a service
@@ -18,20 +18,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     options::{Stage, StageKind},
-    rules::{Action, DataState, DependencyGraph, PendingWork, UndeclaredCallOrdering},
+    rules::{DataState, DependencyGraph, PendingWork, ServiceAction, UndeclaredCallOrdering},
 };
 
 use super::{
     facts::{Host, UpOptions, all_services, contains_name},
     inputs::MountInputCopy,
-    moves::Move,
+    moves::DataMove,
 };
 use crate::messages::{ProtocolRevision, Service};
 
 #[derive(Debug, Clone)]
 pub enum RunStep {
     Copy(MountInputCopy),
-    Move(Move),
+    Move(DataMove),
     /// Stages that run in parallel, each on the host with this index.
     Release(Vec<(usize, Stage)>),
 }
@@ -50,24 +50,24 @@ impl RunStep {
 
 /// An action for a service, on the host with this index.
 #[derive(Debug, Clone, Copy)]
-struct Assignment<'a> {
+struct HostServiceAction<'a> {
     service: &'a Service,
     host: usize,
-    action: Action,
+    action: ServiceAction,
 }
 
 struct Scheduler<'a> {
     hosts: &'a [Host],
     graph: DependencyGraph<'a>,
-    moves: &'a [Move],
-    pending_moves: Vec<&'a Move>,
+    moves: &'a [DataMove],
+    pending_moves: Vec<&'a DataMove>,
     /// The moves whose services start and are checked before any other work.
-    active_moves: Vec<&'a Move>,
-    unchecked: Vec<Assignment<'a>>,
+    active_moves: Vec<&'a DataMove>,
+    unchecked: Vec<HostServiceAction<'a>>,
     steps: Vec<RunStep>,
 }
 
-pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep> {
+pub fn schedule_steps(hosts: &[Host], moves: &[DataMove], options: &UpOptions) -> Vec<RunStep> {
     let mut scheduler = Scheduler {
         hosts,
         graph: dependency_graph(all_services(hosts)),
@@ -80,8 +80,8 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
     let mut open = scheduler.collect_assignments(options);
     while !open.is_empty() {
         let mut ready = scheduler.take_ready_assignments(&mut open);
-        if let Some(position) = scheduler.first_blocking_move(&ready) {
-            scheduler.begin_move(position, &mut ready);
+        if let Some(position) = scheduler.first_move_blocking_assignments(&ready) {
+            scheduler.schedule_move(position, &mut ready);
             open.splice(..0, ready);
         } else {
             scheduler.schedule_assignments(ready);
@@ -98,7 +98,7 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
             .map(RunStep::Move),
     );
     let unchecked = std::mem::take(&mut scheduler.unchecked);
-    scheduler.add_step(StageKind::Check, &unchecked);
+    scheduler.add_step_for_assignments(StageKind::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
     if has_changes && options.services.is_empty() {
         let stages = (0..hosts.len()).map(|host| {
@@ -148,19 +148,26 @@ fn dependency_graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> Depe
 }
 
 impl<'a> Scheduler<'a> {
-    fn collect_assignments(&self, options: &UpOptions) -> Vec<Assignment<'a>> {
+    fn collect_assignments(&self, options: &UpOptions) -> Vec<HostServiceAction<'a>> {
         let (all, mut tasks) = (all_services(self.hosts), Vec::new());
-        let named = || all.iter().filter(|service| options.includes(&service.name));
+        let named = || {
+            all.iter()
+                .filter(|service| options.deploys_service(&service.name))
+        };
         for service in named().filter(|service| !service.is_job) {
             for (host, facts) in self.hosts.iter().enumerate() {
-                tasks.extend(facts.action_for(&service.name).map(|action| Assignment {
-                    service,
-                    host,
-                    action,
-                }));
+                tasks.extend(
+                    facts
+                        .action_for(&service.name)
+                        .map(|action| HostServiceAction {
+                            service,
+                            host,
+                            action,
+                        }),
+                );
             }
         }
-        let has_changes = tasks.iter().any(|task| task.action != Action::Check);
+        let has_changes = tasks.iter().any(|task| task.action != ServiceAction::Check);
         let is_wanted = |job: &str| {
             !options.deploy.no_jobs
                 && named().any(|other| other.name == job || self.graph.requires(&other.name, job))
@@ -170,10 +177,10 @@ impl<'a> Scheduler<'a> {
                 let is_due = has_changes
                     || self.hosts[host].action_for(&job.name).is_some()
                     || contains_name(&options.services, &job.name);
-                tasks.extend(is_due.then_some(Assignment {
+                tasks.extend(is_due.then_some(HostServiceAction {
                     service: job,
                     host,
-                    action: Action::Run,
+                    action: ServiceAction::Run,
                 }));
             }
         }
@@ -197,24 +204,27 @@ impl<'a> Scheduler<'a> {
         able.collect()
     }
 
-    fn take_ready_assignments(&self, open: &mut Vec<Assignment<'a>>) -> Vec<Assignment<'a>> {
+    fn take_ready_assignments(
+        &self,
+        open: &mut Vec<HostServiceAction<'a>>,
+    ) -> Vec<HostServiceAction<'a>> {
         let pending = Vec::from_iter(open.iter().map(|task| PendingWork {
             service: &task.service.name,
             action: task.action,
             companions: &[],
         }));
         let is_priority = |work: &PendingWork<'_>| match self.active_moves[..] {
-            [] => work.action == Action::Run,
+            [] => work.action == ServiceAction::Run,
             _ => self.is_stopped_for_move(work.service),
         };
         let urgent = self.graph.priority_services(&pending, is_priority);
-        let next = self.graph.next_work(&pending, &urgent, |_| ());
+        let next = self.graph.indices_of_next_work(&pending, &urgent, |_| ());
         let mut is_next = (0..).map(|position| next.contains(&position));
         Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
     }
 
     /// Returns the index of the first pending move that one of these tasks depends on.
-    fn first_blocking_move(&self, tasks: &[Assignment<'a>]) -> Option<usize> {
+    fn first_move_blocking_assignments(&self, tasks: &[HostServiceAction<'a>]) -> Option<usize> {
         let is_concerned = |name: &String| {
             let mut services = tasks.iter().map(|task| task.service);
             services.any(|service| service.name == *name || service.shares.contains(name))
@@ -224,7 +234,7 @@ impl<'a> Scheduler<'a> {
             .position(|open| open.services.iter().chain(&open.readers).any(is_concerned))
     }
 
-    fn begin_move(&mut self, position: usize, ready: &mut Vec<Assignment<'a>>) {
+    fn schedule_move(&mut self, position: usize, ready: &mut Vec<HostServiceAction<'a>>) {
         let planned = self.pending_moves[position];
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
@@ -232,7 +242,7 @@ impl<'a> Scheduler<'a> {
             self.schedule_new_service_starts(ready);
             self.active_moves.push(planned);
         }
-        self.prepare_new_host(planned);
+        self.schedule_stand_ins_on_new_host(planned);
         self.pending_moves.remove(position);
         self.steps.push(RunStep::Move(planned.clone()));
     }
@@ -240,7 +250,7 @@ impl<'a> Scheduler<'a> {
     /// Adds a stage that starts only the stand-ins on a move's new host, if no earlier stage has
     /// started them. No stage is added for a host with an old copy of the data, because the move
     /// must first decide which copy is current.
-    fn prepare_new_host(&mut self, planned: &Move) {
+    fn schedule_stand_ins_on_new_host(&mut self, planned: &DataMove) {
         let host = &self.hosts[planned.to];
         let has_old_copy = planned
             .services
@@ -264,69 +274,73 @@ impl<'a> Scheduler<'a> {
 
     /// Schedules the health checks of the services that moved with their data, once the starts of
     /// all of them are scheduled.
-    fn schedule_moved_service_checks(&mut self, open: &[Assignment<'a>]) {
-        let is_moved = |task: &Assignment<'a>| self.is_stopped_for_move(&task.service.name);
+    fn schedule_moved_service_checks(&mut self, open: &[HostServiceAction<'a>]) {
+        let is_moved = |task: &HostServiceAction<'a>| self.is_stopped_for_move(&task.service.name);
         if open.iter().any(is_moved) {
             return;
         }
         let (moved, others): (Vec<_>, Vec<_>) = self.unchecked.iter().copied().partition(is_moved);
         self.unchecked = others;
-        self.add_step(StageKind::Check, &moved);
+        self.add_step_for_assignments(StageKind::Check, &moved);
         self.active_moves.clear();
     }
 
     /// Takes from `tasks` those that start a service which runs on no host yet, and schedules them
     /// as one step. Tasks that wait for a move are left in `tasks`.
-    fn schedule_new_service_starts(&mut self, tasks: &mut Vec<Assignment<'a>>) {
+    fn schedule_new_service_starts(&mut self, tasks: &mut Vec<HostServiceAction<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
-                task.action == Action::Start
-                    && !self.is_serving(task.service)
-                    && self.first_blocking_move(&[*task]).is_none()
+                task.action == ServiceAction::Start
+                    && !self.is_served_during_deploy(task.service)
+                    && self.first_move_blocking_assignments(&[*task]).is_none()
             })
             .collect();
-        self.add_step(StageKind::Start, &starts);
+        self.add_step_for_assignments(StageKind::Start, &starts);
         self.unchecked.extend(starts);
     }
 
-    fn schedule_assignments(&mut self, mut tasks: Vec<Assignment<'a>>) {
+    fn schedule_assignments(&mut self, mut tasks: Vec<HostServiceAction<'a>>) {
         self.schedule_new_service_starts(&mut tasks);
         self.unchecked
-            .extend(tasks.extract_if(.., |task| task.action == Action::Check));
+            .extend(tasks.extract_if(.., |task| task.action == ServiceAction::Check));
 
         // Schedule replacements before starts. Only a replacement can be rolled back, so a service
         // should start on additional hosts only after its release has passed as a replacement.
-        for action in [Action::Run, Action::Replace, Action::Start] {
+        for action in [
+            ServiceAction::Run,
+            ServiceAction::Replace,
+            ServiceAction::Start,
+        ] {
             for host in 0..self.hosts.len() {
                 let batch: Vec<_> = tasks
                     .extract_if(.., |task| (task.host, task.action) == (host, action))
                     .collect();
-                let is_needed = |other: &mut Assignment<'a>| {
-                    action == Action::Replace
+                let is_needed = |other: &mut HostServiceAction<'a>| {
+                    action == ServiceAction::Replace
                         && batch.iter().any(|task| {
                             let (own, theirs) = (&task.service.name, &other.service.name);
                             own == theirs || self.graph.uses_transitively(own, theirs)
                         })
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
-                self.add_step(StageKind::Check, &needed);
-                self.add_step(StageKind::Release, &batch);
+                self.add_step_for_assignments(StageKind::Check, &needed);
+                self.add_step_for_assignments(StageKind::Release, &batch);
             }
         }
     }
 
     /// Whether some host already runs the service, and keeps serving its calls until the new
     /// containers are ready.
-    fn is_serving(&self, Service { name, .. }: &Service) -> bool {
+    fn is_served_during_deploy(&self, Service { name, .. }: &Service) -> bool {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {
             host.description.services.contains(name)
-                && matches!(host.action_for(name), None | Some(Action::Replace))
+                && matches!(host.action_for(name), None | Some(ServiceAction::Replace))
         };
         !is_moved && self.hosts.iter().any(runs)
     }
 
-    fn add_step(&mut self, kind: StageKind, tasks: &[Assignment<'a>]) {
+    fn add_step_for_assignments(&mut self, kind: StageKind, tasks: &[HostServiceAction<'a>]) {
         let mut stages = Vec::new();
         for host in 0..self.hosts.len() {
             let own = tasks.iter().filter(|task| task.host == host);

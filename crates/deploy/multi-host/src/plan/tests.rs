@@ -5,7 +5,7 @@ mod versions;
 
 use compose::{
     options::StageKind,
-    rules::{Action, DataState, FailedCheck},
+    rules::{DataState, FailedCheck, ServiceAction},
 };
 use problem::Problem;
 use proptest::prelude::*;
@@ -42,7 +42,7 @@ fn with_move_data(move_data: bool) -> UpOptions {
 
 /// Plans a run in which only the first host has files.
 fn data_plan(hosts: &[Host], move_data: bool) -> DataPlan {
-    data::plan(
+    data::plan_data_transfers(
         hosts,
         "shop",
         &with_move_data(move_data),
@@ -108,9 +108,9 @@ fn hosts_with(specs: &[Spec]) -> Vec<Host> {
                 host.work.actions.push((
                     name,
                     if was_local {
-                        Action::Replace
+                        ServiceAction::Replace
                     } else {
-                        Action::Start
+                        ServiceAction::Start
                     },
                 ));
             }
@@ -258,7 +258,7 @@ fn accepted_run_leads_callers_to_the_only_copy() {
             assert_eq!(failed_checks.len(), usize::from(!is_safe), "{case}");
             for check in failed_checks {
                 assert_eq!(check.problem.part, "data", "{case}");
-                assert_eq!(check.may_override(&options.deploy), !moves_data, "{case}");
+                assert_eq!(check.can_be_forced(&options.deploy), !moves_data, "{case}");
             }
         }
     }
@@ -296,7 +296,7 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
 fn only_a_host_that_is_alone_joins() {
     let (mut hosts, mut problems) = (hosts(), Vec::new());
     assert_eq!(
-        membership::plan(&hosts, &mut problems),
+        membership::plan_cluster_joins(&hosts, &mut problems),
         JoinPlan {
             inviter: Some(0),
             joiners: vec![1, 2]
@@ -307,7 +307,7 @@ fn only_a_host_that_is_alone_joins() {
         hosts[host].description.has_key = true;
     }
     assert_eq!(
-        membership::plan(&hosts, &mut problems),
+        membership::plan_cluster_joins(&hosts, &mut problems),
         JoinPlan {
             inviter: Some(1),
             joiners: vec![0]

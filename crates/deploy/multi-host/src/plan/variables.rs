@@ -1,6 +1,6 @@
 //! Checks that each variable has the same value on all hosts, and reports those that do not.
 
-use compose::files::Environment;
+use compose::files::ForwardedVariables;
 use problem::Problem;
 use sys::text::format_list_up_to;
 
@@ -9,17 +9,17 @@ use crate::project::ComposeReferences;
 
 const PROBLEM_CATEGORY: &str = "variables";
 
-pub(crate) fn check(
+pub(crate) fn check_forwarded_variables(
     hosts: &[Host],
-    shell: &Environment,
+    shell: &ForwardedVariables,
     references: &ComposeReferences,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (name, value) in &shell.0 {
         let has_stored = |host: &&Host| host.report.stored_variables.contains_key(name);
         problems.extend(match (value.as_deref(), hosts.iter().find(has_stored)) {
-            (None, Some(holder)) => stored_value_mismatch(name, holder, hosts)
-                .or_else(|| unknown_path_warning(name, references)),
+            (None, Some(holder)) => stored_variable_mismatch_error(name, holder, hosts)
+                .or_else(|| unset_path_variable_warning(name, references)),
             (None, None) if !references.defined_variables.contains(name) => {
                 let what = format!(
                     "{name} is not set in this shell, and no host has a value from an earlier \
@@ -54,7 +54,7 @@ pub(crate) fn check(
 
 /// Returns the names of the forwarded variables whose value in this shell differs from the value
 /// that the host has stored.
-pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String> {
+pub(crate) fn changed_variables(host: &Host, shell: &ForwardedVariables) -> Vec<String> {
     let mut digests = shell.value_hashes();
     digests.retain(|name, digest| host.report.stored_variables.get(name) != Some(digest));
     digests.into_keys().collect()
@@ -64,7 +64,7 @@ pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String>
 /// stored value.
 pub(crate) fn reused_variables(
     host: &Host,
-    shell: &Environment,
+    shell: &ForwardedVariables,
     references: &ComposeReferences,
 ) -> Vec<String> {
     let stored = shell
@@ -79,7 +79,7 @@ pub(crate) fn reused_variables(
 
 /// Returns an error if the hosts do not all have the same stored value for a variable. They can
 /// differ because a new host has no value, or because a failed deploy reached only some hosts.
-fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
+fn stored_variable_mismatch_error(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
     let stored = |host: &Host| host.report.stored_variables.get(name).copied();
     let is_used = |host: &&Host| !host.placement.is_empty() || stored(host).is_some();
     let other = hosts
@@ -103,7 +103,7 @@ fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Pr
 
 /// Warns if a variable that is unset in this shell appears in a file's path. The hosts use their
 /// stored value and never send it back, so this machine cannot tell which file is meant.
-fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Problem> {
+fn unset_path_variable_warning(name: &str, references: &ComposeReferences) -> Option<Problem> {
     let what = format!(
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \
          file may not be uploaded"
@@ -119,7 +119,7 @@ fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Pr
 /// must not be printed.
 fn unset_variable_warnings(
     host: &Host,
-    shell: &Environment,
+    shell: &ForwardedVariables,
     references: &ComposeReferences,
 ) -> Vec<Problem> {
     let is_variable = |name: &&String| {

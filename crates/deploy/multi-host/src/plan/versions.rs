@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
-    files::{Environment, history::PastDeploy},
+    files::{ForwardedVariables, history::PastDeploy},
     rules::DataState,
 };
 use deploy_state::DIRTY_SUFFIX;
@@ -43,17 +43,17 @@ pub struct RollbackAdvice {
 }
 
 /// The inputs from which [`VersionComparison`] is computed.
-pub(crate) struct VersionInputs<'a> {
+pub(crate) struct VersionComparisonInputs<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) options: &'a UpOptions,
-    pub(crate) shell: &'a Environment,
+    pub(crate) shell: &'a ForwardedVariables,
     /// The variables used in `image:` keys, each with the services whose image it selects.
     pub(crate) image_variables: &'a BTreeMap<String, BTreeSet<String>>,
     /// Returns whether the checked-out commit is a proper ancestor of the given commit.
     pub(crate) is_behind: &'a dyn Fn(&str) -> bool,
 }
 
-impl<'a> VersionInputs<'a> {
+impl<'a> VersionComparisonInputs<'a> {
     pub(crate) fn compare_with_past_deploys(&self) -> VersionComparison {
         let last = self.past_deploys().max_by_key(|deploy| deploy.number);
         let mismatch = self.stale_image_warning();
@@ -89,7 +89,7 @@ impl<'a> VersionInputs<'a> {
     /// The services that the run deploys.
     fn services(&self) -> impl Iterator<Item = &'a Service> {
         all_services(self.hosts).into_iter().filter(|service| {
-            self.options.includes(&service.name)
+            self.options.deploys_service(&service.name)
                 && self.hosts.iter().any(|host| host.will_run(&service.name))
         })
     }

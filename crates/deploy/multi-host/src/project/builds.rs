@@ -17,7 +17,7 @@ impl BuildSpec {
         let text = text.replace("\r\n", "\n").replace("\\\n", " ");
         let copied = text
             .lines()
-            .flat_map(copy_sources)
+            .flat_map(copy_instruction_sources)
             .filter_map(|source| path_before_wildcard(&context, source));
         Self {
             copied: copied.collect(),
@@ -41,7 +41,7 @@ pub(super) fn path_before_wildcard(context: &str, pattern: &str) -> Option<Strin
 }
 
 /// Returns the source paths of a Dockerfile instruction that copies from the build context.
-fn copy_sources(line: &str) -> Vec<&str> {
+fn copy_instruction_sources(line: &str) -> Vec<&str> {
     let mut args = line
         .split([' ', '\t', '[', ']', '"', ','])
         .filter(|arg| !arg.is_empty());

@@ -7,7 +7,7 @@ use std::{
 };
 
 use compose::files::{
-    Environment, Link, Manifest, ManifestEntry, STATE_DIRECTORY,
+    ForwardedVariables, Manifest, ManifestEntry, ProjectSymlink, STATE_DIRECTORY,
     content::{FileContent, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     git,
     names::OVERRIDE_HEADER,
@@ -18,8 +18,8 @@ use problem::Problem;
 use sys::{files::user_file, text::format_list};
 
 use super::{
-    references::{ComposeReferences, NameSource},
-    settings::{Settings, reserved_variable_advice},
+    references::{ComposeReferences, ProjectNameSource},
+    settings::{SidecarYamlSettings, reserved_variable_advice},
     yaml::YAML_FILE_BYTES_MAX,
 };
 
@@ -28,7 +28,7 @@ const UPLOAD_FILES_MAX: usize = 100_000;
 #[derive(Debug)]
 pub struct Checkout {
     pub root: PathBuf,
-    pub settings: Settings,
+    pub settings: SidecarYamlSettings,
     pub references: ComposeReferences,
     /// The files that Git tracks; empty outside a repository.
     pub(super) tracked: BTreeSet<String>,
@@ -40,7 +40,7 @@ impl Checkout {
     pub fn open(file: &Path) -> io::Result<Self> {
         let text =
             user_file::read(file, YAML_FILE_BYTES_MAX).map_err(prefix_error_with_path(file))?;
-        let settings = Settings::parse(
+        let settings = SidecarYamlSettings::parse(
             &file.file_name().unwrap_or_default().to_string_lossy(),
             &text,
         );
@@ -92,11 +92,11 @@ impl Checkout {
         } = &self.references;
         let mut manifest = Manifest {
             project: name.clone(),
-            has_explicit_name: self.references.name_source != NameSource::Directory,
+            has_explicit_name: self.references.name_source != ProjectNameSource::Directory,
             files: self.settings.files.clone(),
             env_files: self.settings.env_files.clone(),
             labels: self.settings.labels.clone(),
-            environment: Environment::from_shell(&self.settings.environment)?,
+            environment: ForwardedVariables::from_shell(&self.settings.environment)?,
             included: self.settings.include.clone(),
             excluded: self.settings.exclude.clone(),
             ..Manifest::default()
@@ -114,14 +114,18 @@ impl Checkout {
                 .cloned(),
         );
         for included in &manifest.included {
-            paths.extend(self.included_files(included)?);
+            paths.extend(self.files_of_include_path(included)?);
         }
-        for path in paths.into_iter().filter(|path| !self.is_sidecar_file(path)) {
+        for path in paths
+            .into_iter()
+            .filter(|path| !self.is_settings_or_override_file(path))
+        {
             let (is_tracked, is_secret) = (self.tracked.contains(&path), self.is_secret(&path));
             let content = if manifest.excludes(&path) {
                 None
             } else {
-                FileContent::from_path(&self.upload_source(&path)).map_err(with_exclude_hint)?
+                FileContent::from_path(&self.local_file_to_upload(&path))
+                    .map_err(with_exclude_hint)?
             };
             let Some(mut content) = content else {
                 manifest.absent.extend(is_secret.then_some(path));
@@ -134,7 +138,7 @@ impl Checkout {
                     .canonicalize()
                     .ok()
                     .and_then(|target| relative_path(&self.root, &target));
-                manifest.links.extend(target.map(|target| Link {
+                manifest.links.extend(target.map(|target| ProjectSymlink {
                     path: path.clone(),
                     target,
                 }));
@@ -149,7 +153,7 @@ impl Checkout {
                 };
             }
             let is_setting = compose_files.contains(&path) || env_files.contains(&path);
-            let is_included = manifest.includes(&path);
+            let is_included = manifest.is_under_include_path(&path);
             let sender = is_secret.then(|| self.sender_id());
             manifest.entries.push(ManifestEntry {
                 path,
@@ -175,7 +179,7 @@ impl Checkout {
 
     /// Returns the file to upload for a path. Symlinks to secrets and certificates are resolved,
     /// since their targets often exist on no host.
-    pub fn upload_source(&self, path: &str) -> PathBuf {
+    pub fn local_file_to_upload(&self, path: &str) -> PathBuf {
         let file = self.root.join(path);
         if self.is_secret(path)
             || (self.settings.include.iter().any(|own| own == path) && file.is_file())
@@ -187,13 +191,16 @@ impl Checkout {
     }
 
     /// Reports files and variables that the user may expect on the hosts, but that are not sent.
-    pub fn unsent_input_problems(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
+    pub fn unsent_file_and_variable_problems(
+        &self,
+        manifest: &Manifest,
+    ) -> io::Result<Vec<Problem>> {
         let mut problems = Vec::new();
         let (mut left_out, mut untracked) = if self.tracked.is_empty() {
             Default::default()
         } else {
             (
-                git::missing_from_clone(&self.root)?,
+                git::paths_missing_from_clone(&self.root)?,
                 git::untracked_files(&self.root)?,
             )
         };
@@ -214,7 +221,7 @@ impl Checkout {
         untracked.retain(|path| {
             manifest.entry(path).is_none()
                 && !manifest.excludes(path)
-                && !self.is_sidecar_file(path)
+                && !self.is_settings_or_override_file(path)
         });
         if !untracked.is_empty() {
             let problem = Problem::warning(
@@ -279,11 +286,11 @@ impl Checkout {
         while let Some(repository) = open.pop() {
             if manifest.entries_in(&repository).next().is_none() {
                 gaps.push(repository);
-            } else if !manifest.includes(&repository) {
+            } else if !manifest.is_under_include_path(&repository) {
                 let directory = self.root.join(&repository);
                 let in_project = |path| format!("{repository}/{path}");
                 gaps.extend(
-                    git::missing_from_clone(&directory)?
+                    git::paths_missing_from_clone(&directory)?
                         .into_iter()
                         .map(in_project),
                 );
@@ -307,7 +314,7 @@ impl Checkout {
     /// uploaded `sidecar.yaml` would be part of the build context, so moving a service to another
     /// host would change the images. An override file is valid only on the machine that generated
     /// it.
-    pub(super) fn is_sidecar_file(&self, path: &str) -> bool {
+    pub(super) fn is_settings_or_override_file(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
                 .is_ok_and(|text| text.starts_with(OVERRIDE_HEADER))
@@ -339,7 +346,7 @@ impl Checkout {
     /// Lists the files of a path under `include` in `sidecar.yaml`. Fails if there are none. Such a
     /// path usually holds build output, and deploying a checkout that lacks it would delete it on
     /// the hosts.
-    fn included_files(&self, path: &str) -> io::Result<BTreeSet<String>> {
+    fn files_of_include_path(&self, path: &str) -> io::Result<BTreeSet<String>> {
         let files = match self.root.join(path).exists() {
             true => self.files_in(path, &[])?,
             false => BTreeSet::new(),

@@ -19,6 +19,6 @@ mod yaml;
 
 pub use self::{
     checkout::Checkout,
-    references::{ComposeReferences, NameSource},
-    settings::Settings,
+    references::{ComposeReferences, ProjectNameSource},
+    settings::SidecarYamlSettings,
 };

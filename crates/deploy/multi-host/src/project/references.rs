@@ -20,7 +20,7 @@ use sys::files::user_file;
 
 use super::{
     builds::BuildSpec,
-    settings::{Settings, normalize_project_name},
+    settings::{SidecarYamlSettings, normalize_project_name},
     variables::{self, VariableScope, is_variable_name},
     yaml::{
         self, Value, YAML_FILE_BYTES_MAX, list_items, mapping_entries, resolve_in_project,
@@ -30,7 +30,7 @@ use super::{
 
 pub const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// Variables that every login shell sets, which nobody expects to be forwarded to another machine.
-const LOGIN_VARIABLES: [&str; 8] = [
+const LOGIN_SHELL_VARIABLES: [&str; 8] = [
     "HOME", "HOSTNAME", "LANG", "PATH", "PWD", "SHELL", "TERM", "USER",
 ];
 
@@ -38,7 +38,7 @@ const LOGIN_VARIABLES: [&str; 8] = [
 #[derive(Debug, Default)]
 pub struct ComposeReferences {
     pub name: String,
-    pub name_source: NameSource,
+    pub name_source: ProjectNameSource,
     /// The directory of the first Compose file.
     pub base: String,
     /// The services that have no profile and are not jobs.
@@ -81,7 +81,7 @@ pub(crate) struct LocalBindSource {
 
 /// Where the name of a project comes from, in order of precedence.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum NameSource {
+pub enum ProjectNameSource {
     Settings,
     EnvFile,
     ComposeFile,
@@ -105,7 +105,7 @@ impl ComposeReferences {
     /// name is uploaded to the hosts.
     pub fn find(
         root: &Path,
-        settings: &Settings,
+        settings: &SidecarYamlSettings,
         is_sent: &dyn Fn(&str) -> bool,
     ) -> io::Result<Self> {
         let mut reader = ComposeFileReader {
@@ -132,9 +132,12 @@ impl ComposeReferences {
             reader.read_compose_file(file, &base).or(name)
         });
         let sources = [
-            (NameSource::Settings, settings.name.clone()),
-            (NameSource::EnvFile, reader.variable(PROJECT_NAME_VARIABLE)),
-            (NameSource::ComposeFile, in_files),
+            (ProjectNameSource::Settings, settings.name.clone()),
+            (
+                ProjectNameSource::EnvFile,
+                reader.variable(PROJECT_NAME_VARIABLE),
+            ),
+            (ProjectNameSource::ComposeFile, in_files),
         ];
         let (name_source, stated) = sources
             .into_iter()
@@ -168,7 +171,7 @@ impl ComposeReferences {
                 // A bare name takes its value from the shell.
                 let names =
                     variables::variable_names(line).chain(is_variable_name(line).then_some(line));
-                names.for_each(|name| reader.compare_with_shell(name));
+                names.for_each(|name| reader.record_if_only_set_in_shell(name));
                 let braced = variables::variable_names(line)
                     .filter(|name| line.contains(&format!("${{{name}}}")));
                 reader
@@ -190,7 +193,7 @@ impl ComposeReferences {
             .services
             .retain(|name| !reader.jobs.contains(name));
         reader.merge_volumes(&name);
-        reader.complete_image_variables(settings);
+        reader.filter_and_inherit_image_variables(settings);
         Ok(Self {
             name,
             name_source,
@@ -201,7 +204,7 @@ impl ComposeReferences {
 }
 
 impl ComposeFileReader<'_> {
-    fn read_variables(&mut self, settings: &Settings) {
+    fn read_variables(&mut self, settings: &SidecarYamlSettings) {
         let in_shell = |name: &String| Some((name.clone(), env::var(name).ok()?));
         self.scope.forwarded = settings.environment.iter().filter_map(in_shell).collect();
         let mut paths = settings.env_files.clone();
@@ -225,7 +228,11 @@ impl ComposeFileReader<'_> {
         env_file_value(&self.scope.env_files, name).filter(|value| !value.is_empty())
     }
 
-    fn compose_files(&self, settings: &Settings, is_sent: &dyn Fn(&str) -> bool) -> Vec<String> {
+    fn compose_files(
+        &self,
+        settings: &SidecarYamlSettings,
+        is_sent: &dyn Fn(&str) -> bool,
+    ) -> Vec<String> {
         if !settings.files.is_empty() {
             return settings.files.clone();
         }
@@ -268,7 +275,7 @@ impl ComposeFileReader<'_> {
         };
         for (name, service) in mapping_entries(&document["services"]) {
             self.read_mounts(service, base);
-            self.read_image(&name, service);
+            self.record_image_variables(&name, service);
             self.found
                 .builds
                 .extend(self.read_build_spec(&name, &service["build"], base));
@@ -279,7 +286,7 @@ impl ComposeFileReader<'_> {
         for (_, secret) in
             mapping_entries(&document["secrets"]).chain(mapping_entries(&document["configs"]))
         {
-            let files = self.input_files(&secret["file"], base);
+            let files = self.record_referenced_files(&secret["file"], base);
             self.found.secrets.extend(files);
         }
         for included in self.project_paths(&document["include"], base) {
@@ -322,9 +329,9 @@ impl ComposeFileReader<'_> {
         }
     }
 
-    fn read_image(&mut self, name: &str, service: &Value) {
+    fn record_image_variables(&mut self, name: &str, service: &Value) {
         if let Some(image) = service["image"].as_str() {
-            for variable in self.scope.dependencies(image) {
+            for variable in self.scope.referenced_variables(image) {
                 self.found
                     .image_variables
                     .entry(variable)
@@ -338,7 +345,7 @@ impl ComposeFileReader<'_> {
 
     /// Completes `image_variables` once all files are read. It drops the variables that are not
     /// forwarded to the hosts, and adds the services that inherit their image through `extends`.
-    fn complete_image_variables(&mut self, settings: &Settings) {
+    fn filter_and_inherit_image_variables(&mut self, settings: &SidecarYamlSettings) {
         let variables = &mut self.found.image_variables;
         variables.retain(|name, _| settings.environment.contains(name));
         for services in variables.values_mut() {
@@ -377,7 +384,7 @@ impl ComposeFileReader<'_> {
 
     /// Returns the project paths of the env files, secrets or configs that `value` names. Relative
     /// paths that lead outside the project are recorded in `binds`.
-    fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
+    fn record_referenced_files(&mut self, value: &Value, base: &str) -> Vec<String> {
         let names = raw_strings(value).flat_map(variables::variable_names);
         self.found.path_variables.extend(names.map(str::to_owned));
         for text in self
@@ -439,7 +446,7 @@ impl ComposeFileReader<'_> {
             .for_each(|item| self.collect_references(item, base, optional));
         for (key, value) in mapping_entries(value) {
             if key == "env_file" {
-                let files = self.input_files(value, base);
+                let files = self.record_referenced_files(value, base);
                 self.found.env_files.extend(files);
             } else if key == "environment" || key == "args" {
                 let listed = list_items(value).iter().filter_map(yaml::scalar_to_string);
@@ -471,15 +478,15 @@ impl ComposeFileReader<'_> {
                 .insert(service.to_owned()),
             None => self.found.used_variables.insert(name.to_owned()),
         };
-        self.compare_with_shell(name);
+        self.record_if_only_set_in_shell(name);
     }
 
-    fn compare_with_shell(&mut self, name: &str) {
+    fn record_if_only_set_in_shell(&mut self, name: &str) {
         let own = env::var(name).ok();
         if own.is_some()
             && own != self.scope.get(name)
             && own != env_file_value(&self.scope.env_files, name)
-            && !LOGIN_VARIABLES.contains(&name)
+            && !LOGIN_SHELL_VARIABLES.contains(&name)
         {
             self.found.shell_variables.insert(name.to_owned());
         }

@@ -1,6 +1,6 @@
 //! Parses and validates `sidecar.yaml`.
 
-use compose::files::Label;
+use compose::files::ServiceLabel;
 use problem::Problem;
 use sys::text::suggest::similar_names;
 
@@ -48,10 +48,10 @@ const RESERVED_VARIABLES: [&str; 11] = [
 const HOSTS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
-pub struct Settings {
+pub struct SidecarYamlSettings {
     /// The SSH destination of each host, with the services listed for it.
     pub hosts: Vec<(String, Vec<String>)>,
-    pub labels: Vec<Label>,
+    pub labels: Vec<ServiceLabel>,
     pub name: Option<String>,
     pub files: Vec<String>,
     pub env_files: Vec<String>,
@@ -81,7 +81,7 @@ pub(super) fn reserved_variable_advice(variable: &str) -> Option<&'static str> {
     }
 }
 
-impl Settings {
+impl SidecarYamlSettings {
     pub fn parse(file_name: &str, text: &str) -> Self {
         let mut settings = Self {
             file_name: file_name.to_owned(),
@@ -109,7 +109,7 @@ impl Settings {
                 "include" => self.include = self.read_paths(&key, value),
                 "exclude" => self.exclude = self.read_paths(&key, value),
                 "environment" => self.read_environment(value),
-                "profiles" => self.profiles = self.read_names(&[&key], value),
+                "profiles" => self.profiles = self.read_string_list(&[&key], value),
                 // As in a Compose file, `x-` keys are ignored, so that they can hold YAML anchors.
                 _ if key.starts_with("x-") => {}
                 _ => self
@@ -130,7 +130,7 @@ impl Settings {
     }
 
     fn read_host(&mut self, host: String, services: &Value) {
-        let services = self.read_names(&["hosts", &host], services);
+        let services = self.read_string_list(&["hosts", &host], services);
         if host.is_empty()
             || host.starts_with('-')
             || host.contains(|char: char| char.is_whitespace() || char.is_control())
@@ -168,7 +168,7 @@ impl Settings {
                             scalar_to_string(value).unwrap_or_default()
                         ),
                     ),
-                    (Some((_, label, values)), Some(is_set)) => self.labels.push(Label {
+                    (Some((_, label, values)), Some(is_set)) => self.labels.push(ServiceLabel {
                         service: service.clone(),
                         name: (*label).to_owned(),
                         value: values[usize::from(is_set)].to_owned(),
@@ -193,7 +193,7 @@ impl Settings {
     }
 
     fn read_environment(&mut self, value: &Value) {
-        for item in self.read_names(&["environment"], value) {
+        for item in self.read_string_list(&["environment"], value) {
             // Keep only the name for messages, since whatever follows it may be a secret.
             let (name, _) = split_variable_name(&item);
             let error = if !is_variable_name(&item) {
@@ -232,7 +232,7 @@ impl Settings {
         mapping_entries(value).collect()
     }
 
-    fn read_names(&mut self, key_path: &[&str], value: &Value) -> Vec<String> {
+    fn read_string_list(&mut self, key_path: &[&str], value: &Value) -> Vec<String> {
         let names: Vec<_> = list_items(value)
             .iter()
             .filter_map(scalar_to_string)
@@ -248,7 +248,7 @@ impl Settings {
 
     fn read_paths(&mut self, key: &str, value: &Value) -> Vec<String> {
         let mut paths = Vec::new();
-        for path in self.read_names(&[key], value) {
+        for path in self.read_string_list(&[key], value) {
             match resolve_in_project("", &path)
                 .filter(|path| !path.is_empty() && !path.contains('*'))
             {

@@ -3,7 +3,8 @@ use std::{fs, path::Path, process::Command};
 use compose::rules::teardown::{KeepReason, VolumeFacts};
 
 use super::{
-    checkout::Checkout, references::ComposeReferences, settings::Settings, variables::VariableScope,
+    checkout::Checkout, references::ComposeReferences, settings::SidecarYamlSettings,
+    variables::VariableScope,
 };
 
 const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
@@ -60,7 +61,7 @@ fn file_is_read_as_editors_save_it() {
 #[test]
 fn all_faults_are_reported_with_their_lines() {
     let text = "# wbe\nhosts:\n  -oProxyCommand=x: []\n  one:\n    - wbe\nservices:\n  web: {htpp: true, data: maybe}\nfile: a\nexclude: [../b]\nname: My Shop";
-    let settings = Settings::parse("f", text);
+    let settings = SidecarYamlSettings::parse("f", text);
     let errors = [
         settings.errors.clone(),
         settings.unknown_service_errors(&["web"]),
@@ -80,7 +81,7 @@ fn all_faults_are_reported_with_their_lines() {
         assert!(error.what.starts_with(start), "{error}");
     }
     for text in ["", "hosts: [a]", "hosts: {a: [], a: []}", "hosts:\n\ta: []"] {
-        assert_ne!(Settings::parse("f", text).errors, [], "{text}");
+        assert_ne!(SidecarYamlSettings::parse("f", text).errors, [], "{text}");
     }
 }
 
@@ -145,7 +146,7 @@ services: {web: {<<: *app, ports: !reset []}}";
         .unwrap();
     let checkout = open(root.path());
     let omissions = checkout
-        .unsent_input_problems(&checkout.build_manifest().unwrap())
+        .unsent_file_and_variable_problems(&checkout.build_manifest().unwrap())
         .unwrap();
     assert_eq!(
         omissions[0].what,
@@ -205,7 +206,7 @@ fn repository_without_tracked_files_keeps_ignored_ones_unless_they_are_inputs() 
 #[test]
 fn merge_keys_apply_and_a_value_under_environment_is_not_repeated() {
     let text = "x-a: &a {http: true}\nx-b: &b {<<: *a}\nservices: {web: {<<: *b}}\nenvironment: [TAG, KEY=hunter2, PATH]\n";
-    let settings = Settings::parse("sidecar.yaml", &format!("{text}{HOSTS}"));
+    let settings = SidecarYamlSettings::parse("sidecar.yaml", &format!("{text}{HOSTS}"));
     assert_eq!(settings.labels[0].value, "http");
     assert_eq!(settings.environment, ["TAG"]);
     assert_eq!(settings.errors.len(), 2);
@@ -246,7 +247,8 @@ fn external_volumes_are_recognised_in_every_spelling() {
         )
         .unwrap();
         let references =
-            ComposeReferences::find(root.path(), &Settings::default(), &|_| true).unwrap();
+            ComposeReferences::find(root.path(), &SidecarYamlSettings::default(), &|_| true)
+                .unwrap();
         let volume = VolumeFacts {
             name: "shop_rows",
             ..VolumeFacts::default()
@@ -279,7 +281,7 @@ fn image_variables_are_found_through_env_files_and_extends() {
 
 #[test]
 fn forwarded_project_name_is_rejected_with_the_key_that_replaces_it() {
-    let settings = Settings::parse(
+    let settings = SidecarYamlSettings::parse(
         "sidecar.yaml",
         &format!("{HOSTS}environment: [COMPOSE_PROJECT_NAME]"),
     );

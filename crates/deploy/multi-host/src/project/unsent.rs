@@ -17,7 +17,7 @@ use super::{Checkout, builds::path_before_wildcard, yaml::resolve_in_project};
 use crate::messages::MountInput;
 
 /// Maximum number of files of one mount that are compared with the hosts.
-const COMPARED_FILES_MAX: usize = 2000;
+const COMPARED_FILES_PER_MOUNT_MAX: usize = 2000;
 
 /// Files that only the data directory of a database has.
 const DATABASE_MARKER_FILES: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ibdata1"];
@@ -42,7 +42,7 @@ impl Checkout {
     /// Finds the source of a mount, secret or config on the user's machine. Returns `None` for a
     /// volume or an absolute path, which belong to the host. Only sources that the Compose files
     /// declare are returned, so a host cannot ask about other local files.
-    pub(crate) fn local_source(&self, input: &MountInput) -> Option<LocalSource> {
+    pub(crate) fn find_local_mount_source(&self, input: &MountInput) -> Option<LocalSource> {
         if let Some(path) = &input.project_path {
             return self.locate_source(&resolve_in_project("", path)?);
         }
@@ -86,7 +86,10 @@ impl Checkout {
         let name = |file: &Path| relative_path(&self.root, file).unwrap_or_default();
         let is_wanted = |file: &Path| {
             let is_tooling = is_hidden(file) && self.root.starts_with(&real);
-            may_be_data(file) && !is_clutter(file) && !is_tooling && !nested.contains(&&*name(file))
+            may_be_data(file)
+                && !is_tool_generated_file(file)
+                && !is_tooling
+                && !nested.contains(&&*name(file))
         };
         let is_unsent = |file: &Path| {
             let name = name(file);
@@ -97,7 +100,7 @@ impl Checkout {
                 .all(|name| {
                     manifest.entry(name).is_none() && !is_within(name, &self.settings.exclude)
                 })
-                && !self.is_sidecar_file(&name)
+                && !self.is_settings_or_override_file(&name)
         };
         let all = walk_files(&real, |file| {
             is_wanted(file) && !is_within(&name(file), &self.settings.exclude)
@@ -106,12 +109,12 @@ impl Checkout {
         let unsent = all.filter(|(file, _)| file.is_file() && is_unsent(file));
         unsent
             .filter_map(|(file, _)| relative_path(&real, &file))
-            .take(COMPARED_FILES_MAX)
+            .take(COMPARED_FILES_PER_MOUNT_MAX)
             .collect()
     }
 
     /// Whether a container on the user's machine seems to have written a file.
-    pub(crate) fn is_local_data(&self, file: &Path) -> bool {
+    pub(crate) fn looks_written_by_container(&self, file: &Path) -> bool {
         let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
         owner(file) != owner(&self.root)
             || DATABASE_MARKER_FILES
@@ -153,9 +156,9 @@ impl Checkout {
             is_within(path, &build.copied)
                 && may_be_data(file)
                 && !is_hidden(file)
-                && !is_clutter(file)
+                && !is_tool_generated_file(file)
                 && !is_mounted
-                && !self.is_sidecar_file(path)
+                && !self.is_settings_or_override_file(path)
         });
         // Handle the `!` patterns here, because Git, unlike Docker, does not apply them inside an
         // ignored directory.
@@ -208,7 +211,7 @@ fn is_hidden(file: &Path) -> bool {
 }
 
 /// Whether a file is clutter from editors, test runs or file managers.
-fn is_clutter(file: &Path) -> bool {
+fn is_tool_generated_file(file: &Path) -> bool {
     const CLUTTER_DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
     const CLUTTER_SUFFIXES: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
     let name = file.to_string_lossy();

@@ -88,7 +88,7 @@ impl VariableScope {
     }
 
     /// The variables on which a text depends, directly or through the env files.
-    pub(super) fn dependencies(&self, text: &str) -> BTreeSet<String> {
+    pub(super) fn referenced_variables(&self, text: &str) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
         let mut open = vec![text.to_owned()];
         while let Some(text) = open.pop() {

@@ -15,8 +15,8 @@ use sys::text::format_list;
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{HostFiles, MountAccess, MountInput, ProtocolRevision, Request},
-    plan::{Host, UpOptions, inputs::find_host_with_files},
+    messages::{HostOwnedFiles, MountAccess, MountInput, ProtocolRevision, Request},
+    plan::{Host, UpOptions, inputs::find_other_host_with_mount_files},
     project::{Checkout, unsent::LocalSource},
     transport::Session,
 };
@@ -35,38 +35,39 @@ pub(crate) struct MountComparison<'a> {
 impl MountComparison<'_> {
     /// Compares the mounts of all hosts with the user's machine. Returns the failed checks that
     /// `--force` can override, and adds all other problems to `hosts`.
-    pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
+    pub(super) fn compare_all_hosts(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for (index, host) in hosts.facts.iter().enumerate() {
             let mut problems = self.compare_outside_env_files(&mut hosts.sessions[index]);
-            for input in host.mount_inputs(self.options) {
-                let local = self.checkout.local_source(input);
+            for input in host.mounts_of_deployed_services(self.options) {
+                let local = self.checkout.find_local_mount_source(input);
                 let is_lacking =
-                    !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
-                let problem =
-                    match find_host_with_files(&hosts.facts, index, input).filter(|_| is_lacking) {
-                        // This host lacks the files but another host has them, so this host either
-                        // gets a copy or fails the checks. Compare the files on the user's machine
-                        // with those on the other host instead.
-                        Some((from, old)) => local.and_then(|local| {
+                    !input.is_in_use && !input.is_sent && input.host_files == HostOwnedFiles::None;
+                let problem = match find_other_host_with_mount_files(&hosts.facts, index, input)
+                    .filter(|_| is_lacking)
+                {
+                    // This host lacks the files but another host has them, so this host either
+                    // gets a copy or fails the checks. Compare the files on the user's machine
+                    // with those on the other host instead.
+                    Some((from, old)) => local.and_then(|local| {
+                        self.unsent_files_warning(
+                            &mut hosts.sessions[from],
+                            &hosts.facts,
+                            old,
+                            &local,
+                        )
+                    }),
+                    None => self
+                        .missing_mount_problem(&hosts.facts, input, local.as_ref(), host)
+                        .or_else(|| {
                             self.unsent_files_warning(
-                                &mut hosts.sessions[from],
+                                &mut hosts.sessions[index],
                                 &hosts.facts,
-                                old,
-                                &local,
+                                input,
+                                &local?,
                             )
                         }),
-                        None => self
-                            .missing_mount_problem(&hosts.facts, input, local.as_ref(), host)
-                            .or_else(|| {
-                                self.unsent_files_warning(
-                                    &mut hosts.sessions[index],
-                                    &hosts.facts,
-                                    input,
-                                    &local?,
-                                )
-                            }),
-                    };
+                };
                 match input.project_path {
                     Some(_) => problems.extend(problem),
                     None => failed.extend(
@@ -105,7 +106,7 @@ impl MountComparison<'_> {
     /// Whether the service needs this mount's files, so that an empty directory on the host would
     /// not do. This is assumed if, on the user's machine, the mount source is a file, or a
     /// non-empty directory that is not a data directory.
-    fn needs_source_files(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
+    fn service_needs_mount_files(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
         local.is_some_and(
             |LocalSource {
                  display_name: name,
@@ -131,7 +132,7 @@ impl MountComparison<'_> {
     ) -> Option<Problem> {
         let (service, source) = (&input.mount.service, &input.mount.source);
         let name = local.map_or_else(|| input.display_name(), |local| local.display_name.clone());
-        let is_empty = input.host_files == HostFiles::None && !input.is_sent;
+        let is_empty = input.host_files == HostOwnedFiles::None && !input.is_sent;
         if let Some(previous) = input
             .previous_source
             .as_ref()
@@ -149,7 +150,7 @@ impl MountComparison<'_> {
                 problem.into_warning()
             });
         }
-        if !self.needs_source_files(input, local) {
+        if !self.service_needs_mount_files(input, local) {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {name}, which is missing or empty on the host");
             return (is_new_gap && !is_inside_service_data_mount(host, input)).then(|| {
@@ -222,7 +223,7 @@ impl MountComparison<'_> {
             && !input.is_sent
             && unsent.iter().any(|file| {
                 self.checkout
-                    .is_local_data(&join_unless_empty(&local.path, file))
+                    .looks_written_by_container(&join_unless_empty(&local.path, file))
             })
         {
             return None;
@@ -266,7 +267,7 @@ fn already_runs_with_empty_mount(hosts: &[Host], MountInput { mount, .. }: &Moun
     let mut same = all_mount_inputs(hosts)
         .filter(|other| other.mount.service == mount.service && other.mount.target == mount.target);
     same.any(|other| {
-        other.is_in_use && !other.is_missing && !matches!(other.host_files, HostFiles::Some(_))
+        other.is_in_use && !other.is_missing && !matches!(other.host_files, HostOwnedFiles::Some(_))
     })
 }
 

@@ -12,7 +12,7 @@ use super::{
     up::request_in_parallel,
 };
 use crate::{
-    messages::{Request, Teardown},
+    messages::{Request, TeardownPlan},
     name,
     plan::{Host, schedule},
     project::Checkout,
@@ -26,7 +26,7 @@ pub struct TeardownStep {
 }
 
 /// Asks each host what it would remove, and prints the problems.
-pub fn plan(
+pub fn plan_teardown(
     hosts: &mut Hosts,
     checkout: &Checkout,
     removes_volumes: bool,
@@ -40,7 +40,7 @@ pub fn plan(
         .iter()
         .filter_map(|host| host.require_v0_7("`sidecar down`"));
     hosts.problems.extend(outdated);
-    hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
+    hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
     hosts.acquire_locks()?;
     hosts.call_all(
         &|_| Request::PlanTeardown {
@@ -62,7 +62,9 @@ pub fn plan(
         hosts
             .problems
             .extend(host.label_problems(&host.teardown.warnings));
-        hosts.problems.extend(forbidden_deletions(host, checkout));
+        hosts
+            .problems
+            .extend(external_volume_deletion_errors(host, checkout));
     }
     hosts.problems.extend(unreached.into_iter().map(|member| {
         Problem::warning(
@@ -71,14 +73,14 @@ pub fn plan(
         )
         .because("that host is skipped, or missing from sidecar.yaml")
     }));
-    hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
-    Ok(steps(&hosts.facts))
+    hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
+    Ok(build_teardown_steps(&hosts.facts))
 }
 
 /// Returns an error for each volume that the host plans to delete although the checkout's Compose
 /// file may declare it external. A host with version 0.7.0 can plan such a deletion, because it
 /// ignores the checkout's declarations.
-fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
+fn external_volume_deletion_errors(host: &Host, checkout: &Checkout) -> Vec<Problem> {
     let references = &checkout.references;
     let rejection = |name: &String| {
         let volume = VolumeFacts {
@@ -118,7 +120,7 @@ pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {
     Ok(())
 }
 
-fn steps(hosts: &[Host]) -> Vec<TeardownStep> {
+fn build_teardown_steps(hosts: &[Host]) -> Vec<TeardownStep> {
     let mut steps = Vec::new();
     for group in schedule::teardown_order(hosts) {
         let mut step = TeardownStep::default();
@@ -138,13 +140,13 @@ fn steps(hosts: &[Host]) -> Vec<TeardownStep> {
     for (index, host) in hosts.iter().enumerate() {
         last.requests.push((index, Request::FinishTeardown));
         last.actions
-            .extend(final_actions(&host.teardown).map(|action| (index, action)));
+            .extend(describe_final_teardown_actions(&host.teardown).map(|action| (index, action)));
     }
     steps.push(last);
     steps
 }
 
-fn final_actions(teardown: &Teardown) -> impl Iterator<Item = String> {
+fn describe_final_teardown_actions(teardown: &TeardownPlan) -> impl Iterator<Item = String> {
     let stand_ins = format!("remove {}", pluralize(teardown.stand_ins, "stand-in"));
     let mut actions = Vec::from_iter((teardown.stand_ins > 0).then_some(stand_ins));
     for (action, names) in [

@@ -24,7 +24,8 @@ const PROBLEM_CATEGORY: &str = "files";
 
 /// Maximum number of deleted files that are listed.
 const LISTED_DELETIONS_MAX: usize = 50;
-/// Uploads below both this size and `SHOW_PROGRESS_FILES_MIN` are too quick to need a progress line.
+/// Uploads below both this size and `SHOW_PROGRESS_FILES_MIN` are too quick to need a progress
+/// line.
 const SHOW_PROGRESS_BYTES_MIN: u64 = 1_000_000;
 const SHOW_PROGRESS_FILES_MIN: usize = 1000;
 
@@ -68,7 +69,7 @@ fn upload_missing_files(
             )
         })?;
         total += checkout
-            .upload_source(path)
+            .local_file_to_upload(path)
             .symlink_metadata()
             .map_or(0, |file| file.len());
     }
@@ -83,10 +84,10 @@ fn upload_missing_files(
         meter.print_status(&format!("uploading {summary}"));
     }
     for path in &lacking {
-        let mut file = content::open(&checkout.upload_source(path))?;
+        let mut file = content::open(&checkout.local_file_to_upload(path))?;
         let mut next = || {
             let chunk = next_chunk(&mut file).map_err(prefix_error_with_path(path.as_ref()))?;
-            meter.add(chunk.len(), "uploaded");
+            meter.add_bytes_and_print_if_due(chunk.len(), "uploaded");
             Ok(chunk)
         };
         forward_stream(&mut next, &mut |frame| session.send(frame))?;
@@ -104,7 +105,7 @@ fn upload_missing_files(
 
 /// Returns the host's file conflicts that neither this checkout's Git history nor the flags
 /// resolve.
-pub(super) fn unresolved_conflicts(
+pub(super) fn unresolved_file_conflicts(
     host: &Host,
     checkout: &Checkout,
     options: &UpOptions,
@@ -112,7 +113,7 @@ pub(super) fn unresolved_conflicts(
     let mut errors = Vec::new();
     for conflict in &host.report.conflicts {
         let is_settled = (conflict.is_of_other_sender && options.replace_secrets)
-            || git::has_object(&checkout.root, &conflict.id);
+            || git::repository_has_object(&checkout.root, &conflict.id);
         errors.extend((!is_settled).then(|| conflict.problem.clone()));
     }
     let was_deleted = |file: &&HostFile| {
@@ -132,7 +133,7 @@ pub(super) fn unresolved_conflicts(
 /// Returns a problem if the checkout lacks the content of submodules. The problem is an error if
 /// the upload would delete files on a host, or upload Git LFS pointers. It is only a warning if the
 /// project has always run without that content.
-pub(super) fn incomplete_submodules(
+pub(super) fn incomplete_submodules_problem(
     hosts: &[Host],
     checkout: &Checkout,
     manifest: &Manifest,
@@ -165,7 +166,7 @@ pub(super) fn incomplete_submodules(
 
 /// Prints, for each host, the changes that the user cannot see in a commit: untracked files,
 /// variables, and the files to delete.
-pub(super) fn print_untracked_changes(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
+pub(super) fn print_changes_outside_git(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
     for host in &hosts.facts {
         let print = |heading: &str, names: &[String], limit| {
             if !names.is_empty() {

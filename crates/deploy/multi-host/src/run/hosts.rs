@@ -34,7 +34,7 @@ impl Reporter {
         );
     }
 
-    pub(super) fn note(self, host: &str, text: &str) {
+    pub(super) fn print_note(self, host: &str, text: &str) {
         (self.line)(host, &output::format_note(text));
     }
 }
@@ -98,7 +98,7 @@ impl Hosts {
             reporter,
         };
         if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
-            hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
+            hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
         }
         let mut listed = checkout.settings.hosts.clone();
         for name in skip {
@@ -120,7 +120,7 @@ impl Hosts {
                     });
                     hosts
                         .interruption
-                        .add_host_input(session.connection.input_closer());
+                        .add_input_to_close(session.connection.input_closer());
                     hosts.sessions.push(session);
                 }
                 Err(error) => hosts.problems.push(*error.problem),
@@ -186,12 +186,12 @@ impl Hosts {
     /// Acquires the project's lock on each host. All runs lock in the order of host names, which
     /// prevents deadlocks.
     pub(super) fn acquire_locks(&mut self) -> Result<(), Error> {
-        let name_conflicts = membership::name_conflicts(&self.facts);
+        let name_conflicts = membership::duplicate_hostname_errors(&self.facts);
         if !name_conflicts.is_empty() {
             // Stop before locking: if one machine is listed twice, its second session would wait
             // forever for the lock that its first session holds.
             self.problems.extend(name_conflicts);
-            return self.report_problems(NOTHING_CHANGED_MESSAGE);
+            return self.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE);
         }
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
         order.sort_by_key(|(host, _)| &host.description.name);
@@ -238,7 +238,7 @@ impl Hosts {
 
     /// Prints and clears the collected problems. If any of them is an error rather than a warning,
     /// returns an error with the message `text`.
-    pub fn report_problems(&mut self, text: &str) -> Result<(), Error> {
+    pub fn print_problems_and_fail_on_error(&mut self, text: &str) -> Result<(), Error> {
         let has_errors = self.has_errors();
         let mut problems = std::mem::take(&mut self.problems);
         problems.retain(|problem| {
@@ -254,7 +254,7 @@ impl Hosts {
 
     /// Prints problems, warnings first. A problem that several hosts share is printed once.
     pub(super) fn print_problems(&self, problems: Vec<Problem>) {
-        for problem in shared_problems::merge(problems, &self.directories) {
+        for problem in shared_problems::merge_equal_problems(problems, &self.directories) {
             (self.reporter.problem)(problem);
         }
     }

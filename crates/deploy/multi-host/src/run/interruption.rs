@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use compose::{options::StageKind, rules::Action};
+use compose::{options::StageKind, rules::ServiceAction};
 use sys::{lock, text::format_list};
 
 use crate::{
@@ -23,15 +23,15 @@ struct InterruptionState {
 }
 
 impl Interruption {
-    pub(super) fn add_host_input(&self, input: Arc<dyn InputCloser>) {
+    pub(super) fn add_input_to_close(&self, input: Arc<dyn InputCloser>) {
         lock(&self.0).inputs.push(input);
     }
 
     pub(super) fn set_step(&self, step: Option<&RunStep>, hosts: &[Host]) {
-        lock(&self.0).effect = step.and_then(|step| interruption_effect(step, hosts));
+        lock(&self.0).effect = step.and_then(|step| describe_interruption_of_step(step, hosts));
     }
 
-    /// Says what [`Interruption::request`] does to the present step.
+    /// Says what [`Interruption::interrupt_hosts`] does to the present step.
     pub fn describe_effect(&self) -> String {
         let effect = lock(&self.0).effect.clone();
         effect.unwrap_or_else(|| "stopping, with nothing to roll back".to_owned())
@@ -39,7 +39,7 @@ impl Interruption {
 
     /// Interrupts the run by closing the input of every host's session. The hosts still print their
     /// rollback, and respond to the last request.
-    pub fn request(&self) {
+    pub fn interrupt_hosts(&self) {
         let mut state = lock(&self.0);
         state.is_requested = true;
         state.inputs.iter().for_each(|input| input.close());
@@ -50,7 +50,7 @@ impl Interruption {
     }
 }
 
-fn interruption_effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
+fn describe_interruption_of_step(step: &RunStep, hosts: &[Host]) -> Option<String> {
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(planned) => Some(format!(
@@ -64,7 +64,7 @@ fn interruption_effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
                 .find(|(_, stage)| stage.kind == StageKind::Release)?;
             let (host, services) = (&hosts[*host], format_list(&stage.subjects));
             Some(match host.action_for(stage.subjects.first()?) {
-                Some(Action::Run) | None => format!(
+                Some(ServiceAction::Run) | None => format!(
                     "stopping, but {services} keeps running on {}",
                     host.destination
                 ),

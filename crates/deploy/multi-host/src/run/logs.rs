@@ -50,7 +50,7 @@ fn compose_logs_request(
         format!("--follow={follows}"),
         format!("--timestamps={}", selection.timestamps),
     ];
-    flags.extend(selection.start_flags());
+    flags.extend(selection.tail_and_since_flags());
     let services = host
         .containers(project)
         .map(|container| container.service.clone());

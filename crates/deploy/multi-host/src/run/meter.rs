@@ -38,7 +38,7 @@ impl<'a> ProgressMeter<'a> {
 
     /// Counts `bytes`, and prints the progress if it is due. `verb` is a past participle, such as
     /// "copied".
-    pub(super) fn add(&mut self, bytes: usize, verb: &str) {
+    pub(super) fn add_bytes_and_print_if_due(&mut self, bytes: usize, verb: &str) {
         self.done += bytes as u64;
         let interval = if self.reporter.is_live {
             TERMINAL_PROGRESS_INTERVAL

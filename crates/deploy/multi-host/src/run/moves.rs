@@ -11,16 +11,16 @@ use super::{
 use crate::{
     messages::{DiskUsage, MountDigest, ProtocolRevision, Request},
     plan::{
-        Move, UpOptions,
+        DataMove, UpOptions,
         inputs::MountInputCopy,
-        moves::{HostStorage, MountLocation, Transfer, format_size},
+        moves::{HostStorage, MountLocation, MountTransfer, format_size},
         rollback::FailedRun,
     },
     transport::{Session, frames::forward_stream},
 };
 
 impl HostStorage for Vec<Session> {
-    fn measure(
+    fn measure_disk_usage(
         &mut self,
         MountLocation { host, mount }: MountLocation<'_>,
     ) -> Result<DiskUsage, Error> {
@@ -34,7 +34,11 @@ impl HostStorage for Vec<Session> {
         self[host].call(&Request::Digest(mount.clone())).ok()
     }
 
-    fn is_shared(&mut self, source: MountLocation<'_>, target: MountLocation<'_>) -> Option<bool> {
+    fn is_same_storage(
+        &mut self,
+        source: MountLocation<'_>,
+        target: MountLocation<'_>,
+    ) -> Option<bool> {
         let [from, to] = self.get_disjoint_mut([source.host, target.host]).ok()?;
         if from.revision.min(to.revision) < ProtocolRevision::V0_7 {
             return None;
@@ -48,7 +52,7 @@ impl HostStorage for Vec<Session> {
 }
 
 /// Stops the services, copies their data, and records the new host as the holder of that data.
-pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
+pub(super) fn execute_move(hosts: &mut Hosts, planned: &DataMove) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
         .get_disjoint_mut([planned.from, planned.to])
@@ -71,7 +75,7 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
         }
         from.call::<()>(&Request::MoveHome(home.clone()))?;
         done(&format!("make {home} its home"));
-        hosts.reporter.note(
+        hosts.reporter.print_note(
             &old_host,
             &format!("{services}: the old data stays on {old_host}"),
         );
@@ -83,7 +87,10 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
 }
 
 /// Copies files that the service only reads, while it keeps running.
-pub(super) fn copy_input(hosts: &mut Hosts, planned: &MountInputCopy) -> Result<(), Error> {
+pub(super) fn copy_read_only_mount(
+    hosts: &mut Hosts,
+    planned: &MountInputCopy,
+) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
         .get_disjoint_mut([planned.from, planned.to])
@@ -101,7 +108,7 @@ pub(super) fn copy_input(hosts: &mut Hosts, planned: &MountInputCopy) -> Result<
     Ok(())
 }
 
-fn describe_copy(Transfer { source, bytes, .. }: &Transfer, to: &Session) -> String {
+fn describe_copy(MountTransfer { source, bytes, .. }: &MountTransfer, to: &Session) -> String {
     format!(
         "copy {} ({}) to {}, and compare the checksums",
         source.source,
@@ -113,7 +120,7 @@ fn describe_copy(Transfer { source, bytes, .. }: &Transfer, to: &Session) -> Str
 fn copy_between_hosts(
     from: &mut Session,
     to: &mut Session,
-    transfer: &Transfer,
+    transfer: &MountTransfer,
     reporter: Reporter,
 ) -> Result<(), Error> {
     let (source, total) = (&transfer.source, transfer.bytes);
@@ -128,7 +135,7 @@ fn copy_between_hosts(
     ));
     let mut next = || {
         from.read_chunk()
-            .inspect(|chunk| meter.add(chunk.len(), "copied"))
+            .inspect(|chunk| meter.add_bytes_and_print_if_due(chunk.len(), "copied"))
     };
     forward_stream(&mut next, &mut |frame| to.send(frame))?;
     if meter.has_reported() {
@@ -152,7 +159,7 @@ pub(super) fn roll_back(
     options: &UpOptions,
 ) -> Vec<String> {
     let (mut sentences, mut reverted, mut to_recreate) = (Vec::new(), Vec::new(), Vec::new());
-    for planned in run.unconfirmed_moves(&hosts.facts) {
+    for planned in run.moves_not_yet_healthy(&hosts.facts) {
         match revert_move(hosts, planned) {
             Ok(without_container) => {
                 reverted.push(planned);
@@ -170,7 +177,7 @@ pub(super) fn roll_back(
     }
     let mut still_down = Vec::new();
     for (host, session) in hosts.sessions.iter_mut().enumerate() {
-        let Some(mut stage) = run.repair_stage(&hosts.facts, host, &reverted) else {
+        let Some(mut stage) = run.stage_after_reverted_moves(&hosts.facts, host, &reverted) else {
             continue;
         };
         stage.subjects = to_recreate
@@ -205,7 +212,7 @@ pub(super) fn roll_back(
 
 /// Rolls back one data move, and returns the services that need a new container on the old host. On
 /// failure, returns text that completes a sentence about the move in a message to the user.
-fn revert_move(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
+fn revert_move(hosts: &mut Hosts, planned: &DataMove) -> Result<Vec<String>, String> {
     if !planned.is_reversible {
         return Err("was not rolled back".to_owned());
     }

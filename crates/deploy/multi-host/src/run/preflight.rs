@@ -17,12 +17,12 @@ use crate::{
     messages::{ProtocolRevision, Request, compat},
     name,
     plan::{
-        Host, JoinPlan, Move, RunStep, UpOptions, data,
+        DataMove, Host, JoinPlan, RunStep, UpOptions, data,
         inputs::MountInputCopy,
         membership, placement, schedule, variables,
-        versions::{VersionComparison, VersionInputs},
+        versions::{VersionComparison, VersionComparisonInputs},
     },
-    project::{Checkout, NameSource},
+    project::{Checkout, ProjectNameSource},
 };
 
 pub(super) struct PreflightResult {
@@ -38,12 +38,12 @@ pub(super) struct PreflightResult {
 /// The copies and moves between hosts.
 pub(super) struct PlannedTransfers {
     pub(super) copies: Vec<MountInputCopy>,
-    pub(super) moves: Vec<Move>,
+    pub(super) moves: Vec<DataMove>,
 }
 
 impl PlannedTransfers {
     /// Orders the run's steps. The copies come first, since they cause no downtime.
-    pub(super) fn schedule(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
+    pub(super) fn into_run_steps(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
         let copies = self.copies.into_iter().map(RunStep::Copy);
         copies
             .chain(schedule::schedule_steps(hosts, &self.moves, options))
@@ -65,19 +65,21 @@ pub(super) fn run_all(
             .extend(name::shell_project_name_error(checkout));
     }
     hosts.acquire_locks()?;
-    let joining = membership::plan(&hosts.facts, &mut hosts.problems);
+    let joining = membership::plan_cluster_joins(&hosts.facts, &mut hosts.problems);
     for &host in joining.inviter.iter().chain(&joining.joiners) {
         let outcome = hosts.sessions[host].call::<()>(&Request::RequireRoot);
         hosts
             .problems
             .extend(outcome.err().map(|error| *error.problem));
     }
-    if checkout.references.name_source == NameSource::Directory {
-        hosts.problems.extend(placement::check_renamed_project(
-            &hosts.facts,
-            project,
-            settings,
-        ));
+    if checkout.references.name_source == ProjectNameSource::Directory {
+        hosts
+            .problems
+            .extend(placement::check_not_running_under_other_name(
+                &hosts.facts,
+                project,
+                settings,
+            ));
     }
 
     if !settings.environment.is_empty() {
@@ -90,7 +92,7 @@ pub(super) fn run_all(
     let manifest = checkout.build_manifest()?;
     hosts
         .problems
-        .extend(checkout.unsent_input_problems(&manifest)?);
+        .extend(checkout.unsent_file_and_variable_problems(&manifest)?);
     files::send_to_all(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
     request_reports(hosts, options, ProtocolRevision::default());
@@ -99,9 +101,11 @@ pub(super) fn run_all(
     let wrong_names = placement::check_service_names(facts, settings, options);
     problems.extend_from_slice(&wrong_names);
     problems.extend(placement::check_hosts_have_same_files(facts));
-    problems.extend(files::incomplete_submodules(facts, checkout, &manifest)?);
+    problems.extend(files::incomplete_submodules_problem(
+        facts, checkout, &manifest,
+    )?);
     problems.extend(versions.mismatch.clone());
-    problems.extend(variables::check(
+    problems.extend(variables::check_forwarded_variables(
         facts,
         &manifest.environment,
         &checkout.references,
@@ -118,9 +122,11 @@ pub(super) fn run_all(
         }
     }
     for host in facts {
-        problems.extend(host.label_problems(&files::unresolved_conflicts(host, checkout, options)));
+        problems.extend(
+            host.label_problems(&files::unresolved_file_conflicts(host, checkout, options)),
+        );
     }
-    problems.extend(placement::check_starts_without_data(facts, options));
+    problems.extend(placement::check_stateful_services_have_data(facts, options));
     let build_warnings = comparison::build_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
     let comparison = MountComparison {
@@ -128,20 +134,20 @@ pub(super) fn run_all(
         manifest: &manifest,
         options,
     };
-    let failed_checks = comparison.run(hosts);
+    let failed_checks = comparison.compare_all_hosts(hosts);
     if !wrong_names.is_empty() {
         // Stop here, or the data checks would complain about a placement that the user did not
         // intend.
-        hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
+        hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
     }
-    let transfers = check_data(
+    let transfers = plan_and_check_data_transfers(
         hosts,
         project,
         options,
         failed_checks,
         NOTHING_CHANGED_MESSAGE,
     )?;
-    files::print_untracked_changes(hosts, checkout, &manifest);
+    files::print_changes_outside_git(hosts, checkout, &manifest);
     Ok(PreflightResult {
         checksum: manifest.checksum(),
         joining,
@@ -164,7 +170,7 @@ fn compare_versions(
         &|_| Request::ImageHistory(image_variables.keys().cloned().collect()),
         &mut |host, history| host.image_history = history,
     );
-    let run = VersionInputs {
+    let run = VersionComparisonInputs {
         hosts: &hosts.facts,
         options,
         shell: &manifest.environment,
@@ -182,7 +188,7 @@ pub(super) fn recheck_after_join(
     options: &UpOptions,
 ) -> Result<PlannedTransfers, Error> {
     request_reports(hosts, options, ProtocolRevision::V0_7);
-    check_data(
+    plan_and_check_data_transfers(
         hosts,
         project,
         options,
@@ -208,7 +214,7 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
             check.problem.part.clone_from(&host.destination);
         }
         if host.description.revision < ProtocolRevision::V0_7 {
-            compat::upgrade_report(&mut host.report);
+            compat::convert_legacy_report(&mut host.report);
         }
         if host.description.revision < ProtocolRevision::V0_8 {
             compat::reword_force_hints(&mut host.report, options.fix_wording());
@@ -219,18 +225,18 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
 /// Plans the data moves and copies between hosts, and prints all problems found so far. If there
 /// are errors, the returned error message begins with `state`, which says what has been changed so
 /// far.
-fn check_data(
+fn plan_and_check_data_transfers(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
     mut failed_checks: Vec<FailedCheck>,
     state: &str,
 ) -> Result<PlannedTransfers, Error> {
-    let plan = data::plan(&hosts.facts, project, options, &mut hosts.sessions);
+    let plan = data::plan_data_transfers(&hosts.facts, project, options, &mut hosts.sessions);
     failed_checks.extend(plan.failed_checks);
     hosts.problems.extend(plan.problems);
     let options = &options.deploy;
-    let may_pass = |check: &FailedCheck| check.is_warning() || check.may_override(options);
+    let may_pass = |check: &FailedCheck| check.is_warning() || check.can_be_forced(options);
     let may_force = !hosts.has_errors() && failed_checks.iter().all(may_pass);
     let hint = if may_force {
         "; fix the errors above, or use --force to continue anyway"
@@ -240,7 +246,7 @@ fn check_data(
     for check in failed_checks {
         hosts.problems.push(check.into_problem(options));
     }
-    hosts.report_problems(&format!("{state}{hint}"))?;
+    hosts.print_problems_and_fail_on_error(&format!("{state}{hint}"))?;
     Ok(PlannedTransfers {
         copies: plan.copies,
         moves: plan.moves,

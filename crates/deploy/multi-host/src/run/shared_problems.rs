@@ -8,11 +8,11 @@ use problem::Problem;
 ///
 /// `directories` maps each host to its project directory. Problems that differ only in that
 /// directory count as equal, and the merged problem then has relative paths.
-pub(super) fn merge(
+pub(super) fn merge_equal_problems(
     problems: Vec<Problem>,
     directories: &BTreeMap<String, String>,
 ) -> Vec<Problem> {
-    let mut groups = Vec::<Group>::new();
+    let mut groups = Vec::<ProblemGroup>::new();
     for problem in problems {
         let relative = with_relative_paths(problem.clone(), directories);
         let text = relative.to_string();
@@ -20,7 +20,7 @@ pub(super) fn merge(
             .iter_mut()
             .find(|group| group.shown.severity == problem.severity && group.relative_text == text);
         let Some(group) = group else {
-            groups.push(Group {
+            groups.push(ProblemGroup {
                 relative_text: text,
                 hosts: vec![problem.part.clone()],
                 shown: problem,
@@ -43,7 +43,7 @@ pub(super) fn merge(
 }
 
 /// The reports of one problem.
-struct Group {
+struct ProblemGroup {
     /// The text that all reports share once their paths are relative.
     relative_text: String,
     hosts: Vec<String>,
@@ -77,7 +77,7 @@ mod tests {
             Problem::warning("b", "nothing is in /srv/shop/data"),
         ];
         assert_eq!(
-            merge(problems, &directories.into()),
+            merge_equal_problems(problems, &directories.into()),
             [
                 Problem::warning("a, c, b", "nothing is in ./data"),
                 Problem::failed("a, b", "cannot read /srv/shop/.env"),

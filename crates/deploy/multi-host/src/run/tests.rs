@@ -59,8 +59,8 @@ impl Scenario {
         options.deploy.move_data = true;
         options.deploy.timeout = Some(Duration::ZERO);
         self.run(world, fault, |hosts| {
-            let mut plan = up::prepare(hosts, &self.checkout, &options)?;
-            up::join(hosts, &mut plan, "shop", &options)?;
+            let mut plan = up::check_hosts_and_build_images(hosts, &self.checkout, &options)?;
+            up::join_hosts_into_cluster(hosts, &mut plan, "shop", &options)?;
             up::run(hosts, &plan, &options)
         })
     }
@@ -161,7 +161,7 @@ fn down_reports_a_fault_at_any_request_and_can_be_repeated() {
     for removes_volumes in [false, true] {
         let down = |world: &FakeCluster, fault| {
             scenario.run(world, fault, |hosts| {
-                let steps = down::plan(hosts, &scenario.checkout, removes_volumes)?;
+                let steps = down::plan_teardown(hosts, &scenario.checkout, removes_volumes)?;
                 down::run(hosts, &steps)
             })
         };
@@ -195,7 +195,7 @@ const BROKEN_STATES: &[RunState] = &[
 
 fn is_status_quiet(world: &FakeCluster) -> bool {
     let mut statuses = world.hosts.iter().flat_map(|host| host.compare("", false));
-    statuses.all(|status| status.persistent_difference().is_none())
+    statuses.all(|status| status.unexpected_difference().is_none())
 }
 
 proptest! {

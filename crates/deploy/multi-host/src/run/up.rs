@@ -1,10 +1,11 @@
-//! `sidecar up` in its three phases: [`prepare`], [`join`] and [`run`].
+//! `sidecar up` in its three phases: [`check_hosts_and_build_images`], [`join_hosts_into_cluster`]
+//! and [`run`].
 
 use std::collections::BTreeSet;
 
 use compose::{
     options::{Stage, StageKind},
-    output::StopFirst,
+    output::StopFirstNotice,
     rules::verification::VerificationScope,
 };
 use deploy_state::ProjectRevision;
@@ -21,7 +22,7 @@ use crate::{
     plan::{
         JoinPlan, RunStep, UpOptions,
         already_failing::AlreadyFailingServices,
-        moves::{check_data_paths, image_warnings},
+        moves::{check_move_keeps_data_paths, image_warnings},
         rollback::FailedRun,
         versions::VersionComparison,
     },
@@ -38,7 +39,7 @@ pub struct RunPlan {
 }
 
 /// Runs the preflight checks and builds the images, without changing any container.
-pub fn prepare(
+pub fn check_hosts_and_build_images(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
@@ -67,17 +68,17 @@ pub fn prepare(
             .problems
             .extend(host.label_problems(&host.work.warnings));
     }
-    hosts.report_problems("no container was changed")?;
+    hosts.print_problems_and_fail_on_error("no container was changed")?;
     for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
         hosts.problems.extend(image_warnings(planned, &hosts.facts));
-        let failed_checks = check_data_paths(planned, &hosts.facts).into_iter();
+        let failed_checks = check_move_keeps_data_paths(planned, &hosts.facts).into_iter();
         hosts
             .problems
             .extend(failed_checks.map(|check| check.into_problem(&options.deploy)));
     }
-    hosts.report_problems("no container was changed")?;
+    hosts.print_problems_and_fail_on_error("no container was changed")?;
     show_notes(hosts);
-    let steps = transfers.schedule(&hosts.facts, options);
+    let steps = transfers.into_run_steps(&hosts.facts, options);
     let revision = ProjectRevision {
         commit: options.commit.clone(),
         checksum: Some(checksum),
@@ -94,7 +95,7 @@ pub fn prepare(
 fn show_notes(hosts: &Hosts) {
     let show = |text: &str, applies: &dyn Fn(&PendingHostWork) -> bool| {
         let concerned = hosts.facts.iter().filter(|host| applies(&host.work));
-        hosts.reporter.note(
+        hosts.reporter.print_note(
             &Vec::from_iter(concerned.map(|host| &*host.destination)).join(", "),
             text,
         );
@@ -103,7 +104,8 @@ fn show_notes(hosts: &Hosts) {
     for note in BTreeSet::from_iter(works().flat_map(|work| &work.notes)) {
         show(note, &|work| work.notes.contains(note));
     }
-    for (reason, text) in StopFirst::summarize_by_reason(works().flat_map(|work| &work.stops)) {
+    for (reason, text) in StopFirstNotice::summarize_by_reason(works().flat_map(|work| &work.stops))
+    {
         show(&text, &|work| {
             work.stops.iter().any(|stop| stop.reason == reason)
         });
@@ -112,7 +114,7 @@ fn show_notes(hosts: &Hosts) {
 
 /// Joins the hosts into one cluster. Then plans the steps again, because the new members now know
 /// the cluster's services and data.
-pub fn join(
+pub fn join_hosts_into_cluster(
     hosts: &mut Hosts,
     RunPlan { joining, steps, .. }: &mut RunPlan,
     project: &str,
@@ -134,12 +136,12 @@ pub fn join(
     }
     // Each host responds only once its restarted agent is ready.
     hosts.refresh_descriptions();
-    hosts.report_problems("no container was changed")?;
+    hosts.print_problems_and_fail_on_error("no container was changed")?;
     if joining.joiners.is_empty() {
         return Ok(());
     }
     let transfers = preflight::recheck_after_join(hosts, project, options)?;
-    *steps = transfers.schedule(&hosts.facts, options);
+    *steps = transfers.into_run_steps(&hosts.facts, options);
     Ok(())
 }
 
@@ -163,12 +165,12 @@ pub fn run(
     let mut failing = AlreadyFailingServices::new(&verify::fetch_statuses(hosts)?, steps);
     let deferred = run_steps(
         hosts,
-        &failing.isolate_failing_services(steps),
+        &failing.split_off_failing_service_steps(steps),
         &mut failing,
         options,
     )?;
     if deferred.is_none() && options.services.is_empty() {
-        finish(hosts, options)?;
+        send_finish_requests(hosts, options)?;
     }
     if !failing.is_empty() {
         // Give the other services their full timeout, so that the final summary can report on them.
@@ -179,14 +181,14 @@ pub fn run(
         Err,
     );
     if let Err(error) = outcome {
-        let statuses = verify::last_statuses(&hosts.facts);
+        let statuses = verify::last_reported_statuses(&hosts.facts);
         if error.exit == Exit::Unhealthy && failing.other_services_succeeded(&statuses) {
             return Err(error.prepend_to_remedy("the other services were deployed"));
         }
         return Err(error);
     }
-    verify::show_warnings(hosts);
-    record_success(hosts, versions, options);
+    verify::show_restart_warnings(hosts);
+    record_successful_deploy(hosts, versions, options);
     Ok(())
 }
 
@@ -216,7 +218,7 @@ fn run_steps(
         }
         if failed.is_some()
             && error.exit == Exit::Unhealthy
-            && failing.record_isolated_failure(step)
+            && failing.give_up_on_failing_service(step)
         {
             deferred = Some(error);
             continue;
@@ -232,7 +234,7 @@ fn run_steps(
 
 /// Adds the deploy to each host's history. The deploy has already succeeded, so a failure to record
 /// it is only a warning.
-fn record_success(hosts: &mut Hosts, versions: &VersionComparison, options: &UpOptions) {
+fn record_successful_deploy(hosts: &mut Hosts, versions: &VersionComparison, options: &UpOptions) {
     let request = || Request::RecordSuccess {
         deploy: versions.this_deploy.clone(),
         is_complete: options.services.is_empty() && options.skip.is_empty(),
@@ -266,8 +268,12 @@ fn verification_scope_before(step: &RunStep) -> Option<VerificationScope<'static
 fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<(), Error> {
     hosts.interruption.set_step(Some(step), &hosts.facts);
     let outcome = match step {
-        RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(prefix_error_with_host),
-        RunStep::Move(planned) => moves::run(hosts, planned).map_err(prefix_error_with_host),
+        RunStep::Copy(planned) => {
+            moves::copy_read_only_mount(hosts, planned).map_err(prefix_error_with_host)
+        }
+        RunStep::Move(planned) => {
+            moves::execute_move(hosts, planned).map_err(prefix_error_with_host)
+        }
         RunStep::Release(stages) => {
             let requests = stages.iter().map(|(host, stage)| {
                 (
@@ -282,7 +288,7 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
     outcome
 }
 
-fn finish(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
+fn send_finish_requests(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
     let last = hosts.facts.iter().map(|host| {
         Request::Finish(options.stage_request(Stage {
             services: host.placement.clone(),

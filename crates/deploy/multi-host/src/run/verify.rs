@@ -5,7 +5,7 @@
 use std::{thread, time::Instant};
 
 use compose::rules::verification::{
-    self, FailedContainer, Verification, VerificationScope, add_other_failures,
+    self, FailedContainer, StabilityVerification, VerificationScope, add_other_failures,
 };
 use deploy_state::{ProjectRevision, ServiceStatus};
 use problem::Error;
@@ -39,11 +39,11 @@ pub(super) fn wait_until_stable(
     scope: VerificationScope<'_>,
     options: &UpOptions,
 ) -> Result<(), Error> {
-    let mut verification = Verification::new(scope, options.deploy.timeout);
+    let mut verification = StabilityVerification::new(scope, options.deploy.timeout);
     let (began, mut waiting_for) = (Instant::now(), None);
     loop {
         let statuses = fetch_statuses(hosts)?;
-        let Some(wait_reason) = verification.evaluate(&statuses, began.elapsed())? else {
+        let Some(wait_reason) = verification.evaluate_statuses(&statuses, began.elapsed())? else {
             break;
         };
         let host = hosts
@@ -71,15 +71,17 @@ pub(super) fn wait_until_stable(
 /// their logs.
 pub fn explain_failure(hosts: &mut Hosts, error: &mut Error) {
     // Ignore errors: the summary covers the hosts that still respond.
-    let _ = refresh_statuses(hosts);
-    for container in add_other_failures(error, &last_statuses(&hosts.facts)) {
+    let _ = refresh_service_statuses(hosts);
+    for container in add_other_failures(error, &last_reported_statuses(&hosts.facts)) {
         show_log(hosts, &container);
     }
 }
 
 /// Prints the warnings of the last comparison, each after the log of its container.
-pub(super) fn show_warnings(hosts: &mut Hosts) {
-    for (warning, container) in verification::restart_warnings(&last_statuses(&hosts.facts)) {
+pub(super) fn show_restart_warnings(hosts: &mut Hosts) {
+    for (warning, container) in
+        verification::restart_warnings(&last_reported_statuses(&hosts.facts))
+    {
         show_log(hosts, &container);
         (hosts.reporter.problem)(warning);
     }
@@ -99,19 +101,19 @@ fn show_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
 
 /// Has each host compare its services with the desired state, and returns their statuses.
 pub(super) fn fetch_statuses(hosts: &mut Hosts) -> Result<Vec<ServiceStatus>, Error> {
-    refresh_statuses(hosts)?;
-    Ok(last_statuses(&hosts.facts))
+    refresh_service_statuses(hosts)?;
+    Ok(last_reported_statuses(&hosts.facts))
 }
 
 /// Returns the service statuses that the hosts last reported.
-pub(super) fn last_statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
+pub(super) fn last_reported_statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
     hosts
         .iter()
         .flat_map(|host| host.statuses.clone())
         .collect()
 }
 
-fn refresh_statuses(hosts: &mut Hosts) -> Result<(), Error> {
+fn refresh_service_statuses(hosts: &mut Hosts) -> Result<(), Error> {
     hosts
         .facts
         .iter_mut()

@@ -7,15 +7,15 @@ use problem::Error;
 use super::{
     containers,
     data::ReceivedCopy,
-    deployment::Deployment,
+    deployment::HostDeployment,
     machine::{MemberAgent, SessionContext},
 };
 
 /// Stops the services that have just moved to this host, and returns `true`. If clients may already
 /// have changed their data, leaves them running and returns `false`.
-pub(super) async fn abort_move(
+pub(super) async fn stop_moved_services_if_unwritten(
     machine: &SessionContext<impl MemberAgent>,
-    deployment: &mut Deployment,
+    deployment: &mut HostDeployment,
     received: &[ReceivedCopy],
     names: &[String],
 ) -> Result<bool, Error> {
@@ -45,15 +45,15 @@ pub(super) async fn abort_move(
     if may_have_writes().await {
         return Ok(false);
     }
-    containers::stop(&machine.docker, &new).await?;
+    containers::stop_containers(&machine.docker, &new).await?;
     // Check again, since the first client may have connected just before the stop.
     if may_have_writes().await {
         new.retain(|container| container.is_running);
-        containers::start(&machine.docker, &new).await?;
+        containers::start_containers(&machine.docker, &new).await?;
         return Ok(false);
     }
     for received in received {
-        received.record_rollback(deployment)?;
+        received.record_state_after_rollback(deployment)?;
     }
     Ok(true)
 }
@@ -66,8 +66,12 @@ async fn may_have_served(
     container: &LocalContainer,
 ) -> Result<bool, Error> {
     let was_healthy = containers::has_meaningful_health_check(container)
-        && agent.was_healthy(service, &container.id).await?;
+        && agent
+            .was_instance_recently_healthy(service, &container.id)
+            .await?;
     Ok(was_healthy
-        || agent.was_called(service, &container.id).await?
+        || agent
+            .has_instance_received_calls(service, &container.id)
+            .await?
         || containers::accepts_unproxied_connections(container))
 }

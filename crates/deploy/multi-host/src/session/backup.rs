@@ -13,12 +13,12 @@ use problem::shell_quote;
 use super::storage::free_bytes;
 use crate::messages::{DataMount, PlannedBackup};
 
-pub(super) struct Backup<'a> {
+pub(super) struct DataBackup<'a> {
     original: &'a Path,
     pub(super) path: PathBuf,
 }
 
-impl<'a> Backup<'a> {
+impl<'a> DataBackup<'a> {
     /// Chooses a path that does not exist yet. A volume's backup goes to the user's `home`, where
     /// `docker volume prune` does not reach it.
     pub(super) fn new(mount: &DataMount, original: &'a Path, home: &Path, last_write: i64) -> Self {
@@ -113,7 +113,7 @@ mod tests {
         };
         for text in ["first", "second"] {
             fs::write(original.join("row"), text).unwrap();
-            Backup::new(&volume, &original, home.path(), 7)
+            DataBackup::new(&volume, &original, home.path(), 7)
                 .run()
                 .unwrap();
         }

@@ -6,16 +6,16 @@ use std::{
     rc::Rc,
 };
 
-use compose::{compose_cli::Compose, console::Console, files::Environment};
+use compose::{compose_cli::ComposeCli, console::Console, files::ForwardedVariables};
 use problem::Error;
-use sys::subprocess::program_output::run_blocking;
+use sys::subprocess::program_output::run_blocking_with_input;
 
-use crate::transport::Inbox;
+use crate::transport::SessionInput;
 
 /// Runs `sidecar join`. The secret invitation `line` is passed on stdin, where no other user can
 /// see it.
 pub(super) fn run_join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
-    let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
+    let messages = run_blocking_with_input(sidecar.arg("join"), line)?.stderr;
     String::from_utf8_lossy(&messages)
         .trim()
         .lines()
@@ -25,7 +25,7 @@ pub(super) fn run_join(sidecar: &mut Command, line: &str, console: Console) -> i
 
 /// Runs `sidecar invite`, and returns the join line.
 pub(super) fn run_invite(sidecar: &mut Command) -> io::Result<String> {
-    let line = run_blocking(sidecar.arg("invite"), "")?.stdout;
+    let line = run_blocking_with_input(sidecar.arg("invite"), "")?.stdout;
     Ok(String::from_utf8_lossy(&line).trim().to_owned())
 }
 
@@ -34,13 +34,19 @@ pub(super) async fn run_compose_logs(
     project: &str,
     flags: &[String],
     services: &[String],
-    inbox: &Inbox,
+    inbox: &SessionInput,
 ) -> Result<(), Error> {
     if services.is_empty() {
         return Ok(());
     }
     std::env::set_current_dir("/")?;
-    let compose = Compose::find(Some(project), &[], &Environment::default(), Rc::default()).await?;
+    let compose = ComposeCli::find_installed(
+        Some(project),
+        &[],
+        &ForwardedVariables::default(),
+        Rc::default(),
+    )
+    .await?;
     let args = compose.command_with_files(&[]).args;
     let mut command = Command::new(&args[0]);
     command
@@ -50,8 +56,8 @@ pub(super) async fn run_compose_logs(
         .arg("--")
         .args(services);
     let child = command.stdin(Stdio::null()).stdout(io::stderr()).spawn()?;
-    inbox.terminate_on_close(&child);
-    let status = inbox.wait(child)?;
+    inbox.terminate_child_on_close(&child);
+    let status = inbox.wait_for_child(child)?;
     if !status.success() {
         return Err(Error::msg(format!(
             "`docker compose logs` failed ({status})"

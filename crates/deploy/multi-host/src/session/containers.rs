@@ -17,18 +17,18 @@ const SIGKILL_EXIT_CODE: i64 = 137;
 
 /// Stops containers concurrently. Returns a warning for each stateful container that had to be
 /// killed.
-pub(super) async fn stop(
+pub(super) async fn stop_containers(
     docker: &DockerClient,
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
     let stop = async |container: &LocalContainer| {
         let (id, name) = (&container.id, &container.name);
         docker
-            .stop(id)
+            .stop_container(id)
             .await
             .context(format!("cannot stop {name}"))?;
         // Ignore errors: a container of `docker compose run --rm` is removed as soon as it stops.
-        let stopped = docker.inspect_raw(id).await.unwrap_or_default();
+        let stopped = docker.inspect_container_json(id).await.unwrap_or_default();
         let is_intended = matches!(
             stopped["Config"]["StopSignal"].as_str(),
             Some("SIGKILL" | "KILL" | "9")
@@ -50,7 +50,7 @@ pub(super) async fn stop(
 
 /// Starts containers in order of creation, because a container may join the namespaces of an older
 /// one.
-pub(super) async fn start(
+pub(super) async fn start_containers(
     docker: &DockerClient,
     containers: &[LocalContainer],
 ) -> Result<(), Error> {
@@ -58,7 +58,7 @@ pub(super) async fn start(
     containers.sort_by_key(|container| &container.created);
     let mut outcome = Ok(());
     for LocalContainer { id, name, .. } in containers {
-        let started = docker.start(id).await;
+        let started = docker.start_container(id).await;
         outcome = started.context(format!("cannot start {name}")).and(outcome);
     }
     outcome
@@ -94,7 +94,7 @@ fn moving_services<'a>(
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
     let all = plan
         .service_names()
-        .map(|name| (name, plan.last_container(name)));
+        .map(|name| (name, plan.current_or_removed_container(name)));
     all.filter(|(name, container)| plan.local.contains(name.as_str()) == container.is_none())
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn images_of_moving_services(
             continue;
         };
         let mut digests = Vec::from_iter(id.cloned());
-        if let Ok(image) = docker.image(id.unwrap_or(&reference)).await {
+        if let Ok(image) = docker.inspect_image(id.unwrap_or(&reference)).await {
             digests.push(image.id);
             digests.extend(image.repo_digests.unwrap_or_default());
         }
@@ -136,7 +136,7 @@ pub(super) async fn data_variables(
     let mut all = BTreeMap::new();
     for (name, container) in moving_services(plan) {
         let variables = match container {
-            None => image_check::data_variables(docker, plan.project, name).await,
+            None => image_check::data_path_variables(docker, plan.project, name).await,
             Some(container) => container.path_variables.clone(),
         };
         all.insert(name.clone(), variables.into_iter().collect());

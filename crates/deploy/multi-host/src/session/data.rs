@@ -13,14 +13,14 @@ use docker::{DockerClient, EngineError};
 use problem::Error;
 
 use super::{
-    backup::Backup,
-    deployment::Deployment,
+    backup::DataBackup,
+    deployment::HostDeployment,
     machine::{MemberAgent, SessionContext},
-    storage::{self, fingerprint},
+    storage::{self, metadata_fingerprint},
 };
 use crate::{
     messages::{DataMount, DiskUsage},
-    transport::Inbox,
+    transport::SessionInput,
 };
 
 /// A volume or directory that this session has filled.
@@ -33,13 +33,16 @@ pub(super) struct ReceivedCopy {
 
 impl ReceivedCopy {
     pub(super) fn is_unchanged(&self) -> bool {
-        fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
+        metadata_fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
     }
 
     /// Records the state of this copy after its move was rolled back. Call this only once the
     /// containers that mount it have stopped.
-    pub(super) fn record_rollback(&self, deployment: &mut Deployment) -> io::Result<()> {
-        let fingerprint = fingerprint(&self.path).unwrap_or_default();
+    pub(super) fn record_state_after_rollback(
+        &self,
+        deployment: &mut HostDeployment,
+    ) -> io::Result<()> {
+        let fingerprint = metadata_fingerprint(&self.path).unwrap_or_default();
         let is_changed = fingerprint != self.fingerprint;
         record_copy(
             deployment,
@@ -53,7 +56,7 @@ impl ReceivedCopy {
 }
 
 pub(super) fn measure_mount(
-    deployment: &Deployment,
+    deployment: &HostDeployment,
     mount: &DataMount,
     path: &Path,
 ) -> io::Result<DiskUsage> {
@@ -73,14 +76,15 @@ pub(super) fn measure_mount(
     let is_of_project = relative_path(&root, path)
         .is_some_and(|path| deployment.upload.has_only_project_files(&path));
     usage.is_of_project = usage.has_data && is_of_project;
-    let mut left_by_move = directory.record.copy_state(&mount.source);
-    left_by_move.take_if(|copy| fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
+    let mut left_by_move = directory.record.data_copy_state(&mount.source);
+    left_by_move
+        .take_if(|copy| metadata_fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
     let is_unused_copy = left_by_move.as_ref().is_some_and(|copy| !copy.is_changed);
     if is_of_project || is_unused_copy {
         usage.has_data = false;
         usage.free_bytes += usage.used_bytes;
     } else if let Some(last_write) = usage.last_write {
-        let backup = Backup::new(mount, path, &deployment.home, last_write);
+        let backup = DataBackup::new(mount, path, &deployment.home, last_write);
         usage.backup_command = Some(backup.command_for_user());
         if left_by_move.is_some() {
             usage.has_data = false;
@@ -94,13 +98,13 @@ pub(super) fn measure_mount(
 
 pub(super) async fn receive_copy(
     machine: &SessionContext<impl MemberAgent>,
-    deployment: &mut Deployment,
+    deployment: &mut HostDeployment,
     mount: DataMount,
-    inbox: &Inbox,
+    inbox: &SessionInput,
 ) -> Result<ReceivedCopy, Error> {
     // Install first, since the project's files may include a symlink that changes where the mount
     // points.
-    deployment.install()?;
+    deployment.install_uploaded_files()?;
     let docker = &machine.docker;
     let mut path = mount_host_path(docker, &mount).await?;
     // Measure again, since builds and other stages have run since the preflight check.
@@ -108,7 +112,7 @@ pub(super) async fn receive_copy(
     if existing.backup.is_some()
         && let Some(last_write) = existing.last_write
     {
-        let backup = Backup::new(&mount, &path, &deployment.home, last_write);
+        let backup = DataBackup::new(&mount, &path, &deployment.home, last_write);
         backup.run()?;
         (machine.console.line)(&format!(
             "moved the earlier copy of {} to {}",
@@ -151,11 +155,11 @@ pub(super) async fn receive_copy(
 /// Records that the files at `path` are a copy that no service has used, so a later move may
 /// overwrite them if they are still unchanged. Returns their fingerprint.
 fn record_unused_copy(
-    deployment: &mut Deployment,
+    deployment: &mut HostDeployment,
     mount: &DataMount,
     path: &Path,
 ) -> io::Result<String> {
-    let fingerprint = fingerprint(path).unwrap_or_default();
+    let fingerprint = metadata_fingerprint(path).unwrap_or_default();
     record_copy(
         deployment,
         mount,
@@ -168,16 +172,16 @@ fn record_unused_copy(
 }
 
 fn record_copy(
-    deployment: &mut Deployment,
+    deployment: &mut HostDeployment,
     mount: &DataMount,
     state: DataCopyState,
 ) -> io::Result<()> {
-    let mut directory = deployment.install()?;
+    let mut directory = deployment.install_uploaded_files()?;
     let copy = UnfinishedDataCopy {
         service: mount.service.clone(),
         source: mount.source.clone(),
     };
-    directory.record.add_copy(copy, state);
+    directory.record.record_unfinished_data_copy(copy, state);
     directory.save()
 }
 
@@ -196,10 +200,10 @@ pub(super) async fn mount_host_path(
             Ok(path.into())
         };
     }
-    let volume = match docker.volume(name).await {
+    let volume = match docker.inspect_volume(name).await {
         Err(EngineError::NotFound { .. }) => {
             let root = docker
-                .info()
+                .daemon_info()
                 .await
                 .map_err(io::Error::other)?
                 .docker_root_dir;

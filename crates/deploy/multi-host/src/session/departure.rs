@@ -13,13 +13,13 @@ use problem::{Error, Exit};
 
 use super::{
     containers,
-    deployment::Deployment,
+    deployment::HostDeployment,
     machine::{MemberAgent, SessionContext},
 };
 
 /// How long the rollback of a data move waits for a restarted container to become healthy and get
 /// traffic.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+const ROLLBACK_ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The services that this session has stopped in order to move their data to another host.
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl DepartingServices {
     pub(super) async fn stop(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
-        deployment: &Deployment,
+        deployment: &HostDeployment,
         names: &[String],
     ) -> Result<(), Error> {
         let mut running = machine.containers(names).await?;
@@ -65,12 +65,12 @@ impl DepartingServices {
                 home: HomeHandoverState::ThisHost,
             });
         }
-        let warnings = containers::stop(&machine.docker, &running).await?;
+        let warnings = containers::stop_containers(&machine.docker, &running).await?;
         machine.console.warn(warnings);
         Ok(())
     }
 
-    pub(super) async fn move_home(
+    pub(super) async fn hand_over_home_to(
         &mut self,
         host: &str,
         agent: &impl MemberAgent,
@@ -87,7 +87,7 @@ impl DepartingServices {
             }
             service.home = HomeHandoverState::Requested(host.to_owned());
             let change = agent
-                .choose_home(&service.qualified, host, HomeReason::Move, true)
+                .set_data_home(&service.qualified, host, HomeReason::Move, true)
                 .await?;
             service.home = HomeHandoverState::Moved;
             is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
@@ -98,7 +98,7 @@ impl DepartingServices {
                  the move, so the moved services are still stopped; run the command again to \
                  start them"
             ))
-            .with_exit(Exit::Unconfirmed));
+            .with_exit_code(Exit::Unconfirmed));
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl DepartingServices {
         {
             if service.is_stateful {
                 agent
-                    .choose_home(&service.qualified, hostname, HomeReason::Move, true)
+                    .set_data_home(&service.qualified, hostname, HomeReason::Move, true)
                     .await?;
             }
             old.extend(service.containers);
@@ -128,11 +128,13 @@ impl DepartingServices {
             present.iter().all(|other| other.id != container.id)
         });
         let gone = gone.map(|container| container.service).collect();
-        containers::start(&machine.docker, &old).await?;
+        containers::start_containers(&machine.docker, &old).await?;
         // Wait only for containers with sidecar's labels, since the agent does not know those of
         // plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
-            let waited = agent.wait_until_routed(id, RESTART_TIMEOUT).await?;
+            let waited = agent
+                .wait_until_routed(id, ROLLBACK_ROUTING_TIMEOUT)
+                .await?;
             if !matches!(
                 waited.outcome,
                 WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
@@ -167,7 +169,7 @@ impl DepartingServices {
                 staying.extend(service.containers);
             }
         }
-        containers::start(&machine.docker, &staying).await?;
+        containers::start_containers(&machine.docker, &staying).await?;
         for LocalContainer { name, .. } in staying {
             (machine.console.line)(&format!(
                 "! restarted {name} on its old host, because the move did not finish"

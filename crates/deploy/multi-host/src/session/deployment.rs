@@ -14,7 +14,7 @@ use compose::{
     files::{
         DeployPhase, Manifest, ProjectDirectory, ScratchDirectory, Upload,
         content::{make_private_directory, quick_content_id},
-        scratch::VIEW_SUBDIRECTORY,
+        scratch::MIRROR_SUBDIRECTORY,
     },
     options::StageKind,
 };
@@ -34,20 +34,20 @@ use crate::{
         HostDescription, HostFile, HostReport, ImageHistory, PendingHostWork, Request, Service,
         SessionOptions, compat::StageRequest,
     },
-    transport::{Frame, Inbox},
+    transport::{Frame, SessionInput},
 };
 
 /// The input of the child process that checks or runs a stage. A successful stage returns the
 /// updated cache of Compose output.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ChildRequest {
+pub struct StageProcessRequest {
     pub request: StageRequest,
     pub answers: OutputCache,
     /// Whether the user has a terminal; see [`SessionOptions::has_terminal`].
     pub has_terminal: bool,
 }
 
-pub(super) struct Deployment {
+pub(super) struct HostDeployment {
     /// The child process that ran the preflight checks. It stays alive to build the images.
     preflight_child: Option<Child>,
     pub(super) upload: Upload,
@@ -80,12 +80,12 @@ pub(super) struct Deployment {
     secrets: Vec<String>,
 }
 
-impl Deployment {
-    pub(super) fn receive(
+impl HostDeployment {
+    pub(super) fn receive_upload(
         session_options: &SessionOptions,
         host: &HostDescription,
         manifest: Manifest,
-        inbox: &Inbox,
+        inbox: &SessionInput,
     ) -> Result<Self, Error> {
         // Include a hash of the host's name, because hosts may share a home directory, as with NFS.
         let name = format!(
@@ -96,7 +96,7 @@ impl Deployment {
         let scratch = ScratchDirectory::create(Path::new(&session_options.home).join(name))?;
 
         let upload = Upload::begin(Path::new(&host.directory), scratch, manifest)?;
-        let lacking = upload.missing_files();
+        let lacking = upload.files_missing_on_host();
         let paths: Vec<_> = lacking
             .iter()
             .map(|entry| upload.path_in_checkout(entry))
@@ -105,7 +105,7 @@ impl Deployment {
         for entry in lacking {
             upload.receive_file(entry, &mut inbox.stream_reader())?;
         }
-        let view = upload.build_preview_directory()?;
+        let view = upload.build_post_upload_preview()?;
         upload
             .scratch
             .mirror_directory(&upload.directory.root.join(&session_options.base))?;
@@ -133,7 +133,7 @@ impl Deployment {
         machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
         host: &HostDescription,
-        inbox: &Inbox,
+        inbox: &SessionInput,
     ) -> Result<HostReport, Error> {
         self.is_settled = false;
         self.preflight_snapshot = HostSnapshot::take(machine).await;
@@ -143,7 +143,7 @@ impl Deployment {
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
-        inbox.terminate_on_close(child);
+        inbox.terminate_child_on_close(child);
         let mut report: HostReport = query_child(child, &request_frame)?
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
@@ -157,15 +157,22 @@ impl Deployment {
         // Plan the file changes only in the first preflight check. The check is repeated after the
         // host joins the cluster, but joining does not affect the files.
         if self.services.is_empty() {
-            report.conflicts = self.upload.plan_changes(&report.mounts, &chosen, &running);
+            report.conflicts = self
+                .upload
+                .plan_file_changes(&report.mounts, &chosen, &running);
         }
-        report.deletions = self.upload.deletions().collect();
-        report.dropped_includes = self.upload.dropped_includes();
+        report.deletions = self.upload.paths_to_delete().collect();
+        report.dropped_includes = self.upload.dropped_include_paths();
         report
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
         let sent = &self.upload.directory.record.manifest;
-        report.stored_variables = self.upload.directory.record.variables().value_hashes();
+        report.stored_variables = self
+            .upload
+            .directory
+            .record
+            .all_stored_variables()
+            .value_hashes();
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
@@ -180,15 +187,18 @@ impl Deployment {
         Ok(report)
     }
 
-    pub(super) fn prepare_images(&mut self, inbox: &Inbox) -> Result<PendingHostWork, Error> {
+    pub(super) fn prepare_images(
+        &mut self,
+        inbox: &SessionInput,
+    ) -> Result<PendingHostWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
-            self.upload.copy_existing_files()?;
+            self.upload.copy_host_files_to_scratch()?;
         }
         let mut child = self.preflight_child.take().ok_or_else(|| {
             io::Error::other("protocol error: a build was requested before the preflight checks")
         })?;
         let response = query_child(&mut child, &Frame::from_message(&Request::Prepare));
-        inbox.wait(child)?;
+        inbox.wait_for_child(child)?;
         let PrepareResponse {
             work,
             goal,
@@ -213,7 +223,7 @@ impl Deployment {
         machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
     ) -> Frame {
-        Frame::from_message(&ChildRequest {
+        Frame::from_message(&StageProcessRequest {
             request,
             answers: self.compose_cache.clone(),
             has_terminal: machine.options.has_terminal,
@@ -230,7 +240,7 @@ impl Deployment {
     }
 
     /// Asks the agent to record this deploy's desired state. Only the first call has an effect.
-    pub(super) async fn begin(
+    pub(super) async fn record_desired_state_in_agent(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         revision: ProjectRevision,
@@ -238,7 +248,7 @@ impl Deployment {
     ) {
         if let Some(desired_state) = self.desired_state.take() {
             let (project, revision) = (&machine.options.project, Some(revision));
-            self.rollout_mark = lock::mark_rollout(project);
+            self.rollout_mark = lock::mark_rollout_in_progress(project);
             self.is_tracked = machine
                 .agent
                 .begin_deploy(
@@ -254,7 +264,7 @@ impl Deployment {
     }
 
     /// Begins the deploy for a laptop with version 0.6.0, which sends no `Begin` request.
-    async fn begin_for_legacy_client(
+    async fn begin_deploy_for_legacy_client(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         request: &StageRequest,
@@ -263,7 +273,8 @@ impl Deployment {
             commit: request.commit.clone(),
             checksum: None,
         };
-        self.begin(machine, revision, Vec::new()).await;
+        self.record_desired_state_in_agent(machine, revision, Vec::new())
+            .await;
     }
 
     pub(super) async fn last_log_lines(
@@ -282,7 +293,7 @@ impl Deployment {
 
     /// Returns the content ID that each path will have after the upload. Relative paths start at
     /// the project directory.
-    pub(super) fn content_ids(&self, paths: &[PathBuf]) -> Vec<Option<String>> {
+    pub(super) fn content_ids_after_upload(&self, paths: &[PathBuf]) -> Vec<Option<String>> {
         let root = &self.upload.directory.root;
         let next = |path: &PathBuf| self.view.join(path.strip_prefix(root).unwrap_or(path));
         paths
@@ -294,7 +305,7 @@ impl Deployment {
     /// Removes the scratch directory's prefix from an error, so that it shows the paths that the
     /// user knows.
     fn strip_scratch_paths(&self, mut error: Error) -> Error {
-        let view = self.upload.scratch.path.join(VIEW_SUBDIRECTORY);
+        let view = self.upload.scratch.path.join(MIRROR_SUBDIRECTORY);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
             return error.fix("add the missing file to your checkout, or create it on the host");
@@ -305,14 +316,14 @@ impl Deployment {
     /// Writes the uploaded files to the project directory if that has not happened yet, and returns
     /// the directory. This is deferred until the host has something to deploy, so the host keeps
     /// its old files until then.
-    pub(super) fn install(&mut self) -> io::Result<ProjectDirectory> {
+    pub(super) fn install_uploaded_files(&mut self) -> io::Result<ProjectDirectory> {
         // Keep the parent directory private: secrets are often world-readable, so that a
         // container's user can open them.
         let parent = self.upload.directory.root.parent();
         if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS_DIRECTORY)) {
             make_private_directory(projects)?;
         }
-        self.upload.install()?;
+        self.upload.write_to_project_directory()?;
         ProjectDirectory::open(&self.upload.directory.root)
     }
 
@@ -320,10 +331,10 @@ impl Deployment {
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         mut request: StageRequest,
-        inbox: &Inbox,
+        inbox: &SessionInput,
     ) -> Result<(), Error> {
-        self.begin_for_legacy_client(machine, &request).await;
-        let directory = self.install()?;
+        self.begin_deploy_for_legacy_client(machine, &request).await;
+        let directory = self.install_uploaded_files()?;
         if request.stage.kind == StageKind::Remove && self.still_has_nothing_to_do(machine).await {
             return Ok(());
         }
@@ -333,9 +344,9 @@ impl Deployment {
         request.stage.outdated.clone_from(&outdated);
         request.stage.is_tracked = self.is_tracked;
         let mut child = spawn_deploy_child(&directory.root, None)?;
-        inbox.terminate_on_close(&child);
+        inbox.terminate_child_on_close(&child);
         let response = query_child(&mut child, &self.child_request(machine, request));
-        inbox.wait(child)?;
+        inbox.wait_for_child(child)?;
         self.compose_cache = response?.into_message()?;
         self.outdated = outdated;
         Ok(())
@@ -349,22 +360,23 @@ impl Deployment {
             && self.preflight_snapshot == HostSnapshot::take(machine).await
     }
 
-    pub(super) async fn finish(
+    pub(super) async fn finish_deploy(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         request: &StageRequest,
-        inbox: &Inbox,
+        inbox: &SessionInput,
     ) -> Result<(), Error> {
-        self.begin_for_legacy_client(machine, request).await;
+        self.begin_deploy_for_legacy_client(machine, request).await;
         // Run a last stage, so that the override file is regenerated from the new files.
-        if self.upload.needs_install() || self.is_override_outdated {
+        if self.upload.has_unwritten_changes() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = StageKind::Remove;
             self.run_stage(machine, last, inbox).await?;
         }
-        self.install()?.apply_phase(DeployPhase::Success, None)?;
+        self.install_uploaded_files()?
+            .update_mounted_files_for_phase(DeployPhase::Success, None)?;
         if !self.is_history_requested {
-            history::record_for_legacy_client(&self.upload, &self.compose_cache)?;
+            history::record_deploy_for_legacy_client(&self.upload, &self.compose_cache)?;
         }
         let (agent, project) = (&machine.agent, &machine.options.project);
         if self.is_tracked {
@@ -393,7 +405,7 @@ impl Deployment {
     }
 }
 
-impl Drop for Deployment {
+impl Drop for HostDeployment {
     /// Closes the check process's stdin and waits for it to exit, since it uses files in the
     /// scratch directory.
     fn drop(&mut self) {

@@ -8,11 +8,11 @@ use std::{
 
 use compose::{
     engine::{self, PlacementStore, project_label},
-    files::{Manifest, ParentDirectory, git, names::DEFAULT_COMPOSE_FILE_NAMES},
+    files::{Manifest, UploadParentDirectory, git, names::DEFAULT_COMPOSE_FILE_NAMES},
 };
 use discovery::docker::{
     compose::{PROJECT_LABEL, SERVICE_LABEL, WORKING_DIRECTORY_LABEL},
-    project::{DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL, STAND_IN_LABEL},
+    project::{SERVICE_NAME_LABEL, STAND_IN_LABEL, STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE},
 };
 use docker::{DockerClient, Filter};
 use problem::{Error, Exit, Problem};
@@ -120,7 +120,7 @@ fn format_port_binding(port: &docker::PublishedPort) -> Option<String> {
     Some(format!(
         "{outer}->{}/{}",
         port.container_port(),
-        port.kind()
+        port.protocol_name()
     ))
 }
 
@@ -178,7 +178,7 @@ pub(super) fn default_directory(options: &SessionOptions) -> PathBuf {
 
 /// Fails if the upload would write into a directory above the project's Compose file that may hold
 /// other projects, such as `/srv`.
-pub(super) async fn check_project_root(
+pub(super) async fn check_upload_root_belongs_to_project(
     options: &SessionOptions,
     host: &HostDescription,
     manifest: &Manifest,
@@ -191,7 +191,7 @@ pub(super) async fn check_project_root(
     let mut containers = engine::list_all_containers(docker).await?;
     containers.retain(|container| container.label(PROJECT_LABEL) == Some(&options.project));
     let mounts = containers.iter().flat_map(docker::Container::mounts);
-    let parent = ParentDirectory {
+    let parent = UploadParentDirectory {
         root,
         base: &options.base,
         // If Git is missing or cannot read the repository, a `.git` entry counts as evidence of a
@@ -201,7 +201,7 @@ pub(super) async fn check_project_root(
         mounts: mounts.map(|mount| mount.source.into()).collect(),
     };
     parent
-        .ownership_error(manifest)
+        .unrelated_directory_error(manifest)
         .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
@@ -215,9 +215,11 @@ async fn fill_in_remote_data_homes(
         let container = listed
             .iter()
             .find(|container| container.display_name() == name)?;
-        let has_data = container.label(DATA_LABEL).map_or_else(
+        let has_data = container.label(STATEFUL_LABEL).map_or_else(
             || container.has_data_volume(),
-            |label| label != DATA_LABEL_COPY_VALUE && discovery::parse_bool(label) == Some(true),
+            |label| {
+                label != STATEFUL_LABEL_COPY_VALUE && discovery::parse_bool(label) == Some(true)
+            },
         );
         let home = homes.for_service(container.label(SERVICE_NAME_LABEL)?)?;
         (has_data && home.host != own).then(|| home.host.clone())

@@ -24,13 +24,13 @@ const DIGEST_CONTENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Checksums the files at `path`, except those from the checkout, which the deploy makes equal
 /// anyway.
-pub(super) fn compute(path: &Path, upload: &Upload) -> io::Result<MountDigest> {
+pub(super) fn compute_mount_digest(path: &Path, upload: &Upload) -> io::Result<MountDigest> {
     let root = resolve_symlinks(path);
     let project = resolve_symlinks(&upload.directory.root);
     let is_wanted = |file: &Path| {
         may_be_data(file)
             && !relative_path(&project, file)
-                .is_some_and(|name| upload.is_managed_by_checkout(&name))
+                .is_some_and(|name| upload.is_path_controlled_by_uploads(&name))
     };
     let mut listing = Context::new(&SHA256);
     let mut contents = Context::new(&SHA256);

@@ -22,11 +22,11 @@ use problem::{Error, Problem};
 use super::{
     description::default_directory,
     machine::{MemberAgent, SessionContext},
-    removal::{ProjectRemoval, VolumePolicy},
+    removal::{ProjectRemoval, VolumeRemovalPolicy},
 };
 use crate::{
-    messages::{HostDescription, SessionOptions, Teardown},
-    project::{ComposeReferences, Settings},
+    messages::{HostDescription, SessionOptions, TeardownPlan},
+    project::{ComposeReferences, SidecarYamlSettings},
 };
 
 pub(super) struct HostTeardown {
@@ -44,7 +44,7 @@ impl HostTeardown {
         of_checkout: Option<VolumeDeclarations>,
     ) -> Result<Self, Error> {
         let (options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
-        let mut source = deployed_source(options, host).await;
+        let mut source = load_deployed_project(options, host).await;
         let project = source
             .as_mut()
             .map(|source| std::mem::take(&mut source.project))
@@ -54,15 +54,15 @@ impl HostTeardown {
             .keys()
             .map(|name| project.qualified_name(name))
             .collect();
-        let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volumes(
+        let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volume_declarations(
             options,
             host,
             source.is_ok().then_some(&project),
         )));
         let volumes = if removes_volumes {
-            VolumePolicy::Delete(&files)
+            VolumeRemovalPolicy::Delete(&files)
         } else {
-            VolumePolicy::Keep
+            VolumeRemovalPolicy::Keep
         };
         let mut removal = ProjectRemoval::plan(docker, &options.project, project, volumes).await?;
         let teardown = &mut removal.teardown;
@@ -111,11 +111,11 @@ impl HostTeardown {
         })
     }
 
-    pub(super) fn teardown(&self) -> &Teardown {
+    pub(super) fn teardown(&self) -> &TeardownPlan {
         &self.removal.teardown
     }
 
-    pub(super) async fn finish(
+    pub(super) async fn finish_teardown(
         &self,
         machine: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {
@@ -128,11 +128,11 @@ impl HostTeardown {
             let project = &machine.options.project;
             machine.agent.report_deploy_event(project, event).await;
         }
-        self.removal.finish().await?;
+        self.removal.remove_remaining_resources().await?;
         let released = snapshots::unpin_images(&machine.docker).await;
         machine.console.warn_if_failed(released);
         if self.removes_volumes {
-            self.reset_placement(&machine.docker, &machine.options)
+            self.shrink_placement_after_teardown(&machine.docker, &machine.options)
                 .await?;
         }
         for service in &self.teardown().homes {
@@ -143,7 +143,7 @@ impl HostTeardown {
 
     /// Reduces the stored placement after `down --volumes` to what a later `up` needs to find the
     /// project's directory and its bind mounts.
-    async fn reset_placement(
+    async fn shrink_placement_after_teardown(
         &self,
         docker: &DockerClient,
         options: &SessionOptions,
@@ -157,7 +157,7 @@ impl HostTeardown {
             return Ok(());
         };
         let remaining = list_volumes(docker, &[]).await?;
-        let placement = placement.after_teardown(&remaining, is_empty_bind);
+        let placement = placement.retain_services_with_data(&remaining, is_empty_bind);
         // Keep the override file: it sets the project name, so that plain Compose does not act on
         // the project named in the Compose file.
         if let Some(ProjectSource { target, files, .. }) = &self.source
@@ -181,14 +181,14 @@ impl HostTeardown {
         {
             Ok(store.clear().await?)
         } else {
-            Ok(store.reset(&placement).await?)
+            Ok(store.store_without_deploy_records(&placement).await?)
         }
     }
 }
 
 /// Loads the project from the files that were last deployed to this host. The laptop's checkout may
 /// have changed since then.
-async fn deployed_source(
+async fn load_deployed_project(
     options: &SessionOptions,
     host: &HostDescription,
 ) -> Result<ProjectSource, Error> {
@@ -208,13 +208,13 @@ fn working_directory(options: &SessionOptions, host: &HostDescription) -> PathBu
 /// Returns the volumes that the deployed Compose files declare, by parsing those files and merging
 /// in `project`. `project` is Compose's own output. It has the exact volume names, but omits
 /// volumes that no service mounts, and is `None` if even one env file is missing.
-fn deployed_volumes(
+fn deployed_volume_declarations(
     options: &SessionOptions,
     host: &HostDescription,
     project: Option<&Project>,
 ) -> Option<VolumeDeclarations> {
     let root = working_directory(options, host);
-    let mut settings = Settings::default();
+    let mut settings = SidecarYamlSettings::default();
     settings.name = Some(options.project.clone());
     if let Ok(directory) = ProjectDirectory::open(&root) {
         settings.files = directory.record.manifest.files;

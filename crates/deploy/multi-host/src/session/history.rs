@@ -16,7 +16,7 @@ pub(super) async fn load_image_history(
     upload: &mut Upload,
     variables: &[String],
 ) -> ImageHistory {
-    let stored = upload.directory.record.variables();
+    let stored = upload.directory.record.all_stored_variables();
     let history = &mut upload.directory.record.history;
     let values = stored.values().filter(|(name, _)| variables.contains(name));
     let mut images = ImageHistory {
@@ -49,7 +49,7 @@ pub(super) async fn load_image_history(
 
 /// Records a successful deploy in this host's history. Also stores the deploy's variables, even if
 /// nothing else changed on this host, so that all hosts have the same values.
-pub(super) fn record_success(
+pub(super) fn record_successful_deploy(
     upload: &Upload,
     compose_cache: &OutputCache,
     deploy: PastDeploy,
@@ -69,7 +69,7 @@ pub(super) fn record_success(
             .clone_from(&upload.directory.record.history.commits);
     }
     upload.store_variables(&mut directory.record);
-    directory.record.compose_answers = compose_cache.to_stored();
+    directory.record.compose_answers = compose_cache.entries_to_persist();
     directory.record.history.add_deploy(deploy);
     if is_complete {
         directory.record.history.forget_unlisted_variables();
@@ -79,7 +79,7 @@ pub(super) fn record_success(
 
 /// Records a successful deploy for a laptop older than version 0.8.0, which does not say which
 /// variables select images.
-pub(super) fn record_for_legacy_client(
+pub(super) fn record_deploy_for_legacy_client(
     upload: &Upload,
     compose_cache: &OutputCache,
 ) -> io::Result<()> {
@@ -89,5 +89,5 @@ pub(super) fn record_for_legacy_client(
         commit: upload.commit.clone(),
         ..PastDeploy::default()
     };
-    record_success(upload, compose_cache, deploy, true)
+    record_successful_deploy(upload, compose_cache, deploy, true)
 }

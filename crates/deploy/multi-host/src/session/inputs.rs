@@ -8,12 +8,12 @@ use std::{
 
 use catalog::Timestamp;
 use compose::{
-    engine::volumes::has_files_beyond_image,
+    engine::volumes::volume_has_files_not_from_image,
     files::{
         self, ProjectDirectory,
         content::{FileContent, HASHED_FILE_BYTES_MAX, quick_content_id},
         relative_path,
-        scratch::VIEW_SUBDIRECTORY,
+        scratch::MIRROR_SUBDIRECTORY,
         tree::{is_placeholder, sample_data_entries},
     },
     plan::Plan,
@@ -24,12 +24,12 @@ use compose::{
 };
 use docker::DockerClient;
 
-use crate::messages::{DataMount, HostFiles, MountAccess, MountInput};
+use crate::messages::{DataMount, HostOwnedFiles, MountAccess, MountInput};
 
 /// Maximum number of files and directories that are read when inspecting one mount.
-const SCANNED_ENTRIES_MAX: usize = 10_000;
+const SCANNED_ENTRIES_PER_MOUNT_MAX: usize = 10_000;
 /// A mount's contents are hashed only if it has at most this many files.
-const HASHED_FILES_MAX: usize = 100;
+const HASHED_FILES_PER_MOUNT_MAX: usize = 100;
 
 /// Inspects mounts, using the project directory both before and after the deploy.
 pub(super) struct MountInspector<'a> {
@@ -48,7 +48,7 @@ impl<'a> MountInspector<'a> {
         scratch: &Path,
         view: &'a ProjectDirectory,
     ) -> io::Result<Self> {
-        let view_prefix = scratch.join(VIEW_SUBDIRECTORY);
+        let view_prefix = scratch.join(MIRROR_SUBDIRECTORY);
         let installed = ProjectDirectory::open(&strip_mirror_prefix(&view_prefix, &view.root))?;
         Ok(Self {
             docker,
@@ -60,7 +60,7 @@ impl<'a> MountInspector<'a> {
     }
 
     /// Returns the time at which a container first mounted this path of the project.
-    pub(super) fn in_use_since(&self, mount: &files::ProjectMount) -> Option<SystemTime> {
+    pub(super) fn first_mounted_at(&self, mount: &files::ProjectMount) -> Option<SystemTime> {
         let source = MountSource::Path(resolve_symlinks(&self.installed.root.join(&mount.path)));
         let records = self
             .plan
@@ -76,8 +76,8 @@ impl<'a> MountInspector<'a> {
     pub(super) async fn inspect_all(&self) -> Vec<MountInput> {
         let (plan, mut inputs) = (self.plan, Vec::new());
         for (name, service) in &plan.project.services {
-            let is_in_use =
-                plan.last_container(name).is_some() || plan.previous.services.contains(name);
+            let is_in_use = plan.current_or_removed_container(name).is_some()
+                || plan.previous.services.contains(name);
             if !is_in_use && !plan.local.contains(name.as_str()) {
                 continue;
             }
@@ -92,7 +92,7 @@ impl<'a> MountInspector<'a> {
                 ..MountInput::default()
             };
             for mount in service.volumes.iter().filter(|mount| {
-                !service.exposes_host(mount, &self.installed.root)
+                !service.mount_exposes_host_system(mount, &self.installed.root)
                     && !plan.project.has_volume_driver(mount)
             }) {
                 let mut input = new(&mount.target, self.classify_access(name, mount));
@@ -100,7 +100,7 @@ impl<'a> MountInspector<'a> {
                     Some(MountSource::Path(_)) => {
                         let contents = plan.project.mount_contents(mount);
                         input.is_written = contents.files == FileState::Data && contents.shows_use;
-                        self.inspect_path(&mut input, &mount.source);
+                        self.inspect_host_path_mount(&mut input, &mount.source);
                     }
                     Some(source @ MountSource::Volume(volume))
                         if input.access == MountAccess::ReadOnly =>
@@ -115,7 +115,7 @@ impl<'a> MountInspector<'a> {
             for grant in plan.project.secrets_and_configs(service) {
                 if let (Some(name), Some(file)) = (grant["name"].as_str(), grant["file"].as_str()) {
                     let mut input = new(name, MountAccess::ReadOnly);
-                    self.inspect_path(&mut input, file);
+                    self.inspect_host_path_mount(&mut input, file);
                     inputs.push(input);
                 }
             }
@@ -128,11 +128,13 @@ impl<'a> MountInspector<'a> {
         let active = project
             .services
             .iter()
-            .filter(|(other, _)| self.plan.is_active(other));
+            .filter(|(other, _)| self.plan.is_part_of_running_project(other));
         let mut writable = active.flat_map(|(_, other)| other.data_mounts());
         match mount.role {
             MountRole::Data | MountRole::Logs => MountAccess::Data,
-            MountRole::Config if project.services[name].data_label() != Some(false) => {
+            MountRole::Config
+                if project.services[name].stores_data_label_value() != Some(false) =>
+            {
                 MountAccess::Config
             }
             MountRole::ReadOnly
@@ -147,18 +149,19 @@ impl<'a> MountInspector<'a> {
 
     async fn inspect_volume(&self, input: &mut MountInput, volume: &str) {
         volume.clone_into(&mut input.mount.source);
-        let container = self.plan.last_container(&input.mount.service);
+        let container = self.plan.current_or_removed_container(&input.mount.service);
         let image = container.map(|container| &*container.image_id);
         let has_files = !self.is_unfinished_copy(input)
-            && has_files_beyond_image(self.docker, volume, image, &input.mount.target).await;
+            && volume_has_files_not_from_image(self.docker, volume, image, &input.mount.target)
+                .await;
         input.host_files = if has_files {
-            HostFiles::Some(None)
+            HostOwnedFiles::Some(None)
         } else {
-            HostFiles::None
+            HostOwnedFiles::None
         };
     }
 
-    fn inspect_path(&self, input: &mut MountInput, declared: &str) {
+    fn inspect_host_path_mount(&self, input: &mut MountInput, declared: &str) {
         let path = strip_mirror_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
         input.mount.source = path.display().to_string();
         input.project_path = relative_path(&self.installed.root, &path);
@@ -178,17 +181,19 @@ impl<'a> MountInspector<'a> {
                     .any(|entry| entry.path == real || !is_placeholder(Path::new(&entry.path)));
         }
         input.host_files = match input.access {
-            _ if input.is_missing || self.is_unfinished_copy(input) => HostFiles::None,
-            MountAccess::Data => HostFiles::Unknown,
+            _ if input.is_missing || self.is_unfinished_copy(input) => HostOwnedFiles::None,
+            MountAccess::Data => HostOwnedFiles::Unknown,
             // This mount contains the whole project directory, and with it the files of all other
             // services.
-            _ if self.installed.root.starts_with(&path) => HostFiles::Unknown,
-            MountAccess::ReadOnly | MountAccess::Config => self.host_files(&path, input.access),
+            _ if self.installed.root.starts_with(&path) => HostOwnedFiles::Unknown,
+            MountAccess::ReadOnly | MountAccess::Config => {
+                self.classify_host_owned_files(&path, input.access)
+            }
         };
-        let container = self.plan.last_container(&input.mount.service);
+        let container = self.plan.current_or_removed_container(&input.mount.service);
         if input.is_in_use
             && input.access == MountAccess::Config
-            && let HostFiles::Some(_) = input.host_files
+            && let HostOwnedFiles::Some(_) = input.host_files
             && let Ok(file) = path.metadata()
             && file.is_file()
         {
@@ -200,8 +205,8 @@ impl<'a> MountInspector<'a> {
             .and_then(|container| container.binds.get(&input.mount.target))
             .filter(|previous| {
                 resolve_symlinks(Path::new(previous)) != resolve_symlinks(&path)
-                    && self.host_files(Path::new(previous), MountAccess::ReadOnly)
-                        != HostFiles::None
+                    && self.classify_host_owned_files(Path::new(previous), MountAccess::ReadOnly)
+                        != HostOwnedFiles::None
             });
         input.previous_source = previous.cloned();
     }
@@ -212,7 +217,7 @@ impl<'a> MountInspector<'a> {
             && copies.any(|copy| Path::new(&input.mount.source).starts_with(&copy.source))
     }
 
-    fn host_files(&self, path: &Path, access: MountAccess) -> HostFiles {
+    fn classify_host_owned_files(&self, path: &Path, access: MountAccess) -> HostOwnedFiles {
         let (real, root) = (
             resolve_symlinks(path),
             resolve_symlinks(&self.installed.root),
@@ -227,39 +232,39 @@ impl<'a> MountInspector<'a> {
             })
         };
         let mut own = Vec::new();
-        for entry in sample_data_entries(&real, SCANNED_ENTRIES_MAX) {
+        for entry in sample_data_entries(&real, SCANNED_ENTRIES_PER_MOUNT_MAX) {
             match entry {
                 Ok((file, metadata))
                     if (metadata.is_file() || metadata.is_symlink())
                         && !is_from_checkout(&file) =>
                 {
                     if metadata.len() > HASHED_FILE_BYTES_MAX {
-                        return HostFiles::Some(None);
+                        return HostOwnedFiles::Some(None);
                     }
                     own.push(file);
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return HostFiles::Some(None);
+                    return HostOwnedFiles::Some(None);
                 }
                 _ => {}
             }
-            if own.len() > HASHED_FILES_MAX {
-                return HostFiles::Some(None);
+            if own.len() > HASHED_FILES_PER_MOUNT_MAX {
+                return HostOwnedFiles::Some(None);
             }
         }
         if own.is_empty() {
             // A special file, such as a socket, is specific to its host and is not compared.
             return if real.is_dir() || real.is_file() || !real.exists() {
-                HostFiles::None
+                HostOwnedFiles::None
             } else {
-                HostFiles::Unknown
+                HostOwnedFiles::Unknown
             };
         }
         own.sort();
         let lines = own
             .iter()
             .map(|file| Some(relative_path(&real, file)? + &quick_content_id(file)?));
-        HostFiles::Some(
+        HostOwnedFiles::Some(
             lines
                 .collect::<Option<String>>()
                 .map(|text| sys::fnv1a(text.bytes())),
@@ -280,7 +285,7 @@ impl<'a> MountInspector<'a> {
             && may_be_written
             && let Ok(Some(found)) = FileContent::from_path(&self.installed.root.join(name))
         {
-            return old.was_sent(name, &found)
+            return old.was_content_uploaded(name, &found)
                 || new
                     .entry(name)
                     .is_some_and(|entry| entry.content.id == found.id);

@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use crate::messages::LogSelection;
 
 /// Maximum wait for a Docker event before responding to the laptop.
-const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
+const DOCKER_EVENT_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct LogFollowers {
     project: String,
@@ -42,14 +42,14 @@ pub(super) struct LogFollowers {
 }
 
 enum LogState {
-    Open(Follower),
+    Open(LogFollower),
     /// `docker logs` has exited. Holds the timestamp of the last line.
     Ended(Option<Timestamp>),
     /// `docker logs` failed, as with a log driver that keeps nothing.
     Failed,
 }
 
-struct Follower {
+struct LogFollower {
     docker: Child,
     /// The thread that prints the log. It returns the timestamp of the last line.
     printing: Option<JoinHandle<Option<Timestamp>>>,
@@ -71,7 +71,9 @@ impl LogFollowers {
         project: &str,
         selection: LogSelection,
     ) -> Result<Self, Error> {
-        let events = docker.watch_events_by_label(&project_label(project)).await;
+        let events = docker
+            .watch_lifecycle_by_label(&project_label(project))
+            .await;
         let mut followers = Self {
             project: project.to_owned(),
             selection,
@@ -82,8 +84,11 @@ impl LogFollowers {
         };
         followers.refresh_containers(docker).await?;
         for container in &followers.containers {
-            let follower =
-                followers.spawn_follower(container, &followers.selection.start_flags(), None)?;
+            let follower = followers.spawn_follower(
+                container,
+                &followers.selection.tail_and_since_flags(),
+                None,
+            )?;
             followers
                 .logs
                 .insert(container.id.clone(), LogState::Open(follower));
@@ -93,8 +98,11 @@ impl LogFollowers {
 
     /// Waits briefly for a Docker event, and starts following the logs of containers that have
     /// started. Returns whether more log lines can come.
-    pub(super) async fn update(&mut self, docker: &DockerClient) -> Result<bool, Error> {
-        if let Ok(event) = timeout(EVENT_TIMEOUT, self.events.next()).await {
+    pub(super) async fn poll_events_and_follow_new_logs(
+        &mut self,
+        docker: &DockerClient,
+    ) -> Result<bool, Error> {
+        if let Ok(event) = timeout(DOCKER_EVENT_WAIT_TIMEOUT, self.events.next()).await {
             if let EventAction::Started(id) = event.context("cannot watch the containers")?.action {
                 self.restarted.insert(id);
             }
@@ -102,12 +110,12 @@ impl LogFollowers {
         }
         for log in self.logs.values_mut() {
             if let LogState::Open(follower) = log
-                && let Some(ended) = follower.try_finish()
+                && let Some(ended) = follower.end_state_if_exited()
             {
                 *log = ended;
             }
         }
-        self.resume_restarted()?;
+        self.follow_restarted_containers()?;
 
         if !self.logs.is_empty()
             && self
@@ -145,7 +153,7 @@ impl LogFollowers {
         Ok(())
     }
 
-    fn resume_restarted(&mut self) -> io::Result<()> {
+    fn follow_restarted_containers(&mut self) -> io::Result<()> {
         for container in &self.containers {
             let printed_until = match self.logs.get(&container.id) {
                 None => None,
@@ -167,7 +175,7 @@ impl LogFollowers {
         container: &Container,
         flags: &[String],
         printed_until: Option<Timestamp>,
-    ) -> io::Result<Follower> {
+    ) -> io::Result<LogFollower> {
         let (output, input) = io::pipe()?;
         let docker = Command::new("docker")
             .args(["logs", "--follow", "--timestamps"])
@@ -193,7 +201,7 @@ impl LogFollowers {
             // Otherwise a container restart would replay the skipped lines.
             latest: printed_until.or_else(|| (!flags.is_empty()).then(Timestamp::now)),
         };
-        Ok(Follower {
+        Ok(LogFollower {
             docker,
             printing: Some(thread::spawn(move || print_log(output, formatter))),
         })
@@ -207,8 +215,8 @@ impl LogFollowers {
     }
 }
 
-impl Follower {
-    fn try_finish(&mut self) -> Option<LogState> {
+impl LogFollower {
+    fn end_state_if_exited(&mut self) -> Option<LogState> {
         let latest = self
             .printing
             .take_if(|printing| printing.is_finished())?
@@ -220,7 +228,7 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for LogFollower {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.docker.kill().and_then(|()| self.docker.wait());

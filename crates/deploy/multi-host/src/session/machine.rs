@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api_types::{Homes, Instance, WaitResponse};
-use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
+use compose::{console::Console, engine, preparation::ClusterClient, project::LocalContainer};
 use deploy_state::{DeployEvent, DesiredDeployState, ServiceStatus};
 use docker::DockerClient;
 use problem::Error;
@@ -12,7 +12,7 @@ use crate::messages::{HostDescription, SessionOptions};
 
 /// Requests to this host's agent. Services are identified by their cluster-wide names.
 #[allow(async_fn_in_trait, reason = "a session runs in one task")]
-pub trait MemberAgent: Cluster {
+pub trait MemberAgent: ClusterClient {
     async fn hostname(&self) -> Result<String, Error>;
     /// Fills in the host's name, whether it has a cluster key, and the cluster's members. Waits
     /// briefly for an agent that has just started.
@@ -21,9 +21,9 @@ pub trait MemberAgent: Cluster {
     async fn homes(&self) -> Result<Homes, Error>;
     async fn forget_home(&self, service: &str) -> Result<(), Error>;
     /// Whether an instance has passed a health check within the last day.
-    async fn was_healthy(&self, service: &str, id: &str) -> Result<bool, Error>;
+    async fn was_instance_recently_healthy(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Whether a proxy has routed calls to a local instance.
-    async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error>;
+    async fn has_instance_received_calls(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
     async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
     /// Records this host's desired state. Returns whether the agent did so; a failure is only
@@ -50,7 +50,8 @@ pub(super) struct SessionContext<M> {
 impl<M> SessionContext<M> {
     /// The containers of some services, without stand-ins.
     pub(super) async fn containers(&self, names: &[String]) -> Result<Vec<LocalContainer>, Error> {
-        let mut containers = engine::containers(&self.docker, &self.options.project).await?;
+        let mut containers =
+            engine::list_project_containers(&self.docker, &self.options.project).await?;
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));
         Ok(containers)
     }

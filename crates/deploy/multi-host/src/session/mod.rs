@@ -39,20 +39,20 @@ use deploy_state::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
 
-pub use self::deployment::ChildRequest;
+pub use self::deployment::StageProcessRequest;
 use self::{
     data::ReceivedCopy,
     departure::DepartingServices,
-    deployment::Deployment,
+    deployment::HostDeployment,
     down::HostTeardown,
     logs::LogFollowers,
     machine::{MemberAgent, SessionContext},
-    storage::StorageProbe,
+    storage::SharedStorageProbe,
 };
 use crate::{
     messages::{DataMount, HostDescription, Request, SessionOptions},
     transport::{
-        Frame, Inbox,
+        Frame, SessionInput,
         frames::{HELLO_PREFIX, PROTOCOL_VERSION},
     },
 };
@@ -62,10 +62,10 @@ use crate::{
 #[derive(Default)]
 struct SessionState {
     description: HostDescription,
-    deployment: Option<Deployment>,
+    deployment: Option<HostDeployment>,
     departures: DepartingServices,
     received: Vec<ReceivedCopy>,
-    probe: Option<StorageProbe>,
+    probe: Option<SharedStorageProbe>,
     down: Option<HostTeardown>,
     followers: Option<LogFollowers>,
     lock: Option<UnixDatagram>,
@@ -106,7 +106,7 @@ pub async fn run(
     let Ok(description) = opened else {
         return Ok(Exit::No);
     };
-    let inbox = Inbox::from_stdin();
+    let inbox = SessionInput::from_stdin();
     let mut state = SessionState {
         description,
         ..SessionState::default()
@@ -134,7 +134,7 @@ impl SessionState {
         &mut self,
         request: Request,
         machine: &SessionContext<impl MemberAgent>,
-        inbox: &Inbox,
+        inbox: &SessionInput,
     ) -> Result<Frame, Error> {
         let (encoded_options, docker, agent) = (&machine.options, &machine.docker, &machine.agent);
         let (project, host, departures) = (
@@ -154,9 +154,19 @@ impl SessionState {
             }
             Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, inbox))),
             Request::Offer(manifest) => {
-                description::check_project_root(encoded_options, host, &manifest, docker).await?;
-                self.deployment =
-                    Some(Deployment::receive(encoded_options, host, manifest, inbox)?);
+                description::check_upload_root_belongs_to_project(
+                    encoded_options,
+                    host,
+                    &manifest,
+                    docker,
+                )
+                .await?;
+                self.deployment = Some(HostDeployment::receive_upload(
+                    encoded_options,
+                    host,
+                    manifest,
+                    inbox,
+                )?);
             }
             Request::Check(request) => {
                 return to_frame(
@@ -166,7 +176,9 @@ impl SessionState {
                 );
             }
             Request::Identify(paths) => {
-                return Ok(Frame::from_message(&deployment?.content_ids(&paths)));
+                return Ok(Frame::from_message(
+                    &deployment?.content_ids_after_upload(&paths),
+                ));
             }
             Request::Prepare => return to_frame(deployment?.prepare_images(inbox)),
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
@@ -174,9 +186,13 @@ impl SessionState {
             Request::Join(line) => {
                 commands::run_join(&mut sudo_self_command()?, &line, machine.console)?;
             }
-            Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
+            Request::Begin { revision, hosts } => {
+                deployment?
+                    .record_desired_state_in_agent(machine, revision, hosts)
+                    .await
+            }
             Request::Release(request) => deployment?.run_stage(machine, request, inbox).await?,
-            Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
+            Request::Finish(request) => deployment?.finish_deploy(machine, &request, inbox).await?,
             // If the agent did not record this deploy's desired state, return no statuses, because
             // they would describe an earlier deploy.
             Request::Compare
@@ -200,7 +216,7 @@ impl SessionState {
                 ));
             }
             Request::Digest(mount) => {
-                return to_frame(digest::compute(
+                return to_frame(digest::compute_mount_digest(
                     &path_of(&mount).await?,
                     &deployment?.upload,
                 ));
@@ -217,7 +233,7 @@ impl SessionState {
             } => {
                 let deployment = deployment?;
                 deployment.report_success(machine, covers_all_hosts).await;
-                history::record_success(
+                history::record_successful_deploy(
                     &deployment.upload,
                     &deployment.compose_cache,
                     deploy,
@@ -234,18 +250,24 @@ impl SessionState {
                 self.received.push(received);
                 return Ok(response);
             }
-            Request::MoveHome(host) => departures.move_home(&host, agent).await?,
+            Request::MoveHome(host) => departures.hand_over_home_to(&host, agent).await?,
             Request::CreateProbe(mount) => {
-                let probe = StorageProbe::create(&path_of(&mount).await?)?;
+                let probe = SharedStorageProbe::create(&path_of(&mount).await?)?;
                 return Ok(Frame::from_message(&self.probe.insert(probe).name));
             }
             Request::FindProbe(mount, name) => {
-                return to_frame(StorageProbe::exists(&path_of(&mount).await?, &name));
+                return to_frame(SharedStorageProbe::exists(&path_of(&mount).await?, &name));
             }
             Request::RemoveProbe => self.probe = None,
             Request::AbortMove(names) => {
                 return to_frame(
-                    arrival::abort_move(machine, deployment?, &self.received, &names).await,
+                    arrival::stop_moved_services_if_unwritten(
+                        machine,
+                        deployment?,
+                        &self.received,
+                        &names,
+                    )
+                    .await,
                 );
             }
             Request::RevertMove(names) => {
@@ -262,7 +284,7 @@ impl SessionState {
                 let warnings = down?.removal.remove_services(&names).await?;
                 machine.console.warn(warnings);
             }
-            Request::FinishTeardown => down?.finish(machine).await?,
+            Request::FinishTeardown => down?.finish_teardown(machine).await?,
             Request::Logs(flags, names) => {
                 commands::run_compose_logs(project, &flags, &names, inbox).await?;
             }
@@ -271,14 +293,18 @@ impl SessionState {
                     Some(followers) => followers,
                     none => none.insert(LogFollowers::start(docker, project, selection).await?),
                 };
-                return to_frame(followers.update(docker).await);
+                return to_frame(followers.poll_events_and_follow_new_logs(docker).await);
             }
         }
         Ok(Frame::from_message(&()))
     }
 
     /// Waits for the project's lock, and returns whether another run held it.
-    fn acquire_lock(&mut self, machine: &SessionContext<impl MemberAgent>, inbox: &Inbox) -> bool {
+    fn acquire_lock(
+        &mut self,
+        machine: &SessionContext<impl MemberAgent>,
+        inbox: &SessionInput,
+    ) -> bool {
         let (name, mut has_waited) = (lock::lock_name("up", &machine.options.project), false);
         while !inbox.is_closed() {
             if let Ok(lock) = lock::try_lock(&name) {
@@ -289,7 +315,7 @@ impl SessionState {
                 (machine.console.line)("… wait for another `sidecar up` of this project");
             }
             has_waited = true;
-            thread::sleep(lock::RETRY_INTERVAL);
+            thread::sleep(lock::LOCK_RETRY_INTERVAL);
         }
         has_waited
     }

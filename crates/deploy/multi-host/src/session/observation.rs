@@ -21,7 +21,11 @@ impl HostSnapshot {
     /// Captures the current state. Returns `None` if Docker or the agent does not respond.
     pub(super) async fn take(machine: &SessionContext<impl MemberAgent>) -> Option<Self> {
         let label = project_label(&machine.options.project);
-        let containers = machine.docker.list_labelled(&label).await.ok()?;
+        let containers = machine
+            .docker
+            .list_containers_with_label(&label)
+            .await
+            .ok()?;
         let instances = machine.agent.instances().await.ok()?;
         let homes = machine.agent.homes().await.ok()?;
         Some(Self {
@@ -29,7 +33,10 @@ impl HostSnapshot {
                 .iter()
                 .map(|container| (container.id.clone(), container.is_stopped()))
                 .collect(),
-            instances: instances.iter().filter_map(instance_summary).collect(),
+            instances: instances
+                .iter()
+                .filter_map(instance_routing_summary)
+                .collect(),
             homes: homes
                 .homes
                 .into_iter()
@@ -41,7 +48,7 @@ impl HostSnapshot {
 
 /// Summarises those properties of a service instance that affect the service's stand-ins. The
 /// summary stays the same if the instance is merely replaced by an equivalent one.
-fn instance_summary(instance: &Instance) -> Option<String> {
+fn instance_routing_summary(instance: &Instance) -> Option<String> {
     let Instance {
         name,
         hostname,

@@ -6,14 +6,14 @@ use std::{collections::BTreeSet, fs, io, path::Path};
 use compose::{
     compose_cli::OutputCache,
     console::Console,
-    data::{data_warnings::find_warnings, homes::record_forced_copies},
-    deploy::{Release, effects::Progress, images, inspect, logs},
+    data::{data_warnings::find_data_warnings, homes::record_forced_duplicate_services},
+    deploy::{Release, effects::ProgressReporter, images, inspect, logs},
     engine::image,
     image_check,
     invocation::Invocation,
     notes,
     override_file::renewal::mark_stand_ins_for_recreation,
-    preparation::{Cluster, PlanInputs, ProjectSource},
+    preparation::{ClusterClient, PlanInputs, ProjectSource},
 };
 use deploy_state::DesiredDeployState;
 use problem::{Error, Exit};
@@ -47,8 +47,8 @@ pub(super) struct PrepareResponse {
 pub async fn run(
     scratch: &Path,
     invocation: &Invocation,
-    agent: &impl Cluster,
-    progress: &dyn Progress,
+    agent: &impl ClusterClient,
+    progress: &dyn ProgressReporter,
     console: Console,
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
@@ -63,7 +63,7 @@ pub async fn run(
         preview::check_build_contexts(scratch, &directory, &source.project)?;
     }
     let reads_override = source.files.is_read_by_default(&source.target);
-    let other_name = name::host_project_name_warning(
+    let other_name = name::plain_compose_project_warning(
         &directory.root,
         &directory.record.manifest,
         reads_override,
@@ -79,20 +79,20 @@ pub async fn run(
     let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
     let mut mounts = preview::replace_with_preview(scratch, &directory, &mut source)?;
     let facts = PlanInputs::gather(source, invocation, agent, console).await?;
-    facts.require_deploy_support()?;
+    facts.require_agent_supports_deploys()?;
     let (mut plan, review) = facts.plan_and_check(invocation)?;
     let inspector = MountInspector::new(&facts.source.docker, &plan, scratch, &directory)?;
     for mount in &mut mounts {
-        mount.in_use_since = inspector.in_use_since(mount);
+        mount.in_use_since = inspector.first_mounted_at(mount);
     }
-    let mut report = report::from_plan(&plan);
+    let mut report = report::host_report_from_plan(&plan);
     report.inputs = inspector.inspect_all().await;
     // Newly overridden checks and changed Compose file names must be stored in the placement, so a
     // stage has to run even if no container changes.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
-    failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
-    failed_checks.extend(find_warnings(&plan));
+    failed_checks.retain(|check| !plan.previous.is_check_overridden(&check.id));
+    failed_checks.extend(find_data_warnings(&plan));
     let other_files = plan.previous.changed_files_warning(&files).map(|warning| {
         warning.fix(
             "if that is a mistake, list the previous files under `files` and `env_files` in \
@@ -103,7 +103,7 @@ pub async fn run(
     let is_named = |name: &str| named.is_empty() || named.iter().any(|other| other == name);
     let deployed = plan
         .service_names()
-        .filter(|name| is_named(name) && plan.is_active(name));
+        .filter(|name| is_named(name) && plan.is_part_of_running_project(name));
     let warnings = review
         .warnings
         .into_iter()
@@ -111,7 +111,7 @@ pub async fn run(
         .chain(other_files)
         .chain(deployed.filter_map(|name| notes::lost_settings_warning(&plan, name)));
     failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
-    record_forced_copies(&mut plan);
+    record_forced_duplicate_services(&mut plan);
     mark_stand_ins_for_recreation(&mut plan, options.renew_stand_ins);
     let (draft, meant) = facts.write_draft_override_file(&mut plan).await?;
     send_response(&Frame::from_message(&HostReport {
@@ -132,8 +132,14 @@ pub async fn run(
         image::ensure_stand_in_image(&facts.source.docker).await?;
     }
     images::build_and_pull(&engine, &release, options, progress, console).await?;
-    image_check::enforce_data_paths(&facts.source.docker, &plan, is_named, options, console)
-        .await?;
+    image_check::require_images_keep_data_paths(
+        &facts.source.docker,
+        &plan,
+        is_named,
+        options,
+        console,
+    )
+    .await?;
     let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Move the containers named by `--recreate` from `outdated` to `work.restarted`. Otherwise
@@ -147,16 +153,18 @@ pub async fn run(
     }
     let steps = release.plan_steps(&mut changes);
     let desired_state = release.desired_state(&steps, &changes, named);
-    let mut work = report::host_work(&release, &steps);
+    let mut work = report::pending_work_from_steps(&release, &steps);
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::images_of_moving_services(&facts.source.docker, &plan).await;
     work.data_variables = containers::data_variables(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
-    work.stops = release.stop_first_services(&steps);
+    work.stops = release.services_stopped_before_start(&steps);
     work.stops.retain(|stop| is_named(&stop.service));
-    let has_work =
-        !steps.is_empty() || work.has_more || has_overrides || changes.has_unfinished_run_state();
+    let has_work = !steps.is_empty()
+        || work.has_more
+        || has_overrides
+        || changes.has_interrupted_deploy_state();
     let secrets = logs::collect_secrets(plan.project);
     let notes = notes::notes_for_up(&plan, is_named);
     work.warnings.extend(notes.warnings);

@@ -13,7 +13,7 @@ use std::{
 use compose::{
     files::{
         ProjectDirectory, ProjectMount,
-        scratch::{FILES_SUBDIRECTORY, VIEW_SUBDIRECTORY},
+        scratch::{FILES_SUBDIRECTORY, MIRROR_SUBDIRECTORY},
     },
     preparation::ProjectSource,
     project::{Project, sections::unescape_dollars},
@@ -30,7 +30,7 @@ pub(super) fn replace_with_preview(
 ) -> Result<Vec<ProjectMount>, Error> {
     let (project, files) = (&mut source.project, &mut source.files);
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
-    rewrite_view_paths(&mut document, scratch, &directory.root);
+    rewrite_mirror_paths(&mut document, scratch, &directory.root);
     let document = document.to_string();
 
     let mounts = project.mounts_in_project_directory(directory);
@@ -74,9 +74,9 @@ pub(super) fn replace_with_preview(
 /// host's file system. Build paths are redirected to the uploaded files, and other paths to the
 /// host's real paths. `root` is the project directory in the mirror. The paths of secrets are left
 /// in the mirror, so that a build finds the newly uploaded secrets.
-fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
+fn rewrite_mirror_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
-    let view = escaped(&scratch.join(VIEW_SUBDIRECTORY));
+    let view = escaped(&scratch.join(MIRROR_SUBDIRECTORY));
     for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
         if let Some(build) = service.get_mut("build") {
             replace_in(

@@ -13,12 +13,14 @@ use compose::{
     },
     errors::DockerErrorContext as _,
     project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
-    rules::teardown::{KeepReason, VolumeAction, VolumeDeclarations, VolumeFacts, decide_volume},
+    rules::teardown::{
+        KeepReason, VolumeAction, VolumeDeclarations, VolumeFacts, decide_volume_deletion,
+    },
 };
 use discovery::{
     docker::{
         compose::{ONE_OFF_LABEL, PROJECT_LABEL},
-        project::DATA_LABEL,
+        project::STATEFUL_LABEL,
     },
     parse_bool,
 };
@@ -26,7 +28,7 @@ use docker::{ContainerInspect, DockerClient, Filter};
 use problem::{Error, Problem, shell_quote};
 
 use super::{containers, report};
-use crate::messages::{DataMount, Teardown};
+use crate::messages::{DataMount, TeardownPlan};
 
 /// The HTTP status with which Docker rejects the removal of a container that it is already
 /// removing.
@@ -34,7 +36,7 @@ const HTTP_CONFLICT: u16 = 409;
 
 /// What the user wants done with the project's volumes.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum VolumePolicy<'a> {
+pub(super) enum VolumeRemovalPolicy<'a> {
     Keep,
     /// Delete volumes, as allowed by the declarations in each readable version of the Compose
     /// files.
@@ -53,7 +55,7 @@ pub(super) struct ProjectRemoval {
     kept: BTreeSet<String>,
     /// The names of the containers whose data needs no protection.
     disposable: BTreeSet<String>,
-    pub teardown: Teardown,
+    pub teardown: TeardownPlan,
 }
 
 impl ProjectRemoval {
@@ -62,7 +64,7 @@ impl ProjectRemoval {
         docker: &DockerClient,
         name: &str,
         project: Project,
-        volumes: VolumePolicy<'_>,
+        volumes: VolumeRemovalPolicy<'_>,
     ) -> Result<Self, Error> {
         // Do not select containers by the project label alone: an unrelated container may inherit
         // that label from an image that Compose built.
@@ -78,14 +80,14 @@ impl ProjectRemoval {
         let knows_directory = placement
             .as_ref()
             .is_some_and(|placement| placement.directory.is_some());
-        let teardown = Teardown {
+        let teardown = TeardownPlan {
             is_managed: placement.is_some(),
             dependencies: project
                 .services
                 .keys()
                 .map(|service| report::service_with_dependencies(&project, service))
                 .collect(),
-            ..Teardown::default()
+            ..TeardownPlan::default()
         };
         let mut removal = Self {
             docker: docker.clone(),
@@ -100,37 +102,37 @@ impl ProjectRemoval {
             let container = LocalContainer::new(name, description);
             let needs_container = |record: &&MountRecord| match record.source {
                 MountSource::Volume(_) => false,
-                MountSource::Anonymous(_) => matches!(volumes, VolumePolicy::Keep),
+                MountSource::Anonymous(_) => matches!(volumes, VolumeRemovalPolicy::Keep),
                 MountSource::Path(_) => !knows_directory,
             };
-            if is_disposable(description) || removal.project.is_job(&container.service) {
+            if has_disposable_data(description) || removal.project.is_job(&container.service) {
                 removal.disposable.insert(container.name.clone());
             } else if let Some(record) = container.records.iter().find(needs_container) {
-                removal.keep_stopped(&container, record);
+                removal.keep_container_stopped_and_warn(&container, record);
             }
             for mount in description.mounts() {
-                removal.add_mount(&container.service, &mount.destination, &mount.name);
+                removal.record_volume_mount(&container.service, &mount.destination, &mount.name);
             }
-            removal.add_container(container);
+            removal.plan_container_removal(container);
         }
         for description in forwarder::list_for_project(docker, name).await? {
             let mut container = LocalContainer::new(name, &description);
             container.is_stand_in = true;
-            removal.add_container(container);
+            removal.plan_container_removal(container);
         }
         let removed = placement
             .iter()
             .flat_map(|placement| &placement.saved_containers);
         for record in removed.flat_map(|container| &container.records) {
-            removal.add_mount(
+            removal.record_volume_mount(
                 &record.service,
                 &record.path,
                 record.source.volume().unwrap_or_default(),
             );
         }
-        removal.add_networks(name).await?;
-        if let VolumePolicy::Delete(files) = volumes {
-            removal.add_volumes(files).await?;
+        removal.plan_network_removals(name).await?;
+        if let VolumeRemovalPolicy::Delete(files) = volumes {
+            removal.plan_volume_deletions(files).await?;
         }
         Ok(removal)
     }
@@ -138,7 +140,11 @@ impl ProjectRemoval {
     /// Marks a container to be stopped but not removed, and adds a warning about that. The
     /// container is kept even if its volume is empty, since some servers write their data only when
     /// they exit.
-    fn keep_stopped(&mut self, container: &LocalContainer, record: &MountRecord) {
+    fn keep_container_stopped_and_warn(
+        &mut self,
+        container: &LocalContainer,
+        record: &MountRecord,
+    ) {
         let MountRecord {
             service,
             path,
@@ -161,7 +167,7 @@ impl ProjectRemoval {
     }
 
     /// Records where a service mounts a volume. Ignores bind mounts, for which `volume` is empty.
-    fn add_mount(&mut self, service: &str, path: &str, volume: &str) {
+    fn record_volume_mount(&mut self, service: &str, path: &str, volume: &str) {
         let mount = DataMount {
             service: service.to_owned(),
             target: path.to_owned(),
@@ -173,7 +179,7 @@ impl ProjectRemoval {
         }
     }
 
-    fn add_container(&mut self, container: LocalContainer) {
+    fn plan_container_removal(&mut self, container: LocalContainer) {
         if container.is_stand_in {
             self.teardown.stand_ins += 1;
         } else if !self.teardown.services.contains(&container.service) {
@@ -182,8 +188,8 @@ impl ProjectRemoval {
         self.containers.push(container);
     }
 
-    async fn add_networks(&mut self, project: &str) -> Result<(), Error> {
-        let listed = self.docker.networks().await;
+    async fn plan_network_removals(&mut self, project: &str) -> Result<(), Error> {
+        let listed = self.docker.list_networks().await;
         for network in listed.context("cannot list the networks")? {
             let name = &network.name;
             let is_external = self
@@ -198,7 +204,7 @@ impl ProjectRemoval {
             match users
                 .iter()
                 .map(ContainerInspect::name)
-                .find(|user| self.container_stays(user))
+                .find(|user| self.container_survives_removal(user))
             {
                 Some(user) => self.teardown.warnings.push(Problem::warning(
                     "down",
@@ -213,7 +219,7 @@ impl ProjectRemoval {
         Ok(())
     }
 
-    async fn add_volumes(&mut self, files: &[VolumeDeclarations]) -> Result<(), Error> {
+    async fn plan_volume_deletions(&mut self, files: &[VolumeDeclarations]) -> Result<(), Error> {
         for volume in list_volumes(&self.docker, &[]).await? {
             let name = &volume.name;
             let mut facts = VolumeFacts {
@@ -228,15 +234,15 @@ impl ProjectRemoval {
             };
             // Skip unrelated volumes early. A host may have thousands of volumes, and finding the
             // containers that use one takes a Docker request.
-            if decide_volume(&self.name, facts, files) == VolumeAction::Unrelated {
+            if decide_volume_deletion(&self.name, facts, files) == VolumeAction::Unrelated {
                 continue;
             }
             let users = inspect_containers(&self.docker, &[Filter::MountAt(name)]).await?;
             facts.other_user = users
                 .iter()
                 .map(ContainerInspect::name)
-                .find(|user| self.container_stays(user));
-            match decide_volume(&self.name, facts, files) {
+                .find(|user| self.container_survives_removal(user));
+            match decide_volume_deletion(&self.name, facts, files) {
                 VolumeAction::Delete => self.teardown.volumes.push(volume.name),
                 VolumeAction::Keep(reason) => self
                     .teardown
@@ -249,7 +255,7 @@ impl ProjectRemoval {
     }
 
     /// Whether the container with this name still exists after the removal.
-    fn container_stays(&self, container: &str) -> bool {
+    fn container_survives_removal(&self, container: &str) -> bool {
         self.kept.contains(container) || self.containers.iter().all(|own| own.name != container)
     }
 
@@ -262,15 +268,15 @@ impl ProjectRemoval {
             let service = self.project.services.get(&container.service);
             run_stop_hooks(&self.docker, container, service).await;
         }
-        let mut warnings = containers::stop(&self.docker, &containers).await?;
+        let mut warnings = containers::stop_containers(&self.docker, &containers).await?;
         // Defer any error from saving: a full disk must not keep the user from taking a project
         // down.
-        let mut errors = Vec::from_iter(self.save_containers(names).await.err());
+        let mut errors = Vec::from_iter(self.save_stopped_container_facts(names).await.err());
         for container in &containers {
             if self.kept.contains(&container.name) {
                 errors.extend(self.suspend_restarts(container).await.err());
             } else {
-                self.remove(container).await?;
+                self.remove_container(container).await?;
             }
         }
         warnings.extend(errors.into_iter().map(|error| *error.problem));
@@ -278,8 +284,8 @@ impl ProjectRemoval {
     }
 
     /// Saves what the data checks need to know about the stopped containers of these services.
-    async fn save_containers(&self, services: &[String]) -> Result<(), Error> {
-        let mut stopped = engine::containers(&self.docker, &self.name).await?;
+    async fn save_stopped_container_facts(&self, services: &[String]) -> Result<(), Error> {
+        let mut stopped = engine::list_project_containers(&self.docker, &self.name).await?;
         stopped.retain(|container| {
             !container.is_stand_in
                 && services.contains(&container.service)
@@ -287,7 +293,7 @@ impl ProjectRemoval {
         });
         let store = PlacementStore::open(&self.docker, &self.name).await?;
         store
-            .save_containers(
+            .save_container_facts(
                 stopped
                     .into_iter()
                     .map(SavedContainer::from_container)
@@ -310,13 +316,13 @@ impl ProjectRemoval {
     }
 
     /// Removes the stand-ins, which have no callers any more, and then the networks and volumes.
-    pub(super) async fn finish(&self) -> Result<(), Error> {
+    pub(super) async fn remove_remaining_resources(&self) -> Result<(), Error> {
         for stand_in in self
             .containers
             .iter()
             .filter(|container| container.is_stand_in)
         {
-            self.remove(stand_in).await?;
+            self.remove_container(stand_in).await?;
         }
         for name in &self.teardown.networks {
             let removed = self.docker.remove_network(name).await;
@@ -329,8 +335,11 @@ impl ProjectRemoval {
         Ok(())
     }
 
-    async fn remove(&self, LocalContainer { id, name, .. }: &LocalContainer) -> Result<(), Error> {
-        match self.docker.remove(id).await {
+    async fn remove_container(
+        &self,
+        LocalContainer { id, name, .. }: &LocalContainer,
+    ) -> Result<(), Error> {
+        match self.docker.remove_container(id).await {
             // Docker is already removing a container of `docker compose run --rm`.
             Err(docker::EngineError::Status { status, .. }) if status.as_u16() == HTTP_CONFLICT => {
                 Ok(())
@@ -360,7 +369,8 @@ fn kept_volume_warning(name: &str, reason: KeepReason<'_>) -> Problem {
     }
 }
 
-fn is_disposable(container: &ContainerInspect) -> bool {
+fn has_disposable_data(container: &ContainerInspect) -> bool {
     let label = |name| container.config.label(name);
-    label(ONE_OFF_LABEL) == Some("True") || label(DATA_LABEL).and_then(parse_bool) == Some(false)
+    label(ONE_OFF_LABEL) == Some("True")
+        || label(STATEFUL_LABEL).and_then(parse_bool) == Some(false)
 }

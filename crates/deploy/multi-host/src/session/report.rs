@@ -2,19 +2,19 @@
 
 use compose::{
     data::{hazards, local::current_mount_records},
-    deploy::{Release, Step},
+    deploy::{DeployStep, Release},
     plan::Plan,
     project::{MountRole, MountSource, Project},
-    rules::{Action, DataState},
+    rules::{DataState, ServiceAction},
 };
 use docker::is_for_logs_or_sockets;
 
 use crate::messages::{self, HostReport, PendingHostWork, Service};
 
-pub(super) fn from_plan(plan: &Plan<'_>) -> HostReport {
+pub(super) fn host_report_from_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
     for name in plan.service_names() {
-        let data = hazards::data_state(plan, name);
+        let data = hazards::local_data_state(plan, name);
         report.services.push(service_report(plan, name, data));
         let running = plan
             .remote_instances(name)
@@ -45,19 +45,19 @@ fn service_report(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
     });
     Service {
         qualified: project.qualified_name(name),
-        is_active: (service.is_enabled() || is_required) && service.replicas() > 0,
+        is_active: (service.is_enabled_by_profiles() || is_required) && service.replicas() > 0,
         is_job: project.is_job(name),
-        is_local: plan.local.contains(name) && plan.is_active(name),
+        is_local: plan.local.contains(name) && plan.is_part_of_running_project(name),
         is_unmanaged: plan
             .newest_container(name)
             .is_some_and(|container| container.is_running && container.is_unmanaged()),
         is_built: service.build.is_some(),
         image: service.image.clone(),
-        shares: other_services(project, name, |other| {
-            has_same_files(other) || !project.shared_resources(name, other).is_empty()
+        shares: other_services_matching(project, name, |other| {
+            has_same_files(other) || !project.shared_mounts_and_namespaces(name, other).is_empty()
         }),
         data,
-        home: plan.data_home(name).map(|home| home.host.clone()),
+        home: plan.home_if_stateful(name).map(|home| home.host.clone()),
         data_mounts: data_mounts(plan, name, data),
         ..service_with_dependencies(project, name)
     }
@@ -69,14 +69,14 @@ pub(super) fn service_with_dependencies(project: &Project, name: &str) -> Servic
     Service {
         name: name.to_owned(),
         depends_on: service.depends_on.keys().cloned().collect(),
-        calls: other_services(project, name, |other| {
-            project.joins_namespaces_of(other, name) || project.refers_to(name, other)
+        calls: other_services_matching(project, name, |other| {
+            project.joins_namespaces_of(other, name) || project.mentions_hostname_of(name, other)
         }),
         ..Service::default()
     }
 }
 
-fn other_services(
+fn other_services_matching(
     project: &Project,
     name: &str,
     is_selected: impl Fn(&str) -> bool,
@@ -126,7 +126,10 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::Da
     found.into_iter().map(data_mount).collect()
 }
 
-pub(super) fn host_work(release: &Release<'_>, steps: &[Step<'_>]) -> PendingHostWork {
+pub(super) fn pending_work_from_steps(
+    release: &Release<'_>,
+    steps: &[DeployStep<'_>],
+) -> PendingHostWork {
     let (placement, previous) = (&release.plan.placement, &release.plan.previous);
     let has_more = placement.services != previous.services
         || placement.profiles != previous.profiles
@@ -138,18 +141,21 @@ pub(super) fn host_work(release: &Release<'_>, steps: &[Step<'_>]) -> PendingHos
     };
     // If this deploy stops an orphan to make way for a renamed service, count the start as a
     // replacement, because the orphan must be restored if the new service fails.
-    let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));
+    let retires = steps
+        .iter()
+        .any(|step| matches!(step, DeployStep::Retire(_)));
     for step in steps {
         let names = step.services();
         let action = match step {
-            Step::Start(_) if !retires => Action::Start,
-            Step::Check(_) => Action::Check,
-            Step::Job(_) => Action::Run,
-            Step::Start(_) | Step::Replace(_) | Step::Retire(_) | Step::Remove { .. } => {
-                Action::Replace
-            }
+            DeployStep::Start(_) if !retires => ServiceAction::Start,
+            DeployStep::Check(_) => ServiceAction::Check,
+            DeployStep::Job(_) => ServiceAction::Run,
+            DeployStep::Start(_)
+            | DeployStep::Replace(_)
+            | DeployStep::Retire(_)
+            | DeployStep::Remove { .. } => ServiceAction::Replace,
         };
-        if matches!(step, Step::Remove { service, .. } if !release.project.services.contains_key(*service))
+        if matches!(step, DeployStep::Remove { service, .. } if !release.project.services.contains_key(*service))
         {
             work.orphans.push(names[0].to_owned());
         }

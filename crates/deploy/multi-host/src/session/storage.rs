@@ -25,7 +25,7 @@ use ring::digest::{Context, SHA256};
 use crate::{
     messages::DiskUsage,
     transport::{
-        Frame, Inbox,
+        Frame, SessionInput,
         frames::{forward_stream, next_chunk},
     },
 };
@@ -80,7 +80,7 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
 
 /// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It
 /// reads no contents.
-pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
+pub(super) fn metadata_fingerprint(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
     for file in walk_files(root, |_| true) {
         let (path, metadata) = file?;
@@ -99,12 +99,12 @@ pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
 /// same storage. Comparing inode numbers would give a false match for cloned machines. The file is
 /// deleted on drop.
 #[derive(Debug)]
-pub(super) struct StorageProbe {
+pub(super) struct SharedStorageProbe {
     pub name: String,
     file: PathBuf,
 }
 
-impl StorageProbe {
+impl SharedStorageProbe {
     pub(super) fn create(mount: &Path) -> io::Result<Self> {
         let name = format!(
             ".sidecar-probe-{:x}",
@@ -130,7 +130,7 @@ impl StorageProbe {
     }
 }
 
-impl Drop for StorageProbe {
+impl Drop for SharedStorageProbe {
     fn drop(&mut self) {
         // Ignore failure, since a leftover empty file is harmless.
         let _ = fs::remove_file(&self.file);
@@ -140,7 +140,7 @@ impl Drop for StorageProbe {
 /// Streams a tar archive of `path` to stdout, and returns the checksum of the files. The checksum
 /// is computed after sending, so that a write during the copy causes a mismatch with the receiver's
 /// checksum.
-pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
+pub(super) fn send_archive(path: &Path, inbox: &SessionInput) -> Result<String, Error> {
     let mut tar = tar_command(path, ARCHIVE_ROOT_NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
@@ -149,7 +149,7 @@ pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> 
         .stdout(Stdio::piped())
         .spawn()
         .map_err(prefix_error_with_path(path))?;
-    inbox.terminate_on_close(&tar);
+    inbox.terminate_child_on_close(&tar);
     let mut archive = tar.stdout.take().expect("it is piped");
     let outcome = forward_stream(
         &mut || Ok(next_chunk(&mut archive)?),
@@ -158,12 +158,12 @@ pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> 
     drop(archive);
     wait_for_tar(tar, inbox, path)?;
     outcome?;
-    Ok(checksum(path)?)
+    Ok(checksum_file_tree(path)?)
 }
 
 /// Replaces everything at `path` with an archive stream, and syncs it to disk. Returns the
 /// checksum.
-pub(super) fn receive_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
+pub(super) fn receive_archive(path: &Path, inbox: &SessionInput) -> Result<String, Error> {
     create_world_readable_directory(path.parent().unwrap_or(path))?;
     // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
@@ -193,14 +193,14 @@ pub(super) fn receive_archive(path: &Path, inbox: &Inbox) -> Result<String, Erro
         .stdout(Stdio::null())
         .spawn()
         .map_err(prefix_error_with_path(path))?;
-    inbox.terminate_on_close(&tar);
-    let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"), path);
+    inbox.terminate_child_on_close(&tar);
+    let outcome = inbox.copy_stream_to(tar.stdin.as_mut().expect("it is piped"), path);
     wait_for_tar(tar, inbox, path)?;
     outcome?;
     File::open(path)
         .and_then(|file| Ok(rustix::fs::syncfs(file)?))
         .map_err(prefix_error_with_path(path))?;
-    Ok(checksum(path)?)
+    Ok(checksum_file_tree(path)?)
 }
 
 /// Returns a `tar` command that runs in the parent of `path`, and renames the first component of
@@ -218,8 +218,8 @@ fn tar_command(path: &Path, new_name: &str) -> Command {
     tar
 }
 
-fn wait_for_tar(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
-    let status = inbox.wait(tar)?;
+fn wait_for_tar(tar: Child, inbox: &SessionInput, path: &Path) -> io::Result<()> {
+    let status = inbox.wait_for_child(tar)?;
     if !status.success() {
         return Err(io::Error::other(format!(
             "cannot copy {}: tar failed ({status}); see its output above",
@@ -231,7 +231,7 @@ fn wait_for_tar(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
 
 /// Checksums a tree's names, file types, owners, modes and contents. Sockets are skipped, since
 /// archives omit them.
-fn checksum(root: &Path) -> io::Result<String> {
+fn checksum_file_tree(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
     for entry in walk(root, |_| true) {
         let (path, metadata) = &entry?;

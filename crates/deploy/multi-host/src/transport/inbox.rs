@@ -26,7 +26,7 @@ use super::frames::Frame;
 /// How long the session waits for input before it gives up. A laptop that goes to sleep does not
 /// close its connection, so without this timeout its session would keep other runs waiting for the
 /// lock.
-const INPUT_TIMEOUT: Timespec = Timespec {
+const INPUT_IDLE_TIMEOUT: Timespec = Timespec {
     tv_sec: 60,
     tv_nsec: 0,
 };
@@ -36,19 +36,19 @@ const FRAME_QUEUE_CAPACITY: usize = 16;
 const INPUT_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub struct Inbox {
+pub struct SessionInput {
     frames: Receiver<Frame>,
-    state: Arc<Mutex<InboxState>>,
+    state: Arc<Mutex<SessionInputState>>,
 }
 
 #[derive(Debug, Default)]
-struct InboxState {
+struct SessionInputState {
     is_closed: bool,
     /// The supervised child process. It has not been reaped yet, so its PID cannot be reused.
     child: Option<Pid>,
 }
 
-impl InboxState {
+impl SessionInputState {
     fn terminate_child_if_closed(&self) {
         if let Some(child) = self.child.filter(|_| self.is_closed) {
             // The child may have exited already.
@@ -57,10 +57,10 @@ impl InboxState {
     }
 }
 
-impl Inbox {
+impl SessionInput {
     pub fn from_stdin() -> Self {
         let (sender, frames) = sync_channel(FRAME_QUEUE_CAPACITY);
-        let state = Arc::<Mutex<InboxState>>::default();
+        let state = Arc::<Mutex<SessionInputState>>::default();
         let shared = Arc::clone(&state);
         thread::spawn(move || {
             forward_stdin_frames(&sender);
@@ -81,7 +81,7 @@ impl Inbox {
     }
 
     /// Copies one incoming stream to `sink`. `path` is only used in write errors.
-    pub fn receive(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
+    pub fn copy_stream_to(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
         for chunk in self.chunks() {
             sink.write_all(&chunk?)
                 .map_err(prefix_error_with_path(path))?;
@@ -108,14 +108,14 @@ impl Inbox {
     }
 
     /// Arranges for `child` to get SIGTERM when the session ends. The child must later be passed to
-    /// [`Inbox::wait`].
-    pub fn terminate_on_close(&self, child: &Child) {
+    /// [`SessionInput::wait_for_child`].
+    pub fn terminate_child_on_close(&self, child: &Child) {
         let mut state = lock(&self.state);
         state.child = Some(Pid::from_child(child));
         state.terminate_child_if_closed();
     }
 
-    pub fn wait(&self, mut child: Child) -> io::Result<ExitStatus> {
+    pub fn wait_for_child(&self, mut child: Child) -> io::Result<ExitStatus> {
         drop(child.stdin.take());
         waitid(
             WaitId::Pid(Pid::from_child(&child)),
@@ -158,7 +158,7 @@ impl Read for StdinWithTimeout {
         let input = rustix::stdio::stdin();
         if poll(
             &mut [PollFd::new(&input, PollFlags::IN)],
-            Some(&INPUT_TIMEOUT),
+            Some(&INPUT_IDLE_TIMEOUT),
         )? == 0
         {
             return Err(ErrorKind::TimedOut.into());
@@ -179,7 +179,7 @@ mod tests {
             sender.send(Frame::Chunk(chunk.into())).unwrap();
         }
         drop(sender);
-        let inbox = Inbox {
+        let inbox = SessionInput {
             frames,
             state: Arc::default(),
         };
@@ -194,13 +194,16 @@ mod tests {
     fn full_disk_is_reported_with_the_path() {
         let (sender, frames) = sync_channel(1);
         sender.send(Frame::Chunk(vec![0])).unwrap();
-        let inbox = Inbox {
+        let inbox = SessionInput {
             frames,
             state: Arc::default(),
         };
         let path = Path::new("/dev/full");
         let mut file = std::fs::File::options().write(true).open(path).unwrap();
-        let error = inbox.receive(&mut file, path).unwrap_err().to_string();
+        let error = inbox
+            .copy_stream_to(&mut file, path)
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with("/dev/full: No space left"), "{error}");
     }
 }

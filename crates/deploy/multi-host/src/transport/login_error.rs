@@ -18,7 +18,7 @@ pub(crate) fn explain_login_failure(destination: &str, code: Option<i32>, stderr
     let failed =
         |what: String| Problem::failed(destination, what).because(stderr.trim_end_matches('.'));
     match code {
-        Some(255) | None => with_fix(
+        Some(255) | None => add_suggested_fix(
             failed(format!("cannot log in to {destination}")),
             destination,
             stderr,
@@ -31,7 +31,7 @@ pub(crate) fn explain_login_failure(destination: &str, code: Option<i32>, stderr
     }
 }
 
-fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
+fn add_suggested_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
     let word = shell_quote(destination);
     let login = format!("ssh {word}");
     let is_unresolved = stderr.contains("Could not resolve hostname");

@@ -11,4 +11,4 @@ pub mod session;
 pub mod ssh;
 mod ssh_config;
 
-pub use self::{frames::Frame, inbox::Inbox, session::Session};
+pub use self::{frames::Frame, inbox::SessionInput, session::Session};

@@ -32,10 +32,10 @@ use crate::messages::{ProtocolRevision, SessionOptions};
 const SHELL_PATH: &str = "/bin/sh";
 
 /// Maximum number of lines that the login shell may print before the session's hello line.
-const LOGIN_LINES_MAX: usize = 1000;
+const LINES_BEFORE_HELLO_MAX: usize = 1000;
 /// How long to wait for the last stderr output after `ssh` has exited. The wait must be limited,
 /// because a `ControlPersist` master or a `ProxyCommand` may keep the pipe open.
-const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
+const STDERR_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of parallel logins. A jump host starts dropping connections at ten.
 const PARALLEL_LOGINS_MAX: usize = 8;
 
@@ -57,10 +57,14 @@ struct SshConnection {
 
 /// Returns the `ssh` command that starts `sidecar session` on a host.
 pub fn session_command(destination: &str, flags: &[&str], options: &SessionOptions) -> Command {
-    configured_command(&SshConfig::read(destination), flags, options)
+    session_command_with_config(&SshConfig::read(destination), flags, options)
 }
 
-fn configured_command(config: &SshConfig<'_>, flags: &[&str], options: &SessionOptions) -> Command {
+fn session_command_with_config(
+    config: &SshConfig<'_>,
+    flags: &[&str],
+    options: &SessionOptions,
+) -> Command {
     let mut ssh = Command::new("ssh");
     ssh.args(config.option_overrides()).args(flags);
     ssh.args([
@@ -75,7 +79,7 @@ fn configured_command(config: &SshConfig<'_>, flags: &[&str], options: &SessionO
 
 /// Runs a session that [marks its output](SessionOptions::marks_output), and drops what the login
 /// shell prints before that. Returns the exit code of the remote command.
-pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
+pub fn run_stripping_login_banner(mut ssh: Command) -> io::Result<i32> {
     let mut ssh = ssh.stdout(Stdio::piped()).spawn()?;
     let mut output = BufReader::new(ssh.stdout.take().expect("it is piped"));
     let copied = read_hello(&mut output).map(|_| io::copy(&mut output, &mut BlockingStdout));
@@ -117,7 +121,7 @@ struct Hello {
 
 fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
     let mut has_banner = false;
-    for number in 0..LOGIN_LINES_MAX {
+    for number in 0..LINES_BEFORE_HELLO_MAX {
         let mut line = Vec::new();
         output
             .take(LINE_BYTES_MAX)
@@ -150,7 +154,7 @@ pub fn open_sessions(
             .iter()
             .map(|destination| {
                 let config = SshConfig::read(destination);
-                let ssh = configured_command(&config, &["-T", "-oBatchMode=yes"], options);
+                let ssh = session_command_with_config(&config, &["-T", "-oBatchMode=yes"], options);
                 SshConnection::start(destination, shield_from_ctrl_c(ssh, &config), print)
             })
             .collect();
@@ -213,7 +217,7 @@ impl SshConnection {
         let printing = thread::spawn(move || {
             while let Some(line) = next_line(&mut messages) {
                 match &mut *lock(&kept) {
-                    Some(kept) if kept.len() < LOGIN_LINES_MAX => kept.push(line),
+                    Some(kept) if kept.len() < LINES_BEFORE_HELLO_MAX => kept.push(line),
                     _ => print(&host, &line),
                 }
             }
@@ -236,7 +240,7 @@ impl SshConnection {
 
     fn await_hello(mut self) -> Result<Session, Error> {
         match read_hello(&mut self.output) {
-            None => Err(self.wait_for_login_problem().into()),
+            None => Err(self.wait_and_explain_login_failure().into()),
             Some(Hello { protocol, .. }) if protocol != PROTOCOL_VERSION => {
                 let problem = Problem::failed(
                     &self.destination,
@@ -264,20 +268,20 @@ impl SshConnection {
         }
     }
 
-    fn wait_for_login_problem(&mut self) -> Problem {
-        let code = self.wait();
+    fn wait_and_explain_login_failure(&mut self) -> Problem {
+        let code = self.close_and_wait_for_exit();
         let lines = lock(&self.login_lines).take().unwrap_or_default();
         login_error::explain_login_failure(&self.destination, code, &lines.join(" "))
     }
 
     /// Closes the input, waits for `ssh` to exit, and returns its exit code.
-    fn wait(&mut self) -> Option<i32> {
+    fn close_and_wait_for_exit(&mut self) -> Option<i32> {
         self.input.close();
         // Drain the output, so that a host that is still sending does not block.
         let _ = io::copy(&mut self.output, &mut io::sink());
         let status = self.ssh.wait();
         let mut last_print = Instant::now();
-        while !self.stderr_printer.is_finished() && last_print.elapsed() < FINAL_OUTPUT_TIMEOUT {
+        while !self.stderr_printer.is_finished() && last_print.elapsed() < STDERR_DRAIN_TIMEOUT {
             // Restart the timeout while the printing thread is busy, which is the case while it
             // holds the `login_lines` mutex. Printing can take arbitrarily long if the output goes
             // to a pager.
@@ -312,7 +316,7 @@ impl InputCloser for Mutex<Option<ChildStdin>> {
 
 impl Drop for SshConnection {
     fn drop(&mut self) {
-        self.wait();
+        self.close_and_wait_for_exit();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use sys::subprocess::program_output::run_blocking;
+use sys::subprocess::program_output::run_blocking_with_input;
 
 /// Connect timeout and keepalive interval, in seconds. Without them, a dead host takes minutes to
 /// notice.
@@ -18,7 +18,8 @@ impl<'a> SshConfig<'a> {
     /// Reads the effective configuration with `ssh -G`. A failure is ignored, since the login will
     /// report it.
     pub(super) fn read(destination: &'a str) -> Self {
-        let output = run_blocking(Command::new("ssh").args(["-G", "--", destination]), "");
+        let output =
+            run_blocking_with_input(Command::new("ssh").args(["-G", "--", destination]), "");
         let settings = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
         Self {
             destination,
@@ -60,7 +61,7 @@ impl<'a> SshConfig<'a> {
     pub(super) fn is_multiplexed_without_prompt(&self) -> bool {
         let has_proxy = self.get("proxyjump").is_some() || self.get("proxycommand").is_some();
         let has_master = || {
-            run_blocking(
+            run_blocking_with_input(
                 Command::new("ssh").args(["-O", "check", "--", self.destination]),
                 "",
             )

@@ -39,18 +39,18 @@ use sys::text::pluralize;
 /// offsets still accept each other's records.
 pub const CLOCK_OFFSET_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of peer clocks kept; the oldest sample is evicted first.
-pub const PEER_CLOCKS_MAX: usize = 64;
+pub const TRACKED_PEER_CLOCKS_MAX: usize = 64;
 /// Number of clocks, including this host's, that are needed to decide on a correction. A smaller
 /// cluster needs the clocks of all its members.
 const CLOCK_QUORUM: usize = 5;
 /// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOCK_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time between two readings of the clocks. Regular readings are needed so that a much
 /// longer gap reveals that the process was paused.
 const CLOCK_READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Minimum gap between two clock readings that counts as a pause of this process or a suspend of
 /// its machine.
-const PROCESS_PAUSE_MIN: Duration = Duration::from_secs(120);
+const PAUSE_DETECTION_THRESHOLD: Duration = Duration::from_secs(120);
 /// How long to ignore peers' clock samples after this process was paused. Messages may have been
 /// queued during the pause, so their clocks are outdated.
 const SAMPLE_IGNORE_TIME_AFTER_PAUSE: Duration = Duration::from_secs(30);
@@ -163,7 +163,7 @@ impl ClusterClock {
                 received_at,
             },
         );
-        if self.peers.len() > PEER_CLOCKS_MAX {
+        if self.peers.len() > TRACKED_PEER_CLOCKS_MAX {
             let oldest = self
                 .peers
                 .iter()
@@ -185,9 +185,9 @@ impl ClusterClock {
 
     /// Whether the known clocks disagree and are too few to decide, so that more peers should be
     /// asked for theirs.
-    pub fn needs_more_clocks(&self) -> bool {
+    pub fn needs_more_peer_clocks(&self) -> bool {
         self.disputed_since
-            .is_some_and(|since| self.monotonic.last < since + QUORUM_TIMEOUT)
+            .is_some_and(|since| self.monotonic.last < since + CLOCK_QUORUM_TIMEOUT)
     }
 
     /// Whether this host's clock is being corrected, or two peers' clocks differ by at least
@@ -208,8 +208,11 @@ impl ClusterClock {
     /// When [`ClusterClock::read`] must next be called; `None` before the first call.
     pub fn next_deadline(&self) -> Option<Instant> {
         let mut next = self.monotonic.last + CLOCK_READ_INTERVAL_MAX;
-        if let Some(disputed_since) = self.disputed_since.filter(|_| self.needs_more_clocks()) {
-            next = next.min(disputed_since + QUORUM_TIMEOUT);
+        if let Some(disputed_since) = self
+            .disputed_since
+            .filter(|_| self.needs_more_peer_clocks())
+        {
+            next = next.min(disputed_since + CLOCK_QUORUM_TIMEOUT);
         }
         let base = self.monotonic.base?;
         Some(base + next.saturating_sub(self.monotonic.suspended))
@@ -223,7 +226,7 @@ impl ClusterClock {
         let at = self.monotonic.elapsed_at(own.monotonic);
         let gap = at.saturating_sub(self.monotonic.last);
         self.monotonic.last = self.monotonic.last.max(at);
-        let paused = (gap >= PROCESS_PAUSE_MIN).then_some(gap);
+        let paused = (gap >= PAUSE_DETECTION_THRESHOLD).then_some(gap);
         if paused.is_some() {
             self.samples_ignored_until = at + SAMPLE_IGNORE_TIME_AFTER_PAUSE;
         }
@@ -284,7 +287,7 @@ impl ClusterClock {
         let disputed = clocks.iter().any(far) && clocks.len() + 1 < agents.min(CLOCK_QUORUM);
         if !disputed {
             self.disputed_since = None;
-        } else if at < *self.disputed_since.get_or_insert(at) + QUORUM_TIMEOUT {
+        } else if at < *self.disputed_since.get_or_insert(at) + CLOCK_QUORUM_TIMEOUT {
             return;
         }
         clocks.push(own);

@@ -78,9 +78,9 @@ fn majority_of_clocks_wins_in_any_order() {
         let mut host = Host::new(error, 3);
         let early = host.sample("b", first).jump;
         assert_eq!(early, None, "one sample is no majority of three");
-        assert_eq!(host.clock.needs_more_clocks(), error != first);
+        assert_eq!(host.clock.needs_more_peer_clocks(), error != first);
         host.sample("c", second);
-        assert!(!host.clock.needs_more_clocks());
+        assert!(!host.clock.needs_more_peer_clocks());
         assert_eq!(host.error_left(), 0);
         assert_eq!(host.clock.correction_seconds(), -error);
     }
@@ -91,10 +91,13 @@ fn sampled_clocks_decide_after_the_timeout() {
     let mut host = Host::new(YEAR, 9);
     host.sample("b", 0);
     assert_eq!(host.error_left(), YEAR);
-    assert_eq!(host.clock.next_deadline(), Some(host.base + QUORUM_TIMEOUT));
-    host.at = QUORUM_TIMEOUT.as_secs();
+    assert_eq!(
+        host.clock.next_deadline(),
+        Some(host.base + CLOCK_QUORUM_TIMEOUT)
+    );
+    host.at = CLOCK_QUORUM_TIMEOUT.as_secs();
     assert_eq!(host.error_left(), 0);
-    assert!(!host.clock.needs_more_clocks());
+    assert!(!host.clock.needs_more_peer_clocks());
 }
 
 #[test]
@@ -197,12 +200,13 @@ fn samples_queued_during_a_pause_are_ignored() {
 #[test]
 fn oldest_samples_and_lost_members_are_evicted() {
     let mut host = Host::new(0, 1000);
-    for peer in 0..PEER_CLOCKS_MAX + 10 {
+    for peer in 0..TRACKED_PEER_CLOCKS_MAX + 10 {
         host.at += 1;
         host.sample(&peer.to_string(), 0);
     }
-    let known = (0..PEER_CLOCKS_MAX + 10).filter(|peer| host.clock.has_clock_of(&peer.to_string()));
-    assert!(known.eq(10..PEER_CLOCKS_MAX + 10));
+    let known =
+        (0..TRACKED_PEER_CLOCKS_MAX + 10).filter(|peer| host.clock.has_clock_of(&peer.to_string()));
+    assert!(known.eq(10..TRACKED_PEER_CLOCKS_MAX + 10));
     host.clock.remove_peer("70");
     assert!(!host.clock.has_clock_of("70"));
 }

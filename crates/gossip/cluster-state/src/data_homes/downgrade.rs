@@ -25,7 +25,7 @@ pub(super) fn find_replacement_instance<'a>(
         .filter(|record| !record.is_tombstone());
     let first = running
         .next()
-        .filter(|first| first.hostname != host && first.tags.needs_home())?;
+        .filter(|first| first.hostname != host && first.tags.is_routed_only_at_home())?;
     let is_alone = running.all(|other| other.hostname == first.hostname);
     let ends = records
         .iter()
@@ -47,7 +47,7 @@ mod tests {
 
     fn record(host: &str, status: Status, minute: u64) -> Service {
         let mut traits = Tags::default();
-        traits.set_has_data();
+        traits.mark_as_storing_data();
         Service {
             id: host.into(),
             name: "shop/db".into(),

@@ -20,12 +20,12 @@ use super::{
     table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
 };
 
-/// The I/O that a [`TableExchange`] needs its driver to perform next.
+/// The I/O that a [`HomesTableExchange`] needs its driver to perform next.
 #[derive(Debug)]
 pub enum Action {
-    /// Query these members, and pass all results to [`TableExchange::handle_responses`].
+    /// Query these members, and pass all results to [`HomesTableExchange::handle_responses`].
     Ask(Vec<Member>, HomesQuery),
-    /// Write the table to the disk, and call [`TableExchange::handle_stored`].
+    /// Write the table to the disk, and call [`HomesTableExchange::handle_store_result`].
     Store,
     /// The exchange is over. Lists the agents that may lack part of the homes table; this agent
     /// comes first if it failed to store the table.
@@ -43,7 +43,7 @@ enum ExchangeStage {
 
 /// One exchange of homes tables with a set of members.
 #[derive(Debug)]
-pub struct TableExchange {
+pub struct HomesTableExchange {
     stage: ExchangeStage,
     /// The operator's decision, until it has been recorded in the table.
     decision: Option<HomeDecision>,
@@ -51,7 +51,7 @@ pub struct TableExchange {
     has_failed_to_store: bool,
 }
 
-impl TableExchange {
+impl HomesTableExchange {
     pub(super) fn with_members(
         members: Vec<Member>,
         table: &HomesTable,
@@ -73,7 +73,7 @@ impl TableExchange {
     ) -> Self {
         Self {
             decision: Some(decision),
-            ..Self::with_members(context.sync_peers(), table, context)
+            ..Self::with_members(context.peers_supporting_homes(), table, context)
         }
     }
 
@@ -127,9 +127,17 @@ impl TableExchange {
     }
 
     /// Handles the result of an [`Action::Store`].
-    pub fn handle_stored(&mut self, is_stored: bool, table: &HomesTable, context: &HomesContext) {
+    pub fn handle_store_result(
+        &mut self,
+        is_stored: bool,
+        table: &HomesTable,
+        context: &HomesContext,
+    ) {
         self.has_failed_to_store = !is_stored;
-        self.stage = ExchangeStage::Fetching(context.sync_peers(), table.table_to_share(context));
+        self.stage = ExchangeStage::Fetching(
+            context.peers_supporting_homes(),
+            table.table_to_share(context),
+        );
     }
 
     fn record_decision_or_finish(

@@ -3,7 +3,7 @@
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | waiting | the backoff ends | comparing, in a [`TableExchange`] with a few members |
+//! | waiting | the backoff ends | comparing, in a [`HomesTableExchange`] with a few members |
 //! | waiting, idle | the table changes, or a member, a service without a home or an unrecorded move appears | comparing |
 //! | comparing | the exchange ends, and the table has changed | comparing |
 //! | comparing | it ends, the host is informed, and there is no home | idle |
@@ -21,9 +21,9 @@ use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
 
 use super::{
-    exchange::TableExchange,
+    exchange::HomesTableExchange,
     observation::HomesContext,
-    problems::{full_table_problem, older_agents_problem, unconfirmed_homes_problem},
+    problems::{homes_table_full_problem, homes_unsupported_problem, unconfirmed_homes_problem},
     sync_schedule::SyncSchedule,
     table::{HomesTable, services_without_home},
 };
@@ -69,20 +69,20 @@ impl HomeSync {
         &mut self,
         table: &HomesTable,
         context: &HomesContext,
-    ) -> Option<TableExchange> {
+    ) -> Option<HomesTableExchange> {
         if context.now.monotonic < self.poll_timeout()? {
             return None;
         }
         let partners = self
             .rounds
-            .choose_peers(context.sync_peers(), &mut self.rng);
+            .choose_peers(context.peers_supporting_homes(), &mut self.rng);
         self.round_peer_count = Some(partners.len());
         self.last_synced_table = table.homes().clone();
-        Some(TableExchange::with_members(partners, table, context))
+        Some(HomesTableExchange::with_members(partners, table, context))
     }
 
-    /// Ends a round. Call [`HomeSync::handle_change`] next, to process changes made during the
-    /// round.
+    /// Ends a round. Call [`HomeSync::start_round_early_if_needed`] next, to process changes made
+    /// during the round.
     pub fn handle_exchange_result(
         &mut self,
         unconfirmed: &[String],
@@ -106,22 +106,22 @@ impl HomeSync {
             self.rounds.due = None;
         } else {
             self.rounds
-                .back_off(context.is_detached, context.now.monotonic);
+                .schedule_with_backoff(context.is_detached, context.now.monotonic);
         }
         self.last_synced_table = table.homes().clone();
     }
 
     /// Handles a change to the homes table, the member list or the catalog, starting a round early
     /// if needed.
-    pub fn handle_change(&mut self, table: &HomesTable, context: &HomesContext) {
+    pub fn start_round_early_if_needed(&mut self, table: &HomesTable, context: &HomesContext) {
         if self.round_peer_count.is_some() {
             return;
         }
         let now = context.now.monotonic;
         self.rounds
-            .update_members(context.sync_peers(), &mut self.rng, now);
+            .update_members(context.peers_supporting_homes(), &mut self.rng, now);
         let homeless = services_without_home(&context.view, table.homes());
-        let moves = table.unrecorded_moves(context);
+        let moves = table.find_moves_by_old_agents(context);
         if *table.homes() != self.last_synced_table
             || moves != self.unrecorded_moves
             || homeless.iter().any(|one| !self.homeless.contains(one))
@@ -141,27 +141,29 @@ impl HomeSync {
         context: &HomesContext,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let older = context.older_agents();
+        let older = context.agents_without_home_support();
         let has_data = homes.service_host_pairs().next().is_some() || !self.homeless.is_empty();
         if has_data && !older.is_empty() {
-            problems.push(older_agents_problem(&older));
+            problems.push(homes_unsupported_problem(&older));
         }
         let own = homes
             .service_host_pairs()
             .filter(|(_, host)| *host == context.hostname());
         let own: Vec<_> = own.map(|(service, _)| service).collect();
-        if !own.is_empty() && self.may_have_missed_move(lost, context) {
+        if !own.is_empty() && self.may_have_missed_data_move(lost, context) {
             problems.push(unconfirmed_homes_problem(&own));
         }
-        if !self.homeless.is_empty() && homes.service_host_pairs().count() >= catalog::HOMES_MAX {
-            problems.push(full_table_problem(&self.homeless));
+        if !self.homeless.is_empty()
+            && homes.service_host_pairs().count() >= catalog::SERVICES_WITH_HOME_MAX
+        {
+            problems.push(homes_table_full_problem(&self.homeless));
         }
         problems
     }
 
     /// Whether other hosts could have moved a service's data without this host knowing.
-    fn may_have_missed_move(&self, lost: &[LostMember], context: &HomesContext) -> bool {
-        if !context.sync_peers().is_empty() {
+    fn may_have_missed_data_move(&self, lost: &[LostMember], context: &HomesContext) -> bool {
+        if !context.peers_supporting_homes().is_empty() {
             return !self.has_any_response;
         }
         let departed = &context.view.catalog.departed;

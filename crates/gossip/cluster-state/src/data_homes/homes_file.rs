@@ -5,14 +5,14 @@ use std::{net::IpAddr, ops::Range};
 
 use catalog::{Homes, Timestamp};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
+use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile};
 
 pub(crate) const HOMES_FILE: StateFile = StateFile {
     name: "homes.json",
     version: 1,
     // Fits a full table with names of maximum length.
     bytes_max: 8 << 20,
-    kind: RetentionPolicy::Plain,
+    kind: OldCopyPolicy::Plain,
     consequence_if_lost: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 

@@ -3,8 +3,8 @@
 //!
 //! A home that starts at a new address has either moved or is a copy. It is a copy if an agent with
 //! the same name responds at the former address. The original may be booting too, so the host keeps
-//! asking for [`COPY_CHECK_TIMEOUT`]. The homes file keeps the former address during that time, so
-//! that a copy does not become a home even if cloud-init renames it.
+//! asking for [`ORIGINAL_SEARCH_TIMEOUT`]. The homes file keeps the former address during that
+//! time, so that a copy does not become a home even if cloud-init renames it.
 //!
 //! A copy does not join the cluster, because it would take over the host name as soon as the
 //! original restarts. It only tells the members that it exists. The containers on a copy use the
@@ -29,15 +29,15 @@ use crate::peer_query::{self, QueryTopic};
 /// How long a host that starts at a new address keeps looking for its original at the former
 /// address. A machine that appears there even later is probably the one with outdated data, for
 /// example because this host was restored from a backup.
-const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(600);
-const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const COPY_NOTICE_INTERVAL: Duration = Duration::from_secs(10);
+const ORIGINAL_SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
+const ORIGINAL_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+const CLONE_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a member keeps reporting a cloned machine as a problem after the clone last announced
 /// itself.
-const COPY_NOTICE_TTL: Duration = Duration::from_secs(60);
+const CLONE_PROBLEM_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of members to which a cloned machine announces itself. Even if all of them time
-/// out, one round must fit into [`COPY_NOTICE_TTL`].
-const NOTIFIED_MEMBERS_MAX: usize = 20;
+/// out, one round must fit into [`CLONE_PROBLEM_TTL`].
+const CLONE_ANNOUNCE_MEMBERS_MAX: usize = 20;
 
 /// Query that detects cloned machines. It carries the sender's name and address, and the response
 /// says whether the receiver is the original machine of that name.
@@ -72,36 +72,37 @@ impl MachineCopyQuery {
     }
 
     /// Whether another agent with this name responds at `address`.
-    pub async fn has_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
+    pub async fn original_machine_responds_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         matches!(
             peer_query::query_address(gossip, &self.name, address, self).await,
             Ok(true)
         )
     }
 
-    /// Retries [`Self::has_original_at`] until it succeeds or [`COPY_CHECK_TIMEOUT`] has passed.
+    /// Retries [`Self::original_machine_responds_at`] until it succeeds or
+    /// [`ORIGINAL_SEARCH_TIMEOUT`] has passed.
     pub async fn wait_for_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         let found = async {
-            while !self.has_original_at(gossip, address).await {
-                sleep(COPY_CHECK_INTERVAL).await;
+            while !self.original_machine_responds_at(gossip, address).await {
+                sleep(ORIGINAL_SEARCH_INTERVAL).await;
             }
         };
-        timeout(COPY_CHECK_TIMEOUT, found).await.is_ok()
+        timeout(ORIGINAL_SEARCH_TIMEOUT, found).await.is_ok()
     }
 
     /// Reports that this machine is a copy, both locally and to `members`. Never returns.
-    pub async fn announce_copy(self, gossip: Handle, members: Vec<SocketAddr>) {
+    pub async fn keep_announcing_clone(self, gossip: Handle, members: Vec<SocketAddr>) {
         let mut reporter = Reporter::default();
-        reporter.set([self.problem()]);
+        reporter.set([self.cloned_machine_problem()]);
         loop {
-            for member in members.iter().take(NOTIFIED_MEMBERS_MAX) {
-                self.has_original_at(&gossip, *member).await;
+            for member in members.iter().take(CLONE_ANNOUNCE_MEMBERS_MAX) {
+                self.original_machine_responds_at(&gossip, *member).await;
             }
-            sleep(COPY_NOTICE_INTERVAL).await;
+            sleep(CLONE_ANNOUNCE_INTERVAL).await;
         }
     }
 
-    fn problem(&self) -> Problem {
+    fn cloned_machine_problem(&self) -> Problem {
         let Self { name, address, .. } = self;
         Problem::failed(DATA_PROBLEM_COMPONENT, format!("the machine at {address} is a copy of {name}"))
             .because("it started while the original machine was running, so its data \
@@ -117,8 +118,13 @@ impl MachineCopyQuery {
 pub async fn report_machine_copies(mut copies_rx: watch::Receiver<Option<MachineCopyQuery>>) {
     let mut reporter = Reporter::default();
     loop {
-        match timeout(COPY_NOTICE_TTL, copies_rx.changed()).await {
-            Ok(Ok(())) => reporter.set(copies_rx.borrow().as_ref().map(MachineCopyQuery::problem)),
+        match timeout(CLONE_PROBLEM_TTL, copies_rx.changed()).await {
+            Ok(Ok(())) => reporter.set(
+                copies_rx
+                    .borrow()
+                    .as_ref()
+                    .map(MachineCopyQuery::cloned_machine_problem),
+            ),
             Ok(Err(_)) => return,
             Err(_) => reporter.set(None),
         }

@@ -9,13 +9,13 @@ use std::{
 use catalog::{HomeError, HomeReason, Homes, LocalHost};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
-use routes::View;
-use sys::{files::state_file::StateDirectory, lock, task::sleep_until_some};
+use routes::RoutingView;
+use sys::{files::state_file::StateDirectory, lock, task::sleep_until_or_forever};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    exchange::{Action, TableExchange},
+    exchange::{Action, HomesTableExchange},
     home_sync::HomeSync,
     homes_file::{HOMES_FILE, StoredHomes},
     observation::HomesContext,
@@ -27,7 +27,7 @@ use crate::{peer_query, readiness, writer::now};
 #[derive(Debug, Clone)]
 pub struct HomeManager {
     gossip: Handle,
-    views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     host_tx: watch::Sender<LocalHost>,
     directory: StateDirectory,
     table: Arc<Mutex<HomesTable>>,
@@ -41,7 +41,7 @@ impl HomeManager {
     /// has synced the table with peers.
     pub fn new(
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<View>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         host_tx: watch::Sender<LocalHost>,
         directory: StateDirectory,
         stored: StoredHomes,
@@ -68,7 +68,7 @@ impl HomeManager {
 
     /// Responds to another agent's query for the homes table.
     pub fn respond(&self, query: &HomesQuery) -> HomesResponse {
-        self.step_and_publish(|table, context| table.handle_query(query, context))
+        self.update_and_publish_table(|table, context| table.handle_query(query, context))
     }
 
     /// Records that `host` holds the data of `service` (is its home); `None` clears the service's
@@ -91,8 +91,8 @@ impl HomeManager {
             reason,
             client,
         };
-        let exchange = self.step_and_publish(|table, context| {
-            TableExchange::with_decision(decision, table, context)
+        let exchange = self.update_and_publish_table(|table, context| {
+            HomesTableExchange::with_decision(decision, table, context)
         });
         self.run_exchange(exchange).await
     }
@@ -100,21 +100,24 @@ impl HomeManager {
     /// Syncs the homes table with the hosts that hold service data. Returns those hosts that are
     /// still members but do not respond, as in the seconds before a failure is detected.
     pub async fn sync_and_list_unresponsive_homes(&self) -> Vec<String> {
-        let (homes, mut members) = (self.homes(), self.current_context().sync_peers());
+        let (homes, mut members) = (
+            self.homes(),
+            self.current_context().peers_supporting_homes(),
+        );
         members.retain(|member| {
             homes
                 .service_host_pairs()
                 .any(|(_, host)| host == member.name)
         });
-        let exchange = self.step_and_publish(|table, context| {
-            TableExchange::with_members(members, table, context)
+        let exchange = self.update_and_publish_table(|table, context| {
+            HomesTableExchange::with_members(members, table, context)
         });
         self.run_exchange(exchange).await.unwrap_or_default()
     }
 
     /// Names of the members whose agent version is too old to support homes.
-    pub fn older_agents(&self) -> Vec<String> {
-        self.current_context().older_agents()
+    pub fn agents_without_home_support(&self) -> Vec<String> {
+        self.current_context().agents_without_home_support()
     }
 
     /// Keeps the table in sync with peers, and stores it after each change and at `shutdown`.
@@ -133,7 +136,7 @@ impl HomeManager {
     }
 
     /// Stores whether this host has turned out to be a [copy](super::machine_copy).
-    pub async fn finish_copy_check(&self, is_copy: bool) {
+    pub async fn store_clone_check_result(&self, is_copy: bool) {
         {
             let origin = &mut lock(&self.table).origin;
             origin.is_copy = is_copy;
@@ -144,7 +147,7 @@ impl HomeManager {
 
     fn current_context(&self) -> HomesContext {
         let view = self.views_rx.borrow().clone();
-        let members = self.gossip.members_changed().borrow().clone();
+        let members = self.gossip.watch_members().borrow().clone();
         let address = self.host_tx.borrow().address;
         HomesContext {
             view,
@@ -157,14 +160,17 @@ impl HomeManager {
 
     /// Runs `step` on the homes table, and publishes the resulting table. The mutex is held while
     /// publishing, so that an older table is never published after a newer one.
-    fn step_and_publish<T>(&self, step: impl FnOnce(&mut HomesTable, &HomesContext) -> T) -> T {
+    fn update_and_publish_table<T>(
+        &self,
+        step: impl FnOnce(&mut HomesTable, &HomesContext) -> T,
+    ) -> T {
         let mut table = lock(&self.table);
         let result = step(&mut table, &self.current_context());
-        self.publish(table.homes());
+        self.publish_homes_table(table.homes());
         result
     }
 
-    fn publish(&self, homes: &Arc<Homes>) {
+    fn publish_homes_table(&self, homes: &Arc<Homes>) {
         if !Arc::ptr_eq(homes, &self.homes()) {
             self.host_tx.send_modify(|host| host.homes = homes.clone());
         }
@@ -178,7 +184,7 @@ impl HomeManager {
         }
         let mut stored = self.stored.lock().await;
         let address = self.host_tx.borrow().address;
-        let Some(current) = lock(&self.table).pending_write(&stored, address) else {
+        let Some(current) = lock(&self.table).contents_to_store_if_changed(&stored, address) else {
             return true;
         };
         let is_written = self.directory.save_json(HOMES_FILE, &current).await;
@@ -190,7 +196,10 @@ impl HomeManager {
 
     /// Drives `exchange` to completion and returns the result of its [`Action::Finish`]. Only an
     /// exchange with a decision can fail.
-    async fn run_exchange(&self, mut exchange: TableExchange) -> Result<Vec<String>, HomeError> {
+    async fn run_exchange(
+        &self,
+        mut exchange: HomesTableExchange,
+    ) -> Result<Vec<String>, HomeError> {
         let from = self.views_rx.borrow().catalog.hostname.clone();
         loop {
             match exchange.poll() {
@@ -200,14 +209,14 @@ impl HomeManager {
                     let results = results
                         .into_iter()
                         .map(|(member, response)| (member, response.ok()));
-                    self.step_and_publish(|table, context| {
+                    self.update_and_publish_table(|table, context| {
                         exchange.handle_responses(results.collect(), table, context);
                     });
                 }
                 Action::Store => {
                     let is_stored = self.store_table().await;
-                    self.step_and_publish(|table, context| {
-                        exchange.handle_stored(is_stored, table, context);
+                    self.update_and_publish_table(|table, context| {
+                        exchange.handle_store_result(is_stored, table, context);
                     });
                 }
                 Action::Finish(result) => return result,
@@ -217,7 +226,7 @@ impl HomeManager {
 
     async fn run_sync_rounds(&self, seed: u64) {
         let mut views_rx = self.views_rx.clone();
-        let mut members_rx = self.gossip.members_changed();
+        let mut members_rx = self.gossip.watch_members();
         // Wait for the first join. Until then, the only known members may be hosts that have just
         // started too.
         if !readiness::wait_for_first_join(&mut views_rx).await {
@@ -226,11 +235,11 @@ impl HomeManager {
         let mut home_sync = HomeSync::new(seed, now().monotonic);
         let mut reporter = Reporter::default();
         loop {
-            if let Some(exchange) =
-                self.step_and_publish(|table, context| home_sync.handle_timeout(table, context))
+            if let Some(exchange) = self
+                .update_and_publish_table(|table, context| home_sync.handle_timeout(table, context))
             {
                 let unconfirmed = self.run_exchange(exchange).await.unwrap_or_default();
-                self.step_and_publish(|table, context| {
+                self.update_and_publish_table(|table, context| {
                     home_sync.handle_exchange_result(&unconfirmed, table, context);
                 });
                 self.host_tx
@@ -239,15 +248,17 @@ impl HomeManager {
             members_rx.mark_unchanged();
             let view = views_rx.borrow().clone();
             reporter.set(self.problems(&home_sync).await);
-            self.step_and_publish(|table, context| home_sync.handle_change(table, context));
-            let is_changed = |next: &Arc<View>| {
+            self.update_and_publish_table(|table, context| {
+                home_sync.start_round_early_if_needed(table, context);
+            });
+            let is_changed = |next: &Arc<RoutingView>| {
                 !Arc::ptr_eq(&next.host.homes, &view.host.homes)
                     || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
                     || !next.catalog.departed.ptr_eq(&view.catalog.departed)
             };
             let due = home_sync.poll_timeout().map(Into::into);
             tokio::select! {
-                () = sleep_until_some(due), if due.is_some() => {}
+                () = sleep_until_or_forever(due), if due.is_some() => {}
                 Ok(()) = members_rx.changed() => {}
                 true = async { views_rx.wait_for(is_changed).await.is_ok() } => {}
                 else => return,
@@ -257,7 +268,7 @@ impl HomeManager {
 
     async fn problems(&self, home_sync: &HomeSync) -> Vec<Problem> {
         let (homes, context) = (self.homes(), self.current_context());
-        let needs_lost = !homes.is_empty() && context.sync_peers().is_empty();
+        let needs_lost = !homes.is_empty() && context.peers_supporting_homes().is_empty();
         let lost = if needs_lost {
             self.gossip.lost_members().await
         } else {

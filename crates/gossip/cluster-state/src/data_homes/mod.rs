@@ -7,7 +7,7 @@
 //! Such a round runs soon after startup, after a change and after a member joins, and then less and
 //! less often. A cluster without homes sends nothing after startup.
 //!
-//! [`HomeSync`] schedules those rounds. A [`TableExchange`] runs one round, or one operator's
+//! [`HomeSync`] schedules those rounds. A [`HomesTableExchange`] runs one round, or one operator's
 //! decision, on the host's [`HomesTable`]. These three are pure; [`HomeManager`] performs their
 //! I/O.
 
@@ -23,11 +23,11 @@ mod sync_schedule;
 mod table;
 
 pub use self::{
-    exchange::{Action, TableExchange},
+    exchange::{Action, HomesTableExchange},
     home_sync::HomeSync,
     manager::HomeManager,
     observation::HomesContext,
-    problems::older_agents_problem,
+    problems::homes_unsupported_problem,
     table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
 };
 
@@ -38,12 +38,12 @@ mod tests {
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
         use sys::release_fixtures::{
-            assert_messages_round_trip, assert_state_round_trips, gossip_messages,
+            assert_messages_round_trip, assert_state_round_trips, recorded_gossip_messages,
         };
         assert_state_round_trips(HOMES_FILE, |directory| {
             HOMES_FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
         });
-        assert_messages_round_trip::<HomesQuery>(gossip_messages("homes-question"));
-        assert_messages_round_trip::<HomesResponse>(gossip_messages("homes-answer"));
+        assert_messages_round_trip::<HomesQuery>(recorded_gossip_messages("homes-question"));
+        assert_messages_round_trip::<HomesResponse>(recorded_gossip_messages("homes-answer"));
     }
 }

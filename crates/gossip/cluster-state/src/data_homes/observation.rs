@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use catalog::Now;
 use memberlist::Member;
-use routes::View;
+use routes::RoutingView;
 
 use crate::member_meta::{self, Feature, Kind, MemberMeta};
 
@@ -12,7 +12,7 @@ use crate::member_meta::{self, Feature, Kind, MemberMeta};
 #[derive(Debug)]
 pub struct HomesContext {
     /// The catalog and the routes, which may still be based on an older homes table.
-    pub view: Arc<View>,
+    pub view: Arc<RoutingView>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The advertised address of this host.
@@ -33,13 +33,13 @@ impl HomesContext {
     }
 
     /// Returns the other members whose agent version can sync the homes table.
-    pub(super) fn sync_peers(&self) -> Vec<Member> {
+    pub(super) fn peers_supporting_homes(&self) -> Vec<Member> {
         let is_partner =
             |member: &&Member| member.name != self.hostname() && supports_homes(member);
         self.members.iter().filter(is_partner).cloned().collect()
     }
 
-    pub(super) fn older_agents(&self) -> Vec<String> {
+    pub(super) fn agents_without_home_support(&self) -> Vec<String> {
         let older = self.members.iter().filter(|member| {
             let meta = MemberMeta::parse(&member.meta);
             meta.kind == Kind::Ours && !meta.supports(Feature::Homes)

@@ -6,7 +6,7 @@ use routes::DATA_PROBLEM_COMPONENT;
 use sys::text::format_list;
 
 /// Builds the warning about agents that are too old to support homes.
-pub fn older_agents_problem(hosts: &[String]) -> Problem {
+pub fn homes_unsupported_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", format_list(hosts));
     Problem::warning(DATA_PROBLEM_COMPONENT, what)
         .because(
@@ -24,7 +24,7 @@ pub(super) fn unconfirmed_homes_problem(services: &[&str]) -> Problem {
         .with_command("sidecar members")
 }
 
-pub(super) fn full_table_problem(homeless: &[(String, String)]) -> Problem {
+pub(super) fn homes_table_full_problem(homeless: &[(String, String)]) -> Problem {
     let services = format_list(homeless.iter().map(|(service, _)| service));
     Problem::failed(
         DATA_PROBLEM_COMPONENT,

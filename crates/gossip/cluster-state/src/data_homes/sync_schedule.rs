@@ -12,7 +12,8 @@ use rand_pcg::Pcg64Mcg;
 use sys::backoff::Backoff;
 
 /// Backoff between sync rounds; reset on every change.
-const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+const SYNC_ROUND_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 /// Maximum delay between sync rounds on a detached host. Such a host must poll often, because no
 /// member can notify it of a change.
 const DETACHED_SYNC_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +39,7 @@ impl SyncSchedule {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             due: Some(now),
-            backoff: ROUND_BACKOFF,
+            backoff: SYNC_ROUND_BACKOFF,
             is_urgent: true,
             known: BTreeSet::new(),
             new: BTreeSet::new(),
@@ -51,7 +52,7 @@ impl SyncSchedule {
         self.is_urgent = true;
     }
 
-    pub(super) fn back_off(&mut self, is_detached: bool, now: Instant) {
+    pub(super) fn schedule_with_backoff(&mut self, is_detached: bool, now: Instant) {
         let delay = match is_detached {
             true => self.backoff.next_delay_up_to(DETACHED_SYNC_INTERVAL_MAX),
             false => self.backoff.next_delay(),

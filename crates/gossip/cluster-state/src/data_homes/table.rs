@@ -4,7 +4,7 @@
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
 use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, Service};
-use routes::View;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
@@ -17,7 +17,7 @@ use crate::peer_query::{self, QueryTopic};
 
 /// Timeout for a peer's response. It is shorter than the time that a starting agent waits for the
 /// homes table, so that one unresponsive member does not hide the other members' responses.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const HOMES_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Query that compares homes tables by digest. The first JSON key selects the [`QueryTopic`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct HomesQuery {
 
 impl peer_query::PeerQuery for HomesQuery {
     const TOPIC: QueryTopic = QueryTopic::Homes;
-    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    const TIMEOUT: Duration = HOMES_QUERY_TIMEOUT;
     type Response = HomesResponse;
 }
 
@@ -81,7 +81,7 @@ impl HomesTable {
 
     /// Returns the new contents of the homes file, with `address` as this host's address. Returns
     /// `None` if `stored` is up to date or the table is empty.
-    pub fn pending_write(
+    pub fn contents_to_store_if_changed(
         &self,
         stored: &StoredHomes,
         address: Option<IpAddr>,
@@ -165,15 +165,15 @@ impl HomesTable {
     /// Records the data homes that can be determined without an operator.
     pub(super) fn record_inferred_homes(&mut self, context: &HomesContext) {
         self.apply_host_rename(context);
-        for (service, host) in self.unrecorded_moves(context) {
-            self.record_unless_full(service, host, HomeReason::Move, context);
+        for (service, host) in self.find_moves_by_old_agents(context) {
+            self.record_home_unless_full(service, host, HomeReason::Move, context);
         }
         self.record_missing_homes(context);
     }
 
     /// Records `host` as the home of `service`. Does nothing if the table is full; other code
     /// reports a full table as a problem. A service that is already in the table always fits.
-    fn record_unless_full(
+    fn record_home_unless_full(
         &mut self,
         service: String,
         host: String,
@@ -205,7 +205,7 @@ impl HomesTable {
             .service_host_pairs()
             .filter(|(_, host)| *host == former)
         {
-            self.record_unless_full(
+            self.record_home_unless_full(
                 service.to_owned(),
                 own.to_owned(),
                 HomeReason::Rename,
@@ -216,8 +216,12 @@ impl HomesTable {
 
     /// Returns the services whose data was moved by an agent too old to update the homes table,
     /// each with its new host. See [`downgrade`].
-    pub(super) fn unrecorded_moves(&self, context: &HomesContext) -> Vec<(String, String)> {
-        let (homes, view, older) = (&self.homes, &context.view, context.older_agents());
+    pub(super) fn find_moves_by_old_agents(&self, context: &HomesContext) -> Vec<(String, String)> {
+        let (homes, view, older) = (
+            &self.homes,
+            &context.view,
+            context.agents_without_home_support(),
+        );
         let downgrade = self
             .origin
             .downgrade
@@ -262,14 +266,14 @@ impl HomesTable {
             } else {
                 HomeReason::FirstStart
             };
-            self.record_unless_full(service, host, reason, context);
+            self.record_home_unless_full(service, host, reason, context);
         }
     }
 }
 
 /// Returns the services with data that have no recorded home, each with the host that it is
 /// currently routed to.
-pub(super) fn services_without_home(view: &View, homes: &Homes) -> Vec<(String, String)> {
+pub(super) fn services_without_home(view: &RoutingView, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
     // Check the view's own homes table too. If an operator has just cleared a service's home, the
     // view's routes still name the old host, which must not be recorded again.

@@ -3,23 +3,23 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use catalog::{DepartedHost, Departure, Timestamp, json};
+use catalog::{DepartedHost, DepartureKind, Timestamp, json};
 use memberlist::LostMember;
-use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
+use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile};
 
 use crate::join::known_members::KnownMembers;
 
 /// Maximum total size of the instance records in the file, and in a response to a peer.
-const INSTANCES_BYTES_MAX: usize = 2 << 20;
+const STORED_INSTANCES_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const DEPARTURES_FILE: StateFile = StateFile {
     name: "departed.json",
     // Version 1 is a JSON list, which has no place for a version number. A later version must be an
     // object.
     version: 1,
-    // `INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
+    // `STORED_INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
     bytes_max: 3 << 20,
-    kind: RetentionPolicy::Plain,
+    kind: OldCopyPolicy::Plain,
     consequence_if_lost: "the agent knows the services of dead hosts only from other agents",
 };
 
@@ -33,13 +33,13 @@ pub fn load(
         return Vec::new();
     }
     let stored = directory.load_json(DEPARTURES_FILE);
-    retain_known_members(stored.unwrap_or_default(), &members.lost_members(), now)
+    reconcile_with_stored_members(stored.unwrap_or_default(), &members.lost_members(), now)
 }
 
 /// Keeps only the departed hosts that are also in the stored member list, and adds the failed
 /// members that have no entry. The member list is discarded when this host may have moved to
 /// another cluster, so the old cluster's departed hosts are then dropped too.
-fn retain_known_members(
+fn reconcile_with_stored_members(
     mut stored: Vec<DepartedHost>,
     members: &[LostMember],
     now: Timestamp,
@@ -62,8 +62,8 @@ pub(crate) fn from_lost_member(member: &LostMember, now: Timestamp) -> DepartedH
         address: member.addr,
         kind: None,
         departure: match member.has_left {
-            true => Departure::Left,
-            false => Departure::Dead,
+            true => DepartureKind::Left,
+            false => DepartureKind::Dead,
         },
         since: now.minus(member.failed.unwrap_or(Duration::ZERO)),
         last_heard: None,
@@ -72,10 +72,10 @@ pub(crate) fn from_lost_member(member: &LostMember, now: Timestamp) -> DepartedH
 }
 
 /// Sorts hosts by departure, newest first, and drops the instance lists that no longer fit into
-/// [`INSTANCES_BYTES_MAX`].
+/// [`STORED_INSTANCES_BYTES_MAX`].
 pub(crate) fn sort_and_limit_size(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
     hosts.sort_unstable_by_key(|host| Reverse(host.since));
-    let mut bytes_left = INSTANCES_BYTES_MAX;
+    let mut bytes_left = STORED_INSTANCES_BYTES_MAX;
     for host in &mut hosts {
         let sizes = host.instances.iter();
         let bytes: usize = sizes.map(|record| json::encode_service(record).len()).sum();
@@ -119,7 +119,7 @@ mod tests {
             lost("known", Some(5)),
             lost("older", Some(100)),
         ];
-        let restored = retain_known_members(stored, &members, now);
+        let restored = reconcile_with_stored_members(stored, &members, now);
         let [first, older] = restored.as_slice() else {
             panic!("{restored:?}");
         };

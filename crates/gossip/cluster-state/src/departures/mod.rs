@@ -14,11 +14,11 @@ pub mod silent_host_evidence;
 
 use std::{sync::Arc, time::Duration};
 
-use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
+use catalog::{DepartedHost, DepartureKind, Snapshot, Timestamp};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
-use routes::View;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::{
@@ -39,7 +39,7 @@ use crate::{
 const SYNC_DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
 const PEER_SYNC_INTERVAL: Duration = Duration::from_secs(30);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const DEPARTURES_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after startup within which the members known to the previous agent must reappear. After
 /// that, they count as dead.
 const MEMBER_REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,23 +56,23 @@ pub struct DeparturesQuery {
 
 impl peer_query::PeerQuery for DeparturesQuery {
     const TOPIC: QueryTopic = QueryTopic::Departures;
-    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    const TIMEOUT: Duration = DEPARTURES_QUERY_TIMEOUT;
     type Response = Vec<DepartedHost>;
 }
 
 /// Keeps this agent's list of departed hosts in sync with its peers.
 #[derive(Debug, Clone)]
-pub struct Departures {
+pub struct DepartedHostsSync {
     /// Gossip handle, used to query peers.
     pub gossip: Handle,
     /// The published view, whose catalog contains the departed hosts.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Sends commands to the catalog writer task. Weak, because that task exits when its last
     /// sender is dropped.
     pub commands_tx: mpsc::WeakSender<WriterCommand>,
 }
 
-impl Departures {
+impl DepartedHostsSync {
     fn snapshot(&self) -> Arc<Snapshot> {
         self.views_rx.borrow().catalog.clone()
     }
@@ -90,7 +90,7 @@ impl Departures {
         DeparturesQuery { mut departed }: DeparturesQuery,
     ) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
-        let updates = entries_newer_than(&departed, &snapshot);
+        let updates = departures_unknown_to_peer(&departed, &snapshot);
         // Merge only the hosts that have left. Dead hosts are learned from responses instead,
         // because a query omits their instances.
         departed.retain(|host| {
@@ -138,8 +138,9 @@ impl Departures {
     /// software.
     fn other_agents(&self) -> Vec<Member> {
         let (own, mut members) = (self.snapshot().hostname.clone(), self.gossip.members());
-        members
-            .retain(|member| *member.name != *own && member_meta::kind(&member.meta) == Kind::Ours);
+        members.retain(|member| {
+            *member.name != *own && member_meta::software_kind(&member.meta) == Kind::Ours
+        });
         members
     }
 
@@ -153,15 +154,16 @@ impl Departures {
             .max(dead.since)
             .max(dead.last_heard.unwrap_or(dead.since));
         let forgotten = DepartedHost {
-            departure: Departure::Left,
+            departure: DepartureKind::Left,
             since,
             ..dead.without_instances()
         };
         self.send_command(WriterCommand::MergeDeparted(vec![forgotten]))
             .await;
         let mut views_rx = self.views_rx.clone();
-        let is_applied = |view: &Arc<View>| !dead_names(&view.catalog).contains(&dead.name);
-        let applied = timeout(RESPONSE_TIMEOUT, views_rx.wait_for(is_applied))
+        let is_applied =
+            |view: &Arc<RoutingView>| !dead_host_names(&view.catalog).contains(&dead.name);
+        let applied = timeout(DEPARTURES_QUERY_TIMEOUT, views_rx.wait_for(is_applied))
             .await
             .is_ok();
         let snapshot = self.snapshot();
@@ -178,7 +180,7 @@ impl Departures {
         let exchange = async {
             tokio::join!(
                 self.run_sync_rounds(Pcg64Mcg::seed_from_u64(seed)),
-                self.clear_on_cluster_change(),
+                self.clear_list_on_cluster_change(),
                 self.mark_missing_members_dead(),
             )
         };
@@ -194,7 +196,7 @@ impl Departures {
         let mut is_running = true;
         while is_running {
             let next_change = async {
-                let is_changed = |view: &Arc<View>| !view.catalog.departed.ptr_eq(&stored);
+                let is_changed = |view: &Arc<RoutingView>| !view.catalog.departed.ptr_eq(&stored);
                 let has_writer = views_rx.wait_for(is_changed).await.is_ok();
                 sleep(SYNC_DELAY_AFTER_CHANGE).await;
                 has_writer
@@ -212,7 +214,7 @@ impl Departures {
 
     async fn run_sync_rounds(&self, mut rng: Pcg64Mcg) {
         let (mut views_rx, started) = (self.views_rx.clone(), now().wall);
-        let mut members_rx = self.gossip.members_changed();
+        let mut members_rx = self.gossip.watch_members();
         let (mut compared, mut is_informed) = (Vec::new(), false);
         loop {
             sleep(SYNC_DELAY_AFTER_CHANGE).await;
@@ -223,10 +225,10 @@ impl Departures {
             }
             members_rx.mark_unchanged();
             let snapshot = self.snapshot();
-            let dead = dead_names(&snapshot);
+            let dead = dead_host_names(&snapshot);
             if !is_informed || !dead.is_empty() || !compared.is_empty() {
                 let new_death = dead.iter().find(|name| !compared.contains(*name));
-                let partner = choose_peer(self.other_agents(), new_death, started, &mut rng);
+                let partner = choose_sync_peer(self.other_agents(), new_death, started, &mut rng);
                 is_informed = match partner {
                     Some(member) => self
                         .sync_with_members(vec![member], departed_without_instances(&snapshot))
@@ -237,14 +239,14 @@ impl Departures {
             }
             compared = dead;
             let mut checked = snapshot.departed.clone();
-            let has_other_deaths = |view: &Arc<View>| {
+            let has_other_deaths = |view: &Arc<RoutingView>| {
                 // Skip views in which the departed hosts are unchanged; most views differ only in
                 // their service records.
                 if view.catalog.departed.ptr_eq(&checked) {
                     return false;
                 }
                 checked = view.catalog.departed.clone();
-                dead_names(&view.catalog) != compared
+                dead_host_names(&view.catalog) != compared
             };
             tokio::select! {
                 () = sleep(PEER_SYNC_INTERVAL) => {}
@@ -255,10 +257,10 @@ impl Departures {
     }
 
     /// Clears the list of departed hosts whenever this host moves to another cluster.
-    async fn clear_on_cluster_change(&self) {
+    async fn clear_list_on_cluster_change(&self) {
         let (own, mut members_rx) = (
             self.snapshot().hostname.clone(),
-            self.gossip.members_changed(),
+            self.gossip.watch_members(),
         );
         let mut previous: Option<ClusterId> = None;
         loop {
@@ -317,7 +319,7 @@ fn has_valid_name(host: &DepartedHost) -> bool {
     (1..=NAME_BYTES_MAX).contains(&host.name.len())
 }
 
-fn dead_names(snapshot: &Snapshot) -> Vec<String> {
+fn dead_host_names(snapshot: &Snapshot) -> Vec<String> {
     let dead = snapshot.departed.values().filter(|host| host.is_dead());
     dead.map(|host| host.name.clone()).collect()
 }
@@ -329,7 +331,7 @@ fn departed_without_instances(snapshot: &Snapshot) -> Vec<DepartedHost> {
 
 /// Returns the departed hosts of `snapshot` that a peer's list, `theirs`, lacks or has in an older
 /// version.
-fn entries_newer_than(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
+fn departures_unknown_to_peer(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
     let mut updates = snapshot.departed.clone();
     for other in theirs {
         if updates
@@ -351,7 +353,7 @@ fn entries_newer_than(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<Depar
 /// predecessor knows best when the host last responded: each member probes its successor once a
 /// second, and all other members much less often in a large cluster. In all other cases, an agent
 /// that has been running longer than this one is preferred.
-fn choose_peer(
+fn choose_sync_peer(
     mut agents: Vec<Member>,
     new_death: Option<&String>,
     started: Timestamp,
@@ -399,7 +401,7 @@ mod tests {
         let agents = vec![agent("b", 200), go, agent("d", 50), agent("f", 200)];
         let mut rng = Pcg64Mcg::seed_from_u64(1);
         for (dead, expected) in [(Some("c"), "b"), (Some("a"), "f"), (None, "d")] {
-            let partner = choose_peer(
+            let partner = choose_sync_peer(
                 agents.clone(),
                 dead.map(str::to_owned).as_ref(),
                 time(100),
@@ -411,8 +413,12 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
-        assert_messages_round_trip::<DeparturesQuery>(gossip_messages("departed-question"));
-        assert_messages_round_trip::<Vec<DepartedHost>>(gossip_messages("departed-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
+        assert_messages_round_trip::<DeparturesQuery>(recorded_gossip_messages(
+            "departed-question",
+        ));
+        assert_messages_round_trip::<Vec<DepartedHost>>(recorded_gossip_messages(
+            "departed-answer",
+        ));
     }
 }

@@ -11,13 +11,13 @@ use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 use catalog::{Protocol, Service, SilentHost};
 use futures_util::future::join_all;
 use net::half_open;
-use routes::View;
+use routes::RoutingView;
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{departures::Departures, writer::WriterCommand};
+use crate::{departures::DepartedHostsSync, writer::WriterCommand};
 
 /// Minimum interval between probes, and the connect timeout for the gossip port.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,9 +25,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBED_HOSTS_MAX: usize = 64;
 
 /// Probes the dead hosts that are still in their grace period, until the catalog writer task exits.
-pub async fn probe_silent_hosts(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
+pub async fn probe_silent_hosts(departures: DepartedHostsSync, is_expelled: impl Fn(&str) -> bool) {
     let mut views_rx = departures.views_rx.clone();
-    let has_silent = |view: &Arc<View>| !view.catalog.silent.is_empty();
+    let has_silent = |view: &Arc<RoutingView>| !view.catalog.silent.is_empty();
     while views_rx.wait_for(has_silent).await.is_ok() {
         let silent = views_rx.borrow().catalog.silent.clone();
         let members = departures.gossip.members();
@@ -40,7 +40,11 @@ pub async fn probe_silent_hosts(departures: Departures, is_expelled: impl Fn(&st
                     .send_command(WriterCommand::EndGracePeriod(name.clone()))
                     .await;
             } else if tests.len() < PROBED_HOSTS_MAX {
-                tests.push(probe_host(&departures, name.clone(), host));
+                tests.push(end_grace_period_if_no_agent(
+                    &departures,
+                    name.clone(),
+                    host,
+                ));
             }
         }
         join_all(tests).await;
@@ -48,18 +52,22 @@ pub async fn probe_silent_hosts(departures: Departures, is_expelled: impl Fn(&st
     }
 }
 
-async fn probe_host(departures: &Departures, name: Arc<str>, host: &SilentHost) {
-    if runs_without_agent(host).await {
+async fn end_grace_period_if_no_agent(
+    departures: &DepartedHostsSync,
+    name: Arc<str>,
+    host: &SilentHost,
+) {
+    if is_machine_up_without_agent(host).await {
         departures
             .send_command(WriterCommand::EndGracePeriod(name))
             .await;
     }
 }
 
-async fn runs_without_agent(host: &SilentHost) -> bool {
+async fn is_machine_up_without_agent(host: &SilentHost) -> bool {
     // Probe the instance first: a host that comes back between the two probes must not look like
     // one that only drops gossip traffic.
-    let serves = match instance_port(host) {
+    let serves = match instance_endpoint_to_probe(host) {
         Some(port) => matches!(
             timeout(PROBE_INTERVAL / 2, half_open::probe(port)).await,
             Ok(Ok(()))
@@ -75,7 +83,7 @@ async fn runs_without_agent(host: &SilentHost) -> bool {
 
 /// Returns a public TCP endpoint of one of the host's instances that has the same IP address as the
 /// host's gossip port.
-fn instance_port(host: &SilentHost) -> Option<SocketAddr> {
+fn instance_endpoint_to_probe(host: &SilentHost) -> Option<SocketAddr> {
     let ip = host.address.ip();
     let mut ports = host
         .instances
@@ -84,7 +92,7 @@ fn instance_port(host: &SilentHost) -> Option<SocketAddr> {
     let port = ports.find(|port| {
         port.is_routable()
             && port.protocol() == Some(Protocol::Tcp)
-            && Service::address_of(port) == Some(ip)
+            && Service::port_ip_address(port) == Some(ip)
     })?;
     Some(SocketAddr::new(ip, port.port))
 }

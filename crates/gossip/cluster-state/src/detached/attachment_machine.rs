@@ -10,8 +10,8 @@
 //! | partly reachable, seems unreachable | no member can be asked | member |
 //! | seems unreachable, detached | a lost member reports a success, see [`super::path_search`] | partly reachable |
 //! | detached | it gets its first instance, and pings used to arrive | seems unreachable |
-//! | detached | the catalog is stale, and a host connects or [`STALE_CATALOG_TIME_MAX`] passes | member |
-//! | detached | no member can test it, and a backoff of [`REJOIN_BACKOFF`] has passed | member |
+//! | detached | the catalog is stale, and a host connects or [`STALE_CATALOG_REJOIN_DELAY`] passes | member |
+//! | detached | no member can test it, and a backoff of [`GOSSIP_REJOIN_BACKOFF`] has passed | member |
 //!
 //! A host detaches only on positive evidence: peers that it can reach report that they cannot
 //! connect back. A partition or an overloaded host yields no report at all. One successful test
@@ -31,48 +31,48 @@ use std::{
 use sys::backoff::Backoff;
 
 use super::{
-    observation::{AttachmentContext, Peer, ProbeCounts},
-    path_search::PathSearch,
+    observation::{AttachmentContext, GossipProbeCounts, TesterPeer},
+    path_search::PathSearchSchedule,
 };
 use crate::{
     attachment_state::Attachment::{self, Detached, Member, PartlyReachable, SeemsUnreachable},
     reachability::{
-        AnnouncedEndpoint, ReachReport, ReportsByPeer, announced_endpoints, has_instances,
+        AnnouncedEndpoint, ReachReport, ReachReportsByPeer, announced_endpoints, has_instances,
     },
 };
 
 /// How often the gossip and catalog state is read while in the `Member` state. Other states use
-/// [`UNREACHABLE_STATE_POLL_INTERVAL`].
-const STATE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-const UNREACHABLE_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// [`UNREACHABLE_CONTEXT_POLL_INTERVAL`].
+const MEMBER_CONTEXT_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const UNREACHABLE_CONTEXT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between rounds of reachability tests while all tests succeed. After a failure,
-/// [`TEST_RETRY_INTERVAL`] applies. The tests must be repeated on a timer because no event signals
-/// that a network path works again.
-const TEST_ROUND_INTERVAL: Duration = Duration::from_secs(90);
-const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// [`REACH_TEST_RETRY_INTERVAL`] applies. The tests must be repeated on a timer because no event
+/// signals that a network path works again.
+const REACH_TEST_INTERVAL: Duration = Duration::from_secs(90);
+const REACH_TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers asked for a reachability test after a change or a failure. A routine round asks
 /// only one, and the rounds before detaching ask [`PEERS_TO_ASK_BEFORE_DETACH`].
-const PEERS_PER_ROUND: usize = 3;
+const TESTERS_PER_ROUND: usize = 3;
 const PEERS_TO_ASK_BEFORE_DETACH: usize = 8;
 /// How long all reachability tests must fail before a previously reachable host detaches (leaves
 /// gossip). A host that no peer has reached yet detaches after two failed tests.
 const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
 /// If no member responds to a detached host, its catalog goes stale. After this long with a stale
 /// catalog, the host rejoins gossip.
-const STALE_CATALOG_TIME_MAX: Duration = Duration::from_secs(60);
+const STALE_CATALOG_REJOIN_DELAY: Duration = Duration::from_secs(60);
 /// Backoff between attempts to rejoin gossip while no member can test whether this host is
 /// reachable. The members log each failed attempt.
-const REJOIN_BACKOFF: Backoff =
+const GOSSIP_REJOIN_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(300), Duration::from_secs(24 * 3600));
 /// Maximum number of peers remembered as having reached this host.
-const REMEMBERED_PEERS_MAX: usize = 256;
+const REACHED_BY_PEERS_MAX: usize = 256;
 
 /// An action that [`AttachmentMachine`] asks its driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Ask a peer for a reachability test, and pass the result to
-    /// [`AttachmentMachine::handle_report`], even after a timeout.
-    Ask(Peer, TestPurpose),
+    /// [`AttachmentMachine::handle_reach_report`], even after a timeout.
+    Ask(TesterPeer, ReachTestPurpose),
     /// Fetch catalog changes from these members by preference, because their gossip does not reach
     /// this host.
     Follow(Vec<SocketAddr>),
@@ -81,12 +81,12 @@ pub enum Action {
     /// Exchange member tables with a host that can reach this one.
     Join(SocketAddr),
     /// Publish these reachability reports, replacing the previous ones.
-    Publish(ReportsByPeer),
+    Publish(ReachReportsByPeer),
 }
 
 /// Why a reachability test was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TestPurpose {
+pub enum ReachTestPurpose {
     /// The test belongs to the round with this number. The reports of one round are evaluated
     /// together.
     Round(usize),
@@ -97,7 +97,7 @@ pub enum TestPurpose {
 /// The gossip address and instance endpoints that peers test in a round. If they change, the next
 /// round starts early.
 #[derive(Debug, PartialEq, Eq)]
-struct TestTargets {
+struct ReachTestTargets {
     address: SocketAddr,
     endpoints: BTreeSet<AnnouncedEndpoint>,
     has_instances: bool,
@@ -105,12 +105,12 @@ struct TestTargets {
 
 /// A round of reachability tests that is still waiting for the peers' reports.
 #[derive(Debug)]
-struct TestRound {
-    peers: Vec<Peer>,
+struct ReachTestRound {
+    peers: Vec<TesterPeer>,
     /// Whether the round asks only a single peer, to confirm the last result.
     is_routine: bool,
     outstanding: usize,
-    reports: ReportsByPeer,
+    reports: ReachReportsByPeer,
 }
 
 /// State machine that derives this host's [`Attachment`] from reachability tests.
@@ -122,23 +122,23 @@ pub struct AttachmentMachine {
     context_updated_at: Instant,
     stale_since: Option<Instant>,
 
-    round: Option<TestRound>,
+    round: Option<ReachTestRound>,
     round_number: usize,
     /// The addresses that the last round of reachability tests covered.
-    tested: Option<TestTargets>,
-    counts_at_last_round: ProbeCounts,
-    reports: ReportsByPeer,
+    tested: Option<ReachTestTargets>,
+    counts_at_last_round: GossipProbeCounts,
+    reports: ReachReportsByPeer,
     round_ended: Instant,
     round_delay: Duration,
 
     /// Peers that have connected to the present address since this host last detached.
     reached_by: BTreeSet<String>,
-    counts_at_last_ping: ProbeCounts,
+    counts_at_last_ping: GossipProbeCounts,
     /// Whether no ping reached this host while it last took part in gossip.
     is_one_way: bool,
     rejoin_backoff: Backoff,
     rejoin_delay: Duration,
-    search: PathSearch,
+    search: PathSearchSchedule,
     actions: VecDeque<Action>,
 }
 
@@ -154,16 +154,16 @@ impl AttachmentMachine {
             round: None,
             round_number: 0,
             tested: None,
-            counts_at_last_round: ProbeCounts::default(),
-            reports: ReportsByPeer::new(),
+            counts_at_last_round: GossipProbeCounts::default(),
+            reports: ReachReportsByPeer::new(),
             round_ended: now,
             round_delay: Duration::ZERO,
             reached_by: BTreeSet::new(),
-            counts_at_last_ping: ProbeCounts::default(),
+            counts_at_last_ping: GossipProbeCounts::default(),
             is_one_way: false,
-            rejoin_backoff: REJOIN_BACKOFF,
+            rejoin_backoff: GOSSIP_REJOIN_BACKOFF,
             rejoin_delay: Duration::ZERO,
-            search: PathSearch::default(),
+            search: PathSearchSchedule::default(),
             actions: VecDeque::new(),
         }
     }
@@ -181,8 +181,8 @@ impl AttachmentMachine {
     /// Time of the next call to [`AttachmentMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         match self.attachment {
-            Member => self.context_updated_at + STATE_POLL_INTERVAL,
-            _ => self.context_updated_at + UNREACHABLE_STATE_POLL_INTERVAL,
+            Member => self.context_updated_at + MEMBER_CONTEXT_POLL_INTERVAL,
+            _ => self.context_updated_at + UNREACHABLE_CONTEXT_POLL_INTERVAL,
         }
     }
 
@@ -192,38 +192,38 @@ impl AttachmentMachine {
         let was_contacted = context.counts.exchanges != self.context.counts.exchanges;
         self.update_context(context, now);
         if self.attachment == Detached && self.must_rejoin_gossip(was_contacted, now) {
-            self.reset_to(Member, now);
+            self.force_attachment(Member, now);
         } else if self.round.is_none() {
-            self.start_round_if_due(now);
+            self.start_test_round_if_due(now);
         }
-        for peer in self
-            .search
-            .peers_due(&self.context, self.attachment == Member, now)
+        for peer in
+            self.search
+                .take_peers_due_for_test(&self.context, self.attachment == Member, now)
         {
             self.actions
-                .push_back(Action::Ask(peer, TestPurpose::Search));
+                .push_back(Action::Ask(peer, ReachTestPurpose::Search));
         }
     }
 
     /// Handles the result of an [`Action::Ask`]; `None` if the peer did not respond.
-    pub fn handle_report(
+    pub fn handle_reach_report(
         &mut self,
-        peer: Peer,
-        purpose: TestPurpose,
+        peer: TesterPeer,
+        purpose: ReachTestPurpose,
         report: Option<ReachReport>,
         now: Instant,
     ) {
         let report = report.filter(|report| self.context.is_report_valid(&peer, report));
         match (purpose, &mut self.round) {
-            (TestPurpose::Round(number), Some(round)) if number == self.round_number => {
+            (ReachTestPurpose::Round(number), Some(round)) if number == self.round_number => {
                 round.outstanding -= 1;
                 round
                     .reports
                     .extend(report.map(|report| (peer.name, report)));
-                self.end_round_if_complete(now);
+                self.end_test_round_if_complete(now);
             }
-            (TestPurpose::Round(_), _) => {}
-            (TestPurpose::Search, _) => {
+            (ReachTestPurpose::Round(_), _) => {}
+            (ReachTestPurpose::Search, _) => {
                 if let Some(report) = report.filter(ReachReport::is_success) {
                     self.handle_path_found(&peer, &report, now);
                 }
@@ -248,42 +248,45 @@ impl AttachmentMachine {
     /// Whether a detached host must rejoin gossip without a successful test.
     fn must_rejoin_gossip(&self, was_contacted: bool, now: Instant) -> bool {
         match self.stale_since {
-            Some(since) => was_contacted || now >= since.max(self.since) + STALE_CATALOG_TIME_MAX,
+            Some(since) => {
+                was_contacted || now >= since.max(self.since) + STALE_CATALOG_REJOIN_DELAY
+            }
             None => {
-                now >= self.since + self.rejoin_delay && !self.context.has_tester_when_detached()
+                now >= self.since + self.rejoin_delay
+                    && !self.context.can_be_tested_while_detached()
             }
         }
     }
 
     /// Joins a host that reached this one during a path search.
-    fn handle_path_found(&mut self, peer: &Peer, report: &ReachReport, now: Instant) {
+    fn handle_path_found(&mut self, peer: &TesterPeer, report: &ReachReport, now: Instant) {
         if self.path_carries_no_service(&peer.name, report) {
             return;
         }
-        self.remember_reached_by(&peer.name);
+        self.remember_peer_reached_us(&peer.name);
         if !self.attachment.receives_gossip() {
-            self.reset_to(PartlyReachable, now);
+            self.force_attachment(PartlyReachable, now);
         }
         self.actions.push_back(Action::Join(peer.address));
     }
 
     /// Sets the attachment state directly, without a round of reachability tests, and discards the
     /// results of earlier rounds.
-    fn reset_to(&mut self, attachment: Attachment, now: Instant) {
+    fn force_attachment(&mut self, attachment: Attachment, now: Instant) {
         self.round = None;
         self.tested = None;
         self.reports.clear();
         self.set_attachment(attachment, now);
         self.actions
-            .push_back(Action::Publish(ReportsByPeer::new()));
+            .push_back(Action::Publish(ReachReportsByPeer::new()));
     }
 
-    fn start_round_if_due(&mut self, now: Instant) {
+    fn start_test_round_if_due(&mut self, now: Instant) {
         let catalog = &self.context.catalog;
-        let targets = Some(TestTargets {
+        let targets = Some(ReachTestTargets {
             address: self.context.address,
             endpoints: announced_endpoints(catalog, &catalog.hostname),
-            has_instances: self.context.has_instances(),
+            has_instances: self.context.this_host_has_instances(),
         });
         let is_same = self.tested == targets;
         let was_suspected =
@@ -291,46 +294,47 @@ impl AttachmentMachine {
         let delay = match (is_same, was_suspected) {
             // The addresses to test have changed. Test them soon, but not immediately, since
             // instances may change constantly.
-            (false, _) => self.round_delay.min(STATE_POLL_INTERVAL / 2),
-            (true, true) => self.round_delay.min(TEST_RETRY_INTERVAL),
+            (false, _) => self.round_delay.min(MEMBER_CONTEXT_POLL_INTERVAL / 2),
+            (true, true) => self.round_delay.min(REACH_TEST_RETRY_INTERVAL),
             (true, false) => self.round_delay,
         };
         if now >= self.round_ended + delay {
             self.tested = targets;
             self.counts_at_last_round = self.context.counts;
-            self.start_round(is_same && !was_suspected && self.attachment == Member, now);
+            self.start_test_round(is_same && !was_suspected && self.attachment == Member, now);
         }
     }
 
-    fn start_round(&mut self, is_routine: bool, now: Instant) {
-        let peers = self.choose_peers(is_routine);
+    fn start_test_round(&mut self, is_routine: bool, now: Instant) {
+        let peers = self.choose_peers_for_test_round(is_routine);
         self.round_number += usize::from(!peers.is_empty());
-        let purpose = TestPurpose::Round(self.round_number);
+        let purpose = ReachTestPurpose::Round(self.round_number);
         let requests = peers.iter().map(|peer| Action::Ask(peer.clone(), purpose));
         self.actions.extend(requests);
-        self.round = Some(TestRound {
+        self.round = Some(ReachTestRound {
             outstanding: peers.len(),
             peers,
             is_routine,
-            reports: ReportsByPeer::new(),
+            reports: ReachReportsByPeer::new(),
         });
-        self.end_round_if_complete(now);
+        self.end_test_round_if_complete(now);
     }
 
     /// Returns the peers for the next round. Equally suitable members are used round-robin.
-    fn choose_peers(&self, is_routine: bool) -> Vec<Peer> {
+    fn choose_peers_for_test_round(&self, is_routine: bool) -> Vec<TesterPeer> {
         let mut peers = Vec::from_iter(
             self.context
                 .reachability_testers(self.attachment == Detached),
         );
         let first = self.round_number.checked_rem(peers.len());
         peers.rotate_left(first.unwrap_or_default());
-        let is_needed = |peer: &Peer| {
-            self.context.has_instances() || has_instances(&self.context.catalog, &peer.name)
+        let is_needed = |peer: &TesterPeer| {
+            self.context.this_host_has_instances()
+                || has_instances(&self.context.catalog, &peer.name)
         };
         let count = match self.attachment {
             Member if is_routine => 1,
-            Member => PEERS_PER_ROUND,
+            Member => TESTERS_PER_ROUND,
             // Re-ask one peer whose last test failed and one whose last test succeeded. The results
             // then stay mixed, and the host stays partly reachable while the fault lasts.
             PartlyReachable => {
@@ -342,7 +346,7 @@ impl AttachmentMachine {
                         peers[..=at].rotate_right(1);
                     }
                 }
-                PEERS_PER_ROUND
+                TESTERS_PER_ROUND
             }
             // Prefer peers that are likely to connect, and whose success would keep this host in
             // gossip.
@@ -350,7 +354,7 @@ impl AttachmentMachine {
                 peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
                 PEERS_TO_ASK_BEFORE_DETACH
             }
-            Detached if self.context.has_instances() => PEERS_PER_ROUND,
+            Detached if self.context.this_host_has_instances() => TESTERS_PER_ROUND,
             // A detached host without instances, such as a laptop, may stay detached permanently.
             // Ask only one peer, to keep its rounds cheap.
             Detached => {
@@ -362,20 +366,20 @@ impl AttachmentMachine {
         peers
     }
 
-    fn end_round_if_complete(&mut self, now: Instant) {
+    fn end_test_round_if_complete(&mut self, now: Instant) {
         let Some(round) = self.round.take_if(|round| round.outstanding == 0) else {
             return;
         };
         let has_asked = !round.peers.is_empty();
         if round.is_routine && has_asked && !self.reports_match_last_result(&round.reports) {
-            return self.start_round(false, now);
+            return self.start_test_round(false, now);
         }
-        self.record_reports(round.reports);
+        self.replace_reach_reports(round.reports);
         let (before, next) = (self.attachment, self.next_attachment(has_asked, now));
         // A host that is still in gossip misses only the changes of the peers that cannot reach it,
         // so it fetches from those. A detached host may fetch from any member.
         let has_failed =
-            |peer: &&Peer| next != Detached && self.peer_could_connect(peer) == Some(false);
+            |peer: &&TesterPeer| next != Detached && self.peer_could_connect(peer) == Some(false);
         let unreaching = round.peers.iter().filter(has_failed);
         let unreaching = unreaching.map(|peer| peer.address).collect();
         self.actions.push_back(Action::Follow(unreaching));
@@ -389,21 +393,23 @@ impl AttachmentMachine {
         let is_flawless = !self.reports.is_empty() && !self.has_unreachable_instances();
         self.round_ended = now;
         self.round_delay = match (before, self.attachment) {
-            (_, Member) if is_flawless => TEST_ROUND_INTERVAL,
+            (_, Member) if is_flawless => REACH_TEST_INTERVAL,
             (_, Member) if !has_asked => Duration::ZERO,
             // Back off: the same instances are still unreachable, and testing each one costs
             // packets.
             (_, Member) if round.is_routine => {
-                (3 * self.round_delay).clamp(TEST_RETRY_INTERVAL, TEST_ROUND_INTERVAL)
+                (3 * self.round_delay).clamp(REACH_TEST_RETRY_INTERVAL, REACH_TEST_INTERVAL)
             }
-            (Member, SeemsUnreachable) if self.reached_by.is_empty() => STATE_POLL_INTERVAL,
-            _ => TEST_RETRY_INTERVAL,
+            (Member, SeemsUnreachable) if self.reached_by.is_empty() => {
+                MEMBER_CONTEXT_POLL_INTERVAL
+            }
+            _ => REACH_TEST_RETRY_INTERVAL,
         };
     }
 
     /// Whether `reports` confirm the result of the last round. They do if a peer reaches the gossip
     /// address and agrees with the stored reports on whether any instance is unreachable.
-    fn reports_match_last_result(&self, reports: &ReportsByPeer) -> bool {
+    fn reports_match_last_result(&self, reports: &ReachReportsByPeer) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();
         reports.any(|report| report.is_success() && report.instances.is_empty() == has_none)
@@ -416,7 +422,7 @@ impl AttachmentMachine {
 
     /// Replaces the stored reachability reports with the relevant reports of the round that has
     /// just ended.
-    fn record_reports(&mut self, reports: ReportsByPeer) {
+    fn replace_reach_reports(&mut self, reports: ReachReportsByPeer) {
         let is_one_way = self
             .context
             .counts
@@ -426,7 +432,8 @@ impl AttachmentMachine {
             // Treat missing pings as a reason to detach only if some member can test this host,
             // since only a test detects when the fault ends. Go Sidecars cannot run tests. They
             // also send no pings for a while after an address change.
-            let is_testable = !self.reports.is_empty() && self.context.has_tester_when_detached();
+            let is_testable =
+                !self.reports.is_empty() && self.context.can_be_tested_while_detached();
             self.is_one_way = is_one_way && is_testable;
         }
         let has_peers = self.context.members.len() > 1;
@@ -439,18 +446,18 @@ impl AttachmentMachine {
             if self.path_carries_no_service(peer, report) {
                 self.reports.remove(peer);
             } else {
-                self.remember_reached_by(peer);
+                self.remember_peer_reached_us(peer);
             }
         }
     }
 
     /// Returns whether a peer could connect in the last round, if it has reported.
-    fn peer_could_connect(&self, peer: &Peer) -> Option<bool> {
+    fn peer_could_connect(&self, peer: &TesterPeer) -> Option<bool> {
         self.reports.get(&peer.name).map(ReachReport::is_success)
     }
 
-    fn remember_reached_by(&mut self, peer: &str) {
-        if self.reached_by.len() >= REMEMBERED_PEERS_MAX {
+    fn remember_peer_reached_us(&mut self, peer: &str) {
+        if self.reached_by.len() >= REACHED_BY_PEERS_MAX {
             self.reached_by.pop_last();
         }
         self.reached_by.insert(peer.to_owned());
@@ -469,7 +476,7 @@ impl AttachmentMachine {
                 && !self.reached_by.contains(name)
                 && self.context.is_from_host_with_instances(name, report)
         };
-        !self.context.has_instances()
+        !self.context.this_host_has_instances()
             && !self.context.is_from_host_with_instances(peer, report)
             && self.context.is_current
             && self.reports.iter().any(is_beyond_nat)
@@ -480,7 +487,7 @@ impl AttachmentMachine {
     fn next_attachment(&self, has_asked: bool, now: Instant) -> Attachment {
         let has_success = self.reports.values().any(ReachReport::is_success);
         let has_failure = !self.reports.values().all(ReachReport::is_success);
-        let may_be_detached = !self.context.has_instances() || self.is_one_way;
+        let may_be_detached = !self.context.this_host_has_instances() || self.is_one_way;
         let is_outage_long_enough =
             self.reached_by.is_empty() || now >= self.since + OUTAGE_BEFORE_DETACH_MIN;
         match self.attachment {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use catalog::{InstanceDiff, Service, Snapshot, json};
 use futures_util::future::BoxFuture;
 use memberlist::Handle;
-use routes::View;
+use routes::RoutingView;
 use sys::lock;
 use tokio::sync::{Semaphore, watch};
 
@@ -33,12 +33,12 @@ pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const PENDING_LONG_POLLS_MAX: usize = 128;
 /// Number of recently served catalog snapshots that are kept, to compute the changes for followers
 /// that have one of them.
-const SERVED_SNAPSHOTS_MAX: usize = 32;
+const RETAINED_BASE_SNAPSHOTS_MAX: usize = 32;
 
 /// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
 pub struct ChangeFeed {
-    view_rx: watch::Receiver<Arc<View>>,
+    view_rx: watch::Receiver<Arc<RoutingView>>,
     /// The gossip handle; set once gossip has started.
     gossip: OnceLock<Handle>,
     long_poll_permits: Semaphore,
@@ -48,7 +48,7 @@ pub struct ChangeFeed {
 
 impl ChangeFeed {
     /// Creates a feed that serves the catalog published on `view_rx`.
-    pub fn new(view_rx: watch::Receiver<Arc<View>>) -> Self {
+    pub fn new(view_rx: watch::Receiver<Arc<RoutingView>>) -> Self {
         Self {
             view_rx,
             gossip: OnceLock::new(),
@@ -64,7 +64,7 @@ impl ChangeFeed {
     }
 
     /// If `request` is a follower's long poll, returns a future that waits for a change or a
-    /// timeout. See [`memberlist::Delegate::long_poll`].
+    /// timeout. See [`memberlist::Delegate::long_poll_wait`].
     pub(crate) fn hold_long_poll(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
         let position = FeedPosition::from_request(request)?;
         Some(Box::pin(async move {
@@ -86,7 +86,7 @@ impl ChangeFeed {
 
     async fn wait_for_change(&self, gossip: &Handle, position: FeedPosition) {
         let mut view_rx = self.view_rx.clone();
-        let (mut members_rx, mut keys_rx) = (gossip.members_changed(), gossip.keys_changed());
+        let (mut members_rx, mut keys_rx) = (gossip.watch_members(), gossip.watch_key_changes());
         loop {
             let catalog = view_rx.borrow_and_update().catalog.clone();
             if feed_position(&catalog, gossip.table_digest().await, gossip) != position {
@@ -106,15 +106,15 @@ impl ChangeFeed {
     pub(crate) fn reply(&self, position: FeedPosition) -> Option<Bytes> {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
-        let base = find_base_snapshot(&mut lock(&self.served), &catalog, position);
+        let base = remember_and_find_base_snapshot(&mut lock(&self.served), &catalog, position);
         let position = feed_position(&catalog, position.members, gossip);
-        let update = build_update(base.as_deref(), &catalog, position);
+        let update = build_feed_update(base.as_deref(), &catalog, position);
         Some(update.encode(&MessageHeader::from_snapshot(&catalog, now().wall)))
     }
 }
 
 /// Builds the update that takes a follower from `base` to `catalog`, which is at `position`.
-pub fn build_update(
+pub fn build_feed_update(
     base: Option<&Snapshot>,
     catalog: &Snapshot,
     position: FeedPosition,
@@ -142,7 +142,7 @@ pub fn build_update(
 
 fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosition {
     FeedPosition {
-        root: catalog.digest.root(),
+        root: catalog.digest.root_hash(),
         version: catalog.version,
         members,
         keys: gossip.key_change_count(),
@@ -152,7 +152,7 @@ fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosit
 /// Adds `current` to the recently served snapshots, and returns the snapshot that a follower at
 /// `position` already has. Any snapshot with a matching digest root will do, since the follower may
 /// have got its records from another member.
-fn find_base_snapshot(
+fn remember_and_find_base_snapshot(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,
     position: FeedPosition,
@@ -162,11 +162,11 @@ fn find_base_snapshot(
         .is_none_or(|last| last.version != current.version)
     {
         served.push_front(current.clone());
-        served.truncate(SERVED_SNAPSHOTS_MAX);
+        served.truncate(RETAINED_BASE_SNAPSHOTS_MAX);
     }
     let mut alike = served
         .iter()
-        .filter(|snapshot| snapshot.digest.root() == position.root);
+        .filter(|snapshot| snapshot.digest.root_hash() == position.root);
     let same = alike
         .clone()
         .find(|snapshot| snapshot.version == position.version);
@@ -203,32 +203,34 @@ mod tests {
             now.wall
         );
         let record = json::decode_service(record.as_bytes()).unwrap();
-        state.apply(record, RecordAuthor::Peer, now).unwrap();
+        state.merge_record(record, RecordAuthor::Peer, now).unwrap();
     }
 
     #[test]
     fn follower_gets_only_the_records_that_have_changed() {
         let mut state = CatalogState::new("a", "lab");
-        state.member_up("b", ExpiryPolicy::Membership, now());
+        state.mark_member_up("b", ExpiryPolicy::Membership, now());
         for id in ["kept", "removed"] {
             put(&mut state, id, 0);
         }
         let (mut served, first) = (VecDeque::new(), Arc::new(state.snapshot().clone()));
-        assert!(find_base_snapshot(&mut served, &first, FeedPosition::default()).is_none());
+        assert!(
+            remember_and_find_base_snapshot(&mut served, &first, FeedPosition::default()).is_none()
+        );
 
         put(&mut state, "removed", 1);
         put(&mut state, "new", 0);
         let second = Arc::new(state.snapshot().clone());
         let position = FeedPosition {
-            root: first.digest.root(),
+            root: first.digest.root_hash(),
             ..FeedPosition::default()
         };
-        let base = find_base_snapshot(&mut served, &second, position).unwrap();
+        let base = remember_and_find_base_snapshot(&mut served, &second, position).unwrap();
         let changed = changed_records(&base, &second).unwrap();
         let ids = Vec::from_iter(changed.iter().map(|record| record.id.as_str()));
         assert_eq!(ids, ["new", "removed"]);
 
-        state.member_down("b", now());
+        state.mark_member_down("b", now());
         assert_eq!(changed_records(&second, state.snapshot()), Some(Vec::new()));
         state.forget_other_hosts("a", now());
         assert_eq!(changed_records(&second, state.snapshot()), None);

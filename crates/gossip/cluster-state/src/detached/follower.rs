@@ -20,8 +20,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use memberlist::{Handle, JoinError, JoinErrorKind};
-use routes::View;
+use memberlist::{Handle, PeerRequestError, PeerRequestErrorKind};
+use routes::RoutingView;
 use sys::{backoff::Backoff, lock};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -33,7 +33,7 @@ use crate::detached::source_selection::{FetchProtocol, SourceCandidates, SourceS
 use crate::{
     attachment_state::Attachment,
     detached::change_feed::LONG_POLL_TIMEOUT,
-    join::{KeyRenewal, RenewalOutcome},
+    join::{KeyRenewal, KeyRenewalOutcome},
     member_meta,
     peer_query::{malformed_response_error, timeout_error},
     sync::anti_entropy::{FeedPosition, MemberTableComparison, Message, MessageHeader},
@@ -42,11 +42,11 @@ use crate::{
 
 /// Extra time allowed for a reply, on top of the long-poll timeout. Only by timing out does this
 /// host notice an unresponsive member, or a NAT that has dropped the connection.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_REPLY_GRACE: Duration = Duration::from_secs(3);
 /// Timeout for a reply that may contain the whole catalog.
-const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+const FULL_CATALOG_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
-const FAILOVER_GRACE: Duration = Duration::from_secs(1);
+const SOURCE_FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Interval between polls of a member that can only send its whole state. It is half of Go
 /// Sidecar's default exchange interval, so that a record's refresh arrives before the record
 /// expires.
@@ -56,22 +56,23 @@ const FULL_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const FULL_RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// Delay before the next poll after a reply with changes. If the reply included the member table,
 /// [`POLL_DELAY_PER_MEMBER`] is added for each member.
-const POLL_DELAY: Duration = Duration::from_millis(50);
+const POLL_DELAY_AFTER_CHANGES: Duration = Duration::from_millis(50);
 const POLL_DELAY_PER_MEMBER: Duration = Duration::from_millis(3);
 /// How often to fetch gossip keys from members that do not report key changes, in seconds.
 const KEY_FETCH_INTERVAL_SECONDS: u64 = 60;
 /// Backoff after failed requests.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
+const FAILED_POLL_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
 /// Longest sleep before rechecking the clock, because timers stop during a suspend.
-const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+const SUSPEND_SAFE_SLEEP_MAX: Duration = Duration::from_millis(500);
 
 /// Keeps this host's catalog up to date by polling a member while other hosts cannot connect to
 /// this host.
-pub struct Follower {
+pub struct CatalogFollower {
     /// This host's gossip handle.
     pub gossip: Handle,
     /// The published view, which contains the catalog.
-    pub view_rx: watch::Receiver<Arc<View>>,
+    pub view_rx: watch::Receiver<Arc<RoutingView>>,
     /// This host's advertised address. Open connections do not survive a change of it.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Whether this host takes part in gossip, and how well peers can reach it.
@@ -87,7 +88,7 @@ pub struct Follower {
     pub is_current_tx: watch::Sender<bool>,
 }
 
-impl fmt::Debug for Follower {
+impl fmt::Debug for CatalogFollower {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Follower")
     }
@@ -109,7 +110,7 @@ struct FollowedMember {
     mismatches: u32,
 }
 
-impl Follower {
+impl CatalogFollower {
     /// Fetches changes whenever this host fails its reachability tests. Runs until the future is
     /// dropped.
     pub async fn run(self) {
@@ -117,11 +118,11 @@ impl Follower {
         let current_until = Mutex::default();
         loop {
             let is_reached = *attachment_rx.borrow_and_update() == Attachment::Member;
-            self.publish_freshness(*lock(&current_until));
+            self.publish_catalog_freshness(*lock(&current_until));
             tokio::select! {
                 changed = attachment_rx.changed() => if changed.is_err() { return },
-                () = self.follow_members(&current_until), if !is_reached => {}
-                () = self.mark_stale_on_expiry(&current_until), if !is_reached => {}
+                () = self.poll_members_for_changes(&current_until), if !is_reached => {}
+                () = self.mark_catalog_stale_on_expiry(&current_until), if !is_reached => {}
             }
         }
     }
@@ -136,31 +137,31 @@ impl Follower {
         let catalog = self.view_rx.borrow().catalog.clone();
         match self.is_detached() {
             true => catalog.digest_root_of_other_hosts(),
-            false => catalog.digest.root(),
+            false => catalog.digest.root_hash(),
         }
     }
 
     /// Publishes whether the catalog is up to date. That is the case if this host receives gossip,
     /// or if the last reply has not expired. `until` is that reply's expiry, as a time since boot.
-    fn publish_freshness(&self, until: Duration) {
+    fn publish_catalog_freshness(&self, until: Duration) {
         let is_current = self.attachment_rx.borrow().receives_gossip() || time_since_boot() < until;
         self.is_current_tx
             .send_if_modified(|was| std::mem::replace(was, is_current) != is_current);
     }
 
-    async fn mark_stale_on_expiry(&self, current_until: &Mutex<Duration>) {
+    async fn mark_catalog_stale_on_expiry(&self, current_until: &Mutex<Duration>) {
         loop {
-            sleep(CLOCK_RECHECK_INTERVAL).await;
-            self.publish_freshness(*lock(current_until));
+            sleep(SUSPEND_SAFE_SLEEP_MAX).await;
+            self.publish_catalog_freshness(*lock(current_until));
         }
     }
 
-    async fn follow_members(&self, current_until: &Mutex<Duration>) {
-        let (mut selector, mut retries) = (SourceSelector::default(), RETRY_BACKOFF);
+    async fn poll_members_for_changes(&self, current_until: &Mutex<Duration>) {
+        let (mut selector, mut retries) = (SourceSelector::default(), FAILED_POLL_BACKOFF);
         let mut resync_not_before = Duration::ZERO;
         loop {
             let seeds = self.gossip.seeds().await;
-            let chosen = selector.choose(self.candidates(), &seeds, &mut rand::rng());
+            let chosen = selector.choose(self.source_candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
                 let mut source =
                     FollowedMember::new(address, protocol, self.expected_digest_root());
@@ -174,10 +175,10 @@ impl Follower {
                         }
                         break;
                     }
-                    retries = RETRY_BACKOFF;
+                    retries = FAILED_POLL_BACKOFF;
                     if !selector.should_keep_source(
                         (address, protocol),
-                        self.candidates(),
+                        self.source_candidates(),
                         &mut rand::rng(),
                     ) {
                         break;
@@ -188,7 +189,7 @@ impl Follower {
         }
     }
 
-    fn candidates(&self) -> SourceCandidates {
+    fn source_candidates(&self) -> SourceCandidates {
         let us = self.view_rx.borrow().catalog.hostname.clone();
         SourceCandidates::new(&us, &self.gossip.members(), &self.unreaching_rx.borrow())
     }
@@ -199,11 +200,11 @@ impl Follower {
         source: &mut FollowedMember,
         current_until: &Mutex<Duration>,
         resync_not_before: &mut Duration,
-    ) -> Result<(), JoinError> {
+    ) -> Result<(), PeerRequestError> {
         let (asked_at, before) = (time_since_boot(), source.position);
         let state = self.fetch_with_timeout(source).await?;
-        let is_whole = source.apply_reply(&state)?;
-        let is_same = self.merge(state).await;
+        let is_whole = source.update_position_from_reply(&state)?;
+        let is_same = self.merge_fetched_state(state).await;
         // Decide whether this reply extends the time for which the catalog counts as up to date. If
         // the catalog is stale, the hashes must match or the reply must contain all records. A full
         // reply is enough even if the hashes differ, since they may differ permanently. If the
@@ -212,18 +213,18 @@ impl Follower {
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.catalog_fresh_until(asked_at);
             *lock(current_until) = until;
-            self.publish_freshness(until);
+            self.publish_catalog_freshness(until);
         }
-        self.update_keys(source).await;
+        self.fetch_keys_if_changed(source).await;
         let delay = self.next_poll_delay(source, before, asked_at);
         source.request_full_resync_if_due(is_same, resync_not_before);
-        sleep_until(time_since_boot() + delay).await;
+        sleep_until_uptime(time_since_boot() + delay).await;
         Ok(())
     }
 
     /// Fetches the gossip keys if the source reports that they changed. After a failure, the next
     /// poll tries again.
-    async fn update_keys(&self, source: &mut FollowedMember) {
+    async fn fetch_keys_if_changed(&self, source: &mut FollowedMember) {
         let keys = Some(source.position.keys);
         if source.keys_fetched != keys && self.fetch_keys(source.address).await {
             source.keys_fetched = keys;
@@ -245,16 +246,20 @@ impl Follower {
         } else if source.position.members != before.members {
             // Every membership change makes the member resend its whole member table. Wait longer
             // in large clusters, so that one reply covers more changes.
-            POLL_DELAY + POLL_DELAY_PER_MEMBER * self.gossip.members_changed().borrow().len() as u32
+            POLL_DELAY_AFTER_CHANGES
+                + POLL_DELAY_PER_MEMBER * self.gossip.watch_members().borrow().len() as u32
         } else {
-            POLL_DELAY
+            POLL_DELAY_AFTER_CHANGES
         }
     }
 
-    async fn fetch_with_timeout(&self, source: &mut FollowedMember) -> Result<Bytes, JoinError> {
+    async fn fetch_with_timeout(
+        &self,
+        source: &mut FollowedMember,
+    ) -> Result<Bytes, PeerRequestError> {
         let within = match source.position.version {
-            0 => FULL_TRANSFER_TIMEOUT,
-            _ => LONG_POLL_TIMEOUT + REPLY_TIMEOUT,
+            0 => FULL_CATALOG_REPLY_TIMEOUT,
+            _ => LONG_POLL_TIMEOUT + POLL_REPLY_GRACE,
         };
         let mut advertise_rx = self.advertise_rx.clone();
         advertise_rx.mark_unchanged();
@@ -262,14 +267,17 @@ impl Follower {
             // Check the timeout first: a reply that was queued while this host was suspended is
             // outdated.
             biased;
-            () = sleep_until(time_since_boot() + within) => Err(timeout_error()),
-            Ok(()) = advertise_rx.changed() => Err(JoinError::new(JoinErrorKind::Unreachable, "this host has another address")),
-            state = self.fetch(source) => state,
+            () = sleep_until_uptime(time_since_boot() + within) => Err(timeout_error()),
+            Ok(()) = advertise_rx.changed() => Err(PeerRequestError::new(PeerRequestErrorKind::Unreachable, "this host has another address")),
+            state = self.fetch_catalog_state(source) => state,
         }
     }
 
     /// Fetches the source's catalog state. The gossip layer applies the accompanying member table.
-    async fn fetch(&self, source: &mut FollowedMember) -> Result<Bytes, JoinError> {
+    async fn fetch_catalog_state(
+        &self,
+        source: &mut FollowedMember,
+    ) -> Result<Bytes, PeerRequestError> {
         let catalog = self.view_rx.borrow().catalog.clone();
         let (head, position) = (
             MessageHeader::from_snapshot(&catalog, now().wall),
@@ -300,7 +308,7 @@ impl Follower {
     }
 
     /// Merges fetched state. Returns whether this host then has the same records as the sender.
-    async fn merge(&self, state: Bytes) -> bool {
+    async fn merge_fetched_state(&self, state: Bytes) -> bool {
         let (is_same_tx, is_same_rx) = oneshot::channel();
         let attachment = *self.attachment_rx.borrow();
         // The writer is gone only when the agent shuts down.
@@ -314,7 +322,7 @@ impl Follower {
     /// Fetches the gossip keys from `member`. Returns whether this host now has them.
     async fn fetch_keys(&self, member: SocketAddr) -> bool {
         match &self.keys {
-            Some(keys) => matches!(keys.renew(vec![member]).await, RenewalOutcome::Renewed),
+            Some(keys) => matches!(keys.renew(vec![member]).await, KeyRenewalOutcome::Renewed),
             None => true,
         }
     }
@@ -347,8 +355,8 @@ impl FollowedMember {
     fn catalog_fresh_until(&self, asked_at: Duration) -> Duration {
         // Estimate when the member produced the reply. The time is capped, because a long transfer
         // or a suspend before the merge would make old content look new.
-        let answered = time_since_boot().min(asked_at + LONG_POLL_TIMEOUT + REPLY_TIMEOUT);
-        answered + self.idle_reply_interval() + REPLY_TIMEOUT + FAILOVER_GRACE
+        let answered = time_since_boot().min(asked_at + LONG_POLL_TIMEOUT + POLL_REPLY_GRACE);
+        answered + self.idle_reply_interval() + POLL_REPLY_GRACE + SOURCE_FAILOVER_GRACE
     }
 
     /// Makes the next request ask for all records if the two catalogs have differed twice in a row.
@@ -365,7 +373,7 @@ impl FollowedMember {
     }
 
     /// Updates the position from a reply. Returns whether the reply contains all records.
-    fn apply_reply(&mut self, state: &Bytes) -> Result<bool, JoinError> {
+    fn update_position_from_reply(&mut self, state: &Bytes) -> Result<bool, PeerRequestError> {
         match (self.protocol, Message::decode(state)) {
             (
                 FetchProtocol::Feed,
@@ -396,8 +404,8 @@ impl FollowedMember {
 }
 
 /// Sleeps until `time`, measured since boot.
-async fn sleep_until(time: Duration) {
+async fn sleep_until_uptime(time: Duration) {
     while let Some(rest) = time.checked_sub(time_since_boot()) {
-        sleep(rest.min(CLOCK_RECHECK_INTERVAL)).await;
+        sleep(rest.min(SUSPEND_SAFE_SLEEP_MAX)).await;
     }
 }

@@ -17,7 +17,7 @@ pub mod source_selection;
 mod tests;
 
 pub use self::{
-    attachment_machine::{Action, AttachmentMachine, TestPurpose},
-    observation::{AttachmentContext, Peer, ProbeCounts},
+    attachment_machine::{Action, AttachmentMachine, ReachTestPurpose},
+    observation::{AttachmentContext, GossipProbeCounts, TesterPeer},
     reach_prober::ReachProber,
 };

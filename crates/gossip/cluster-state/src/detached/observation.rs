@@ -27,14 +27,14 @@ pub struct AttachmentContext {
     /// The members that have died or left. Detached hosts are among them.
     pub lost: Vec<LostMember>,
     /// Gossip probe counters.
-    pub counts: ProbeCounts,
+    pub counts: GossipProbeCounts,
     /// Whether this host's catalog is up to date, through gossip or through polling a member.
     pub is_current: bool,
 }
 
 /// A host that is asked to test whether it can reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub struct TesterPeer {
     /// The peer's name.
     pub name: String,
     /// The peer's gossip address.
@@ -44,7 +44,7 @@ pub struct Peer {
 /// Gossip counters since startup. They show whether this host is reachable when no peer can test
 /// it: Go Sidecars run no reachability tests, and older agents only test members.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct ProbeCounts {
+pub struct GossipProbeCounts {
     /// Probes sent by this host that were acknowledged.
     pub acks: u64,
     /// Pings that this host has answered.
@@ -56,7 +56,7 @@ pub struct ProbeCounts {
 }
 
 impl AttachmentContext {
-    pub(super) fn has_instances(&self) -> bool {
+    pub(super) fn this_host_has_instances(&self) -> bool {
         has_instances(&self.catalog, &self.catalog.hostname)
     }
 
@@ -74,7 +74,7 @@ impl AttachmentContext {
     ///
     /// The sender is checked only if the peer is not a member. The address of a dead or departed
     /// member may have been reassigned, or that member may have moved to another cluster.
-    pub(super) fn is_report_valid(&self, peer: &Peer, report: &ReachReport) -> bool {
+    pub(super) fn is_report_valid(&self, peer: &TesterPeer, report: &ReachReport) -> bool {
         let is_same_host = |tester: &ReachTester| {
             let own = ReachTester::from_catalog(&self.catalog, &self.members);
             tester.name == peer.name && tester.shares_cluster_with(&own)
@@ -86,7 +86,7 @@ impl AttachmentContext {
     /// Whether the lost member `name` ran software other than this agent. Such software would
     /// mistake a query for corrupt records. The catalog's member list is checked too, because the
     /// catalog may not list the member as departed yet.
-    pub(super) fn ran_other_software(&self, name: &str) -> bool {
+    pub(super) fn lost_member_was_not_agent(&self, name: &str) -> bool {
         let kind = self.catalog.departed.get(name).and_then(|host| host.kind);
         kind.is_some_and(|kind| kind != MemberKind::Ours)
             || self.catalog.members.get(name) == Some(&ExpiryPolicy::Refresh)
@@ -100,7 +100,10 @@ impl AttachmentContext {
     /// Returns the members that can test whether this host is reachable. The list starts with the
     /// member that follows this host in name order, so that test requests are spread evenly over
     /// the cluster.
-    pub(super) fn reachability_testers(&self, is_detached: bool) -> impl Iterator<Item = Peer> {
+    pub(super) fn reachability_testers(
+        &self,
+        is_detached: bool,
+    ) -> impl Iterator<Item = TesterPeer> {
         let us = &*self.catalog.hostname;
         let first = self.members.partition_point(|member| *member.name < *us);
         let (before, after) = self.members.split_at(first);
@@ -110,18 +113,18 @@ impl AttachmentContext {
                 && meta.supports(Feature::ReachTests)
                 && (!is_detached || meta.supports(Feature::DetachedHosts))
         });
-        testers.map(|member| Peer {
+        testers.map(|member| TesterPeer {
             name: member.name.clone(),
             address: member.addr,
         })
     }
 
-    pub(super) fn has_tester_when_detached(&self) -> bool {
+    pub(super) fn can_be_tested_while_detached(&self) -> bool {
         self.reachability_testers(true).next().is_some()
     }
 }
 
-impl ProbeCounts {
+impl GossipProbeCounts {
     /// Whether the counters show that the network works in only one direction. That is the case if,
     /// since `earlier`, members have acked this host's probes and have suspected this host of being
     /// down, but none of their pings has arrived.

@@ -7,32 +7,32 @@
 
 use std::time::{Duration, Instant};
 
-use super::observation::{AttachmentContext, Peer};
+use super::observation::{AttachmentContext, TesterPeer};
 
 /// Maximum number of hosts asked per search.
 const PEERS_PER_SEARCH_MAX: usize = 8;
 /// Time between searches while this host is alone, has a stale catalog, or has instances that peers
-/// cannot reach. Otherwise [`SEARCH_INTERVAL`] applies.
-const URGENT_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
-const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
+/// cannot reach. Otherwise [`PATH_SEARCH_INTERVAL`] applies.
+const URGENT_PATH_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
+const PATH_SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Schedules the searches for a working network path to dead or departed members.
 #[derive(Debug, Default)]
-pub(super) struct PathSearch {
+pub(super) struct PathSearchSchedule {
     last: Option<Instant>,
     /// Index of the next host to ask, in the list of hosts that the search cycles through.
     next: usize,
 }
 
-impl PathSearch {
+impl PathSearchSchedule {
     /// Returns the hosts to ask for a reachability test now, and advances the schedule.
     /// `is_reached` tells whether all members that were asked can connect to this host.
-    pub(super) fn peers_due(
+    pub(super) fn take_peers_due_for_test(
         &mut self,
         context: &AttachmentContext,
         is_reached: bool,
         now: Instant,
-    ) -> Vec<Peer> {
+    ) -> Vec<TesterPeer> {
         let Some(interval) = search_interval(context, is_reached) else {
             return Vec::new();
         };
@@ -45,7 +45,7 @@ impl PathSearch {
         } else if elapsed < interval {
             return Vec::new();
         }
-        let lost = lost.into_iter().map(|lost| Peer {
+        let lost = lost.into_iter().map(|lost| TesterPeer {
             name: lost.name.clone(),
             address: lost.addr,
         });
@@ -56,7 +56,7 @@ impl PathSearch {
             .filter(|_| !context.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| {
-            peer.address != context.address && !context.ran_other_software(&peer.name)
+            peer.address != context.address && !context.lost_member_was_not_agent(&peer.name)
         });
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
@@ -70,12 +70,12 @@ impl PathSearch {
 /// Returns the time between path searches, or `None` if this host has no reason to search.
 fn search_interval(context: &AttachmentContext, is_reached: bool) -> Option<Duration> {
     let is_alone = context.members.len() == 1;
-    if is_alone || !context.is_current || !is_reached && context.has_instances() {
-        return Some(URGENT_SEARCH_INTERVAL);
+    if is_alone || !context.is_current || !is_reached && context.this_host_has_instances() {
+        return Some(URGENT_PATH_SEARCH_INTERVAL);
     }
     // Search if a member has died, since it may have been the only link between two parts of the
     // cluster. Only the smaller part needs to search.
     let has_dead = context.lost.iter().any(|lost| !lost.has_left);
     let is_minority = context.members.len() <= context.lost.len();
-    (!is_reached || has_dead && is_minority).then_some(SEARCH_INTERVAL)
+    (!is_reached || has_dead && is_minority).then_some(PATH_SEARCH_INTERVAL)
 }

@@ -8,27 +8,27 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use routes::View;
+use routes::RoutingView;
 use tokio::{sync::watch, time::sleep_until};
 use tracing::{debug, info};
 
 use super::{
-    attachment_machine::{Action, AttachmentMachine, TestPurpose},
-    observation::{AttachmentContext, Peer, ProbeCounts},
+    attachment_machine::{Action, AttachmentMachine, ReachTestPurpose},
+    observation::{AttachmentContext, GossipProbeCounts, TesterPeer},
 };
 use crate::{
     attachment_state::Attachment,
     member_meta, peer_query,
     reachability::{
-        ReachQuery, ReachReport, ReportsByPeer, has_instances, problems::adapt_for_detached_host,
-        reachability_from_reports, unreachable_instances,
+        ReachQuery, ReachReport, ReachReportsByPeer, has_instances,
+        problems::adapt_for_detached_host, reachability_from_reports, unreachable_instances,
     },
     status::ClusterStatus,
 };
 
 /// Reachability test requests in flight, from the current test round and from path searches.
 type PendingTestRequests<'a> =
-    FuturesUnordered<BoxFuture<'a, (Peer, TestPurpose, Option<ReachReport>)>>;
+    FuturesUnordered<BoxFuture<'a, (TesterPeer, ReachTestPurpose, Option<ReachReport>)>>;
 
 /// Requests reachability tests from peers, and applies the results.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct ReachProber {
     /// This host's gossip handle.
     pub gossip: memberlist::Handle,
     /// The published view, which contains the catalog.
-    pub view_rx: watch::Receiver<Arc<View>>,
+    pub view_rx: watch::Receiver<Arc<RoutingView>>,
     /// Address at which peers reach this host.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Publishes the reachability results.
@@ -57,22 +57,22 @@ impl ReachProber {
         loop {
             tokio::select! {
                 () = sleep_until(machine.poll_timeout().into()) => {
-                    self.publish_identity();
+                    self.publish_cluster_id();
                     machine.handle_timeout(self.current_context().await, Instant::now());
                 }
                 Some((peer, purpose, report)) = requests.next() => {
-                    machine.handle_report(peer, purpose, report, Instant::now());
+                    machine.handle_reach_report(peer, purpose, report, Instant::now());
                 }
             }
             while let Some(action) = machine.poll() {
                 match action {
                     Action::Ask(peer, purpose) => {
-                        requests.push(Box::pin(self.request_test(peer, purpose)));
+                        requests.push(Box::pin(self.request_reach_test(peer, purpose)));
                     }
                     Action::Follow(members) => drop(self.unreaching_tx.send_replace(members)),
                     Action::Change(attachment) => self.apply_attachment(attachment).await,
                     Action::Join(address) => self.gossip.join_without_adding_seed(address),
-                    Action::Publish(reports) => self.publish_reports(&reports),
+                    Action::Publish(reports) => self.publish_reachability_status(&reports),
                 }
             }
         }
@@ -84,9 +84,9 @@ impl ReachProber {
         AttachmentContext {
             address: self.own_address(),
             catalog: self.view_rx.borrow().catalog.clone(),
-            members: self.gossip.members_changed().borrow().clone(),
+            members: self.gossip.watch_members().borrow().clone(),
             lost,
-            counts: ProbeCounts {
+            counts: GossipProbeCounts {
                 acks: stats.node.probes_succeeded + stats.node.probes_answered_by_tcp_only,
                 pings: stats.node.pings_answered + stats.stream_pings_answered,
                 refutations: stats.node.refutations,
@@ -100,11 +100,11 @@ impl ReachProber {
         SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port())
     }
 
-    async fn request_test(
+    async fn request_reach_test(
         &self,
-        peer: Peer,
-        purpose: TestPurpose,
-    ) -> (Peer, TestPurpose, Option<ReachReport>) {
+        peer: TesterPeer,
+        purpose: ReachTestPurpose,
+    ) -> (TesterPeer, ReachTestPurpose, Option<ReachReport>) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
         let query = ReachQuery {
             address: Some(self.own_address()),
@@ -130,15 +130,15 @@ impl ReachProber {
         }
     }
 
-    fn publish_identity(&self) {
+    fn publish_cluster_id(&self) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let identity = member_meta::cluster_id_of(&us, &self.gossip.members_changed().borrow());
+        let identity = member_meta::cluster_id_of(&us, &self.gossip.watch_members().borrow());
         self.status_tx.send_modify(|cluster| {
             cluster.identity = identity.map(|identity| identity.to_string());
         });
     }
 
-    fn publish_reports(&self, reports: &ReportsByPeer) {
+    fn publish_reachability_status(&self, reports: &ReachReportsByPeer) {
         let catalog = self.view_rx.borrow().catalog.clone();
         let mut reachability =
             reachability_from_reports(reports, &catalog.hostname, self.own_address());

@@ -9,7 +9,9 @@ use std::{
 };
 
 use catalog::{CatalogState, MemberKind, RecordAuthor, Snapshot, json};
-use memberlist::{ClusterId, ClusterMembership, LostMember, NodeState, wire::message::Versions};
+use memberlist::{
+    ClusterId, ClusterIdAndSeedHash, LostMember, NodeState, wire::message::ProtocolVersions,
+};
 
 use super::*;
 use crate::{
@@ -27,14 +29,14 @@ fn address(number: u8) -> SocketAddr {
 fn member(number: u8, cluster: &str) -> memberlist::Member {
     let mut meta = MemberMeta::new("lab");
     let cluster = ClusterId::parse(cluster);
-    meta.membership = Some(ClusterMembership { cluster, seeds: 0 });
+    meta.membership = Some(ClusterIdAndSeedHash { cluster, seeds: 0 });
     memberlist::Member {
         name: format!("n{number}"),
         addr: address(number),
         meta: meta.encode().unwrap(),
         incarnation: 1,
         state: NodeState::Alive,
-        versions: Versions::SUPPORTED,
+        versions: ProtocolVersions::SUPPORTED,
         silent_since: None,
     }
 }
@@ -47,7 +49,9 @@ fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
             now().wall
         );
         let record = json::decode_service(record.as_bytes()).unwrap();
-        state.apply(record, RecordAuthor::Own, now()).unwrap();
+        state
+            .merge_record(record, RecordAuthor::Own, now())
+            .unwrap();
     }
     Arc::new(state.snapshot().clone())
 }
@@ -73,7 +77,7 @@ impl Bench {
             catalog: catalog(0, false),
             members: Arc::new((0..=peers).map(|number| member(number, "a")).collect()),
             lost: Vec::new(),
-            counts: ProbeCounts::default(),
+            counts: GossipProbeCounts::default(),
             is_current: true,
         };
         let mut bench = Self {
@@ -129,7 +133,8 @@ impl Bench {
                     Action::Ask(peer, purpose) => {
                         self.requests += 1;
                         let report = self.reports.get(&peer.address).cloned();
-                        self.decision.handle_report(peer, purpose, report, now);
+                        self.decision
+                            .handle_reach_report(peer, purpose, report, now);
                     }
                     Action::Change(attachment) => changes.push(attachment),
                     Action::Join(address) => self.joined.push(address),

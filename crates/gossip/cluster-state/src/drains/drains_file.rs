@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ const DRAINS_FILE: StateFile = StateFile {
     bytes_max: 4 << 20,
     // A stale file is worse than none: the next agent falls back to the drains that the cluster
     // knows only if the file is missing.
-    kind: RetentionPolicy::MustBeFresh,
+    kind: OldCopyPolicy::MustBeFresh,
     consequence_if_lost: "the agent restores only the drains that other hosts know about",
 };
 
@@ -39,7 +39,7 @@ pub struct StoredDrains {
 
 /// Result of the latest attempt to store the drains.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WriteStatus {
+pub struct DrainsWriteResult {
     /// The [`StoredDrains::revision`] that the agent tried to write.
     pub revision: u64,
     /// Whether the write of `revision` succeeded.
@@ -57,14 +57,14 @@ pub fn load(directory: &StateDirectory) -> Option<StoredDrains> {
 pub async fn persist_changes(
     directory: StateDirectory,
     mut kept_rx: watch::Receiver<StoredDrains>,
-    written_tx: watch::Sender<WriteStatus>,
+    written_tx: watch::Sender<DrainsWriteResult>,
     shutdown: CancellationToken,
 ) {
     while changed_or_shutdown(&mut kept_rx, &shutdown).await {
         let kept = kept_rx.borrow_and_update().clone();
         let is_saved = directory.save_json(DRAINS_FILE, &kept).await;
         let revision = kept.revision;
-        written_tx.send_replace(WriteStatus { revision, is_saved });
+        written_tx.send_replace(DrainsWriteResult { revision, is_saved });
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
         let (kept_tx, kept_rx) = watch::channel(StoredDrains::default());
-        let (written_tx, mut written_rx) = watch::channel(WriteStatus::default());
+        let (written_tx, mut written_rx) = watch::channel(DrainsWriteResult::default());
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(persist_changes(
             directory.clone(),

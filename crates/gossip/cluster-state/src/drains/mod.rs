@@ -34,16 +34,16 @@ pub type InstanceKey = (String, String);
 const UNDRAIN_STEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 /// Maximum number of times the two steps of an undrain (`Unknown`, then `Alive`) are announced. If
 /// a peer still reports `Draining` after that, lost messages are not the cause.
-const UNDRAIN_ROUNDS_MAX: u8 = 6;
+const UNDRAIN_ATTEMPTS_MAX: u8 = 6;
 /// A drain restored from a previous run ends if discovery does not find its instance within this
 /// time. The timeout is long because the Docker daemon may start long after the agent.
-const RESTORED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
+const RESTORED_DRAIN_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time allowed after startup for peers or NTP to correct this host's clock. During this time, a
 /// drain restored from disk is kept even if it appears to have expired long ago.
-const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
+const STARTUP_CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of a drain's end time against the wall clock. A timer alone is
 /// not enough, because the monotonic clock stops during a suspend.
-const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const EXPIRY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// A command to drain or undrain an instance, or the whole host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub struct HostDrain {
 impl HostDrain {
     /// Builds the problem that reports this host as drained, in case the operator has forgotten the
     /// drain.
-    pub(super) fn reminder_problem(self) -> Problem {
+    pub(super) fn host_drained_warning(self) -> Problem {
         let end = match self.until {
             Some(time) => format_timestamp_millis(time),
             None => "it is undrained".to_owned(),
@@ -112,7 +112,7 @@ impl ActiveDrain {
             discovery_deadline: None,
             clock_settles_at: None,
         };
-        drain.schedule_check(now);
+        drain.schedule_expiry_check(now);
         drain
     }
 
@@ -127,10 +127,10 @@ impl ActiveDrain {
         })
     }
 
-    fn schedule_check(&mut self, now: Now) {
+    fn schedule_expiry_check(&mut self, now: Now) {
         self.check_at = self
             .remaining(now)
-            .map(|time| now.monotonic + time.min(WALL_CLOCK_CHECK_INTERVAL));
+            .map(|time| now.monotonic + time.min(EXPIRY_CHECK_INTERVAL_MAX));
     }
 }
 
@@ -178,8 +178,8 @@ impl Drains {
             let key = (drain.hostname, drain.id);
             drains.start(key.clone(), drain.until, now);
             if let Some(drain) = drains.active.get_mut(&key) {
-                drain.discovery_deadline = Some(now.monotonic + RESTORED_DRAIN_TIMEOUT);
-                drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLE_TIME);
+                drain.discovery_deadline = Some(now.monotonic + RESTORED_DRAIN_DISCOVERY_TIMEOUT);
+                drain.clock_settles_at = Some(now.monotonic + STARTUP_CLOCK_SETTLE_TIME);
             }
         }
         drains.changed = false;
@@ -191,7 +191,7 @@ impl Drains {
     /// An empty list is stored too, once `is_complete` is set. Without a stored list, the next
     /// agent would restore drains from the `Draining` records in the cluster. Paused and stopping
     /// containers also have that status, and would then stay drained for good.
-    pub(super) fn take_changed(&mut self, is_complete: bool) -> Option<Vec<Drain>> {
+    pub(super) fn take_drains_to_store(&mut self, is_complete: bool) -> Option<Vec<Drain>> {
         let is_due = self.changed || (is_complete && !self.is_stored);
         self.changed = false;
         self.is_stored |= is_due;
@@ -235,7 +235,7 @@ impl Drains {
     /// Restores the stored drain of the whole host.
     pub(super) fn restore_host_drain(&mut self, stored: Option<HostDrain>, now: Now) {
         self.host = stored.map(|drain| ActiveDrain {
-            clock_settles_at: Some(now.monotonic + CLOCK_SETTLE_TIME),
+            clock_settles_at: Some(now.monotonic + STARTUP_CLOCK_SETTLE_TIME),
             ..ActiveDrain::new(drain.until, now)
         });
     }
@@ -280,7 +280,7 @@ impl Drains {
     }
 
     /// Removes the drain of an instance that has gone.
-    pub(super) fn forget(&mut self, key: &InstanceKey) {
+    pub(super) fn forget_instance(&mut self, key: &InstanceKey) {
         self.pending_undrains.remove(key);
         if self.active.remove(key).is_some() {
             self.changed = true;
@@ -289,12 +289,12 @@ impl Drains {
 
     /// Starts or repeats the two-step undrain (`Unknown`, then `Alive`). Returns `false` once all
     /// rounds are used up.
-    pub(super) fn start_undrain_round(&mut self, key: &InstanceKey, now: Now) -> bool {
+    pub(super) fn start_undrain_attempt(&mut self, key: &InstanceKey, now: Now) -> bool {
         let entry = self
             .pending_undrains
             .entry(key.clone())
             .or_insert(INITIAL_UNDRAIN_STATE);
-        if entry.rounds >= UNDRAIN_ROUNDS_MAX {
+        if entry.rounds >= UNDRAIN_ATTEMPTS_MAX {
             return false;
         }
         entry.rounds += 1;
@@ -310,7 +310,10 @@ impl Drains {
 
     /// Ends expired drains. Returns two lists: the instances whose drain has just ended, and the
     /// instances that are due for the second undrain step (`Alive`).
-    pub(super) fn take_due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
+    pub(super) fn advance_drains_and_undrains(
+        &mut self,
+        now: Now,
+    ) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
             drain.remaining(now) == Some(Duration::ZERO)
                 || drain
@@ -323,7 +326,7 @@ impl Drains {
             self.end(key);
         }
         for drain in self.active.values_mut().chain(&mut self.host) {
-            drain.schedule_check(now);
+            drain.schedule_expiry_check(now);
         }
         let mut steps = Vec::new();
         for (key, entry) in &mut self.pending_undrains {
@@ -335,7 +338,7 @@ impl Drains {
         (over, steps)
     }
 
-    /// When [`Drains::take_due`] must next be called.
+    /// When [`Drains::advance_drains_and_undrains`] must next be called.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let active = self.active.values().chain(&self.host);
         let active = active.flat_map(|drain| [drain.check_at, drain.discovery_deadline]);
@@ -381,11 +384,14 @@ mod tests {
         let kept = drains.list();
         let mut next = Drains::new(Some(kept.clone()), now(200));
         assert_eq!(next.list(), kept);
-        assert_eq!(next.take_changed(true), None, "nothing to write");
+        assert_eq!(next.take_drains_to_store(true), None, "nothing to write");
         next.mark_instance_discovered(&key("2"));
-        assert_eq!(next.take_due(now(699)), (vec![], vec![]));
-        assert_eq!(next.take_due(now(700)), (vec![key("2")], vec![]));
-        assert!(next.take_changed(true).is_some());
+        assert_eq!(next.advance_drains_and_undrains(now(699)), (vec![], vec![]));
+        assert_eq!(
+            next.advance_drains_and_undrains(now(700)),
+            (vec![key("2")], vec![])
+        );
+        assert!(next.take_drains_to_store(true).is_some());
     }
 
     #[test]
@@ -393,7 +399,7 @@ mod tests {
         let kept = stored("me", "1", Some(50));
         let mut drains = Drains::new(Some(vec![kept]), now(100));
         assert_eq!(drains.next_deadline(), Some(now(100).monotonic));
-        assert_eq!(drains.take_due(now(100)).0, [key("1")]);
+        assert_eq!(drains.advance_drains_and_undrains(now(100)).0, [key("1")]);
         // This drain has ended, so a record of the cluster does not restore it.
         drains.restore_from_record(&key("1"), now(101));
         assert!(!drains.has_drain(&key("1")));
@@ -405,7 +411,7 @@ mod tests {
         let mut drains = Drains::new(Some(kept), now(100));
         drains.mark_instance_discovered(&key("2"));
         assert_eq!(drains.next_deadline(), Some(now(3700).monotonic));
-        assert_eq!(drains.take_due(now(3700)).0, [key("1")]);
+        assert_eq!(drains.advance_drains_and_undrains(now(3700)).0, [key("1")]);
         assert_eq!(drains.next_deadline(), None);
         assert!(drains.has_drain(&key("2")));
     }
@@ -421,7 +427,7 @@ mod tests {
             wall: now(8000).wall,
             monotonic: now(160).monotonic,
         };
-        assert_eq!(drains.take_due(woken).0, [key("1")]);
+        assert_eq!(drains.advance_drains_and_undrains(woken).0, [key("1")]);
     }
 
     #[test]
@@ -429,16 +435,19 @@ mod tests {
         let mut drains = Drains::new(None, now(0));
         drains.end(&key("1"));
         let mut waits = Vec::new();
-        while drains.start_undrain_round(&key("1"), now(0)) {
+        while drains.start_undrain_attempt(&key("1"), now(0)) {
             assert!(drains.is_in_first_undrain_step(&key("1")));
             let wait = drains.next_deadline().unwrap() - now(0).monotonic;
             waits.push(wait.as_secs());
-            assert_eq!(drains.take_due(now(wait.as_secs())).1, [key("1")]);
+            assert_eq!(
+                drains.advance_drains_and_undrains(now(wait.as_secs())).1,
+                [key("1")]
+            );
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 16]);
         drains.start(key("1"), None, now(0));
         assert!(
-            drains.start_undrain_round(&key("1"), now(0)),
+            drains.start_undrain_attempt(&key("1"), now(0)),
             "another return"
         );
     }
@@ -464,15 +473,21 @@ mod tests {
             clock.read(boot, 1);
             let mut drains = Drains::new(Some(vec![kept.clone()]), boot);
             drains.mark_instance_discovered(&key("1"));
-            assert_eq!(drains.take_due(boot).0, []);
+            assert_eq!(drains.advance_drains_and_undrains(boot).0, []);
             drains.handle_clock_jump(clock.read(now(20_005), 1).jump.unwrap());
-            assert_eq!(drains.take_due(now(23_599)).0, []);
-            assert_eq!(drains.take_due(now(23_600)).0, [key("1")]);
+            assert_eq!(drains.advance_drains_and_undrains(now(23_599)).0, []);
+            assert_eq!(
+                drains.advance_drains_and_undrains(now(23_600)).0,
+                [key("1")]
+            );
         }
         // The host was really off for hours.
         let mut drains = Drains::new(Some(vec![kept]), now(38_000));
-        assert_eq!(drains.take_due(now(38_119)).0, []);
+        assert_eq!(drains.advance_drains_and_undrains(now(38_119)).0, []);
         assert_eq!(drains.next_deadline(), Some(now(38_120).monotonic));
-        assert_eq!(drains.take_due(now(38_120)).0, [key("1")]);
+        assert_eq!(
+            drains.advance_drains_and_undrains(now(38_120)).0,
+            [key("1")]
+        );
     }
 }

@@ -20,9 +20,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use memberlist::{ClusterId, ClusterMembership, Handle, LostMember, Member};
+use memberlist::{ClusterId, ClusterIdAndSeedHash, Handle, LostMember, Member};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile, is_from_other_host};
+use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile, was_written_by_other_host};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -34,17 +34,17 @@ const MEMBERS_FILE: StateFile = StateFile {
     version: 1,
     // Fits 768 members with names of maximum length.
     bytes_max: 384 << 10,
-    kind: RetentionPolicy::Plain,
+    kind: OldCopyPolicy::Plain,
     consequence_if_lost: "the agent finds its cluster only by the seeds",
 };
 /// Maximum number of live members in the file; the same limit applies separately to failed members
 /// and to those that left. Reaching any live or failed one is enough to find all others.
-const MEMBERS_MAX: usize = 256;
+const STORED_MEMBERS_MAX: usize = 256;
 /// Maximum number of seed lists for which a cluster identity is stored.
-const CLUSTER_IDENTITIES_MAX: usize = 4;
+const STORED_CLUSTER_IDS_MAX: usize = 4;
 /// Delay between a change of the members and writing the file, to batch changes. See also
 /// [`WRITE_INTERVAL_MIN`], the minimum time between two writes while the cluster ID is unchanged.
-const WRITE_DELAY: Duration = Duration::from_millis(300);
+const FILE_WRITE_DEBOUNCE: Duration = Duration::from_millis(300);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +124,7 @@ impl KnownMembers {
     pub fn load(&mut self, directory: &StateDirectory) {
         let stored = directory.load_json(MEMBERS_FILE);
         if let Some(stored) = stored {
-            self.adopt_stored(&stored);
+            self.adopt_valid_parts_of_file(&stored);
         }
     }
 
@@ -141,17 +141,17 @@ impl KnownMembers {
     /// Takes over the previous agent's members from memory instead of from the file. Used by
     /// simulated hosts.
     pub fn inherit_from(&mut self, previous: &Self) {
-        self.adopt_stored(&previous.written);
+        self.adopt_valid_parts_of_file(&previous.written);
     }
 
     /// Takes the parts of the previous agent's state that are valid for this host and its settings.
-    fn adopt_stored(&mut self, stored: &MembersFile) {
+    fn adopt_valid_parts_of_file(&mut self, stored: &MembersFile) {
         let own = &mut self.written;
         let Some((name, ip)) = &own.host else { return };
         let is_copy = stored
             .host
             .as_ref()
-            .is_some_and(|writer| is_from_other_host(writer, name, *ip));
+            .is_some_and(|writer| was_written_by_other_host(writer, name, *ip));
         if is_copy || stored.cluster != own.cluster {
             return;
         }
@@ -174,21 +174,21 @@ impl KnownMembers {
 
     /// Returns the stored cluster ID and the hash of the seeds, which this host announces at
     /// startup.
-    pub fn membership(&self) -> ClusterMembership {
+    pub fn membership(&self) -> ClusterIdAndSeedHash {
         let seeds = hash_seeds(&self.written.seeds);
         let stored = self
             .written
             .identities
             .iter()
             .find(|entry| entry.seeds == seeds);
-        ClusterMembership {
+        ClusterIdAndSeedHash {
             cluster: stored.and_then(|entry| ClusterId::parse(&entry.cluster)),
             seeds,
         }
     }
 
     /// Whether the previous agent had live peers.
-    pub fn had_peers(&self) -> bool {
+    pub fn previous_agent_had_peers(&self) -> bool {
         let mut members = self.written.members.iter();
         !self.outsiders.is_empty()
             || members.any(|(name, entry)| *name != self.name && entry.failed.is_none())
@@ -219,11 +219,11 @@ impl KnownMembers {
         gossip: Handle,
         shutdown: CancellationToken,
     ) {
-        let mut members_rx = gossip.members_changed();
+        let mut members_rx = gossip.watch_members();
         let mut is_running = true;
         while is_running {
             is_running = shutdown
-                .run_until_cancelled(sleep(WRITE_DELAY))
+                .run_until_cancelled(sleep(FILE_WRITE_DEBOUNCE))
                 .await
                 .is_some();
             let members = members_rx.borrow_and_update().clone();
@@ -260,7 +260,7 @@ impl KnownMembers {
         let (left, failed): (Vec<LostMember>, _) =
             lost.into_iter().partition(|member| member.has_left);
         let entries = |lost: Vec<LostMember>, before: &BTreeMap<String, MemberEntry>| {
-            let entries = lost.into_iter().take(MEMBERS_MAX).map(|lost| {
+            let entries = lost.into_iter().take(STORED_MEMBERS_MAX).map(|lost| {
                 // Keep the stored failure time. Recomputing it could give a result that differs by
                 // a second each time.
                 let before = before.get(&lost.name).and_then(|member| member.failed);
@@ -275,7 +275,7 @@ impl KnownMembers {
         };
         let left = entries(left, &self.written.left);
         let mut members = entries(failed, &self.written.members);
-        for member in live.iter().take(MEMBERS_MAX) {
+        for member in live.iter().take(STORED_MEMBERS_MAX) {
             let entry = MemberEntry {
                 address: member.addr,
                 failed: None,
@@ -292,7 +292,7 @@ impl KnownMembers {
             let identities = &mut self.written.identities;
             identities.retain(|entry| entry.seeds != seeds);
             identities.insert(0, ClusterIdEntry { seeds, cluster });
-            identities.truncate(CLUSTER_IDENTITIES_MAX);
+            identities.truncate(STORED_CLUSTER_IDS_MAX);
         }
         self.written != before
     }
@@ -378,7 +378,7 @@ mod tests {
     /// Stores the state of the host `me` as a member of this cluster.
     fn store(directory: &tempfile::TempDir, seed: &str, cluster: &str) {
         let mut stored = load(directory, seed);
-        let membership = ClusterMembership {
+        let membership = ClusterIdAndSeedHash {
             cluster: ClusterId::parse(cluster),
             ..stored.membership()
         };
@@ -423,7 +423,7 @@ mod tests {
         "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
         fs::write(directory.path().join(MEMBERS_FILE.name), content).unwrap();
         let stored = load(&directory, "one");
-        assert!(stored.is_same_host && stored.had_peers());
+        assert!(stored.is_same_host && stored.previous_agent_had_peers());
         assert_eq!(stored.lost_members()[0], lost("a", None));
         assert!(!load_at(&directory, "one", "clone", 9).is_same_host);
     }

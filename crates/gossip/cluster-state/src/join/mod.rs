@@ -25,21 +25,21 @@ use net::{bind_address, resolver::Resolver};
 use sys::backoff::Backoff;
 
 /// Initial retry delay after an attempt that left seeds missing.
-const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const JOIN_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Maximum retry delay while this host is alone.
-const RETRY_INTERVAL_ALONE_MAX: Duration = Duration::from_secs(10);
+const JOIN_RETRY_DELAY_ALONE_MAX: Duration = Duration::from_secs(10);
 /// Maximum retry delay while there are other members and only some seeds are missing.
-pub const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+pub const JOIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Backoff between join attempts; see [`next_retry_delay`].
-pub const JOIN_BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
+pub const JOIN_BACKOFF: Backoff = Backoff::new(JOIN_RETRY_DELAY_MIN, JOIN_RETRY_DELAY_MAX);
 
 /// Returns the delay before the next attempt. `is_complete` means that all seeds are joined.
 pub fn next_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
     if is_complete {
-        *backoff = Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX);
+        *backoff = Backoff::new(JOIN_RETRY_DELAY_MAX, JOIN_RETRY_DELAY_MAX);
     }
     match is_alone {
-        true => backoff.next_delay_up_to(RETRY_INTERVAL_ALONE_MAX),
+        true => backoff.next_delay_up_to(JOIN_RETRY_DELAY_ALONE_MAX),
         false => backoff.next_delay(),
     }
 }
@@ -55,12 +55,12 @@ pub trait KeyRenewal: Send + Sync {
     fn is_expelled(&self) -> bool;
 
     /// Asks these seeds for the current gossip keys.
-    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome>;
+    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, KeyRenewalOutcome>;
 }
 
 /// Result of [`KeyRenewal::renew`].
 #[derive(Debug)]
-pub enum RenewalOutcome {
+pub enum KeyRenewalOutcome {
     /// This host has newer keys, so the seeds may accept it now.
     Renewed,
     /// The keys are unchanged. These per-seed errors are more specific than the gossip errors.
@@ -68,7 +68,7 @@ pub enum RenewalOutcome {
 }
 
 /// Joins the seeds, and joins them again when one is missing from the cluster.
-pub struct Joiner {
+pub struct SeedJoiner {
     seeds: Seeds,
     gossip: memberlist::Handle,
     /// Address at which peers reach this host.
@@ -77,7 +77,7 @@ pub struct Joiner {
     status_tx: watch::Sender<ClusterStatus>,
     /// The seeds by address, as of the latest attempt.
     addresses: BTreeMap<SocketAddr, Seed>,
-    aliases: AddressAliases,
+    aliases: UnadvertisedAddresses,
     /// Seeds that have been joined, or are this host.
     joined: BTreeSet<Seed>,
     /// Seeds that are this host.
@@ -93,7 +93,7 @@ pub struct Joiner {
     key_renewal: Option<Box<dyn KeyRenewal>>,
 }
 
-impl fmt::Debug for Joiner {
+impl fmt::Debug for SeedJoiner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Joiner")
             .field("seeds", &self.seeds)
@@ -105,9 +105,9 @@ impl fmt::Debug for Joiner {
 /// additional addresses. Each address maps to the names of all members known after the last
 /// exchange with it; the agent at that address is one of them.
 #[derive(Debug, Default)]
-struct AddressAliases(BTreeMap<SocketAddr, BTreeSet<String>>);
+struct UnadvertisedAddresses(BTreeMap<SocketAddr, BTreeSet<String>>);
 
-impl AddressAliases {
+impl UnadvertisedAddresses {
     fn record(&mut self, address: SocketAddr, members: &[Member]) {
         let names = members.iter().map(|member| member.name.clone());
         self.0.insert(address, names.collect());
@@ -125,7 +125,7 @@ impl AddressAliases {
     }
 }
 
-impl Joiner {
+impl SeedJoiner {
     /// Creates a joiner for the configured seeds.
     pub fn new(
         seeds: Seeds,
@@ -141,7 +141,7 @@ impl Joiner {
             resolver,
             status_tx,
             addresses: BTreeMap::new(),
-            aliases: AddressAliases::default(),
+            aliases: UnadvertisedAddresses::default(),
             joined: BTreeSet::new(),
             seed_errors: BTreeMap::new(),
             rejecting_seeds: BTreeSet::new(),
@@ -180,8 +180,8 @@ impl Joiner {
             && !refused.is_empty()
         {
             match keys.renew(refused).await {
-                RenewalOutcome::Renewed => outcome = self.gossip.join(seeds).await,
-                RenewalOutcome::Unchanged(of_keys) => reasons = of_keys,
+                KeyRenewalOutcome::Renewed => outcome = self.gossip.join(seeds).await,
+                KeyRenewalOutcome::Unchanged(of_keys) => reasons = of_keys,
             }
         }
         outcome
@@ -204,7 +204,7 @@ impl Joiner {
         while !self.seeds.list.is_empty() {
             let jitter = 0.8 + 0.4 * rand::rng().random::<f64>();
             let due = Instant::now() + delay.mul_f64(jitter);
-            let mut members = self.gossip.members_changed();
+            let mut members = self.gossip.watch_members();
             loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
@@ -233,14 +233,14 @@ impl Joiner {
                 self.seed_errors.remove(seed);
             }
         }
-        self.publish_status().await;
+        self.publish_seed_statuses().await;
     }
 
     /// Joins the seeds that are not members yet. Returns whether all seeds are joined afterwards.
     async fn join_missing_seeds(&mut self) -> bool {
         let (mut addresses, mut seed_errors) = resolve_seeds(&self.seeds, &self.resolver).await;
         self.addresses.clone_from(&addresses);
-        if self.lacks_address_for_seeds(&addresses) {
+        if self.advertises_loopback_to_remote_seed(&addresses) {
             // Do not join yet: a seed would announce this host's loopback address to the cluster.
             let problem = Problem::failed(
                 "seeds",
@@ -291,7 +291,9 @@ impl Joiner {
                 if let Some(seed) = addresses.remove(&address) {
                     self.rejecting_seeds
                         .extend(error.kind.is_rejection().then(|| seed.clone()));
-                    let problem = self.seeds.problem(&seed, error.kind, error.reason);
+                    let problem = self
+                        .seeds
+                        .join_failure_problem(&seed, error.kind, error.reason);
                     failures.insert(seed, problem);
                 }
             }
@@ -308,13 +310,13 @@ impl Joiner {
         }
         let complete = seed_errors.is_empty();
         self.seed_errors = seed_errors;
-        self.publish_status().await;
+        self.publish_seed_statuses().await;
         complete
     }
 
     /// Whether this host advertises a loopback address although it listens on all interfaces and
     /// one of the `seeds` is on another machine. That seed could not connect back.
-    fn lacks_address_for_seeds(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
+    fn advertises_loopback_to_remote_seed(&self, seeds: &BTreeMap<SocketAddr, Seed>) -> bool {
         let is_remote = |seed: &SocketAddr| !seed.ip().is_loopback() && !self.is_own_address(*seed);
         self.advertise_rx.borrow().is_loopback()
             && self.gossip.local_addr().ip().is_unspecified()
@@ -328,7 +330,7 @@ impl Joiner {
     /// Publishes each seed's status, and reports its problem. Once any seed is joined, the problems
     /// of the remaining seeds are downgraded to warnings. A seed that is this host itself counts as
     /// joined only if this host has peers.
-    async fn publish_status(&mut self) {
+    async fn publish_seed_statuses(&mut self) {
         let has_lost_members = !self.gossip.lost_members().await.is_empty();
         let seeds = self.seeds.list.iter().map(|seed| {
             let problem = self.seed_errors.get(seed);
@@ -346,7 +348,7 @@ impl Joiner {
         let seeds = seeds.collect();
         self.status_tx.send_modify(|cluster| cluster.seeds = seeds);
 
-        let has_peers = self.gossip.members_changed().borrow().len() > 1;
+        let has_peers = self.gossip.watch_members().borrow().len() > 1;
         let has_joined = (self.joined.iter()).any(|seed| has_peers || !self.own.contains(seed));
         // Hide seed errors if this host has peers and its seeds come from a stored join line. Those
         // seeds were members when the line was created, and nobody keeps them up to date.
@@ -398,7 +400,7 @@ pub async fn resolve_seeds(
             Err(error) => {
                 seed_errors.insert(
                     seed.clone(),
-                    seeds.problem(seed, SeedErrorKind::Unresolved, error),
+                    seeds.join_failure_problem(seed, SeedErrorKind::Unresolved, error),
                 );
             }
         }
@@ -430,7 +432,7 @@ mod tests {
     #[test]
     fn seed_alias_is_rejoined_only_after_a_member_dies() {
         let second: SocketAddr = "[fd00::1]:7946".parse().unwrap();
-        let mut aliases = AddressAliases::default();
+        let mut aliases = UnadvertisedAddresses::default();
         let three = members(&["a", "bb", "ccc"]);
         assert!(!aliases.is_member(second, &three));
         assert!(aliases.is_member(three[1].addr, &three));

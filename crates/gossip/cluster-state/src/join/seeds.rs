@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use memberlist::{JoinError, JoinErrorKind};
+use memberlist::{PeerRequestError, PeerRequestErrorKind};
 use problem::{Problem, shell_quote};
 
 /// The default gossip port.
-const GOSSIP_PORT: u16 = 7946;
-const API_PORT: u16 = 7777;
+const DEFAULT_GOSSIP_PORT: u16 = 7946;
+const DEFAULT_API_PORT: u16 = 7777;
 
 /// Reason why this host has not joined a seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,18 +18,18 @@ pub struct SeedError {
     pub reason: String,
 }
 
-impl From<JoinError> for SeedError {
-    fn from(JoinError { kind, reason }: JoinError) -> Self {
+impl From<PeerRequestError> for SeedError {
+    fn from(PeerRequestError { kind, reason }: PeerRequestError) -> Self {
         let kind = SeedErrorKind::Gossip(kind);
         Self { kind, reason }
     }
 }
 
-/// Cause of a [`SeedError`]. [`Seeds::problem`] has a remedy for each.
+/// Cause of a [`SeedError`]. [`Seeds::join_failure_problem`] has a remedy for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeedErrorKind {
     /// The gossip exchange with the seed failed.
-    Gossip(JoinErrorKind),
+    Gossip(PeerRequestErrorKind),
     /// The seed's name does not resolve.
     Unresolved,
     /// This host needs an invitation: the one it has is unusable, or it was expelled.
@@ -48,11 +48,11 @@ pub enum SeedErrorKind {
 
 impl SeedErrorKind {
     /// The seed accepts no connection.
-    pub const UNREACHABLE: Self = Self::Gossip(JoinErrorKind::Unreachable);
+    pub const UNREACHABLE: Self = Self::Gossip(PeerRequestErrorKind::Unreachable);
 
     /// Whether the seed responded but rejected this host.
     pub(crate) fn is_rejection(self) -> bool {
-        use JoinErrorKind::*;
+        use PeerRequestErrorKind::*;
         match self {
             Self::Uninvited | Self::SettingsMismatch => true,
             Self::Gossip(
@@ -127,14 +127,19 @@ pub struct Seeds {
 impl Seeds {
     /// Whether a seed was configured with the HTTP API port instead of the gossip port. Connections
     /// to that port succeed, but gossip fails.
-    pub fn has_api_port(&self, seed: &Seed) -> bool {
-        [self.api_port, API_PORT].contains(&seed.port) && seed.port != self.gossip_port
+    pub fn seed_uses_api_port(&self, seed: &Seed) -> bool {
+        [self.api_port, DEFAULT_API_PORT].contains(&seed.port) && seed.port != self.gossip_port
     }
 
     /// Builds the problem to report for a seed that could not be joined, with a fix that suits
     /// `kind`.
-    pub fn problem(&self, seed: &Seed, kind: SeedErrorKind, reason: impl ToString) -> Problem {
-        use JoinErrorKind::*;
+    pub fn join_failure_problem(
+        &self,
+        seed: &Seed,
+        kind: SeedErrorKind,
+        reason: impl ToString,
+    ) -> Problem {
+        use PeerRequestErrorKind::*;
         use SeedErrorKind::*;
         let (host, port, cluster_name) = (&seed.host, seed.port, &self.cluster_name);
         let problem = match kind {
@@ -157,9 +162,9 @@ impl Seeds {
             .unwrap_or(JoinLineSource::Setting)
             .replacement_instructions();
         match kind {
-            _ if self.has_api_port(seed) && self.line.is_none() => problem
+            _ if self.seed_uses_api_port(seed) && self.line.is_none() => problem
                 .fix(format!(
-                    "{port} is the port of the API, but seeds need the gossip port, {GOSSIP_PORT} \
+                    "{port} is the port of the API, but seeds need the gossip port, {DEFAULT_GOSSIP_PORT} \
                      unless SIDECAR_BIND_PORT is set on {host}; restart the agent with"
                 ))
                 .with_command(self.format_with_gossip_ports()),
@@ -245,14 +250,17 @@ impl Seeds {
     }
 
     fn format_with_gossip_ports(&self) -> String {
-        let seeds = self.list.iter().map(|seed| match self.has_api_port(seed) {
-            true => Seed {
-                port: self.gossip_port,
-                ..seed.clone()
-            }
-            .to_string(),
-            false => seed.to_string(),
-        });
+        let seeds = self
+            .list
+            .iter()
+            .map(|seed| match self.seed_uses_api_port(seed) {
+                true => Seed {
+                    port: self.gossip_port,
+                    ..seed.clone()
+                }
+                .to_string(),
+                false => seed.to_string(),
+            });
         format!(
             "SIDECAR_SEEDS={}",
             shell_quote(&seeds.collect::<Vec<_>>().join(","))
@@ -283,7 +291,7 @@ mod tests {
         let seeds = seeds(None);
         assert_eq!(
             seeds
-                .problem(&seeds.list[1], SeedErrorKind::UNREACHABLE, "")
+                .join_failure_problem(&seeds.list[1], SeedErrorKind::UNREACHABLE, "")
                 .command,
             "SIDECAR_SEEDS='a:7000,[fd00::1]:7946,c:7946'"
         );
@@ -295,11 +303,11 @@ mod tests {
         let kinds = [
             SeedErrorKind::Unresolved,
             SeedErrorKind::UNREACHABLE,
-            SeedErrorKind::Gossip(JoinErrorKind::OtherCluster),
-            SeedErrorKind::Gossip(JoinErrorKind::ClusterName),
-            SeedErrorKind::Gossip(JoinErrorKind::Encryption),
+            SeedErrorKind::Gossip(PeerRequestErrorKind::OtherCluster),
+            SeedErrorKind::Gossip(PeerRequestErrorKind::ClusterName),
+            SeedErrorKind::Gossip(PeerRequestErrorKind::Encryption),
         ];
-        let problems = kinds.map(|kind| seeds.problem(&seeds.list[0], kind, ""));
+        let problems = kinds.map(|kind| seeds.join_failure_problem(&seeds.list[0], kind, ""));
         for problem in problems.into_iter().chain([seeds.no_peers_problem(false)]) {
             let message = problem.to_string();
             assert!(message.contains("sidecar invite"), "{message}");

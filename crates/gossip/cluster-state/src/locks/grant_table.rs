@@ -12,8 +12,8 @@ const LOCK_EXPIRY_SECONDS: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
 const HOLDER_PROBE_DELAY_SECONDS: u32 = 3;
 /// Maximum number of locks that this host grants at a time.
-const LOCKS_MAX: usize = 1024;
-const NAME_BYTES_MAX: usize = 512;
+const GRANTED_LOCKS_MAX: usize = 1024;
+const LOCK_OR_HOST_NAME_BYTES_MAX: usize = 512;
 
 /// A lock request from a host to a grantor. Its JSON key distinguishes it from other peer queries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,11 +40,11 @@ pub struct GrantorResponse {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct GrantTable {
     /// The granted locks, by job name.
-    locks: BTreeMap<String, Lock>,
+    locks: BTreeMap<String, GrantedLock>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Lock {
+struct GrantedLock {
     holder: String,
     /// The holder's gossip address. It is stored because, after this agent restarts, gossip knows
     /// no address for a holder whose agent is down.
@@ -64,11 +64,12 @@ impl GrantTable {
         match request {
             _ if is_of_other => {}
             GrantorRequest::Lock { address, .. } => {
-                let has_capacity = self.locks.len() < LOCKS_MAX || self.locks.contains_key(job);
+                let has_capacity =
+                    self.locks.len() < GRANTED_LOCKS_MAX || self.locks.contains_key(job);
                 if !(has_capacity && is_valid_name(job) && is_valid_name(host)) {
                     return None;
                 }
-                let lock = Lock {
+                let lock = GrantedLock {
                     holder: host.clone(),
                     address: *address,
                     silent_seconds: 0,
@@ -98,7 +99,10 @@ impl GrantTable {
 
     /// Advances time by one second. Locks of hosts in `without_agent` do not expire, as their jobs
     /// may still be running. Returns the expired locks as (job, holder).
-    pub(super) fn tick(&mut self, without_agent: &BTreeSet<String>) -> Vec<(String, String)> {
+    pub(super) fn age_and_expire_locks(
+        &mut self,
+        without_agent: &BTreeSet<String>,
+    ) -> Vec<(String, String)> {
         let mut ended = Vec::new();
         self.locks.retain(|job, lock| {
             lock.silent_seconds = match without_agent.contains(&lock.holder) {
@@ -116,7 +120,7 @@ impl GrantTable {
 }
 
 fn is_valid_name(text: &str) -> bool {
-    text.len() <= NAME_BYTES_MAX && !text.contains(char::is_control)
+    text.len() <= LOCK_OR_HOST_NAME_BYTES_MAX && !text.contains(char::is_control)
 }
 
 #[cfg(test)]
@@ -133,7 +137,9 @@ mod tests {
 
     fn pass(table: &mut GrantTable, seconds: u32, without_agent: &[&str]) -> usize {
         let hosts = without_agent.iter().map(ToString::to_string).collect();
-        (0..seconds).map(|_| table.tick(&hosts).len()).sum()
+        (0..seconds)
+            .map(|_| table.age_and_expire_locks(&hosts).len())
+            .sum()
     }
 
     #[test]
@@ -192,11 +198,18 @@ mod tests {
     fn table_is_bounded_and_still_renews() {
         let mut table = GrantTable::default();
         assert_eq!(lock(&mut table, "job", "a\n"), None);
-        assert_eq!(lock(&mut table, &"j".repeat(NAME_BYTES_MAX + 1), "a"), None);
-        for job in 0..=LOCKS_MAX {
+        assert_eq!(
+            lock(
+                &mut table,
+                &"j".repeat(LOCK_OR_HOST_NAME_BYTES_MAX + 1),
+                "a"
+            ),
+            None
+        );
+        for job in 0..=GRANTED_LOCKS_MAX {
             lock(&mut table, &job.to_string(), "a");
         }
-        assert_eq!(table.len(), LOCKS_MAX);
+        assert_eq!(table.len(), GRANTED_LOCKS_MAX);
         assert_eq!(lock(&mut table, "0", "a").unwrap(), "a");
     }
 }

@@ -22,7 +22,7 @@ use tracing::warn;
 use super::grant_table::{GrantTable, GrantorRequest, GrantorResponse};
 
 /// Interval of [`GrantTable::tick`], and the timeout of a probe.
-pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const LOCK_AGING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An action that [`GrantorMachine`] asks its driver to perform.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub enum Action {
     /// Write [`GrantorMachine::table`] to disk before sending any response.
     Store,
     /// Test whether the machine of this holder is up, and pass the result to
-    /// [`GrantorMachine::handle_probe`].
+    /// [`GrantorMachine::handle_holder_probe_result`].
     Probe(String, SocketAddr),
 }
 
@@ -84,7 +84,7 @@ impl GrantorMachine {
         let response = self.table.apply_request(request);
         if self.table.len() != earlier {
             self.actions.push_back(Action::Store);
-            self.tick_at.get_or_insert(now + TICK_INTERVAL);
+            self.tick_at.get_or_insert(now + LOCK_AGING_INTERVAL);
         }
         response
     }
@@ -95,14 +95,16 @@ impl GrantorMachine {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
-        let ended = self.table.tick(&mem::take(&mut self.without_agent));
+        let ended = self
+            .table
+            .age_and_expire_locks(&mem::take(&mut self.without_agent));
         if !ended.is_empty() {
             self.actions.push_back(Action::Store);
         }
         for (job, holder) in ended {
             warn!(job, holder, "a lock expired: its host no longer renews it");
         }
-        self.tick_at = (self.table.len() > 0).then(|| now + TICK_INTERVAL);
+        self.tick_at = (self.table.len() > 0).then(|| now + LOCK_AGING_INTERVAL);
         for (host, address) in self.table.holders_not_renewing() {
             if is_agent_down(&host, address, members, catalog) {
                 self.outstanding_probes += 1;
@@ -112,7 +114,7 @@ impl GrantorMachine {
     }
 
     /// Handles the result of an [`Action::Probe`].
-    pub fn handle_probe(&mut self, host: String, is_up: bool) {
+    pub fn handle_holder_probe_result(&mut self, host: String, is_up: bool) {
         self.outstanding_probes -= 1;
         if is_up {
             self.without_agent.insert(host);

@@ -10,9 +10,9 @@ use std::{
 
 use futures_util::future::join_all;
 use memberlist::Handle;
-use routes::View;
+use routes::RoutingView;
 use sys::{
-    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
     lock,
     task::run_blocking_work,
 };
@@ -23,14 +23,14 @@ use tokio::{
 
 use super::{
     grant_table::{GrantorRequest, GrantorResponse},
-    granting::{Action, GrantorMachine, TICK_INTERVAL},
+    granting::{Action, GrantorMachine, LOCK_AGING_INTERVAL},
 };
 
 pub(super) const LOCKS_FILE: StateFile = StateFile {
     name: "locks.json",
     version: 1,
     bytes_max: 4 << 20,
-    kind: RetentionPolicy::MustBeFresh,
+    kind: OldCopyPolicy::MustBeFresh,
     consequence_if_lost: "this host knows the locks of running jobs only once their hosts renew them",
 };
 
@@ -59,24 +59,28 @@ impl Grantor {
     pub fn respond(&self, request: &GrantorRequest) -> Option<GrantorResponse> {
         let mut granting = lock(&self.granting);
         let response = granting.handle_request(request, Instant::now());
-        self.run_actions(&mut granting);
+        self.store_table_and_take_probes(&mut granting);
         response
     }
 
     /// Expires locks that their holders no longer renew. Never returns.
-    pub async fn run_lock_expiry(self, gossip: Handle, views_rx: watch::Receiver<Arc<View>>) {
+    pub async fn run_lock_expiry(
+        self,
+        gossip: Handle,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
+    ) {
         let mut results = Vec::new();
         loop {
             let grantor = self.clone();
-            let members = gossip.members_changed().borrow().clone();
+            let members = gossip.watch_members().borrow().clone();
             let catalog = views_rx.borrow().catalog.clone();
             let step = move || {
                 let mut granting = lock(&grantor.granting);
                 for (host, is_up) in results {
-                    granting.handle_probe(host, is_up);
+                    granting.handle_holder_probe_result(host, is_up);
                 }
                 granting.handle_timeout(&members, &catalog, Instant::now());
-                let probes = grantor.run_actions(&mut granting);
+                let probes = grantor.store_table_and_take_probes(&mut granting);
                 (probes, granting.poll_timeout())
             };
             let (probes, due) = run_blocking_work(step).await;
@@ -95,7 +99,10 @@ impl Grantor {
     /// Runs the state machine's pending actions: stores the lock table if it has changed, and
     /// returns the holders to probe. Only [`GrantorMachine::handle_timeout`] produces probes.
     /// Blocks.
-    fn run_actions(&self, granting: &mut GrantorMachine) -> Vec<(String, SocketAddr)> {
+    fn store_table_and_take_probes(
+        &self,
+        granting: &mut GrantorMachine,
+    ) -> Vec<(String, SocketAddr)> {
         let mut probes = Vec::new();
         while let Some(action) = granting.poll() {
             match action {
@@ -117,7 +124,7 @@ impl Grantor {
 /// because gossip cannot tell a dead machine from one whose job and proxy keep running without the
 /// agent.
 async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
-    match timeout(TICK_INTERVAL, gossip.connect(address)).await {
+    match timeout(LOCK_AGING_INTERVAL, gossip.open_app_connection(address)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
         Err(_) => false,
@@ -131,12 +138,12 @@ mod tests {
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
         use sys::release_fixtures::{
-            assert_messages_round_trip, assert_state_round_trips, gossip_messages,
+            assert_messages_round_trip, assert_state_round_trips, recorded_gossip_messages,
         };
         assert_state_round_trips(LOCKS_FILE, |directory| {
             LOCKS_FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
         });
-        assert_messages_round_trip::<GrantorRequest>(gossip_messages("lock-question"));
-        assert_messages_round_trip::<GrantorResponse>(gossip_messages("lock-answer"));
+        assert_messages_round_trip::<GrantorRequest>(recorded_gossip_messages("lock-question"));
+        assert_messages_round_trip::<GrantorResponse>(recorded_gossip_messages("lock-answer"));
     }
 }

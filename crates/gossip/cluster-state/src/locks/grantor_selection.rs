@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use routes::View;
+use routes::RoutingView;
 
 /// Number of members that are asked for every lock; these are the first members in name order. With
 /// three, at least one of them still knows about a lock after two members have joined or failed.
@@ -20,7 +20,7 @@ const COMMON_GRANTOR_COUNT: usize = 3;
 pub(super) type Grantors = BTreeMap<String, GrantorRole>;
 
 /// Whether each member supports locks, by name.
-pub(super) type LockSupport = BTreeMap<String, bool>;
+pub(super) type LockSupportByMember = BTreeMap<String, bool>;
 
 /// Why a host is asked for a lock, and whether it must respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) enum GrantorRole {
 /// Hosts whose agent is too old are skipped.
 pub(super) fn choose_grantors<'a>(
     homes: impl IntoIterator<Item = (&'a str, &'a str)>,
-    members: &LockSupport,
+    members: &LockSupportByMember,
 ) -> Grantors {
     let mut grantors = Grantors::new();
     for (service, host) in homes {
@@ -60,7 +60,7 @@ pub(super) fn choose_grantors<'a>(
 
 /// Returns the host that has a service's data, even if it is dead. A service now running without
 /// data has no home, even if it once had one.
-pub(super) fn data_home_of<'a>(view: &'a View, service: &str) -> Option<&'a str> {
+pub(super) fn data_home_of<'a>(view: &'a RoutingView, service: &str) -> Option<&'a str> {
     let Some(named) = view.routes.named.get(service) else {
         return view.host.homes.host_of(service);
     };

@@ -11,8 +11,8 @@ use discovery::docker::jobs::Jobs;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
-use routes::View;
-use sys::task::{run_blocking_work, sleep_until_some};
+use routes::RoutingView;
+use sys::task::{run_blocking_work, sleep_until_or_forever};
 use tokio::sync::{mpsc, watch};
 
 use super::{
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::peer_query::{self, QueryTopic};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const GRANTOR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The task that acquires, renews and releases the locks of this host's jobs and deploys.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct LockHolder {
     /// This host's own lock grantor, which is called directly instead of over the network.
     pub own: Grantor,
     /// The published view, which says which hosts have each service's data.
-    pub views_rx: watch::Receiver<Arc<View>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The job containers on this host.
     pub jobs_rx: watch::Receiver<Jobs>,
 }
@@ -48,7 +48,7 @@ impl LockHolder {
         let holder = &self;
         loop {
             tokio::select! {
-                request = requests_rx.recv(), if holding.has_capacity() => match request {
+                request = requests_rx.recv(), if holding.can_queue_request() => match request {
                     Some(request) => holding.handle_request(request, &self.current_context()),
                     None => return,
                 },
@@ -57,7 +57,7 @@ impl LockHolder {
                     let (grantor, question, response): (String, _, _) = answered;
                     holding.handle_response(&grantor, &question, response, &self.current_context());
                 }
-                () = sleep_until_some(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.current_context()),
+                () = sleep_until_or_forever(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.current_context()),
             }
             while let Some(action) = holding.poll() {
                 match action {
@@ -77,7 +77,7 @@ impl LockHolder {
     fn current_context(&self) -> LockContext {
         let view = self.views_rx.borrow().clone();
         let own = self.gossip.member(&view.catalog.hostname);
-        let members = self.gossip.members_changed().borrow().clone();
+        let members = self.gossip.watch_members().borrow().clone();
         LockContext {
             view,
             members,
@@ -109,7 +109,7 @@ impl LockHolder {
 
 impl peer_query::PeerQuery for GrantorRequest {
     const TOPIC: QueryTopic = QueryTopic::Locks;
-    const TIMEOUT: Duration = RESPONSE_TIMEOUT;
+    const TIMEOUT: Duration = GRANTOR_RESPONSE_TIMEOUT;
     type Response = GrantorResponse;
 }
 

@@ -3,7 +3,7 @@
 //!
 //! Each lock is processed in its own rounds, so an unresponsive grantor delays only the locks that
 //! it grants. A round begins after a request, after a change of the job containers, or after
-//! [`RENEW_INTERVAL`]. Rounds of one lock never overlap, so its requests stay in order.
+//! [`LOCK_RENEW_INTERVAL`]. Rounds of one lock never overlap, so its requests stay in order.
 //!
 //! | from | event | to |
 //! |---|---|---|
@@ -38,7 +38,7 @@ use super::{
 };
 
 /// Interval between lock renewals.
-const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+const LOCK_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a job counts as waiting for its lock after the last attempt to acquire it. The job's
 /// lock container retries every second.
 const WAITING_JOB_TTL: Duration = Duration::from_secs(5);
@@ -46,9 +46,9 @@ const WAITING_JOB_TTL: Duration = Duration::from_secs(5);
 const IDLE_JOB_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a starting agent waits before it takes over the previous agent's locks. The jobs that
 /// those locks protect may be about to start.
-const LOCK_TAKEOVER_DELAY: Duration = Duration::from_secs(4);
+const PREVIOUS_LOCKS_ADOPTION_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of API requests that may be queued, across all locks.
-const QUEUED_REQUESTS_MAX: usize = 256;
+const QUEUED_API_REQUESTS_MAX: usize = 256;
 
 /// A request from the local API to the lock holder.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ impl HolderMachine {
     pub fn new(context: &LockContext) -> Self {
         Self {
             locks: BTreeMap::new(),
-            inherit_at: Some(context.now + LOCK_TAKEOVER_DELAY),
+            inherit_at: Some(context.now + PREVIOUS_LOCKS_ADOPTION_DELAY),
             scanned_at: context.now,
             has_jobs: !context.jobs.existing.is_empty(),
             actions: VecDeque::new(),
@@ -129,13 +129,13 @@ impl HolderMachine {
     /// Time of the next call to [`HolderMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         let rounds = self.locks.values().filter_map(JobLock::next_round_at);
-        rounds.chain(self.next_scan()).min()
+        rounds.chain(self.next_job_scan_at()).min()
     }
 
     /// Whether another request can be queued.
-    pub fn has_capacity(&self) -> bool {
+    pub fn can_queue_request(&self) -> bool {
         let queued = self.locks.values().map(|lock| lock.requests.len());
-        queued.sum::<usize>() < QUEUED_REQUESTS_MAX
+        queued.sum::<usize>() < QUEUED_API_REQUESTS_MAX
     }
 
     /// Queues a request for the next round of its lock.
@@ -145,7 +145,7 @@ impl HolderMachine {
             HolderRequest::DeployLock { service, .. }
             | HolderRequest::ReleaseDeployLock(service) => deploy_lock_name(service),
         };
-        let lock = self.lock_entry(&name, context.now);
+        let lock = self.get_or_create_lock(&name, context.now);
         lock.requests.push(request);
         lock.is_due = true;
         self.scan_jobs(context);
@@ -163,7 +163,10 @@ impl HolderMachine {
 
     /// Scans the job containers and begins the locks' rounds, where these are due.
     pub fn handle_timeout(&mut self, context: &LockContext) {
-        if self.next_scan().is_some_and(|due| due <= context.now) {
+        if self
+            .next_job_scan_at()
+            .is_some_and(|due| due <= context.now)
+        {
             self.scan_jobs(context);
         }
         self.begin_due_rounds(context);
@@ -192,17 +195,17 @@ impl HolderMachine {
         self.begin_due_rounds(context);
     }
 
-    fn lock_entry(&mut self, name: &str, now: Instant) -> &mut JobLock {
+    fn get_or_create_lock(&mut self, name: &str, now: Instant) -> &mut JobLock {
         let entry = self.locks.entry(name.to_owned());
         entry.or_insert_with(|| JobLock::new(name, now))
     }
 
-    fn next_scan(&self) -> Option<Instant> {
+    fn next_job_scan_at(&self) -> Option<Instant> {
         if self.locks.is_empty() {
             self.has_jobs
                 .then(|| self.scanned_at + IDLE_JOB_SCAN_INTERVAL)
         } else {
-            Some(self.scanned_at + RENEW_INTERVAL)
+            Some(self.scanned_at + LOCK_RENEW_INTERVAL)
         }
     }
 
@@ -214,15 +217,15 @@ impl HolderMachine {
         self.has_jobs = !context.jobs.existing.is_empty();
         for (name, job) in &context.jobs.by_name {
             if job.is_running {
-                self.lock_entry(name, context.now)
+                self.get_or_create_lock(name, context.now)
                     .dependencies
                     .clone_from(&job.dependencies);
             }
         }
-        if context.unavailable_reason().is_none()
+        if context.why_locks_unavailable().is_none()
             && self.inherit_at.is_some_and(|due| due <= context.now)
         {
-            self.inherit_locks(context);
+            self.adopt_previous_agents_locks(context);
         }
         let overlaps = context
             .jobs
@@ -235,10 +238,10 @@ impl HolderMachine {
 
     /// Takes over the locks that the previous agent may have held. Assumes that there is one for
     /// every job on this host, so that the locks of jobs that have exited get released.
-    fn inherit_locks(&mut self, context: &LockContext) {
+    fn adopt_previous_agents_locks(&mut self, context: &LockContext) {
         self.inherit_at = None;
         for (name, job) in &context.jobs.by_name {
-            let lock = self.lock_entry(name, context.now);
+            let lock = self.get_or_create_lock(name, context.now);
             lock.granted_by
                 .extend(context.grantors(&job.dependencies).into_keys());
             lock.is_due = true;
@@ -321,21 +324,21 @@ impl JobLock {
 
     fn begin_round(&mut self, context: &LockContext, actions: &mut VecDeque<Action>) {
         self.is_due = false;
-        self.apply_requests();
+        self.apply_queued_requests();
         self.last_failure
             .take_if(|(_, since)| context.now > *since + WAITING_JOB_TTL);
         let grantors = context.grantors(&self.dependencies);
         if self.attempts.is_empty() {
             return self.renew_or_release(grantors, context, actions);
         }
-        if let Some(cause) = context.unavailable_reason() {
-            self.reply_to_attempts(&self.failed_outcome(cause.to_owned()), context);
+        if let Some(cause) = context.why_locks_unavailable() {
+            self.reply_to_waiting_callers(&self.failed_outcome(cause.to_owned()), context);
             return self.renew_or_release(grantors, context, actions);
         }
         self.ask_next_grantor(None, grantors, context, actions);
     }
 
-    fn apply_requests(&mut self) {
+    fn apply_queued_requests(&mut self) {
         for request in self.requests.drain(..) {
             match request {
                 HolderRequest::Job {
@@ -366,7 +369,7 @@ impl JobLock {
         actions: &mut VecDeque<Action>,
     ) {
         let Some(next) = grantors.keys().find(|host| Some(host.as_str()) > previous) else {
-            self.reply_to_attempts(
+            self.reply_to_waiting_callers(
                 &LockOutcome::Granted(context.unlocked_job_warning(&self.name)),
                 context,
             );
@@ -391,9 +394,9 @@ impl JobLock {
             LockRoundStage::Taking(grantors) => {
                 let grantors = mem::take(grantors);
                 if let Some(rejection) =
-                    self.check_rejection(grantor, &grantors[grantor], other_holder, context)
+                    self.failure_from_response(grantor, &grantors[grantor], other_holder, context)
                 {
-                    self.reply_to_attempts(&rejection, context);
+                    self.reply_to_waiting_callers(&rejection, context);
                     self.renew_or_release(grantors, context, actions);
                 } else {
                     self.ask_next_grantor(Some(grantor), grantors, context, actions);
@@ -414,7 +417,7 @@ impl JobLock {
 
     /// Checks a grantor's response. Returns the failure to send to the waiting callers if another
     /// host holds the lock or a required grantor did not respond; otherwise `None`.
-    fn check_rejection(
+    fn failure_from_response(
         &self,
         grantor: &str,
         role: &GrantorRole,
@@ -424,7 +427,7 @@ impl JobLock {
         Some(match (other_holder, role) {
             (Ok(None), _) | (Err(_), GrantorRole::Optional) => return None,
             (Ok(Some(other_holder)), _) => {
-                let (catalog, members) = (&context.view.catalog, context.lock_support());
+                let (catalog, members) = (&context.view.catalog, context.lock_support_by_member());
                 LockOutcome::Held(waiting_for_lock_problem(
                     &self.name,
                     &other_holder,
@@ -446,7 +449,7 @@ impl JobLock {
         LockOutcome::Failed(lock_unavailable_problem(&self.name, cause))
     }
 
-    fn reply_to_attempts(&mut self, outcome: &LockOutcome, context: &LockContext) {
+    fn reply_to_waiting_callers(&mut self, outcome: &LockOutcome, context: &LockContext) {
         let job = self.name.as_str();
         self.last_failure = match outcome {
             LockOutcome::Granted(_) => None,
@@ -527,7 +530,7 @@ impl JobLock {
             waiting.chain(overlap).collect(),
         ));
         self.stage = LockRoundStage::Resting {
-            until: now + RENEW_INTERVAL,
+            until: now + LOCK_RENEW_INTERVAL,
         };
     }
 }

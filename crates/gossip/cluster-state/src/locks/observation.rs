@@ -5,11 +5,11 @@ use std::{net::SocketAddr, sync::Arc, time::Instant};
 use discovery::docker::jobs::{Job, Jobs};
 use memberlist::Member;
 use problem::Problem;
-use routes::View;
+use routes::RoutingView;
 
 use super::{
     grant_table::GrantorRequest,
-    grantor_selection::{self, Grantors, LockSupport, data_home_of},
+    grantor_selection::{self, Grantors, LockSupportByMember, data_home_of},
     problems::unlocked_job_warning,
 };
 use crate::member_meta::{Feature, MemberMeta};
@@ -18,7 +18,7 @@ use crate::member_meta::{Feature, MemberMeta};
 #[derive(Debug)]
 pub struct LockContext {
     /// The published view, which says which hosts have each service's data.
-    pub view: Arc<View>,
+    pub view: Arc<RoutingView>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The gossip address of this host.
@@ -39,7 +39,7 @@ impl LockContext {
     }
 
     /// The reason why this host cannot take locks, if there is one.
-    pub(super) fn unavailable_reason(&self) -> Option<&'static str> {
+    pub(super) fn why_locks_unavailable(&self) -> Option<&'static str> {
         if !self.view.is_routing {
             Some("the agent of this host does not know its cluster yet")
         } else if !self.jobs.is_current {
@@ -49,8 +49,8 @@ impl LockContext {
         }
     }
 
-    pub(super) fn lock_support(&self) -> LockSupport {
-        let mut members = LockSupport::new();
+    pub(super) fn lock_support_by_member(&self) -> LockSupportByMember {
+        let mut members = LockSupportByMember::new();
         for member in self.members.iter() {
             let has_locks = MemberMeta::parse(&member.meta).supports(Feature::Locks);
             members.insert(member.name.clone(), has_locks);
@@ -64,7 +64,7 @@ impl LockContext {
         let homes = dependencies.iter();
         let homes = homes
             .filter_map(|service| Some((service.as_str(), data_home_of(&self.view, service)?)));
-        grantor_selection::choose_grantors(homes, &self.lock_support())
+        grantor_selection::choose_grantors(homes, &self.lock_support_by_member())
     }
 
     pub(super) fn unlocked_job_warning(&self, job: &str) -> Option<Problem> {
@@ -73,7 +73,7 @@ impl LockContext {
             job,
             is_without_lock,
             &self.view.catalog,
-            &self.lock_support(),
+            &self.lock_support_by_member(),
         )
     }
 

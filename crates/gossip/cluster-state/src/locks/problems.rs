@@ -6,11 +6,11 @@ use catalog::Snapshot;
 use problem::{Problem, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{grantor::LOCKS_FILE, grantor_selection::LockSupport};
+use super::{grantor::LOCKS_FILE, grantor_selection::LockSupportByMember};
 
 const PROBLEM_CATEGORY: &str = "compose";
 /// Maximum number of hosts named in one message.
-const NAMED_HOSTS_MAX: usize = 4;
+const HOSTS_LISTED_IN_MESSAGE_MAX: usize = 4;
 /// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
 const DEPLOY_LOCK_PREFIX: &str = "deploy of ";
 
@@ -24,7 +24,7 @@ pub(super) fn is_deploy_lock(lock: &str) -> bool {
 }
 
 /// Returns the noun that messages use for the work a lock protects: a job or a deploy.
-fn work_kind(lock: &str) -> &'static str {
+fn job_or_deploy_noun(lock: &str) -> &'static str {
     if is_deploy_lock(lock) {
         "deploy"
     } else {
@@ -55,11 +55,11 @@ pub(super) fn waiting_for_lock_problem(
     holder: &str,
     grantor: &str,
     catalog: &Snapshot,
-    members: &LockSupport,
+    members: &LockSupportByMember,
 ) -> Problem {
     const HOLDER_AGENT_DOWN_TEXT: &str = "that host holds the lock; its agent is down, but the machine still \
                                  responds, so the lock is not released";
-    let (work_name, work) = (display_name(job), work_kind(job));
+    let (work_name, work) = (display_name(job), job_or_deploy_noun(job));
     let problem =
         Problem::warning(PROBLEM_CATEGORY, format!("{work_name} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
@@ -113,7 +113,7 @@ pub(super) fn unlocked_job_warning(
     job: &str,
     is_without_lock: bool,
     catalog: &Snapshot,
-    members: &LockSupport,
+    members: &LockSupportByMember,
 ) -> Option<Problem> {
     let prefix = job.split_inclusive('/').next()?;
     let others = catalog.services().filter(|instance| {
@@ -136,7 +136,7 @@ pub(super) fn unlocked_job_warning(
         problem
             .because(format!(
                 "the agents on these hosts do not support locks: {}",
-                format_list_up_to(&hosts, NAMED_HOSTS_MAX)
+                format_list_up_to(&hosts, HOSTS_LISTED_IN_MESSAGE_MAX)
             ))
             .fix("deploy to one host at a time, or upgrade those agents and deploy again")
     };

@@ -4,15 +4,16 @@
 //! Released agents search the text for fields, so the order and spelling of [`MemberMeta::encode`]
 //! are fixed.
 //!
-//! [`MemberMeta::parse`] reads all fields. [`kind`], [`host_key`] and the other functions read a
-//! single field more cheaply, for use on every gossip message and when searching all members.
+//! [`MemberMeta::parse`] reads all fields. [`software_kind`], [`host_key`] and the other functions
+//! read a single field more cheaply, for use on every gossip message and when searching all
+//! members.
 
 use std::{borrow::Cow, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 pub use catalog::MemberKind as Kind;
 use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
-use memberlist::{ClusterId, ClusterMembership, Member, MembershipCodec, node::META_BYTES_MAX};
+use memberlist::{ClusterId, ClusterIdAndSeedHash, ClusterIdCodec, Member, node::META_BYTES_MAX};
 use serde_json::value::RawValue;
 use sys::version::Version;
 
@@ -34,7 +35,7 @@ const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster membership in this metadata format.
-pub const MEMBERSHIP_CODEC: MembershipCodec = MembershipCodec {
+pub const MEMBERSHIP_CODEC: ClusterIdCodec = ClusterIdCodec {
     read: membership,
     write: replace_membership,
 };
@@ -114,7 +115,7 @@ pub struct MemberMeta<'a> {
     /// announced in the JSON field `Queries`.
     pub level: u64,
     /// The member's cluster identity and the hash of its seeds.
-    pub membership: Option<ClusterMembership>,
+    pub membership: Option<ClusterIdAndSeedHash>,
     /// Whether the member has [`Feature::ReachTests`], which is announced in a separate field.
     pub tests_reach: bool,
 }
@@ -239,7 +240,7 @@ impl<'a> MemberMeta<'a> {
             field
         };
         // If space is short, the fields take priority in this order.
-        let level = take_if_fits((self.level > 0).then(|| encode_level_field(self.level)));
+        let level = take_if_fits((self.level > 0).then(|| encode_feature_level_field(self.level)));
         let tests_reach = take_if_fits(self.tests_reach.then(|| ",\"TestsReach\":1".to_owned()));
         let tunnels = take_if_fits(
             self.tunnels
@@ -315,7 +316,8 @@ impl<'a> MemberMeta<'a> {
         // The first three releases announce no version, but each of them has a different feature
         // level.
         let number = match self.level {
-            0 if self.encode_required_fields().len() + encode_level_field(FEATURE_LEVEL).len()
+            0 if self.encode_required_fields().len()
+                + encode_feature_level_field(FEATURE_LEVEL).len()
                 < META_BYTES_MAX =>
             {
                 "0.1.0"
@@ -349,14 +351,14 @@ impl<'a> MemberMeta<'a> {
 }
 
 /// Returns which software a member runs; cheaper than a full [`MemberMeta::parse`].
-pub fn kind(meta: &[u8]) -> Kind {
+pub fn software_kind(meta: &[u8]) -> Kind {
     RawFields::parse(meta).0
 }
 
 /// Whether the metadata comes from this agent (any version), rather than from Go Sidecar or other
 /// software.
 pub fn is_agent(meta: &[u8]) -> bool {
-    kind(meta) == Kind::Ours
+    software_kind(meta) == Kind::Ours
 }
 
 /// Returns the fingerprint of a member's host key, without parsing the other fields.
@@ -370,7 +372,7 @@ pub fn accepts_tunnels(meta: &[u8]) -> bool {
 }
 
 /// Returns a member's cluster ID and seed hash, without parsing the other fields.
-pub fn membership(meta: &[u8]) -> Option<ClusterMembership> {
+pub fn membership(meta: &[u8]) -> Option<ClusterIdAndSeedHash> {
     parse_membership(find_string_field(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
@@ -391,20 +393,22 @@ pub fn encode_host_key_field(fingerprint: Fingerprint) -> String {
     format!("{HOST_KEY_FIELD_PREFIX}{fingerprint}\"")
 }
 
-fn encode_level_field(level: u64) -> String {
+fn encode_feature_level_field(level: u64) -> String {
     format!(",\"Queries\":{level}")
 }
 
-fn encode_membership_field(ClusterMembership { cluster, seeds }: ClusterMembership) -> String {
+fn encode_membership_field(
+    ClusterIdAndSeedHash { cluster, seeds }: ClusterIdAndSeedHash,
+) -> String {
     let cluster = cluster
         .map(|cluster| cluster.to_string())
         .unwrap_or_default();
     format!("{CLUSTER_FIELD_PREFIX}{cluster:0>16}-{seeds:08x}\"")
 }
 
-fn parse_membership(text: &str) -> Option<ClusterMembership> {
+fn parse_membership(text: &str) -> Option<ClusterIdAndSeedHash> {
     let (cluster, seeds) = text.split_once('-')?;
-    Some(ClusterMembership {
+    Some(ClusterIdAndSeedHash {
         cluster: ClusterId::parse(cluster),
         seeds: u32::from_str_radix(seeds, 16).ok()?,
     })
@@ -412,7 +416,7 @@ fn parse_membership(text: &str) -> Option<ClusterMembership> {
 
 /// Returns this host's metadata `meta` with its cluster membership replaced. Returns `meta`
 /// unchanged if it cannot be re-encoded.
-fn replace_membership(meta: &[u8], membership: ClusterMembership) -> Bytes {
+fn replace_membership(meta: &[u8], membership: ClusterIdAndSeedHash) -> Bytes {
     let mut own = MemberMeta::parse(meta);
     own.membership = Some(membership);
     match own.encode() {

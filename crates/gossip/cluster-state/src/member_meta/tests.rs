@@ -1,6 +1,6 @@
 use super::*;
 
-const MEMBER: ClusterMembership = ClusterMembership {
+const MEMBER: ClusterIdAndSeedHash = ClusterIdAndSeedHash {
     cluster: None,
     seeds: 7,
 };
@@ -112,7 +112,7 @@ fn metadata_identifies_the_program() {
         // Tags of Serf.
         (b"\xff\x81\xa4role\xa3web", Kind::Foreign),
     ] {
-        assert_eq!(kind(meta), expected, "{meta:?}");
+        assert_eq!(software_kind(meta), expected, "{meta:?}");
     }
 }
 
@@ -146,7 +146,7 @@ fn membership_is_replaced_at_the_same_length() {
     let mut meta = complete("lab").encode().unwrap();
     let length = meta.len();
     for cluster in ["a1", "ffffffffffffffff", ""].map(ClusterId::parse) {
-        let written = ClusterMembership { cluster, seeds: 7 };
+        let written = ClusterIdAndSeedHash { cluster, seeds: 7 };
         meta = replace_membership(&meta, written);
         assert_eq!((membership(&meta), meta.len()), (Some(written), length));
     }

@@ -20,8 +20,8 @@ use tokio::{
 };
 
 use crate::{
-    reachability::await_connect_error,
-    status::{ClosedPath, ClusterStatus, UnreachablePeer},
+    reachability::connect_error_with_timeout,
+    status::{BlockedUdpPath, ClusterStatus, UnreachablePeer},
 };
 
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ pub async fn watch_broken_paths(
     let (mut failed, mut unanswered) = (BTreeSet::new(), BTreeSet::new());
     loop {
         tokio::time::sleep(PATH_CHECK_INTERVAL).await;
-        unanswered.extend(gossip.take_missed_pings().await);
+        unanswered.extend(gossip.take_members_with_missed_pings().await);
         let mut peers_to_test = &failed | &unanswered;
         while let Ok(name) = unreached_rx.try_recv() {
             peers_to_test.insert(name);
@@ -47,7 +47,7 @@ pub async fn watch_broken_paths(
         let tests = peers_to_test
             .iter()
             .take(TESTED_PEERS_MAX)
-            .map(|name| test_path(&gossip, name));
+            .map(|name| probe_peer_for_connect_failure(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
         // Report only paths that have failed twice in a row: one failure may just be a restart of
         // the peer's agent.
@@ -55,9 +55,11 @@ pub async fn watch_broken_paths(
         peers.retain(|path| before.contains(&path.peer));
         unanswered.retain(|name| failed.contains(name));
         host_tx.send_if_modified(|host| {
-            let previous =
-                std::mem::replace(&mut host.unreachable, &peer_names(&peers) & &unanswered);
-            previous != host.unreachable
+            let previous = std::mem::replace(
+                &mut host.unreachable_members,
+                &peer_names(&peers) & &unanswered,
+            );
+            previous != host.unreachable_members
         });
         status_tx.send_modify(|cluster| {
             cluster.unreachable_peers = peers;
@@ -70,9 +72,9 @@ fn peer_names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
     peers.iter().map(|path| path.peer.clone()).collect()
 }
 
-async fn test_path(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
+async fn probe_peer_for_connect_failure(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
     let address = gossip.member(name)?.addr;
-    let reason = await_connect_error(TcpStream::connect(address)).await?;
+    let reason = connect_error_with_timeout(TcpStream::connect(address)).await?;
     Some(UnreachablePeer {
         peer: name.to_owned(),
         address,
@@ -80,9 +82,9 @@ async fn test_path(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
     })
 }
 
-fn blocked_udp_paths(gossip: &Handle) -> Vec<ClosedPath> {
+fn blocked_udp_paths(gossip: &Handle) -> Vec<BlockedUdpPath> {
     let closed = gossip.tcp_only_members();
-    let paths = closed.iter().map(|member| ClosedPath {
+    let paths = closed.iter().map(|member| BlockedUdpPath {
         peer: member.name.clone(),
         address: member.addr,
         direction: if member.is_heard {

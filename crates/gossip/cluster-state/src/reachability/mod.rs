@@ -35,27 +35,27 @@ use tokio::{
     time::timeout,
 };
 
-use self::problems::{inbound_paths_problem, unreachable_address_problem};
+use self::problems::{peers_cannot_reach_us_problem, unreachable_address_problem};
 use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
 use crate::{
     member_meta,
     peer_query::{PeerQuery, QueryTopic},
 };
 use net::half_open;
-use routes::{View, is_loopback};
+use routes::{RoutingView, is_loopback};
 
 /// Timeout for a peer's reachability report. It covers connecting to the peer, plus the 2.5 s that
 /// a failing test takes.
-pub const REPORT_TIMEOUT: Duration = Duration::from_secs(6);
+pub const REACH_REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const TESTED_ENDPOINTS_MAX: usize = 16;
 /// Maximum number of test requests that a host handles concurrently; further ones get no response.
-const CONCURRENT_TESTS_MAX: usize = 4;
+const CONCURRENT_REACH_TESTS_MAX: usize = 4;
 /// Connect timeout. Linux retransmits a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Reachability reports, keyed by the name of the peer that ran the test.
-pub type ReportsByPeer = BTreeMap<String, ReachReport>;
+pub type ReachReportsByPeer = BTreeMap<String, ReachReport>;
 
 /// A peer's report on whether it can connect to this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,7 +158,7 @@ pub(crate) fn announced_endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<A
 
 /// Returns the endpoints of `host` that this host connects to directly. There are none if either
 /// host requires tunnels, as their ports may be closed.
-fn direct_endpoints(view: &View, host: &str) -> Vec<AnnouncedEndpoint> {
+fn direct_endpoints(view: &RoutingView, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
         true => Vec::new(),
@@ -172,7 +172,8 @@ fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
         port.service_port != 0 && port.port != 0 && port.protocol() == Some(Protocol::Tcp)
     });
     routed.filter_map(|port| {
-        let ip = Service::address_of(port).filter(|ip| !is_loopback(ip) && !ip.is_unspecified())?;
+        let ip =
+            Service::port_ip_address(port).filter(|ip| !is_loopback(ip) && !ip.is_unspecified())?;
         Some(AnnouncedEndpoint {
             address: SocketAddr::new(ip, port.port),
             id: service.id.clone(),
@@ -182,7 +183,7 @@ fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
 }
 
 /// Awaits a connection attempt with a timeout, and returns the error message if it fails.
-pub(crate) async fn await_connect_error<T>(
+pub(crate) async fn connect_error_with_timeout<T>(
     connecting: impl Future<Output = io::Result<T>>,
 ) -> Option<String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
@@ -202,7 +203,7 @@ pub struct ReachQuery {
 
 impl PeerQuery for ReachQuery {
     const TOPIC: QueryTopic = QueryTopic::Reach;
-    const TIMEOUT: Duration = REPORT_TIMEOUT;
+    const TIMEOUT: Duration = REACH_REPORT_TIMEOUT;
     type Response = ReachReport;
 
     /// Encodes only the address, as plain text. The sender's name is already in the message header.
@@ -226,9 +227,9 @@ impl PeerQuery for ReachQuery {
 pub fn query_handler(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,
-    view_rx: watch::Receiver<Arc<View>>,
+    view_rx: watch::Receiver<Arc<RoutingView>>,
 ) -> impl Fn(ReachQuery) -> Option<ReachReport> {
-    let tests = Semaphore::new(CONCURRENT_TESTS_MAX);
+    let tests = Semaphore::new(CONCURRENT_REACH_TESTS_MAX);
     move |query| {
         let name = query.name.as_str();
         let listed = gossip.member(name).map(|member| member.addr);
@@ -243,7 +244,7 @@ pub fn query_handler(
             // If the queue is full, the host's next request reports the failure again.
             let _ = unreached_tx.try_send(name.to_owned());
         }
-        let members = gossip.members_changed().borrow().clone();
+        let members = gossip.watch_members().borrow().clone();
         report.tester = Some(ReachTester::from_catalog(&view.catalog, &members));
         Some(report)
     }
@@ -253,7 +254,7 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     let mut tests = JoinSet::new();
     for endpoint in endpoints {
         tests.spawn(async move {
-            let reason = await_connect_error(half_open::probe(endpoint.address)).await?;
+            let reason = connect_error_with_timeout(half_open::probe(endpoint.address)).await?;
             Some(UnreachableEndpoint {
                 id: endpoint.id,
                 service: endpoint.service,
@@ -264,7 +265,7 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     }
     // Test the gossip port with a normal connection that is closed cleanly. Members log a reset as
     // an error, but recognise a connection without a message as a test.
-    let gossip = await_connect_error(TcpStream::connect(address)).await;
+    let gossip = connect_error_with_timeout(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
     instances.sort_by_key(|instance| instance.endpoint);
@@ -277,7 +278,7 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
 /// Derives the reachability of the host `own` from the peers' reports. The host is reachable if any
 /// peer can connect, since the peers that cannot may be cut off themselves.
 pub(crate) fn reachability_from_reports(
-    reports: &ReportsByPeer,
+    reports: &ReachReportsByPeer,
     own: &str,
     address: SocketAddr,
 ) -> Reachability {
@@ -291,7 +292,8 @@ pub(crate) fn reachability_from_reports(
     if failed.len() < reports.len() {
         result.state = ReachabilityState::Reachable;
         let reason = reasons.first();
-        result.problem = reason.map(|reason| inbound_paths_problem(&failed, own, address, reason));
+        result.problem =
+            reason.map(|reason| peers_cannot_reach_us_problem(&failed, own, address, reason));
     } else if let Some(&reason) = reasons.first() {
         result.state = ReachabilityState::Unreachable;
         result.reason = Some(reason.clone());
@@ -302,7 +304,7 @@ pub(crate) fn reachability_from_reports(
 }
 
 /// Returns the endpoints that a peer could not connect to, each once.
-pub(crate) fn unreachable_instances(reports: &ReportsByPeer) -> Vec<UnreachableInstance> {
+pub(crate) fn unreachable_instances(reports: &ReachReportsByPeer) -> Vec<UnreachableInstance> {
     let mut instances: Vec<UnreachableInstance> = Vec::new();
     // If some peers can reach this host, skip the reports of those that cannot. Their broken
     // network path already explains why they cannot connect to the instances.
@@ -343,7 +345,8 @@ mod tests {
     #[test]
     fn host_is_unreachable_only_if_no_peer_can_connect() {
         let address = "10.0.0.1:7946".parse().unwrap();
-        let evaluate = |reports: ReportsByPeer| reachability_from_reports(&reports, "own", address);
+        let evaluate =
+            |reports: ReachReportsByPeer| reachability_from_reports(&reports, "own", address);
         assert_eq!(evaluate([].into()).state, ReachabilityState::Unknown);
         let refused = || report("b", Some("Connection refused"));
         let verdict = evaluate([report("a", None), refused()].into());
@@ -367,7 +370,7 @@ mod tests {
         let (mut state, mut now) = (catalog::CatalogState::new("a", "lab"), crate::writer::now());
         now.wall = record.updated;
         state
-            .apply(record, catalog::RecordAuthor::Own, now)
+            .merge_record(record, catalog::RecordAuthor::Own, now)
             .unwrap();
         for (is_own_private, is_private, count) in
             [(false, false, 1), (true, false, 0), (false, true, 0)]
@@ -380,7 +383,7 @@ mod tests {
                     is_private,
                 }),
             );
-            let mut view = View::from_snapshot(state.snapshot().clone());
+            let mut view = RoutingView::from_snapshot(state.snapshot().clone());
             Arc::make_mut(&mut view.host).is_private = is_own_private;
             assert_eq!(direct_endpoints(&view, "b").len(), count);
         }
@@ -415,7 +418,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_round_trip, gossip_messages};
-        assert_messages_round_trip::<ReachReport>(gossip_messages("reach-answer"));
+        use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
+        assert_messages_round_trip::<ReachReport>(recorded_gossip_messages("reach-answer"));
     }
 }

@@ -7,10 +7,10 @@ use problem::{Problem, Reporter, shell_quote};
 use sys::text::format_list_up_to;
 use tokio::sync::watch;
 
-use crate::status::{ClosedPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
+use crate::status::{BlockedUdpPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
 
 /// Maximum number of peers named in one problem.
-const NAMED_PEERS_MAX: usize = 4;
+const PEERS_LISTED_IN_PROBLEM_MAX: usize = 4;
 
 /// Reports the problems of the host `own` whenever its cluster status changes.
 pub async fn report_connectivity_problems(
@@ -26,10 +26,10 @@ pub async fn report_connectivity_problems(
 
 fn connectivity_problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
     let peers = status.unreachable_peers.iter();
-    let closed =
-        ["from_peer", "to_peer"].map(|direction| udp_problem(&status.udp_closed, direction));
+    let closed = ["from_peer", "to_peer"]
+        .map(|direction| blocked_udp_problem(&status.udp_closed, direction));
     (status.reachability.problem.clone().into_iter())
-        .chain(peers.map(|peer| outbound_path_problem(own, peer)))
+        .chain(peers.map(|peer| cannot_reach_peer_problem(own, peer)))
         .chain(closed.into_iter().flatten())
         .chain(
             status
@@ -74,14 +74,14 @@ pub(crate) fn adapt_for_detached_host(problem: Problem, has_instances: bool) -> 
 
 /// Builds the warning that `peers` cannot connect to the host `own`, although others can. The peers
 /// may differ from round to round, so they are left out of the summary line to keep it stable.
-pub(crate) fn inbound_paths_problem(
+pub(crate) fn peers_cannot_reach_us_problem(
     peers: &[&String],
     own: &str,
     address: SocketAddr,
     reason: &str,
 ) -> Problem {
     let (peers, port) = (
-        format_list_up_to(peers.iter().copied(), NAMED_PEERS_MAX),
+        format_list_up_to(peers.iter().copied(), PEERS_LISTED_IN_PROBLEM_MAX),
         address.port(),
     );
     Problem::warning(
@@ -94,7 +94,7 @@ pub(crate) fn inbound_paths_problem(
     ))
 }
 
-fn outbound_path_problem(own: &str, path: &UnreachablePeer) -> Problem {
+fn cannot_reach_peer_problem(own: &str, path: &UnreachablePeer) -> Problem {
     let (peer, address, reason) = (&path.peer, path.address, &path.reason);
     Problem::failed(
         "network",
@@ -109,10 +109,10 @@ fn outbound_path_problem(own: &str, path: &UnreachablePeer) -> Problem {
 }
 
 /// Returns one problem that lists all peers whose UDP datagrams are lost in the given `direction`.
-fn udp_problem(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
+fn blocked_udp_problem(closed: &[BlockedUdpPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();
-    let peers = format_list_up_to(closed.map(|path| &path.peer), NAMED_PEERS_MAX);
+    let peers = format_list_up_to(closed.map(|path| &path.peer), PEERS_LISTED_IN_PROBLEM_MAX);
     let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn closed_udp_paths_are_one_problem_for_each_direction() {
-        let path = |number, direction: &str| ClosedPath {
+        let path = |number, direction: &str| BlockedUdpPath {
             peer: format!("n{number}"),
             address: "10.0.0.2:7946".parse().unwrap(),
             direction: direction.to_owned(),

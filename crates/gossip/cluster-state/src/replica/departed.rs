@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use catalog::{DepartedHost, Departure, Now, Service, Timestamp};
+use catalog::{DepartedHost, DepartureKind, Now, Service, Timestamp};
 use memberlist::{Member, NodeState};
 
 use super::Replica;
@@ -12,17 +12,20 @@ impl Replica {
     /// Handles a member that gossip reports as dead or left, and lists it as departed.
     pub(crate) fn member_departed(&mut self, member: &Member, now: Now) {
         let (departure, last_heard) = match member.state {
-            NodeState::Left => (Departure::Left, Some(now.wall)),
+            NodeState::Left => (DepartureKind::Left, Some(now.wall)),
             _ => {
                 let silent_since = member.silent_since;
                 let silence = silent_since.map(|at| now.monotonic.saturating_duration_since(at));
-                (Departure::Dead, silence.map(|span| now.wall.minus(span)))
+                (
+                    DepartureKind::Dead,
+                    silence.map(|span| now.wall.minus(span)),
+                )
             }
         };
         let host = DepartedHost {
             name: member.name.clone(),
             address: member.addr,
-            kind: Some(member_meta::kind(&member.meta)),
+            kind: Some(member_meta::software_kind(&member.meta)),
             departure,
             since: now.wall,
             last_heard,
@@ -33,7 +36,7 @@ impl Replica {
         }
         self.member_down(&member.name, now);
         if member.name != self.hostname {
-            self.state.merge_departed(host, now);
+            self.state.merge_departed_host(host, now);
         }
     }
 
@@ -58,22 +61,22 @@ impl Replica {
 
     /// Merges departed hosts that the previous agent stored or a peer sent, and removes expired
     /// entries.
-    pub(crate) fn merge_departed(&mut self, hosts: Vec<DepartedHost>, now: Now) {
+    pub(crate) fn merge_departed_hosts(&mut self, hosts: Vec<DepartedHost>, now: Now) {
         for host in hosts {
-            self.state.merge_departed(host, now);
+            self.state.merge_departed_host(host, now);
         }
-        self.state.expire_departed(now);
+        self.state.expire_departed_hosts(now);
     }
 
     /// Ends the grace period of a dead host. During that period, the host is assumed to be possibly
     /// cut off rather than down.
-    pub(crate) fn end_grace_period(&mut self, name: &str) {
+    pub(crate) fn end_dead_host_grace_period(&mut self, name: &str) {
         self.state.unmark_host_silent(name);
     }
 
     /// Removes all departed-host entries.
-    pub(crate) fn clear_departed(&mut self) {
-        self.state.clear_departed();
+    pub(crate) fn clear_departed_hosts(&mut self) {
+        self.state.clear_departed_hosts();
     }
 }
 

@@ -103,7 +103,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use health::LocalUpdate;
+    use health::LocalInstanceUpdate;
 
     use super::*;
     use crate::{
@@ -132,7 +132,7 @@ mod tests {
                 access: catalog::PortAccess::Public,
                 claim_state: catalog::ClaimState::Holding,
             }]);
-            let update = LocalUpdate::Present {
+            let update = LocalInstanceUpdate::Present {
                 service,
                 checked: true,
                 can_serve: false,

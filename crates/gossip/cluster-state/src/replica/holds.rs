@@ -12,13 +12,13 @@ use catalog::{ClaimantGroup, Now, Service};
 use super::{InstanceKey, Replica, key_of};
 
 /// How long a deploy's hold keeps traffic away from new instances unless it is renewed.
-const HOLD_TTL: Duration = Duration::from_secs(5);
+const TRAFFIC_HOLD_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of services whose new instances a deploy can keep out of traffic at one time.
-pub const HOLDS_MAX: usize = 256;
+pub const TRAFFIC_HOLDS_MAX: usize = 256;
 
 /// A command that starts, renews or ends the hold on a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HoldOperation {
+pub enum TrafficHoldOperation {
     /// Start or renew the hold.
     Take {
         /// IDs of the instances that the hold does not cover.
@@ -28,7 +28,7 @@ pub enum HoldOperation {
     End,
 }
 
-/// Error: a hold was rejected because [`HOLDS_MAX`] is reached. Nothing has changed.
+/// Error: a hold was rejected because [`TRAFFIC_HOLDS_MAX`] is reached. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManyHolds;
 
@@ -43,16 +43,16 @@ pub(super) struct TrafficHold {
 
 impl Replica {
     /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances.
-    pub(crate) fn apply_hold_command(
+    pub(crate) fn apply_traffic_hold_command(
         &mut self,
         service: &str,
-        operation: HoldOperation,
+        operation: TrafficHoldOperation,
         now: Now,
     ) -> Result<(), TooManyHolds> {
         let index = self.holds.iter().position(|hold| hold.service == service);
         let previous = index.map(|index| self.holds.swap_remove(index));
-        if let HoldOperation::Take { except } = operation {
-            if self.holds.len() >= HOLDS_MAX {
+        if let TrafficHoldOperation::Take { except } = operation {
+            if self.holds.len() >= TRAFFIC_HOLDS_MAX {
                 return Err(TooManyHolds);
             }
             let mut hold = TrafficHold {
@@ -60,34 +60,34 @@ impl Replica {
                 is_suspended: previous
                     .is_some_and(|hold| hold.is_suspended && hold.except == except),
                 except,
-                until: now.monotonic + HOLD_TTL,
+                until: now.monotonic + TRAFFIC_HOLD_TTL,
             };
-            hold.is_suspended = self.must_suspend_hold(&hold);
+            hold.is_suspended = self.held_instances_must_serve(&hold);
             self.holds.push(hold);
         }
-        self.announce_service(service, now);
+        self.announce_instances_of_service(service, now);
         Ok(())
     }
 
     /// Ends expired traffic holds. For each remaining hold, decides again whether its instances
     /// must serve anyway. Call this after every input.
-    pub(crate) fn reevaluate_holds(&mut self, now: Now) {
+    pub(crate) fn reevaluate_traffic_holds(&mut self, now: Now) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
-            let is_suspended = self.must_suspend_hold(hold);
+            let is_suspended = self.held_instances_must_serve(hold);
             if hold.until <= now.monotonic {
                 let expired = self.holds.swap_remove(index);
-                self.announce_service(&expired.service, now);
+                self.announce_instances_of_service(&expired.service, now);
             } else if is_suspended != hold.is_suspended {
                 let service = hold.service.clone();
                 self.holds[index].is_suspended = is_suspended;
-                self.announce_service(&service, now);
+                self.announce_instances_of_service(&service, now);
             }
         }
     }
 
     /// Whether a hold keeps traffic away from a local instance.
-    pub(super) fn is_held(&self, instance: &Service) -> bool {
+    pub(super) fn is_traffic_withheld_from(&self, instance: &Service) -> bool {
         let mut holds = self.holds.iter();
         holds.any(|hold| !hold.is_suspended && self.hold_covers(hold, instance))
     }
@@ -102,14 +102,14 @@ impl Replica {
     ///
     /// Once a held instance is serving, it keeps serving. Otherwise, instances on two hosts would
     /// take turns giving way to each other forever.
-    fn must_suspend_hold(&self, hold: &TrafficHold) -> bool {
+    fn held_instances_must_serve(&self, hold: &TrafficHold) -> bool {
         let groups = [ClaimantGroup::InProject, ClaimantGroup::OfService];
         let mut has_substitute = false;
         for group in groups {
             let instances = self.state.claimants(group(hold.service.clone()));
             for instance in instances.filter(|instance| instance.is_alive()) {
                 if !self.hold_covers(hold, instance) {
-                    has_substitute |= self.can_take_held_traffic(instance);
+                    has_substitute |= self.can_replace_held_instances(instance);
                 } else if hold.is_suspended {
                     return true;
                 }
@@ -120,9 +120,9 @@ impl Replica {
 
     /// Whether the healthy `instance` can take the traffic of the instances that this host has on
     /// hold.
-    fn can_take_held_traffic(&self, instance: &Service) -> bool {
+    fn can_replace_held_instances(&self, instance: &Service) -> bool {
         if instance.hostname != self.hostname {
-            return !instance.tags.has_data() && !instance.has_port_without_tunnel();
+            return !instance.tags.stores_local_data() && !instance.has_port_without_tunnel();
         }
         // A stopping local instance is no substitute: it is announced as alive only because the new
         // instances are on hold.
@@ -130,7 +130,7 @@ impl Replica {
         own.is_none_or(|own| !own.can_serve)
     }
 
-    fn announce_service(&mut self, service: &str, now: Now) {
+    fn announce_instances_of_service(&mut self, service: &str, now: Now) {
         let instances = self.instances.of_service(service);
         let keys: Vec<InstanceKey> = instances.map(|(key, _)| key.clone()).collect();
         for key in keys {

@@ -44,12 +44,12 @@ impl Replica {
     }
 
     /// Whether the host-wide drain covers a local instance.
-    pub(super) fn is_drained_with_host(&self, key: &InstanceKey) -> bool {
+    pub(super) fn is_covered_by_host_drain(&self, key: &InstanceKey) -> bool {
         self.host_drain().is_some() && key.0 == self.hostname
     }
 
     /// Whether a local instance is drained, individually or with its host.
     pub(super) fn is_drained(&self, key: &InstanceKey) -> bool {
-        self.drains.has_drain(key) || self.is_drained_with_host(key)
+        self.drains.has_drain(key) || self.is_covered_by_host_drain(key)
     }
 }

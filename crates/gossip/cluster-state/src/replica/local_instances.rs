@@ -14,7 +14,7 @@ use routes::{RESERVATION_TTL, Workload};
 
 use super::{InstanceKey, RecordBroadcast, Replica, key_of};
 use crate::drains::DrainOperation;
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 
 /// How long after its crash an instance can still be chosen as the last listed instance of its
 /// service. The window is needed because instances on several hosts may crash together, and each
@@ -27,9 +27,9 @@ const CONTAINER_NAMES_MAX: usize = 8;
 /// Interval at which unchanged records are re-announced with a new timestamp, if a peer needs that.
 /// Go Sidecar forgets a record after 80 s without a new timestamp, and refreshes its own records
 /// every 60 s.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Jitter: refresh intervals are up to this much shorter than [`REFRESH_INTERVAL`], so that records
-/// discovered together are not all refreshed at once.
+const RECORD_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// Jitter: refresh intervals are up to this much shorter than [`RECORD_REFRESH_INTERVAL`], so that
+/// records discovered together are not all refreshed at once.
 const REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
 
 /// The state of a local instance after a drain or undrain command.
@@ -61,7 +61,7 @@ pub(super) struct LocalInstance {
     /// to free its name.
     container_names: Vec<String>,
     /// When the instance crashed, if it has. It stays listed until another instance replaces it.
-    crash: Option<CrashedInstance>,
+    crash: Option<InstanceCrash>,
     /// Whether the instance keeps serving, or stays listed after a crash, because no other instance
     /// replaces it.
     is_last: bool,
@@ -83,14 +83,14 @@ pub(super) struct LocalInstance {
 /// When an instance crashed, and until when it may still turn out to be its service's last
 /// instance.
 #[derive(Debug, Clone, Copy)]
-struct CrashedInstance {
+struct InstanceCrash {
     crashed_at: Timestamp,
     /// End of the [`SIMULTANEOUS_CRASH_WINDOW`]. From then on, a crashed instance that has been
     /// replaced is never listed again. `None` until the crash is first announced.
     settled_at: Option<Instant>,
 }
 
-/// Health of an instance, from a [`LocalUpdate`].
+/// Health of an instance, from a [`LocalInstanceUpdate`].
 struct ReportedHealth {
     checked: bool,
     can_serve: bool,
@@ -170,7 +170,7 @@ impl LocalInstance {
 
     /// Whether the instance may have to keep serving, or stay listed after a crash, if its service
     /// has no other instance.
-    fn can_be_last_instance(&self, now: Now) -> bool {
+    fn can_be_kept_as_last_instance(&self, now: Now) -> bool {
         let is_unsettled = self.crash.is_some_and(|crash| {
             self.is_last || crash.settled_at.is_none_or(|at| now.monotonic < at)
         });
@@ -204,12 +204,14 @@ impl LocalInstance {
     fn is_replaced_by(&self, other: &Service, own_age: &(Timestamp, InstanceKey)) -> bool {
         match other.status {
             Status::Tombstone => false,
-            Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
+            Status::Alive if self.crash.is_none() => {
+                !self.is_last || is_created_after(other, own_age)
+            }
             _ if self.crash.is_none() => false,
             _ if self.stays_listed_despite(other) => false,
             // An unhealthy `other` may have crashed too. If this instance is already listed as its
             // service's last instance, only a newer instance replaces it.
-            Status::Unhealthy => !self.is_last || is_newer(other, own_age),
+            Status::Unhealthy => !self.is_last || is_created_after(other, own_age),
             _ => true,
         }
     }
@@ -225,7 +227,10 @@ impl LocalInstance {
             && self
                 .crash
                 .is_some_and(|crash| other.created >= crash.crashed_at);
-        own.tags.is_in_project() && !own.tags.has_data() && other.name == own.name && !is_successor
+        own.tags.is_in_project()
+            && !own.tags.stores_local_data()
+            && other.name == own.name
+            && !is_successor
     }
 
     /// Whether the instance is announced with a live record rather than a tombstone.
@@ -242,18 +247,18 @@ impl LocalInstance {
 impl Replica {
     /// Whether some local instance has no health check result yet, and no status known from the
     /// cluster either.
-    pub fn has_unknown_status(&self) -> bool {
+    pub fn any_instance_status_unknown(&self) -> bool {
         let unchecked = self.instances.iter().filter(|(_, own)| !own.checked);
-        let mut records = unchecked.map(|((host, id), _)| self.state.record(host, id));
+        let mut records = unchecked.map(|((host, id), _)| self.state.stored_record(host, id));
         records.any(|stored| {
             stored.is_none_or(|stored| stored.is_tombstone() || stored.status == Status::Unknown)
         })
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn handle_local_update(&mut self, update: LocalUpdate, now: Now) {
+    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, now: Now) {
         match update {
-            LocalUpdate::Present {
+            LocalInstanceUpdate::Present {
                 service,
                 checked,
                 can_serve,
@@ -266,7 +271,7 @@ impl Replica {
                 };
                 self.update_instance(service, container_names, health, now);
             }
-            LocalUpdate::Crashed { service, ended } => {
+            LocalInstanceUpdate::Crashed { service, ended } => {
                 let health = ReportedHealth {
                     checked: true,
                     can_serve: false,
@@ -274,18 +279,18 @@ impl Replica {
                 };
                 self.update_instance(service, Vec::new(), health, now);
             }
-            LocalUpdate::Gone { id } => {
+            LocalInstanceUpdate::Gone { id } => {
                 for key in self.local_keys_with_id(&id) {
                     self.write_tombstone(&key, Timestamp::EPOCH, now);
                     if let Some(own) = self.instances.remove(&key) {
                         self.refreshes.remove(&(own.refresh_at, key.clone()));
                     }
-                    self.drains.forget(&key);
+                    self.drains.forget_instance(&key);
                 }
             }
-            LocalUpdate::Listed(source) => {
+            LocalInstanceUpdate::Listed(source) => {
                 self.pending_sources.remove(&source);
-                self.remove_stale_records(now);
+                self.tombstone_stale_own_records(now);
             }
         }
     }
@@ -309,7 +314,7 @@ impl Replica {
         let previous_crash = previous.and_then(|own| own.crash);
         // If the crash was reported before, keep the times recorded then.
         let crash = crashed_at.map(|ended| {
-            previous_crash.unwrap_or(CrashedInstance {
+            previous_crash.unwrap_or(InstanceCrash {
                 crashed_at: ended,
                 settled_at: None,
             })
@@ -348,12 +353,12 @@ impl Replica {
         self.schedule_refresh(&key, refresh_at);
         if crashed_at.is_some() {
             // The container has exited, so its drain ends too.
-            self.drains.forget(&key);
+            self.drains.forget_instance(&key);
         }
         self.drains.mark_instance_discovered(&key);
         // The cluster may hold a record of this instance from a previous agent run, with an earlier
         // creation time.
-        if let Some(stored) = self.state.record(&key.0, &key.1).cloned()
+        if let Some(stored) = self.state.stored_record(&key.0, &key.1).cloned()
             && self.shows_earlier_creation_time(&key, &stored)
             && let Some(own) = self.instances.get_mut(&key)
         {
@@ -430,7 +435,9 @@ impl Replica {
     fn drain_status(&self, key: &InstanceKey, until: Option<Timestamp>) -> Option<DrainResult> {
         let own = self.instances.get(key)?;
         let status = match own.checked {
-            _ if self.is_drained(key) || self.is_held(&own.service) => Status::Draining,
+            _ if self.is_drained(key) || self.is_traffic_withheld_from(&own.service) => {
+                Status::Draining
+            }
             true if own.serves_as_last_instance() => Status::Alive,
             true => own.service.status,
             false => Status::Unknown,
@@ -440,15 +447,15 @@ impl Replica {
             hostname: key.0.clone(),
             status,
             until,
-            is_host_drained: self.is_drained_with_host(key),
+            is_host_drained: self.is_covered_by_host_drain(key),
         })
     }
 
     /// Returns the record of a local instance; `None` before the first join, and while an undrain
     /// temporarily announces the instance as `Unknown`.
-    pub fn record_if_settled(&self, id: &str) -> Option<&Arc<Service>> {
+    pub fn local_record_if_status_final(&self, id: &str) -> Option<&Arc<Service>> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
-        let record = self.state.record(&key.0, &key.1);
+        let record = self.state.stored_record(&key.0, &key.1);
         record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
     }
 
@@ -468,9 +475,9 @@ impl Replica {
     /// instance is first announced. Otherwise an instance that has already passed its health check
     /// would be announced as alive, which ends the drain.
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
-        let stored = self.state.record(&key.0, &key.1);
+        let stored = self.state.stored_record(&key.0, &key.1);
         if stored.is_some_and(|stored| {
-            stored.status == Status::Draining && !stored.tags.is_held_by_deploy()
+            stored.status == Status::Draining && !stored.tags.is_drained_by_deploy()
         }) {
             self.drains.restore_from_record(key, now);
         }
@@ -478,12 +485,12 @@ impl Replica {
 
     /// Re-announces the instances that may serve or stay listed only because their service has no
     /// other instance. Does nothing unless the current input has changed the catalog.
-    pub fn reevaluate_last_instances(&mut self, now: Now) {
+    pub fn reevaluate_kept_last_instances(&mut self, now: Now) {
         if self.effects.changes.is_empty() {
             return;
         }
         let keys = self.instances.fallbacks.iter();
-        let keys = keys.filter(|key| self.instances[*key].can_be_last_instance(now));
+        let keys = keys.filter(|key| self.instances[*key].can_be_kept_as_last_instance(now));
         for key in Vec::from_iter(keys.cloned()) {
             self.announce(&key, now);
         }
@@ -491,8 +498,8 @@ impl Replica {
 
     /// Decides whether an instance must stay because its service has no other instance. If so, a
     /// stopping, paused or held instance keeps serving, and a crashed instance stays listed.
-    fn decide_if_last_instance(&mut self, key: &InstanceKey, now: Now) {
-        let stored = self.state.record(&key.0, &key.1);
+    fn decide_keep_as_last_instance(&mut self, key: &InstanceKey, now: Now) {
+        let stored = self.state.stored_record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
         let buried_at = buried_at.map(|stored| stored.updated);
         let Some(own) = self.instances.get_mut(key) else {
@@ -511,7 +518,7 @@ impl Replica {
             };
             crash.settled_at = Some(now.monotonic + left);
         }
-        if !own.can_be_last_instance(now) {
+        if !own.can_be_kept_as_last_instance(now) {
             return;
         }
         let own_age = (own.first_created, key.clone());
@@ -525,21 +532,21 @@ impl Replica {
 
     /// Announces a local instance if its record has changed.
     pub(super) fn announce(&mut self, key: &InstanceKey, now: Now) {
-        self.write_record(key, IfUnchanged::Skip, now);
+        self.build_and_publish_record(key, IfUnchanged::Skip, now);
     }
 
     /// Announces a local instance with a new timestamp, even if nothing else has changed.
-    pub(super) fn refresh(&mut self, key: &InstanceKey, now: Now) {
-        self.write_record(key, IfUnchanged::Refresh, now);
+    pub(super) fn reannounce_with_new_timestamp(&mut self, key: &InstanceKey, now: Now) {
+        self.build_and_publish_record(key, IfUnchanged::Refresh, now);
     }
 
-    fn write_record(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Now) {
+    fn build_and_publish_record(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Now) {
         if !self.joined {
             // Announce nothing before the first join. Peers may have better information about the
             // instance's status, creation time and drain.
             return;
         }
-        self.decide_if_last_instance(key, now);
+        self.decide_keep_as_last_instance(key, now);
         let Some(own) = self.instances.get(key) else {
             return;
         };
@@ -555,7 +562,8 @@ impl Replica {
         let shows_failure = own.service.tags.reports_failure_while_draining()
             && own.service.status == Status::Unhealthy;
         let is_drained = self.is_drained(key);
-        let is_held = !is_drained && own.crash.is_none() && self.is_held(&own.service);
+        let is_held =
+            !is_drained && own.crash.is_none() && self.is_traffic_withheld_from(&own.service);
         let status = match (&stored, own.checked) {
             (_, true) if shows_failure && (is_drained || is_held) => Status::Unhealthy,
             _ if is_drained || is_held => Status::Draining,
@@ -573,7 +581,7 @@ impl Replica {
         let status = match status {
             Status::Alive if self.drains.is_in_first_undrain_step(key) => Status::Unknown,
             Status::Alive if was_draining && self.needs_refresh(key) => {
-                let has_begun_step = self.drains.start_undrain_round(key, now);
+                let has_begun_step = self.drains.start_undrain_attempt(key, now);
                 if has_begun_step {
                     Status::Unknown
                 } else {
@@ -587,16 +595,16 @@ impl Replica {
             created: own.first_created,
             ..own.service.clone()
         };
-        self.restore_loopback_ports(&mut record);
+        self.use_loopback_if_peer_does(&mut record);
         if is_held {
-            record.tags.set_held_by_deploy();
+            record.tags.mark_drained_by_deploy();
         }
         // Here `Unhealthy` stands for a crash, a drain or a hold. Routing must not fall back to
         // this instance, even if no healthy instance is left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
-            record.tags.clear_fallback();
+            record.tags.clear_last_resort();
         }
-        self.decide_claims_of(key, now);
+        self.decide_port_claims_of_instance(key, now);
         let record = self.with_claim_states(record);
         if stored
             .as_ref()
@@ -614,7 +622,7 @@ impl Replica {
 
     /// Writes the tombstone of a crashed instance. If the crash is older than [`RESERVATION_TTL`],
     /// the tombstone no longer reserves the instance's ports.
-    fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: CrashedInstance, now: Now) {
+    fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: InstanceCrash, now: Now) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVATION_TTL);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
             return self.write_tombstone(key, Timestamp::EPOCH, now);
@@ -635,7 +643,7 @@ impl Replica {
     /// as possible are dated in the future. After a rollback to Go Sidecar, which always uses the
     /// current time, new records would lose against such records.
     pub(super) fn publish_record(&mut self, record: Service, now: Now, newer_than: Timestamp) {
-        let stored = self.state.record(&record.hostname, &record.id);
+        let stored = self.state.stored_record(&record.hostname, &record.id);
         let stored = stored.map(|stored| stored.updated);
         let dropped = self.snapshot().newest_dropped_tombstone(&record.hostname);
         let newer_than = stored
@@ -663,7 +671,7 @@ impl Replica {
             if let Some(own) = self.instances.get(key) {
                 let container = Workload::Named(&own.container_names);
                 self.local_claims
-                    .record_instance_end(&tombstone, container, now.monotonic);
+                    .record_claims_released(&tombstone, container, now.monotonic);
             }
             self.publish_record(tombstone, now, newer_than);
         }
@@ -672,7 +680,7 @@ impl Replica {
 
 /// Whether a record was created later than the instance with this creation time and key. The key
 /// breaks a tie.
-fn is_newer(record: &Service, age: &(Timestamp, InstanceKey)) -> bool {
+fn is_created_after(record: &Service, age: &(Timestamp, InstanceKey)) -> bool {
     (record.created, key_of(record)) > *age
 }
 
@@ -683,10 +691,10 @@ fn tombstone_of(record: &Service) -> Service {
     }
 }
 
-/// Returns [`REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends only on the
-/// ID.
+/// Returns [`RECORD_REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends only on
+/// the ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
-    REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
+    RECORD_REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
 }
 
 /// A number from 0 to 1 that depends only on the ID.

@@ -20,7 +20,7 @@ impl Replica {
     pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Now) {
         if self.loopback_ports != host.loopback_ports {
             self.loopback_ports.clone_from(&host.loopback_ports);
-            self.announce_all(now);
+            self.announce_all_local_instances(now);
         }
     }
 
@@ -46,7 +46,7 @@ impl Replica {
 
     /// Switches a local record's ports back to their loopback addresses if another host announces
     /// the same service only on loopback. The module documentation explains why.
-    pub(super) fn restore_loopback_ports(&self, record: &mut Service) {
+    pub(super) fn use_loopback_if_peer_does(&self, record: &mut Service) {
         if self.loopback_ports.is_empty() || record.locality.is_none() {
             return;
         }
@@ -68,7 +68,7 @@ impl Replica {
 }
 
 fn is_loopback_only(record: &Service) -> bool {
-    let mut addresses = record.public_ports().filter_map(Service::address_of);
+    let mut addresses = record.public_ports().filter_map(Service::port_ip_address);
     !record.is_tombstone()
         && record.locality.is_none()
         && addresses.any(|ip: IpAddr| ip.is_loopback())

@@ -41,7 +41,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Buckets, CatalogState, Change, FUTURE_CLOCK_SKEW_MAX, Locality, MergeOutcome, Now, Protocol,
+    BucketSet, CatalogState, Change, FUTURE_CLOCK_SKEW_MAX, Locality, MergeOutcome, Now, Protocol,
     RecordAuthor, RecordRejection, Service, Timestamp, TunnelHost,
 };
 use routes::LocalClaims;
@@ -51,10 +51,10 @@ use self::{
     holds::TrafficHold,
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
-    restart_records::{AgentStart, Uptime},
+    restart_records::{AgentStartTime, Uptime},
 };
 pub use self::{
-    holds::{HOLDS_MAX, HoldOperation, TooManyHolds},
+    holds::{TRAFFIC_HOLDS_MAX, TooManyHolds, TrafficHoldOperation},
     local_instances::DrainResult,
 };
 use crate::{
@@ -67,11 +67,11 @@ use discovery::SourceName;
 
 /// When the first Go Sidecar joins, all records are refreshed within this time, because Go Sidecar
 /// rejects records with old timestamps.
-const GO_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
+const GO_SIDECAR_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of changes from one state exchange that are relayed by gossip. If an exchange
 /// brings more, they are not relayed.
-const RELAYED_CHANGES_MAX: usize = 64;
+const GOSSIPED_CHANGES_PER_EXCHANGE_MAX: usize = 64;
 
 /// A record to broadcast to all members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,11 +131,12 @@ pub struct Replica {
     members_never_waiting: BTreeSet<String>,
     /// Time since which no other host has used this host's name: the start of this agent, or the
     /// end of the last name conflict. Older records under the name come from a previous run, or
-    /// from a host that has gone. Slightly newer ones may too; see [`Replica::previous_run_timestamp_max`].
+    /// from a host that has gone. Slightly newer ones may too; see
+    /// [`Replica::latest_previous_run_timestamp`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
-    start: Option<AgentStart>,
+    start: Option<AgentStartTime>,
     uptime: Option<Uptime>,
     /// Newest timestamp on any record of this host, whether issued here or received from a peer,
     /// since this host's time last went back.
@@ -174,7 +175,7 @@ impl Replica {
         now: Now,
     ) -> Self {
         let mut state = CatalogState::new(hostname, cluster_name);
-        state.member_up(hostname, Kind::Ours.expiry_policy(), now);
+        state.mark_member_up(hostname, Kind::Ours.expiry_policy(), now);
         Self {
             pending_sources: pending_sources.into_iter().collect(),
             joined: false,
@@ -226,7 +227,7 @@ impl Replica {
 
     /// Returns the drains to store for the next agent, if they have changed since the last call.
     pub fn take_changed_drains(&mut self) -> Option<Vec<Drain>> {
-        self.drains.take_changed(self.is_startup_complete())
+        self.drains.take_drains_to_store(self.is_startup_complete())
     }
 
     /// Name of this host, which is also its gossip node name.
@@ -241,18 +242,18 @@ impl Replica {
 
     /// Returns the stored record of an instance, as the announcing host wrote it.
     pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
-        self.state.record(hostname, id)
+        self.state.stored_record(hostname, id)
     }
 
     /// Records of this host that were written since the start.
     pub fn own_records_since_start(&self) -> impl Iterator<Item = &Arc<Service>> {
-        let records = self.state.records_of(&self.hostname);
+        let records = self.state.stored_records_of_host(&self.hostname);
         records.filter(|record| record.updated > self.sole_owner_since)
     }
 
     /// Whether a peer has sent records that predate the start of this agent, and of any agents that
     /// restarted together with it. If so, the cluster's earlier state has survived the restart.
-    pub(crate) fn has_records_from_before_start(&self) -> bool {
+    pub(crate) fn has_pre_restart_peer_records(&self) -> bool {
         let before = self.sole_owner_since.minus(PEER_RESTART_WAIT_MAX);
         self.has_previous_run
             || self
@@ -265,17 +266,17 @@ impl Replica {
     /// not announced.
     pub(crate) fn set_waiting_for_peers(&mut self, awaits_peers: bool, now: Now) {
         self.awaits_peers = awaits_peers;
-        self.announce_all(now);
+        self.announce_all_local_instances(now);
     }
 
-    fn announce_all(&mut self, now: Now) {
+    fn announce_all_local_instances(&mut self, now: Now) {
         for key in Vec::from_iter(self.instances.keys().cloned()) {
             self.announce(&key, now);
         }
     }
 
     /// Startup steps that are still pending before this host's view is complete.
-    pub fn pending_steps(&self) -> Vec<&'static str> {
+    pub fn pending_startup_steps(&self) -> Vec<&'static str> {
         let sources = self.pending_sources.iter().map(|source| match source {
             SourceName::Docker => "docker listing",
             SourceName::Kubernetes => "kubernetes listing",
@@ -291,7 +292,7 @@ impl Replica {
     }
 
     /// Whether the first join was tried.
-    pub fn has_joined(&self) -> bool {
+    pub fn has_attempted_first_join(&self) -> bool {
         self.joined
     }
 
@@ -306,8 +307,8 @@ impl Replica {
             self.restore_drain(&key, now);
             self.announce(&key, now);
         }
-        self.remove_stale_records(now);
-        for record in Vec::from_iter(self.state.records_of(&self.hostname).cloned()) {
+        self.tombstone_stale_own_records(now);
+        for record in Vec::from_iter(self.state.stored_records_of_host(&self.hostname).cloned()) {
             self.mark_unknown_if_before_boot(&record, now);
         }
     }
@@ -320,7 +321,7 @@ impl Replica {
     fn merge_remote_from(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
         if let Err(why) = self
             .state
-            .check_timestamp(&record, self.to_cluster_time(now))
+            .check_timestamp_plausible(&record, self.to_cluster_time(now))
         {
             self.effects.rejected.push((record, why));
             return;
@@ -331,9 +332,9 @@ impl Replica {
         // Only the origin may write a record. So a record of a local instance, or under this host's
         // name, is checked against local state instead of being merged.
         if self.instances.contains_key(&key) {
-            self.merge_instance_record(&key, record, now);
+            self.merge_peer_copy_of_local_record(&key, record, now);
         } else if record.hostname == self.hostname {
-            self.merge_unknown_instance_record(&key, record, now);
+            self.merge_undiscovered_own_record(&key, record, now);
         } else {
             self.merge_and_relay(author, record, now);
         }
@@ -363,11 +364,11 @@ impl Replica {
                 _ => RecordAuthor::Peer,
             };
             self.merge_remote_from(author, record.clone(), now);
-            let stored = self.state.record(&key.0, &key.1);
+            let stored = self.state.stored_record(&key.0, &key.1);
             better.extend(stored.filter(|stored| stored.supersedes(&record)).cloned());
         }
         let broadcasts = &mut self.effects.broadcasts;
-        if broadcasts.len() > RELAYED_CHANGES_MAX {
+        if broadcasts.len() > GOSSIPED_CHANGES_PER_EXCHANGE_MAX {
             broadcasts.retain(|broadcast| broadcast.hostname == self.hostname);
         }
         better
@@ -405,10 +406,10 @@ impl Replica {
 
     /// Merges a peer's offer, which contains all its live records in the digest `buckets`. Returns
     /// this host's records that the peer lacks or has in an older version.
-    pub fn merge_offer(
+    pub fn merge_offered_buckets(
         &mut self,
         from: &str,
-        buckets: &Buckets,
+        buckets: &BucketSet,
         records: Vec<impl Into<Arc<Service>>>,
         now: Now,
     ) -> Vec<Arc<Service>> {
@@ -430,14 +431,14 @@ impl Replica {
             if is_first {
                 let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
                 for key in keys {
-                    let within = GO_JOIN_REFRESH_WINDOW.mul_f64(jitter_fraction(&key.1));
+                    let within = GO_SIDECAR_JOIN_REFRESH_WINDOW.mul_f64(jitter_fraction(&key.1));
                     self.schedule_refresh(&key, now.monotonic + within);
                 }
             }
         } else {
             self.go_members.remove(name);
         }
-        let changes = self.state.member_up(name, kind.expiry_policy(), now);
+        let changes = self.state.mark_member_up(name, kind.expiry_policy(), now);
         self.effects.changes.extend(changes);
     }
 
@@ -455,21 +456,23 @@ impl Replica {
     pub fn member_down(&mut self, name: &str, now: Now) {
         self.go_members.remove(name);
         self.members_never_waiting.remove(name);
-        let changes = self.state.member_down(name, now);
+        let changes = self.state.mark_member_down(name, now);
         self.effects.changes.extend(changes);
     }
 
     /// Advances time: refreshes due records, and expires records that were not refreshed.
     pub fn tick(&mut self, now: Now) {
-        self.effects.changes.extend(self.state.expire(now));
-        self.end_name_conflict(now);
-        self.remove_expired_claims(now);
-        self.reannounce_at_start_time(now);
+        self.effects
+            .changes
+            .extend(self.state.process_expired_deadlines(now));
+        self.end_name_conflict_if_expired(now);
+        self.remove_expired_port_claims(now);
+        self.reannounce_if_start_time_reached(now);
         self.trigger_go_proxy_reloads(now);
         if self.drains.is_host_drain_expired(now) {
             self.apply_host_drain_command(DrainOperation::Undrain, now);
         }
-        let (over, steps) = self.drains.take_due(now);
+        let (over, steps) = self.drains.advance_drains_and_undrains(now);
         self.effects.undrained = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {
             self.announce(key, now);
@@ -482,19 +485,23 @@ impl Replica {
             // Check again: the last Go Sidecar may have left since this refresh was scheduled.
             if self.needs_refresh(&key) {
                 self.schedule_refresh(&key, now.monotonic + refresh_interval(&key.1));
-                self.refresh(&key, now);
+                self.reannounce_with_new_timestamp(&key, now);
             }
         }
     }
 
     /// Enforces the per-host limits on instances and ports, and adds the resulting changes to the
     /// effects.
-    pub(crate) fn enforce_limits(&mut self, now: Now) {
-        self.effects.changes.extend(self.state.enforce_limits(now));
+    pub(crate) fn enforce_per_host_limits(&mut self, now: Now) {
+        self.effects
+            .changes
+            .extend(self.state.enforce_per_host_limits(now));
     }
 
     /// Hosts that have reached the per-host limit on instances or ports.
-    pub(crate) fn overloaded_hosts(&self) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
+    pub(crate) fn hosts_at_instance_or_port_limit(
+        &self,
+    ) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
         self.state.overloaded_hosts()
     }
 
@@ -527,11 +534,11 @@ impl Replica {
             .keys()
             .filter_map(|key| self.live_record(key));
         let own = own.filter(|stored| moved.is_some() || lost(stored));
-        let buried = self.state.records_of(&self.hostname);
+        let buried = self.state.stored_records_of_host(&self.hostname);
         let buried = buried.filter(|stored| stored.is_tombstone() && lost(stored));
         let republished: Vec<Arc<Service>> = own.chain(buried).cloned().collect();
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
-        let mut changes = self.state.forget_newer_than(limit, now);
+        let mut changes = self.state.forget_records_newer_than(limit, now);
         // Hide the removal of the records that are republished below, so that readers never see
         // them disappear.
         changes.retain(|change| !keys.contains(&key_of(&change.service)));
@@ -543,7 +550,7 @@ impl Replica {
             self.echo_timestamp_max = self.echo_timestamp_max.max(self.last_timestamp);
             self.last_timestamp = now.wall;
         }
-        self.start = self.start.map(|start| AgentStart::new(start.time, now));
+        self.start = self.start.map(|start| AgentStartTime::new(start.time, now));
         for record in republished {
             self.publish_record(Service::clone(&record), now, Timestamp::EPOCH);
         }
@@ -570,7 +577,7 @@ impl Replica {
         let refresh = self.refreshes.first().map(|(at, _)| *at);
         let rivalry = self.name_conflict.map(|name_conflict| name_conflict.until);
         let drains = self.drains.next_deadline();
-        let claims = self.local_claims.next_deadline();
+        let claims = self.local_claims.next_wait_expiry();
         let start = self.start.and_then(|start| start.due);
         let expiry = self.state.next_expiry();
         let hold = self.holds.iter().map(|hold| hold.until).min();
@@ -585,7 +592,7 @@ impl Replica {
 
     /// Whether this record can be broadcast as a short status update instead of in full.
     fn is_status_only_change(&self, record: &Service) -> bool {
-        let stored = self.state.record(&record.hostname, &record.id);
+        let stored = self.state.stored_record(&record.hostname, &record.id);
         self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(record))
     }
 
@@ -597,7 +604,10 @@ impl Replica {
         if is_new {
             // Relay the stored record, since the merge may have kept the status `Draining`. Fall
             // back to the received one if it is a tombstone that has already been dropped.
-            let stored = self.state.record(&record.hostname, &record.id).cloned();
+            let stored = self
+                .state
+                .stored_record(&record.hostname, &record.id)
+                .cloned();
             self.effects.broadcasts.push(RecordBroadcast {
                 record: stored.unwrap_or(record),
                 is_status_only,
@@ -608,7 +618,7 @@ impl Replica {
 
     /// Applies a record without gossiping it. Returns whether it was new.
     fn apply_record(&mut self, record: Arc<Service>, author: RecordAuthor, now: Now) -> bool {
-        match self.state.apply(record.clone(), author, now) {
+        match self.state.merge_record(record.clone(), author, now) {
             Ok(MergeOutcome::New(change)) => {
                 self.effects.changes.extend(change);
                 true
@@ -623,7 +633,7 @@ impl Replica {
 
     /// The stored record of an instance, unless it is a tombstone.
     fn live_record(&self, key: &InstanceKey) -> Option<&Arc<Service>> {
-        let stored = self.state.record(&key.0, &key.1);
+        let stored = self.state.stored_record(&key.0, &key.1);
         stored.filter(|stored| !stored.is_tombstone())
     }
 }

@@ -26,14 +26,14 @@ use super::{InstanceKey, Replica, key_of};
 /// cluster of a thousand hosts.
 const NAME_CONFLICT_TTL: Duration = Duration::from_secs(300);
 /// How long to wait for gossip to check whether another host has this name. The check takes 2 s.
-const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const NAME_CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum assumed skew between two correctly set clocks.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of times per [`REFUTATIONS_WINDOW`] that this host refutes another host's live
 /// record of a local instance.
-const REFUTATIONS_MAX: u8 = 3;
-/// The time window in which refutations count towards [`REFUTATIONS_MAX`]. If the other host
-/// repeats its record more often than that, this host gives in and accepts the record.
+const REFUTATIONS_PER_WINDOW_MAX: u8 = 3;
+/// The time window in which refutations count towards [`REFUTATIONS_PER_WINDOW_MAX`]. If the other
+/// host repeats its record more often than that, this host gives in and accepts the record.
 const REFUTATIONS_WINDOW: Duration = Duration::from_secs(60);
 
 /// A conflict with another live host that uses this host's name.
@@ -68,7 +68,7 @@ impl Replica {
     /// host's name. The other host's records are kept until the result is known.
     pub fn name_conflict_suspected(&mut self, now: Now) {
         self.name_conflict.get_or_insert(NameConflict {
-            until: now.monotonic + CONFLICT_CHECK_TIMEOUT,
+            until: now.monotonic + NAME_CONFLICT_CHECK_TIMEOUT,
             evidence: NameConflictEvidence::Suspected,
         });
     }
@@ -81,13 +81,13 @@ impl Replica {
         };
         if let Some(name_conflict) = self.name_conflict.as_mut().filter(examined) {
             name_conflict.until = now.monotonic;
-            self.end_name_conflict(now);
+            self.end_name_conflict_if_expired(now);
         }
     }
 
     /// Starts or extends a name conflict, because another live host keeps announcing a record under
     /// this host's name.
-    fn handle_conflicting_record(&mut self, now: Now) {
+    fn note_conflict_from_record(&mut self, now: Now) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + NAME_CONFLICT_TTL,
             evidence: match self.name_conflict {
@@ -103,7 +103,7 @@ impl Replica {
 
     /// Ends the name conflict if it has expired. From then on, the records that the other host left
     /// behind count as stale. For an instance that both hosts announced, this host's record wins.
-    pub(super) fn end_name_conflict(&mut self, now: Now) {
+    pub(super) fn end_name_conflict_if_expired(&mut self, now: Now) {
         let over = self
             .name_conflict
             .filter(|name_conflict| name_conflict.until <= now.monotonic);
@@ -113,7 +113,7 @@ impl Replica {
             self.sole_owner_since = now.wall;
         }
         if name_conflict.evidence != NameConflictEvidence::Records {
-            self.remove_stale_records(now);
+            self.tombstone_stale_own_records(now);
         }
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
         for key in keys {
@@ -131,7 +131,7 @@ impl Replica {
     /// this agent's start, because the previous run's clock may have been ahead, or this host's
     /// clock may have been set back since. Peers accept only a limited clock error, which bounds
     /// the result.
-    fn previous_run_timestamp_max(&self) -> Timestamp {
+    fn latest_previous_run_timestamp(&self) -> Timestamp {
         let since = self.cluster_time_offset.translate(self.sole_owner_since);
         since.plus(FUTURE_CLOCK_SKEW_MAX)
     }
@@ -156,21 +156,21 @@ impl Replica {
     /// current time, such a tombstone would hide the instance until its timestamp has passed.
     fn min_timestamp_after_previous_run(&self, now: Now) -> Timestamp {
         let above = self
-            .previous_run_timestamp_max()
+            .latest_previous_run_timestamp()
             .minus(FUTURE_CLOCK_SKEW_MAX / 2);
-        above.min(self.plausible_timestamp_max(now))
+        above.min(self.latest_timestamp_peers_accept(now))
     }
 
     /// Writes tombstones for stale records: records of a previous run without an instance on this
     /// host.
-    pub(super) fn remove_stale_records(&mut self, now: Now) {
+    pub(super) fn tombstone_stale_own_records(&mut self, now: Now) {
         if !self.is_startup_complete() || self.name_conflict.is_some() {
             return;
         }
-        let until = self.previous_run_timestamp_max();
+        let until = self.latest_previous_run_timestamp();
         let stale: Vec<InstanceKey> = self
             .state
-            .records_of(&self.hostname)
+            .stored_records_of_host(&self.hostname)
             .filter(|stored| !stored.is_tombstone() && stored.updated <= until)
             .map(|stored| key_of(stored))
             .filter(|key| !self.instances.contains_key(key))
@@ -182,7 +182,7 @@ impl Replica {
 
     /// Handles a peer's record of a local instance. The record is accepted if it comes from a
     /// previous run, or is this host's own record relayed back. A wrong record is refuted.
-    pub(super) fn merge_instance_record(
+    pub(super) fn merge_peer_copy_of_local_record(
         &mut self,
         key: &InstanceKey,
         record: Arc<Service>,
@@ -192,10 +192,10 @@ impl Replica {
             && let Some(own) = self.instances.get_mut(key)
         {
             own.first_created = record.created;
-            self.merge_instance_record(key, record, now);
+            self.merge_peer_copy_of_local_record(key, record, now);
             return self.announce(key, now);
         }
-        let stored = self.state.record(&key.0, &key.1).cloned();
+        let stored = self.state.stored_record(&key.0, &key.1).cloned();
         let Some(stored) = stored.filter(|_| self.joined || record.is_tombstone()) else {
             // This agent has not announced the instance yet. Adopt the peer's record, since it is
             // the last state that the cluster knew.
@@ -208,7 +208,7 @@ impl Replica {
             && record.updated >= stored.updated
             && self.needs_refresh(key)
             && self.name_conflict.is_none()
-            && self.drains.start_undrain_round(key, now)
+            && self.drains.start_undrain_attempt(key, now)
         {
             // A Go Sidecar has missed the first step of the undrain, and has relayed this host's
             // `Alive` record as `Draining`. Repeat the undrain with a newer timestamp, which Go
@@ -225,13 +225,13 @@ impl Replica {
             return;
         }
         if stored.differs_ignoring_timestamp(&record) {
-            if self.should_accept_conflicting_record(key, &record, now) {
+            if self.accept_conflict_or_count_refutation(key, &record, now) {
                 // Report a name conflict only for records under this host's own name. Several hosts
                 // may legitimately announce the instances of a third host, and the next refresh
                 // then shows which record is right.
                 if key.0 == self.hostname {
                     self.effects.name_conflict_records.push(record.clone());
-                    self.handle_conflicting_record(now);
+                    self.note_conflict_from_record(now);
                 }
                 self.apply_without_broadcast(record, now);
                 return;
@@ -249,7 +249,7 @@ impl Replica {
     /// creation time than this agent knows.
     pub(super) fn shows_earlier_creation_time(&self, key: &InstanceKey, record: &Service) -> bool {
         let is_former =
-            !record.is_tombstone() && record.updated <= self.previous_run_timestamp_max();
+            !record.is_tombstone() && record.updated <= self.latest_previous_run_timestamp();
         let own = self.instances.get(key).filter(|_| is_former);
         own.is_some_and(|own| {
             let as_old = Service {
@@ -263,10 +263,10 @@ impl Replica {
     }
 
     /// Decides whether to accept or refute another host's conflicting live record of a local
-    /// instance. Returns `true` (accept) after [`REFUTATIONS_MAX`] refutations, or at once if
-    /// another live host is known to use this host's name. Otherwise counts one more refutation and
-    /// returns `false`.
-    fn should_accept_conflicting_record(
+    /// instance. Returns `true` (accept) after [`REFUTATIONS_PER_WINDOW_MAX`] refutations, or at
+    /// once if another live host is known to use this host's name. Otherwise counts one more
+    /// refutation and returns `false`.
+    fn accept_conflict_or_count_refutation(
         &mut self,
         key: &InstanceKey,
         record: &Service,
@@ -283,7 +283,7 @@ impl Replica {
             .recent_refutations
             .filter(|(since, _)| lately(since))
             .unwrap_or((now.monotonic, 0));
-        if count >= REFUTATIONS_MAX || self.name_conflict.is_some() {
+        if count >= REFUTATIONS_PER_WINDOW_MAX || self.name_conflict.is_some() {
             return true;
         }
         own.recent_refutations = Some((since, count + 1));
@@ -295,12 +295,12 @@ impl Replica {
     /// records, and peers' responses to the new record, from being mistaken for another host's.
     fn min_timestamp_after_clock_reset(&self, now: Now) -> Timestamp {
         self.echo_timestamp_max
-            .min(self.plausible_timestamp_max(now))
+            .min(self.latest_timestamp_peers_accept(now))
     }
 
-    /// Returns a future timestamp that peers safely accept: half of [`FUTURE_TIMESTAMP_MAX`] ahead
+    /// Returns a future timestamp that peers safely accept: half of [`FUTURE_CLOCK_SKEW_MAX`] ahead
     /// of the cluster's time.
-    fn plausible_timestamp_max(&self, now: Now) -> Timestamp {
+    fn latest_timestamp_peers_accept(&self, now: Now) -> Timestamp {
         self.to_cluster_time(now)
             .wall
             .plus(FUTURE_CLOCK_SKEW_MAX / 2)
@@ -308,13 +308,13 @@ impl Replica {
 
     /// Handles a peer's record that lists an instance on this host which local discovery has not
     /// found.
-    pub(super) fn merge_unknown_instance_record(
+    pub(super) fn merge_undiscovered_own_record(
         &mut self,
         key: &InstanceKey,
         record: Arc<Service>,
         now: Now,
     ) {
-        let stored = self.state.record(&key.0, &key.1);
+        let stored = self.state.stored_record(&key.0, &key.1);
         if stored.is_some_and(|stored| !record.supersedes(stored)) {
             return;
         }
@@ -327,13 +327,13 @@ impl Replica {
         let known_dead = stored.is_some_and(|stored| stored.is_tombstone());
         let late = match known_dead {
             true => self.is_from_previous_run(&record, now),
-            false => record.updated <= self.previous_run_timestamp_max(),
+            false => record.updated <= self.latest_previous_run_timestamp(),
         };
         let is_stale = late || forgotten;
         let echo = known_dead && record.updated <= self.echo_timestamp_max;
         let alive = !record.is_tombstone();
         if alive && known_dead && !is_stale && !echo {
-            self.handle_conflicting_record(now);
+            self.note_conflict_from_record(now);
         }
         let buried = alive
             && (is_stale || echo)

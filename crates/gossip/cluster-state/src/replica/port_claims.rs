@@ -9,15 +9,15 @@ use routes::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, Work
 
 use super::{InstanceKey, LocalInstance, Replica, key_of};
 
-/// Maximum number of passes in one call of [`Replica::reevaluate_claims`]. Several are needed because
-/// one decision can trigger another: a service gives up a port, a second one takes it, and a third
-/// records the new holder.
-const CLAIM_REVIEW_ROUNDS_MAX: usize = 8;
+/// Maximum number of passes in one call of [`Replica::reevaluate_port_claims`]. Several are needed
+/// because one decision can trigger another: a service gives up a port, a second one takes it, and
+/// a third records the new holder.
+const CLAIM_REEVALUATION_PASSES_MAX: usize = 8;
 
 impl Replica {
     /// Starts with the claim states that the previous agent stored.
     #[must_use]
-    pub fn with_local_claims(
+    pub fn with_stored_port_claims(
         self,
         stored: impl IntoIterator<Item = (PortClaim, LocalClaimState)>,
     ) -> Self {
@@ -28,19 +28,19 @@ impl Replica {
     }
 
     /// Returns the claim states that have changed since the last call, to store for the next agent.
-    pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
-        self.local_claims.take_changed()
+    pub fn take_changed_port_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
+        self.local_claims.take_changed_claims()
     }
 
     /// Passes this host's local state to the logic that decides which service owns each
     /// ServicePort.
-    pub fn set_host(&mut self, host: &LocalHost) {
+    pub fn set_local_host_state(&mut self, host: &LocalHost) {
         self.local_claims.set_host(host);
     }
 
     /// Records whether a member takes ServicePorts without waiting for their current owner, as Go
     /// Sidecars and older agents do.
-    pub fn set_member_skips_port_wait(&mut self, name: &str, never_waits: bool) {
+    pub fn set_member_ignores_port_owners(&mut self, name: &str, never_waits: bool) {
         if never_waits {
             self.members_never_waiting.insert(name.to_owned());
         } else {
@@ -50,9 +50,9 @@ impl Replica {
 
     /// Re-evaluates the claims affected by the current input's changes or by a timeout, and
     /// announces their new states.
-    pub fn reevaluate_claims(&mut self, now: Now) {
+    pub fn reevaluate_port_claims(&mut self, now: Now) {
         let mut observed = 0;
-        for _ in 0..CLAIM_REVIEW_ROUNDS_MAX {
+        for _ in 0..CLAIM_REEVALUATION_PASSES_MAX {
             let mut due = BTreeSet::from_iter(
                 self.local_claims
                     .take_claims_with_expired_wait(now.monotonic),
@@ -62,14 +62,14 @@ impl Replica {
                 // only the previous agent announced it. A static instance is identified by its
                 // record alone.
                 if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
-                    self.local_claims.record_instance_end(
+                    self.local_claims.record_claims_released(
                         &change.service,
                         Workload::Static,
                         now.monotonic,
                     );
                 }
                 let is_own = self.instances.contains_key(&key_of(&change.service));
-                let has_conflict = |claim: &PortClaim| self.state.has_conflict(claim);
+                let has_conflict = |claim: &PortClaim| self.state.has_conflicting_claim(claim);
                 due.extend(self.local_claims.observe_catalog_change(
                     change,
                     is_own,
@@ -79,7 +79,7 @@ impl Replica {
             }
             observed = self.effects.changes.len();
             for claim in due {
-                self.decide_claim(&claim, None, now);
+                self.decide_port_claim(&claim, None, now);
             }
             if self.needs_announce.is_empty() {
                 return;
@@ -92,36 +92,40 @@ impl Replica {
 
     /// Decides, for each ServicePort of a new or changed instance, whether the instance holds the
     /// port or waits for it. Call this before announcing the instance.
-    pub(super) fn decide_claims_of(&mut self, key: &InstanceKey, now: Now) {
+    pub(super) fn decide_port_claims_of_instance(&mut self, key: &InstanceKey, now: Now) {
         let Some(own) = self.instances.get_mut(key) else {
             return;
         };
         if std::mem::replace(&mut own.are_claims_decided, true) {
             return;
         }
-        for claim in BTreeSet::from_iter(claims_of(own)) {
-            let is_plain = !self.state.has_conflict(&claim)
-                && !self.local_claims.is_contested(&claim, now.monotonic);
-            self.decide_claim(&claim, is_plain.then_some(key), now);
+        for claim in BTreeSet::from_iter(port_claims_of(own)) {
+            let is_plain = !self.state.has_conflicting_claim(&claim)
+                && !self
+                    .local_claims
+                    .is_waiting_or_reserved_by_other(&claim, now.monotonic);
+            self.decide_port_claim(&claim, is_plain.then_some(key), now);
         }
         self.needs_announce.remove(key);
     }
 
     /// Decides whether a local service holds a ServicePort or waits for it. If `only` is given,
     /// only that instance is considered; otherwise all competing instances in the cluster are.
-    fn decide_claim(&mut self, claim: &PortClaim, only: Option<&InstanceKey>, now: Now) {
+    fn decide_port_claim(&mut self, claim: &PortClaim, only: Option<&InstanceKey>, now: Now) {
         let own: Vec<(&InstanceKey, &LocalInstance)> =
             match only {
                 Some(key) => Vec::from_iter(self.instances.get_key_value(key)),
                 None => Vec::from_iter(self.instances.of_service(&claim.service).filter(
-                    |(_, own)| own.is_announced() && claims_of(own).any(|other| other == *claim),
+                    |(_, own)| {
+                        own.is_announced() && port_claims_of(own).any(|other| other == *claim)
+                    },
                 )),
             };
         if own.is_empty() {
             return;
         }
         let contenders = own.iter().map(|((host, id), own)| {
-            let announced = self.state.record(host, id).map(|record| &**record);
+            let announced = self.state.stored_record(host, id).map(|record| &**record);
             to_local_claimant(own, announced.filter(|record| !record.is_tombstone()))
         });
         let contenders: Vec<LocalClaimant<'_>> = contenders.collect();
@@ -144,7 +148,7 @@ impl Replica {
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);
-        let is_common_start = has_other_hosts && !self.has_records_from_before_start();
+        let is_common_start = has_other_hosts && !self.has_pre_restart_peer_records();
         let may_be_junior = |holder: &Service| {
             is_common_start
                 || holder.hostname == self.hostname
@@ -187,13 +191,14 @@ impl Replica {
     }
 
     /// Removes the expired ServicePort claims of instances that no longer exist.
-    pub(super) fn remove_expired_claims(&mut self, now: Now) {
-        let in_use = || self.instances.values().flat_map(claims_of).collect();
-        self.local_claims.sweep_expired(in_use, now.monotonic);
+    pub(super) fn remove_expired_port_claims(&mut self, now: Now) {
+        let in_use = || self.instances.values().flat_map(port_claims_of).collect();
+        self.local_claims
+            .prune_unused_claims_and_reservations(in_use, now.monotonic);
     }
 }
 
-fn claims_of(own: &LocalInstance) -> impl Iterator<Item = PortClaim> {
+fn port_claims_of(own: &LocalInstance) -> impl Iterator<Item = PortClaim> {
     LocalClaims::claims_of(&own.service).map(|(claim, _)| claim)
 }
 

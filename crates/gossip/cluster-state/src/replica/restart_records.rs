@@ -24,14 +24,14 @@ const FUTURE_START_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// This agent's start time.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AgentStart {
+pub(super) struct AgentStartTime {
     pub(super) time: Timestamp,
     /// The instant at which the cluster's time will reach `time`. Set only if `time` is in the
     /// future, because this host's clock was ahead.
     pub(super) due: Option<Instant>,
 }
 
-impl AgentStart {
+impl AgentStartTime {
     pub(super) fn new(time: Timestamp, now: Now) -> Self {
         let due = (time > now.wall).then(|| now.monotonic + time.since(now.wall));
         Self { time, due }
@@ -79,11 +79,11 @@ impl Replica {
 
     /// Handles the start time that an agent announces as it joins or returns. Must be called before
     /// [`Replica::member_up`].
-    pub fn member_started(&mut self, name: &str, started: Timestamp, now: Now) {
+    pub fn set_member_start_time(&mut self, name: &str, started: Timestamp, now: Now) {
         if name == self.hostname {
-            self.start = Some(AgentStart::new(started, now));
+            self.start = Some(AgentStartTime::new(started, now));
         } else if started <= now.wall.plus(FUTURE_START_TIME_TOLERANCE) {
-            let changes = self.state.member_returned(name, started, now);
+            let changes = self.state.mark_member_returned(name, started, now);
             self.effects.changes.extend(changes);
         }
     }
@@ -92,19 +92,20 @@ impl Replica {
     /// its timestamp is before this agent's start time. Returns `true` only if a new timestamp
     /// would fix that.
     pub(super) fn predates_agent_start(&self, record: &Service, now: Now) -> bool {
-        let is_later = |start: AgentStart| record.updated < start.time && start.time <= now.wall;
+        let is_later =
+            |start: AgentStartTime| record.updated < start.time && start.time <= now.wall;
         self.start.is_some_and(is_later) && record.has_ephemeral_port()
     }
 
     /// Re-announces the local records once the cluster's time reaches this agent's announced start
     /// time, if that time was in the future. Peers trust the start time only from then on.
-    pub(super) fn reannounce_at_start_time(&mut self, now: Now) {
+    pub(super) fn reannounce_if_start_time_reached(&mut self, now: Now) {
         let Some(start) = self.start else {
             return;
         };
         if start.due.is_some_and(|due| due <= now.monotonic) {
-            self.start = Some(AgentStart::new(start.time, now));
-            self.announce_all(now);
+            self.start = Some(AgentStartTime::new(start.time, now));
+            self.announce_all_local_instances(now);
         }
     }
 }
@@ -112,11 +113,11 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use catalog::{
-        Buckets,
+        BucketSet,
         Status::{self, Alive, Draining, Tombstone, Unknown},
     };
     use discovery::SourceName;
-    use health::LocalUpdate;
+    use health::LocalInstanceUpdate;
 
     use super::*;
     use crate::{
@@ -137,7 +138,7 @@ mod tests {
     }
 
     fn meet(replica: &mut Replica, started: u64, second: u64) {
-        replica.member_started("peer", now(started).wall, now(second));
+        replica.set_member_start_time("peer", now(started).wall, now(second));
         replica.member_up("peer", Kind::Ours, now(second));
     }
 
@@ -171,7 +172,7 @@ mod tests {
         let (ours, theirs) = (doubting.snapshot(), trusting.snapshot());
         assert!(ours.digest.differing_buckets(&theirs.digest).is_empty());
         let empty = Replica::new("new", "c", [], now(301));
-        let all: Buckets = ours.digest.differing_buckets(&empty.snapshot().digest);
+        let all: BucketSet = ours.digest.differing_buckets(&empty.snapshot().digest);
         let offered = Vec::from_iter(ours.records_in_buckets(&all).map(|record| record.status));
         assert_eq!(offered, [Alive, Alive, Draining]);
     }
@@ -230,10 +231,10 @@ mod tests {
     /// Starts an agent at second 300 that finds the instance of its predecessor unchanged.
     fn restarted(started: u64) -> Replica {
         let mut replica = Replica::new("me", "c", [SourceName::Docker], now(300));
-        replica.member_started("me", now(started).wall, now(300));
+        replica.set_member_start_time("me", now(started).wall, now(300));
         replica.merge_remote(service("me", "1", 110, Alive), now(300));
         replica.finish_first_join(now(300));
-        let update = LocalUpdate::Present {
+        let update = LocalInstanceUpdate::Present {
             service: service("me", "1", 110, Alive),
             checked: true,
             can_serve: false,
@@ -246,7 +247,7 @@ mod tests {
     #[test]
     fn new_agent_repeats_an_unchanged_record_once_and_changes_nothing_for_readers() {
         let mut replica = restarted(300);
-        replica.announce_all(now(302));
+        replica.announce_all_local_instances(now(302));
         let [repeated] = &replica.effects.broadcasts[..] else {
             panic!("{:?}", replica.effects.broadcasts);
         };

@@ -3,8 +3,8 @@ use catalog::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
 
 use super::*;
 use crate::drains::DrainOperation;
-use crate::test_cluster::{checked_update, now, service};
-use health::LocalUpdate;
+use crate::test_cluster::{health_checked_update, now, service};
+use health::LocalInstanceUpdate;
 
 /// A replica wrapper whose input methods return their effects.
 pub(super) struct TestReplica(pub(super) Replica);
@@ -43,7 +43,7 @@ impl TestReplica {
         self.input(|replica| replica.finish_first_join(now)).1
     }
 
-    pub(super) fn local(&mut self, update: LocalUpdate, now: Now) -> ReplicaEffects {
+    pub(super) fn local(&mut self, update: LocalInstanceUpdate, now: Now) -> ReplicaEffects {
         self.input(|replica| replica.handle_local_update(update, now))
             .1
     }
@@ -97,14 +97,14 @@ impl TestReplica {
     ) -> ReplicaEffects {
         let input = |replica: &mut Replica| {
             replica.merge_remote(record, now(seconds));
-            replica.reevaluate_last_instances(now(seconds));
+            replica.reevaluate_kept_last_instances(now(seconds));
         };
         self.input(input).1
     }
 }
 
-fn present(id: &str, status: Status, checked: bool) -> LocalUpdate {
-    LocalUpdate::Present {
+fn present(id: &str, status: Status, checked: bool) -> LocalInstanceUpdate {
+    LocalInstanceUpdate::Present {
         service: service("me", id, 0, status),
         checked,
         can_serve: false,
@@ -116,7 +116,7 @@ fn present(id: &str, status: Status, checked: bool) -> LocalUpdate {
 fn settled() -> TestReplica {
     let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
     replica.joined(now(100));
-    replica.local(LocalUpdate::Listed(SourceName::Static), now(100));
+    replica.local(LocalInstanceUpdate::Listed(SourceName::Static), now(100));
     replica
 }
 
@@ -165,7 +165,7 @@ fn restart_keeps_the_creation_time() {
         created: now(created).wall,
         ..service("me", id, stamp, status)
     };
-    let update = |id: &str, checked| LocalUpdate::Present {
+    let update = |id: &str, checked| LocalInstanceUpdate::Present {
         service: record_of(id, 100, 0, Alive),
         checked,
         can_serve: false,
@@ -204,16 +204,16 @@ fn restart_keeps_the_creation_time() {
 #[test]
 fn status_is_decided_by_a_check_or_by_the_cluster() {
     let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
-    assert!(!replica.has_unknown_status());
+    assert!(!replica.any_instance_status_unknown());
     replica.discover("1", 100);
     replica.discover("2", 100);
-    assert!(replica.has_unknown_status());
+    assert!(replica.any_instance_status_unknown());
     replica.remote(service("me", "1", 90, Alive), now(101));
     replica.remote(service("me", "2", 90, Tombstone), now(101));
     replica.joined(now(101));
-    assert!(replica.has_joined() && replica.has_unknown_status());
+    assert!(replica.has_attempted_first_join() && replica.any_instance_status_unknown());
     replica.check("2", Unhealthy, 102);
-    assert!(!replica.has_unknown_status());
+    assert!(!replica.any_instance_status_unknown());
 }
 
 #[test]
@@ -230,10 +230,10 @@ fn stale_records_get_tombstones_after_all_listings() {
     let mut replica = TestReplica::new("me", "c", sources, now(100));
     replica.remote(service("me", "old", 90, Alive), now(100));
     replica.joined(now(100));
-    replica.local(LocalUpdate::Listed(SourceName::Docker), now(101));
+    replica.local(LocalInstanceUpdate::Listed(SourceName::Docker), now(101));
     // The static source has not listed yet.
     assert_eq!(status_of(&replica, "me", "old"), Some(Alive));
-    let effects = replica.local(LocalUpdate::Listed(SourceName::Static), now(102));
+    let effects = replica.local(LocalInstanceUpdate::Listed(SourceName::Static), now(102));
     assert_eq!(effects.broadcasts[0].status, Tombstone);
     // A peer that has missed the tombstone is corrected.
     let again = replica.remote(service("me", "older", 95, Alive), now(103));
@@ -259,7 +259,10 @@ fn record_of_a_conflicting_host_is_reported_and_kept() {
 #[test]
 fn another_announcer_of_a_third_host_is_no_name_conflict() {
     let mut replica = settled();
-    replica.local(checked_update(service("node-a", "1", 0, Alive)), now(200));
+    replica.local(
+        health_checked_update(service("node-a", "1", 0, Alive)),
+        now(200),
+    );
     for (at, refutations) in [(201, 1), (202, 1), (203, 1), (204, 0)] {
         let other = service("node-a", "1", at, Unhealthy);
         let effects = replica.remote(other, now(at));
@@ -284,7 +287,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     let mut replica = TestReplica::new("me", "c", [SourceName::Docker], now(1000));
     replica.joined(now(1000));
     replica.remote(service("me", "old", 1400, Alive), now(1001));
-    let effects = replica.local(LocalUpdate::Listed(SourceName::Docker), now(1002));
+    let effects = replica.local(LocalInstanceUpdate::Listed(SourceName::Docker), now(1002));
     buried(&effects, 1400);
     // A newer record of the previous run is not mistaken for another host's response to the
     // tombstone.
@@ -329,7 +332,7 @@ fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
         replica.remote(service("me", id, 90, Alive), now(101));
     }
     replica.joined(now(101));
-    let listed = replica.local(LocalUpdate::Listed(SourceName::Docker), now(102));
+    let listed = replica.local(LocalInstanceUpdate::Listed(SourceName::Docker), now(102));
     assert_eq!(listed.broadcasts[0].status, Tombstone);
     let late = replica.remote(service("me", "late", 95, Alive), now(103));
     assert_eq!(late.broadcasts[0].status, Tombstone);
@@ -358,7 +361,7 @@ fn echoes_from_before_two_clock_corrections_stay_deleted() {
         let effects = replica.time_moved(None, at(wall, monotonic));
         assert_eq!(effects.broadcasts[0].status, Alive);
     }
-    let gone = LocalUpdate::Gone { id: "1".into() };
+    let gone = LocalInstanceUpdate::Gone { id: "1".into() };
     replica.local(gone, at(20_001, 104));
     // The majority was right at first, and some hosts have missed both corrections.
     let effects = replica.remote(echo, at(100_100, 200));
@@ -438,7 +441,10 @@ fn unchanged_records_are_refreshed_for_a_go_sidecar() {
 #[test]
 fn records_of_a_non_member_host_are_refreshed() {
     let mut replica = settled();
-    replica.local(checked_update(service("node-7", "1", 0, Alive)), now(101));
+    replica.local(
+        health_checked_update(service("node-7", "1", 0, Alive)),
+        now(101),
+    );
     assert_eq!(replica.tick(now(161)).broadcasts.len(), 1);
     assert_eq!(status_of(&replica, "node-7", "1"), Some(Alive));
 }
@@ -454,7 +460,7 @@ fn check_results_do_not_end_a_drain() {
     }
     assert_eq!(status_of(&replica, "me", "1"), Some(Draining));
     assert_eq!(replica.drain("nope", None, now(104)).0, None);
-    replica.local(LocalUpdate::Gone { id: "1".into() }, now(105));
+    replica.local(LocalInstanceUpdate::Gone { id: "1".into() }, now(105));
     assert_eq!(status_of(&replica, "me", "1"), Some(Tombstone));
 }
 
@@ -464,8 +470,10 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
     replica.drain("1", None, now(102));
     for (result, announced) in [(Unhealthy, Unhealthy), (Alive, Draining)] {
         let mut service = service("me", "1", 0, result);
-        service.tags.set_sticky(&catalog::StickyMode::OwnCookie);
-        let update = LocalUpdate::Present {
+        service
+            .tags
+            .set_sticky_mode(&catalog::StickyMode::OwnCookie);
+        let update = LocalInstanceUpdate::Present {
             service,
             checked: true,
             can_serve: false,
@@ -479,7 +487,7 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
 #[test]
 fn returning_instance_is_announced_again() {
     let mut replica = serving();
-    replica.local(LocalUpdate::Gone { id: "1".into() }, now(102));
+    replica.local(LocalInstanceUpdate::Gone { id: "1".into() }, now(102));
     let effects = replica.discover("1", 103);
     assert_eq!(effects.broadcasts[0].status, Unknown);
     let effects = replica.check("1", Alive, 103);
@@ -540,7 +548,7 @@ fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
     assert!(matches!(&announced[..], [record] if record.status == Draining));
     let done = replica.undrain("1", now(105)).0.unwrap();
     assert!(done.is_host_drained && done.status == Draining);
-    let elsewhere = LocalUpdate::Present {
+    let elsewhere = LocalInstanceUpdate::Present {
         service: service("appliance", "2", 0, Alive),
         checked: true,
         can_serve: false,
@@ -580,7 +588,7 @@ fn drain_ends_with_its_instance() {
         replica.take_changed_drains().as_ref().map(Vec::len),
         Some(1)
     );
-    replica.local(LocalUpdate::Gone { id: "1".into() }, now(103));
+    replica.local(LocalInstanceUpdate::Gone { id: "1".into() }, now(103));
     assert_eq!(replica.take_changed_drains(), Some(vec![]));
     replica.check("1", Alive, 104);
     assert_eq!(status_of(&replica, "me", "1"), Some(Alive));
@@ -708,7 +716,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let (done, effects) = replica.undrain("1", now(103));
     assert_eq!(done.unwrap().status, Alive, "the final status");
     assert_eq!(effects.broadcasts[0].status, Unknown);
-    assert_eq!(replica.record_if_settled("1"), None);
+    assert_eq!(replica.local_record_if_status_final("1"), None);
     go.receive(&effects.broadcasts[0]);
     // A check between the steps has no effect.
     let checked = replica.check("1", Alive, 103);
@@ -716,7 +724,7 @@ fn undrain_takes_two_steps_with_go_sidecars() {
     let effects = replica.tick(now(104));
     assert_eq!(effects.broadcasts[0].status, Alive);
     assert_eq!(go.receive(&effects.broadcasts[0]).status, Alive);
-    assert!(replica.record_if_settled("1").is_some());
+    assert!(replica.local_record_if_status_final("1").is_some());
 }
 
 #[test]
@@ -760,8 +768,8 @@ fn undrain_takes_one_step_among_agents() {
 }
 
 /// An instance that is stopping, paused or held back.
-fn leaving(id: &str) -> LocalUpdate {
-    LocalUpdate::Present {
+fn leaving(id: &str) -> LocalInstanceUpdate {
+    LocalInstanceUpdate::Present {
         service: service("me", id, 0, Draining),
         checked: true,
         can_serve: true,
@@ -792,8 +800,8 @@ fn last_instance_of_a_service_serves_while_it_can() {
     assert_eq!(status_of(&replica, "me", "3"), Some(Draining));
 }
 
-fn crashed(id: &str, ended: u64) -> LocalUpdate {
-    LocalUpdate::Crashed {
+fn crashed(id: &str, ended: u64) -> LocalInstanceUpdate {
+    LocalInstanceUpdate::Crashed {
         service: service("me", id, 0, Unhealthy),
         ended: now(ended).wall,
     }
@@ -834,9 +842,9 @@ fn crashed_replica_of_a_project_is_shown_beside_those_of_other_hosts() {
     let mut replica = settled();
     replica.check("1", Alive, 101);
     let mut own = service("me", "1", 0, Unhealthy);
-    own.tags.set_project("web");
+    own.tags.set_project_services("web");
     replica.local(
-        LocalUpdate::Crashed {
+        LocalInstanceUpdate::Crashed {
             service: own,
             ended: now(102).wall,
         },
@@ -861,8 +869,8 @@ fn one_of_two_instances_that_crash_together_is_shown() {
             let mut service = service(["me", "you"][host], "1", 0, update);
             service.created = now(host as u64).wall;
             let update = match update {
-                Alive => checked_update(service),
-                _ => LocalUpdate::Crashed {
+                Alive => health_checked_update(service),
+                _ => LocalInstanceUpdate::Crashed {
                     service,
                     ended: now(101).wall,
                 },
@@ -891,7 +899,7 @@ fn restarted_agent_distinguishes_crash_from_stop() {
     for id in ["1", "2"] {
         replica.check(id, Alive, 101);
     }
-    replica.local(LocalUpdate::Gone { id: "1".to_owned() }, now(102));
+    replica.local(LocalInstanceUpdate::Gone { id: "1".to_owned() }, now(102));
     replica.local(crashed("2", 102), now(102));
     assert_eq!(status_of(&replica, "me", "2"), Some(Unhealthy));
     replica.farewell(now(200));
@@ -912,14 +920,16 @@ fn restarted_agent_distinguishes_crash_from_stop() {
 fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let mut replica = settled();
     let mut failing = service("me", "1", 0, Unhealthy);
-    failing.tags.set_fallback();
-    failing.tags.set_sticky(&catalog::StickyMode::OwnCookie);
+    failing.tags.mark_as_last_resort();
+    failing
+        .tags
+        .set_sticky_mode(&catalog::StickyMode::OwnCookie);
     let is_fallback = |replica: &TestReplica| {
         let record = replica.record("me", "1").unwrap();
         assert_eq!(record.status, Unhealthy);
-        record.tags.is_fallback()
+        record.tags.is_last_resort()
     };
-    let running = LocalUpdate::Present {
+    let running = LocalInstanceUpdate::Present {
         service: failing.clone(),
         checked: true,
         can_serve: false,
@@ -930,7 +940,7 @@ fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     assert!(!is_fallback(&replica));
     replica.undrain("1", now(103));
     assert!(is_fallback(&replica));
-    let crashed = LocalUpdate::Crashed {
+    let crashed = LocalInstanceUpdate::Crashed {
         service: failing,
         ended: now(104).wall,
     };

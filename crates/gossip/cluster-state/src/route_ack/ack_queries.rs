@@ -9,43 +9,44 @@ use catalog::{ExpiryPolicy, Snapshot};
 use sys::backoff::Backoff;
 
 use super::{
-    AckResult, AckSubject, AppliedRoutes, Confirmation, ExpectedRecord, RecordRoutingState,
+    AppliedRoutes, Confirmation, ExpectedRecord, RecordRoutingState, RouteAckResult,
+    RouteAckSubject,
 };
 use crate::drains::InstanceKey;
 
 /// Backoff between repeated confirmation requests to a host that has not responded.
 const REQUEST_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
-/// Maximum number of confirmation requests sent per [`BURST_INTERVAL`]. The rate is limited because
-/// all responses return to this one host.
-const BURST_REQUESTS_MAX: usize = 64;
-const BURST_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of confirmation requests sent per [`REQUEST_BURST_INTERVAL`]. The rate is limited
+/// because all responses return to this one host.
+const REQUESTS_PER_BURST_MAX: usize = 64;
+const REQUEST_BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 /// Maximum number of peers' confirmation requests that wait for an answer. Beyond that, the oldest
 /// request is dropped.
-const PENDING_ACKS_MAX: usize = 1024;
+const PENDING_PEER_REQUESTS_MAX: usize = 1024;
 /// How long this host keeps a peer's request that it cannot confirm yet. A peer that is still
 /// waiting sends the request again.
-const PENDING_ACK_LIFESPAN: Duration = Duration::from_secs(10);
+const PENDING_PEER_REQUEST_TTL: Duration = Duration::from_secs(10);
 
 /// The other members involved in a confirmation query. By default there are none.
 #[derive(Debug, Default)]
-pub(crate) struct AckPeers {
+pub(crate) struct RouteAckPeers {
     to_ask: Vec<String>,
     /// Members that do not support the request.
     not_asked: Vec<String>,
 }
 
-impl AckPeers {
+impl RouteAckPeers {
     /// Splits the other members into those to ask and those that cannot be asked. `supports` tells
     /// whether an agent supports routing confirmations.
     pub(crate) fn from_members(
         snapshot: &Snapshot,
-        subject: &AckSubject,
+        subject: &RouteAckSubject,
         supports: impl Fn(&str) -> bool,
     ) -> Self {
-        let is_routing = matches!(subject, AckSubject::Routing(_));
+        let is_routing = matches!(subject, RouteAckSubject::Routing(_));
         let mut peers = Self::default();
         for (name, expiry_policy) in &snapshot.members {
             if **name == *snapshot.hostname {
@@ -64,8 +65,8 @@ impl AckPeers {
 
 /// This host's query asking all agents to confirm a routing change.
 #[derive(Debug)]
-struct AckQuery {
-    subject: AckSubject,
+struct RouteAckQuery {
+    subject: RouteAckSubject,
     began: Instant,
     until: Instant,
     /// Whether this host has started to send the requests. It starts only once the record to
@@ -74,12 +75,12 @@ struct AckQuery {
     /// Agents that have not responded, each with the time of the next request and its backoff.
     unanswered: BTreeMap<String, (Instant, Backoff)>,
     /// The result so far.
-    result: AckResult,
+    result: RouteAckResult,
 }
 
 /// A peer's request, to be answered once the data plane has applied the records.
 #[derive(Debug)]
-struct PendingAck {
+struct PendingPeerRequest {
     to: String,
     query_id: u64,
     expected: Vec<ExpectedRecord>,
@@ -90,7 +91,7 @@ struct PendingAck {
     version: Option<u64>,
 }
 
-/// An output of [`RouteAcks::poll`]: a message to send, or the result of a finished query.
+/// An output of [`RouteAckTracker::poll`]: a message to send, or the result of a finished query.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AckOutput {
     /// Ask a host for its confirmation.
@@ -100,7 +101,7 @@ pub(crate) enum AckOutput {
         /// ID of the confirmation query.
         query_id: u64,
         /// What the host has to confirm.
-        subject: AckSubject,
+        subject: RouteAckSubject,
     },
     /// Confirm a peer's request.
     Confirm {
@@ -114,28 +115,28 @@ pub(crate) enum AckOutput {
         /// ID of the confirmation query.
         query_id: u64,
         /// Which hosts have confirmed, and which have not.
-        result: AckResult,
+        result: RouteAckResult,
     },
 }
 
 /// All of this host's confirmation queries, and the pending requests from peers.
 #[derive(Debug, Default)]
-pub(crate) struct RouteAcks {
-    queries: BTreeMap<u64, AckQuery>,
-    pending_acks: VecDeque<PendingAck>,
+pub(crate) struct RouteAckTracker {
+    queries: BTreeMap<u64, RouteAckQuery>,
+    pending_acks: VecDeque<PendingPeerRequest>,
     applied_routes: AppliedRoutes,
     next_burst: Option<Instant>,
 }
 
-impl RouteAcks {
+impl RouteAckTracker {
     /// Starts a confirmation query that covers this host (`us`) and `peers`.
     pub(crate) fn start_query(
         &mut self,
         query_id: u64,
-        subject: AckSubject,
+        subject: RouteAckSubject,
         within: Duration,
         us: &str,
-        peers: AckPeers,
+        peers: RouteAckPeers,
         now: Instant,
     ) {
         let mut unanswered = BTreeMap::new();
@@ -146,15 +147,15 @@ impl RouteAcks {
             unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));
         }
         let has_capacity = self.queries.len() < CONCURRENT_QUERIES_MAX;
-        let query = AckQuery {
+        let query = RouteAckQuery {
             subject,
             began: now,
             until: if has_capacity { now + within } else { now },
             has_started: false,
             unanswered,
-            result: AckResult {
+            result: RouteAckResult {
                 not_asked: peers.not_asked,
-                ..AckResult::default()
+                ..RouteAckResult::default()
             },
         };
         self.queries.insert(query_id, query);
@@ -175,16 +176,16 @@ impl RouteAcks {
         expected: Vec<ExpectedRecord>,
         now: Instant,
     ) {
-        let until = now + PENDING_ACK_LIFESPAN;
+        let until = now + PENDING_PEER_REQUEST_TTL;
         let mut pending_acks = self.pending_acks.iter_mut();
         if let Some(ack) = pending_acks.find(|ack| ack.query_id == query_id && ack.to == to) {
             ack.until = until;
             return;
         }
-        if self.pending_acks.len() >= PENDING_ACKS_MAX {
+        if self.pending_acks.len() >= PENDING_PEER_REQUESTS_MAX {
             self.pending_acks.pop_front();
         }
-        self.pending_acks.push_back(PendingAck {
+        self.pending_acks.push_back(PendingPeerRequest {
             to: to.to_owned(),
             query_id,
             expected,
@@ -234,7 +235,7 @@ impl RouteAcks {
         let routed = self.applied_routes.version;
         self.pending_acks.retain_mut(|pending| {
             let mut records = pending.expected.iter();
-            if !records.all(|expected| expected.is_met(lookup(&expected.key))) {
+            if !records.all(|expected| expected.is_satisfied_by(lookup(&expected.key))) {
                 pending.version = None;
             } else if pending.version.is_none() {
                 pending.version = Some(snapshot.version);
@@ -267,7 +268,7 @@ impl RouteAcks {
         let us = &*snapshot.hostname;
         let mut requests_left = match self.next_burst {
             Some(next) if now < next => 0,
-            _ => BURST_REQUESTS_MAX,
+            _ => REQUESTS_PER_BURST_MAX,
         };
         for (query_id, query) in &mut self.queries {
             query
@@ -275,14 +276,16 @@ impl RouteAcks {
                 .retain(|name, _| snapshot.members.contains_key(name.as_str()));
             if !query.has_started {
                 let expected = match &query.subject {
-                    AckSubject::OwnRecord(id) => settled_record(id).map(|expected| vec![expected]),
-                    AckSubject::Routing(routing) => Some(routing.expected_records()),
+                    RouteAckSubject::OwnRecord(id) => {
+                        settled_record(id).map(|expected| vec![expected])
+                    }
+                    RouteAckSubject::Routing(routing) => Some(routing.expected_records()),
                 };
                 let Some(expected) = expected else {
                     continue;
                 };
                 query.has_started = true;
-                self.pending_acks.push_back(PendingAck {
+                self.pending_acks.push_back(PendingPeerRequest {
                     to: us.to_owned(),
                     query_id: *query_id,
                     expected,
@@ -300,7 +303,7 @@ impl RouteAcks {
                 if *name != us && *at <= now {
                     *at = now + backoff.next_delay();
                     requests_left -= 1;
-                    self.next_burst = Some(now + BURST_INTERVAL);
+                    self.next_burst = Some(now + REQUEST_BURST_INTERVAL);
                     outputs.push(AckOutput::Request {
                         to: name.clone(),
                         query_id: *query_id,
@@ -330,7 +333,7 @@ impl RouteAcks {
         }
     }
 
-    /// When [`RouteAcks::poll`] must next be called, even if no event arrives.
+    /// When [`RouteAckTracker::poll`] must next be called, even if no event arrives.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let query_deadlines = self.queries.values().flat_map(|query| {
             let due = query.unanswered.values().map(|request| request.0).min();

@@ -37,7 +37,7 @@ impl ExpectedRecord {
         }
     }
 
-    pub(super) fn is_met(&self, record: Option<RecordRoutingState>) -> bool {
+    pub(super) fn is_satisfied_by(&self, record: Option<RecordRoutingState>) -> bool {
         let Some(record) = record else {
             return self.is_routed == Some(false);
         };

@@ -27,14 +27,14 @@ use catalog::{Service, Snapshot, Status};
 use routes::PortKey;
 
 pub(crate) use self::{
-    ack_queries::{AckOutput, AckPeers, RouteAcks},
+    ack_queries::{AckOutput, RouteAckPeers, RouteAckTracker},
     expected_record::{ExpectedRecord, RecordRoutingState},
 };
 use crate::drains::InstanceKey;
 
 /// Result of a route confirmation query: which hosts have applied the change, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AckResult {
+pub struct RouteAckResult {
     /// Hosts that have confirmed.
     pub confirmed: Vec<Confirmation>,
     /// Hosts that did not respond in time.
@@ -44,7 +44,7 @@ pub struct AckResult {
     pub not_asked: Vec<String>,
 }
 
-impl AckResult {
+impl RouteAckResult {
     /// Names of the hosts that have confirmed.
     pub fn confirmed_hosts(&self) -> impl Iterator<Item = &String> {
         self.confirmed.iter().map(|confirmation| &confirmation.host)
@@ -62,7 +62,7 @@ pub struct Confirmation {
 
 /// What a confirmation query asks hosts to confirm.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AckSubject {
+pub enum RouteAckSubject {
     /// Confirm the newest record of the local instance with this ID. Requests are sent only once
     /// that record has its final status.
     OwnRecord(String),
@@ -70,7 +70,7 @@ pub enum AckSubject {
     Routing(ExpectedRouting),
 }
 
-impl AckSubject {
+impl RouteAckSubject {
     /// Whether the query asks hosts to confirm that they route to an instance on this host.
     pub(super) fn requires_routes_to_this_host(&self, snapshot: &Snapshot) -> bool {
         let host = &*snapshot.hostname;
@@ -126,7 +126,7 @@ impl AppliedRoutes {
 
     /// Whether this host's proxy listens on all ServicePorts of an instance. Only then does the
     /// proxy control which instances get requests.
-    pub(super) fn serves_ports(&self, record: &Service) -> bool {
+    pub(super) fn serves_all_ports_of(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         ports.all(|port| {
             let key = port

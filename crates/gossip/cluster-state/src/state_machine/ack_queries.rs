@@ -9,7 +9,8 @@ use rand::RngExt as _;
 use super::{Action, ClusterMachine};
 use crate::{
     route_ack::{
-        AckOutput, AckPeers, AckSubject, AppliedRoutes, ExpectedRecord, RecordRoutingState,
+        AckOutput, AppliedRoutes, ExpectedRecord, RecordRoutingState, RouteAckPeers,
+        RouteAckSubject,
     },
     sync::anti_entropy,
 };
@@ -22,21 +23,21 @@ impl ClusterMachine {
     /// itself. It does ask its peers if the query is whether they route to its own instances,
     /// including after an undrain. That query then times out, as it should: otherwise a deploy
     /// would go on to stop the instances that the cluster still uses.
-    pub fn start_ack_query(
+    pub fn start_route_ack_query(
         &mut self,
-        subject: AckSubject,
+        subject: RouteAckSubject,
         within: Duration,
         is_detached: bool,
         own: Now,
     ) -> u64 {
-        let now = self.cluster_now(own);
+        let now = self.advance_cluster_clock(own);
         let query_id = self.rng.random();
         let supports = |name: &str| self.routing_ack_peers.contains(name);
         let snapshot = self.replica.snapshot();
         let peers = if is_detached && !subject.requires_routes_to_this_host(snapshot) {
-            AckPeers::default()
+            RouteAckPeers::default()
         } else {
-            AckPeers::from_members(snapshot, &subject, supports)
+            RouteAckPeers::from_members(snapshot, &subject, supports)
         };
         self.route_acks.start_query(
             query_id,
@@ -46,29 +47,29 @@ impl ClusterMachine {
             peers,
             now.monotonic,
         );
-        self.send_acks(now);
+        self.send_due_route_ack_messages(now);
         query_id
     }
 
     /// Cancels a confirmation query whose result is no longer needed.
-    pub fn cancel_ack_query(&mut self, query_id: u64) {
+    pub fn cancel_route_ack_query(&mut self, query_id: u64) {
         self.route_acks.cancel(query_id);
     }
 
     /// Records the routes that the data plane has applied.
     pub fn set_applied_routes(&mut self, routed: AppliedRoutes, own: Now) {
-        let now = self.cluster_now(own);
+        let now = self.advance_cluster_clock(own);
         self.route_acks.set_applied_routes(routed);
-        self.send_acks(now);
+        self.send_due_route_ack_messages(now);
     }
 
     /// Sends the route confirmation requests that are due, and confirms the peers' requests that
     /// this host's routes now satisfy.
-    pub(super) fn send_acks(&mut self, now: Now) {
+    pub(super) fn send_due_route_ack_messages(&mut self, now: Now) {
         let replica = &self.replica;
         let settled = |id: &str| {
             Some(ExpectedRecord::from_record(
-                replica.record_if_settled(id)?,
+                replica.local_record_if_status_final(id)?,
                 None,
             ))
         };
@@ -79,7 +80,7 @@ impl ClusterMachine {
                 timestamp: record.updated,
                 is_alive: replica.snapshot().service(host, id)?.is_alive(),
                 is_excluded_from_route: routed.excludes_instance(record),
-                are_ports_served: routed.serves_ports(record),
+                are_ports_served: routed.serves_all_ports_of(record),
             })
         };
         let outputs = self
@@ -95,17 +96,19 @@ impl ClusterMachine {
                     subject,
                 } => {
                     let (is_routed, records) = match &subject {
-                        AckSubject::Routing(routing) => {
+                        RouteAckSubject::Routing(routing) => {
                             (Some(routing.is_routed), &*routing.records)
                         }
-                        AckSubject::OwnRecord(id) => match self.replica.record_if_settled(id) {
-                            Some(record) => (None, std::slice::from_ref(record)),
-                            None => continue,
-                        },
+                        RouteAckSubject::OwnRecord(id) => {
+                            match self.replica.local_record_if_status_final(id) {
+                                Some(record) => (None, std::slice::from_ref(record)),
+                                None => continue,
+                            }
+                        }
                     };
                     (
                         to,
-                        anti_entropy::build_confirm_request(query_id, is_routed, records),
+                        anti_entropy::build_route_ack_request(query_id, is_routed, records),
                     )
                 }
                 AckOutput::Confirm { to, query_id } => {

@@ -26,7 +26,7 @@ impl ClusterMachine {
 
     /// Converts `own`, a reading of this host's clocks, to the cluster's time. Also handles any
     /// clock jump or long pause that the reading reveals.
-    pub(super) fn cluster_now(&mut self, own: Now) -> Now {
+    pub(super) fn advance_cluster_clock(&mut self, own: Now) -> Now {
         self.own_clock = own.wall;
         let reading = self.clock.read(own, self.snapshot().members.size());
         let now = reading.now;
@@ -41,13 +41,14 @@ impl ClusterMachine {
                 self.sync_scheduler
                     .request_sync_until_answered(now.monotonic);
             }
-            self.apply_effects(now);
+            self.apply_replica_effects(now);
         }
         if let Some(pause) = reading.paused {
-            self.handle_pause(pause, now);
+            self.handle_process_pause(pause, now);
         }
-        if self.clock.needs_more_clocks() {
-            self.sync_scheduler.request_sync(now.monotonic);
+        if self.clock.needs_more_peer_clocks() {
+            self.sync_scheduler
+                .request_random_member_sync(now.monotonic);
         }
         now
     }
@@ -62,7 +63,7 @@ impl ClusterMachine {
     /// Until a peer resends the records, one round trip later, readers see only this host's own
     /// services. That is safer than stale routes: a client that finds no instance retries, while an
     /// address from hours ago may belong to another service now.
-    fn handle_pause(&mut self, pause: Duration, now: Now) {
+    fn handle_process_pause(&mut self, pause: Duration, now: Now) {
         self.paused_total += pause;
         if self.paused_total < RESYNC_SUSPEND_THRESHOLD {
             return;
@@ -73,7 +74,7 @@ impl ClusterMachine {
         self.replica.drop_remote_records(now);
         self.sync_scheduler
             .request_sync_until_answered(now.monotonic);
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
     }
 
     /// Updates the clock correction metric, and reports a problem while this host's clock is being
@@ -110,11 +111,11 @@ impl ClusterMachine {
         head: &anti_entropy::MessageHeader,
         now: Now,
     ) -> Now {
-        if !self.is_agent(&head.from) {
+        if !self.is_peer_agent(&head.from) {
             return now;
         }
         self.clock.add_sample(&head.from, head.clock, now.monotonic);
-        self.cluster_now(Now {
+        self.advance_cluster_clock(Now {
             wall: self.own_clock,
             ..now
         })
@@ -123,14 +124,14 @@ impl ClusterMachine {
     /// While clocks disagree, requests the clock of each agent whose clock is unknown. Without
     /// this, two hosts that know different clocks could derive different times and reject each
     /// other's records. Does nothing if the cluster is too large for all clocks to be kept.
-    pub(super) fn request_clocks(&mut self, now: Now) {
+    pub(super) fn request_missing_peer_clocks(&mut self, now: Now) {
         let members = &self.replica.snapshot().members;
-        if members.size() > cluster_time::PEER_CLOCKS_MAX || !self.clock.clocks_disagree() {
+        if members.size() > cluster_time::TRACKED_PEER_CLOCKS_MAX || !self.clock.clocks_disagree() {
             return;
         }
         for name in members.keys() {
-            if self.is_agent(name) && !self.clock.has_clock_of(name) {
-                self.sync_scheduler.enqueue(name, now.monotonic);
+            if self.is_peer_agent(name) && !self.clock.has_clock_of(name) {
+                self.sync_scheduler.queue_sync_with(name, now.monotonic);
             }
         }
     }

@@ -10,13 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad, Service};
-use health::LocalUpdate;
+use catalog::{HostLoad, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX, Service};
+use health::LocalInstanceUpdate;
 use problem::Problem;
 
 /// Delay between the removal of an instance and handing its quota to waiting instances. The delay
 /// avoids announcing waiting instances that are about to be removed too.
-const ADMISSION_RETRY_DELAY: Duration = Duration::from_secs(1);
+const WAITING_INSTANCES_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Enforces the per-host limits of instances and ports on the instances that this agent announces.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(crate) struct InstanceQuota {
     loads: BTreeMap<String, HostLoad>,
     /// Latest update of each instance that a limit keeps from being announced, or from being
     /// announced with its ports. Keyed by host and ID.
-    waiting: BTreeMap<String, BTreeMap<String, LocalUpdate>>,
+    waiting: BTreeMap<String, BTreeMap<String, LocalInstanceUpdate>>,
     retry_at: Option<Instant>,
 }
 
@@ -34,8 +34,12 @@ impl InstanceQuota {
     /// Applies the per-host limits to an instance update. Returns the update unchanged if it fits.
     /// Returns it without its ports if only the port limit is exceeded. Returns `None` if the
     /// instance limit is exceeded.
-    pub(crate) fn admit(&mut self, mut update: LocalUpdate, now: Instant) -> Option<LocalUpdate> {
-        if let LocalUpdate::Gone { id } = &update {
+    pub(crate) fn apply_limits_to_update(
+        &mut self,
+        mut update: LocalInstanceUpdate,
+        now: Instant,
+    ) -> Option<LocalInstanceUpdate> {
+        if let LocalInstanceUpdate::Gone { id } = &update {
             if self
                 .waiting
                 .values()
@@ -44,7 +48,7 @@ impl InstanceQuota {
                 // The excess instances are being removed, so restart the delay.
                 self.retry_at = None;
             }
-            self.release(id);
+            self.release_instance_quota(id);
             self.schedule_retry(now);
         }
         let Some(service) = service_of(&mut update) else {
@@ -52,18 +56,18 @@ impl InstanceQuota {
         };
         let (host, id) = (service.hostname.clone(), service.id.clone());
         let mut ports = service.port_list().len();
-        let previous = self.release(&id);
+        let previous = self.release_instance_quota(&id);
         let load = self.loads.entry(host.clone()).or_default();
-        if load.is_full() || !load.has_capacity_for(ports) {
+        if load.is_at_instance_limit() || !load.has_capacity_for_ports(ports) {
             let waiting = self.waiting.entry(host.clone()).or_default();
             waiting.insert(id.clone(), update.clone());
-            if load.is_full() {
+            if load.is_at_instance_limit() {
                 return None;
             }
             service_of(&mut update)?.ports = Some(Vec::new());
             ports = 0;
         }
-        load.add(ports);
+        load.add_instance(ports);
         if previous > ports {
             self.schedule_retry(now);
         }
@@ -72,7 +76,7 @@ impl InstanceQuota {
     }
 
     /// Releases the quota that an instance uses. Returns the number of ports that this frees.
-    fn release(&mut self, id: &str) -> usize {
+    fn release_instance_quota(&mut self, id: &str) -> usize {
         self.waiting.retain(|_, waiting| {
             waiting.remove(id);
             !waiting.is_empty()
@@ -81,7 +85,7 @@ impl InstanceQuota {
             return 0;
         };
         if let Some(load) = self.loads.get_mut(&host) {
-            load.remove(ports);
+            load.remove_instance(ports);
             if load.instances == 0 {
                 self.loads.remove(&host);
             }
@@ -91,24 +95,28 @@ impl InstanceQuota {
 
     fn schedule_retry(&mut self, now: Instant) {
         if !self.waiting.is_empty() {
-            self.retry_at.get_or_insert(now + ADMISSION_RETRY_DELAY);
+            self.retry_at
+                .get_or_insert(now + WAITING_INSTANCES_RETRY_DELAY);
         }
     }
 
-    /// Time at which [`Self::take_admitted`] has work to do.
+    /// Time at which [`Self::take_updates_now_within_limits`] has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.retry_at
     }
 
     /// Returns the updates of waiting instances that now fit within the limits.
-    pub(crate) fn take_admitted(&mut self, now: Instant) -> Vec<LocalUpdate> {
+    pub(crate) fn take_updates_now_within_limits(
+        &mut self,
+        now: Instant,
+    ) -> Vec<LocalInstanceUpdate> {
         if self.retry_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }
         let waiting = std::mem::take(&mut self.waiting).into_values().flatten();
         let admitted = waiting.filter_map(|(id, update)| {
             let share = self.shares.get(&id).cloned();
-            let update = self.admit(update, now)?;
+            let update = self.apply_limits_to_update(update, now)?;
             (self.shares.get(&id) != share.as_ref()).then_some(update)
         });
         admitted.collect()
@@ -138,7 +146,7 @@ impl InstanceQuota {
 
 fn instance_limit_problem(host: &str) -> Problem {
     let what = format!(
-        "{host} has reached the per-host limit: {HOST_INSTANCES_MAX} instances, or {HOST_PORTS_MAX} ports in all"
+        "{host} has reached the per-host limit: {LIVE_INSTANCES_PER_HOST_MAX} instances, or {PORTS_PER_HOST_MAX} ports in all"
     );
     Problem::failed("services", what).about(host).fix(
         "move some containers, pods or static services to another host; the limit cannot be \
@@ -146,12 +154,11 @@ fn instance_limit_problem(host: &str) -> Problem {
     )
 }
 
-fn service_of(update: &mut LocalUpdate) -> Option<&mut Service> {
+fn service_of(update: &mut LocalInstanceUpdate) -> Option<&mut Service> {
     match update {
-        LocalUpdate::Present { service, .. } | LocalUpdate::Crashed { service, .. } => {
-            Some(service)
-        }
-        LocalUpdate::Gone { .. } | LocalUpdate::Listed(_) => None,
+        LocalInstanceUpdate::Present { service, .. }
+        | LocalInstanceUpdate::Crashed { service, .. } => Some(service),
+        LocalInstanceUpdate::Gone { .. } | LocalInstanceUpdate::Listed(_) => None,
     }
 }
 
@@ -162,11 +169,11 @@ mod tests {
     use catalog::{Status, json};
 
     use super::*;
-    use crate::test_cluster::{TestCluster, checked_update, now, service};
+    use crate::test_cluster::{TestCluster, health_checked_update, now, service};
 
     const LARGE: usize = 1024;
     /// Number of large instances that a host can have beside a small one.
-    const FITTING: usize = HOST_PORTS_MAX / LARGE - 1;
+    const FITTING: usize = PORTS_PER_HOST_MAX / LARGE - 1;
 
     fn instance(host: &str, number: usize, ports: usize) -> Service {
         let mut record = service(host, &format!("{number:05}"), 0, Status::Alive);
@@ -176,9 +183,9 @@ mod tests {
         record
     }
 
-    fn gone(number: usize) -> LocalUpdate {
+    fn gone(number: usize) -> LocalInstanceUpdate {
         let id = format!("{number:05}");
-        LocalUpdate::Gone { id }
+        LocalInstanceUpdate::Gone { id }
     }
 
     /// Number of ports that `host` holds in the record of an instance of `h0`.
@@ -193,12 +200,12 @@ mod tests {
         let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
         for number in 0..=FITTING {
-            lab.apply_local_update(0, checked_update(instance("h0", number, LARGE)));
+            lab.apply_local_update(0, health_checked_update(instance("h0", number, LARGE)));
         }
-        lab.run(ADMISSION_RETRY_DELAY * 2);
+        lab.advance_time(WAITING_INSTANCES_RETRY_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING - 1), LARGE);
         assert_eq!(ports_held(&lab, 1, FITTING), 0);
-        let [problem] = &lab.hosts[0].core.limit_problems()[..] else {
+        let [problem] = &lab.hosts[0].core.per_host_limit_problems()[..] else {
             panic!("expected one problem");
         };
         assert!(
@@ -208,16 +215,16 @@ mod tests {
         );
 
         lab.apply_local_update(0, gone(0));
-        lab.run(ADMISSION_RETRY_DELAY * 2);
+        lab.advance_time(WAITING_INSTANCES_RETRY_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING), LARGE);
-        assert_eq!(lab.hosts[0].core.limit_problems(), []);
+        assert_eq!(lab.hosts[0].core.per_host_limit_problems(), []);
     }
 
     #[test]
     fn receivers_of_an_unlimited_host_report_it_and_agree() {
         let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
-        lab.run(ADMISSION_RETRY_DELAY);
+        lab.advance_time(WAITING_INSTANCES_RETRY_DELAY);
         // Each receiver gets the first records in another order, and the others from its peer.
         for (host, first) in [(0, 0..FITTING + 2), (1, 2..FITTING + 4)] {
             for number in first {
@@ -226,39 +233,58 @@ mod tests {
                 lab.receive(host, json::encode_service(&record).into());
             }
         }
-        lab.run(Duration::from_secs(2));
+        lab.advance_time(Duration::from_secs(2));
         let activity = |lab: &TestCluster| {
             let counters = lab.hosts.iter().map(|host| &host.counters);
             let counts = counters.flat_map(|all| [&all.exchanges_different, &all.changes]);
             Vec::from_iter(counts.map(|count| count.load(Relaxed)))
         };
         let before = activity(&lab);
-        lab.run(Duration::from_secs(60));
+        lab.advance_time(Duration::from_secs(60));
         assert_eq!(activity(&lab), before);
         for host in &lab.hosts {
             let services = host.core.snapshot().hosts["old"].services();
             let ports = Vec::from_iter(services.map(|service| service.port_list().len()));
             assert_eq!(ports, [&[LARGE; FITTING + 1][..], &[0; 3]].concat());
-            assert_eq!(host.core.limit_problems()[0].subject, "old");
+            assert_eq!(host.core.per_host_limit_problems()[0].subject, "old");
         }
     }
 
     #[test]
     fn excess_instances_wait_and_other_hosts_have_their_own_quota() {
         let (mut quota, start) = (InstanceQuota::default(), now(0).monotonic);
-        let update = |host, number| checked_update(instance(host, number, 1));
-        for number in 0..HOST_INSTANCES_MAX {
-            assert!(quota.admit(update("a", number), start).is_some());
+        let update = |host, number| health_checked_update(instance(host, number, 1));
+        for number in 0..LIVE_INSTANCES_PER_HOST_MAX {
+            assert!(
+                quota
+                    .apply_limits_to_update(update("a", number), start)
+                    .is_some()
+            );
         }
-        let [late, ended, elsewhere] = [0, 1, 2].map(|more| HOST_INSTANCES_MAX + more);
-        assert_eq!(quota.admit(update("a", late), start), None);
-        assert_eq!(quota.admit(update("a", ended), start), None);
-        assert!(quota.admit(update("b", elsewhere), start).is_some());
-        assert!(quota.admit(update("a", 7), start).is_some());
-        quota.admit(gone(0), start);
-        quota.admit(gone(ended), start + ADMISSION_RETRY_DELAY / 2);
-        assert_eq!(quota.take_admitted(start + ADMISSION_RETRY_DELAY), []);
-        let admitted = quota.take_admitted(start + ADMISSION_RETRY_DELAY * 2);
+        let [late, ended, elsewhere] = [0, 1, 2].map(|more| LIVE_INSTANCES_PER_HOST_MAX + more);
+        assert_eq!(quota.apply_limits_to_update(update("a", late), start), None);
+        assert_eq!(
+            quota.apply_limits_to_update(update("a", ended), start),
+            None
+        );
+        assert!(
+            quota
+                .apply_limits_to_update(update("b", elsewhere), start)
+                .is_some()
+        );
+        assert!(
+            quota
+                .apply_limits_to_update(update("a", 7), start)
+                .is_some()
+        );
+        quota.apply_limits_to_update(gone(0), start);
+        quota.apply_limits_to_update(gone(ended), start + WAITING_INSTANCES_RETRY_DELAY / 2);
+        assert_eq!(
+            quota.take_updates_now_within_limits(start + WAITING_INSTANCES_RETRY_DELAY),
+            []
+        );
+        let admitted =
+            quota.take_updates_now_within_limits(start + WAITING_INSTANCES_RETRY_DELAY * 2);
         assert_eq!(admitted, [update("a", late)]);
         assert_eq!(quota.next_deadline(), None);
     }

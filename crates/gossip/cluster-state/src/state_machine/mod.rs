@@ -41,33 +41,33 @@ use crate::{
     drains::{Drain, DrainOperation, HostDrain},
     member_meta::{Feature, Kind, MemberMeta},
     readiness::RestartingPeersWait,
-    replica::{DrainResult, HoldOperation, RecordBroadcast, Replica, TooManyHolds},
-    route_ack::{AckResult, RouteAcks},
+    replica::{DrainResult, RecordBroadcast, Replica, TooManyHolds, TrafficHoldOperation},
+    route_ack::{RouteAckResult, RouteAckTracker},
     sync::{
         initial_sync::InitialSync,
-        new_member_sync::NewMemberSync,
+        new_member_sync::NewMemberSyncScheduler,
         short_status_message::{BufferedStatusUpdates, StatusUpdate},
         sync_scheduler::SyncScheduler,
     },
 };
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 use sys::{log::log_limiter::LogLimiter, text::format_timestamp_millis};
 
 /// Minimum time between two log lines about the same error with the same peer.
-const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);
+const REPEATED_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// After this many joins, this host starts extra state exchanges until one finds both member tables
 /// equal. Gossip alone can miss some joins in a burst, on either side.
-const JOINS_BEFORE_EXTRA_SYNC: usize = 8;
+const JOIN_BURST_SYNC_THRESHOLD: usize = 8;
 /// Delay before the first extra state exchange after a burst of member joins. Most joins of a burst
 /// arrive within this time.
-const EXTRA_SYNC_DELAY: Duration = Duration::from_secs(1);
+const JOIN_BURST_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of host names for which a name conflict is reported at one time.
 const REPORTED_NAME_CONFLICTS_MAX: usize = 64;
 /// How long a name conflict is still reported after it was last seen. A timeout is needed because
 /// gossip does not signal the end of a conflict.
-const CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
+const NAME_CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,7 +117,7 @@ pub enum Action {
         /// ID of the confirmation query.
         query_id: u64,
         /// Which hosts have applied the change.
-        result: AckResult,
+        result: RouteAckResult,
     },
 }
 
@@ -164,11 +164,11 @@ pub struct ClusterMachine {
     host_drain_problem: Reporter,
     initial_sync: InitialSync,
     restarting_peers_wait: Option<RestartingPeersWait>,
-    new_member_sync: NewMemberSync,
+    new_member_sync: NewMemberSyncScheduler,
     sync_scheduler: SyncScheduler,
     early_updates: BufferedStatusUpdates,
     clock: ClusterClock,
-    route_acks: RouteAcks,
+    route_acks: RouteAckTracker,
     /// Agents that support routing confirmation requests.
     routing_ack_peers: BTreeSet<String>,
     /// This host's uncorrected wall clock at the latest input.
@@ -194,26 +194,26 @@ impl ClusterMachine {
     /// Creates a state machine around `replica`. Equal seeds and equal inputs give equal behaviour.
     pub fn new(replica: Replica, counters: Arc<ClusterCounters>, seed: u64) -> Self {
         let mut host_drain_problem = Reporter::default();
-        host_drain_problem.set(replica.host_drain().map(HostDrain::reminder_problem));
+        host_drain_problem.set(replica.host_drain().map(HostDrain::host_drained_warning));
         Self {
             host_drain_problem,
             initial_sync: InitialSync::default(),
             restarting_peers_wait: None,
-            new_member_sync: NewMemberSync::new(replica.hostname()),
+            new_member_sync: NewMemberSyncScheduler::new(replica.hostname()),
             sync_scheduler: SyncScheduler::default(),
             early_updates: BufferedStatusUpdates::default(),
             replica,
             quota: InstanceQuota::default(),
             limit_problems: Reporter::default(),
             clock: ClusterClock::default(),
-            route_acks: RouteAcks::default(),
+            route_acks: RouteAckTracker::default(),
             routing_ack_peers: BTreeSet::new(),
             own_clock: Timestamp::EPOCH,
             logged_correction: 0,
             clock_problem: Reporter::default(),
             paused_total: Duration::ZERO,
             counters,
-            log_limit: LogLimiter::new(LOG_INTERVAL_MIN),
+            log_limit: LogLimiter::new(REPEATED_ERROR_LOG_INTERVAL),
             last_table_exchange: None,
             joins_since_sync: 0,
             name_conflicts: BTreeMap::new(),
@@ -228,8 +228,8 @@ impl ClusterMachine {
     }
 
     /// Passes this host's local state to the replica.
-    pub fn set_host(&mut self, host: &LocalHost) {
-        self.replica.set_host(host);
+    pub fn set_local_host_state(&mut self, host: &LocalHost) {
+        self.replica.set_local_host_state(host);
     }
 
     /// Updates the [`LocalHost::loopback_ports`]. Call this before each input, since this host's
@@ -239,8 +239,8 @@ impl ClusterMachine {
     }
 
     /// Takes the changed port claim states, to store for the next agent.
-    pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
-        self.replica.take_changed_claims()
+    pub fn take_changed_port_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
+        self.replica.take_changed_port_claims()
     }
 
     /// The catalog as readers see it.
@@ -275,7 +275,7 @@ impl ClusterMachine {
 
     /// Whether `name` is another member that runs this agent, rather than Go Sidecar or other
     /// software.
-    fn is_agent(&self, name: &str) -> bool {
+    fn is_peer_agent(&self, name: &str) -> bool {
         let snapshot = self.snapshot();
         *snapshot.hostname != *name && snapshot.members.get(name) == Some(&ExpiryPolicy::Membership)
     }
@@ -285,35 +285,35 @@ impl ClusterMachine {
     pub fn tick(&mut self, own: Now) {
         self.name_conflicts
             .retain(|_, (until, _)| *until > own.monotonic);
-        let now = self.cluster_now(own);
-        self.request_clocks(now);
+        let now = self.advance_cluster_clock(own);
+        self.request_missing_peer_clocks(now);
         let members = self.snapshot().members.size();
-        let with = self
-            .new_member_sync
-            .take_due(now.monotonic, members, &mut self.rng);
+        let with =
+            self.new_member_sync
+                .take_due_sync_address(now.monotonic, members, &mut self.rng);
         if let Some(address) = with {
             debug!(%address, "exchanging states with a new member");
             self.actions.push(Action::Exchange(address));
         }
-        if let Some(with) = self.sync_scheduler.take_due(now.monotonic) {
+        if let Some(with) = self.sync_scheduler.take_due_sync_target(now.monotonic) {
             self.actions.push(Action::CatchUp(with));
         }
-        for update in self.quota.take_admitted(now.monotonic) {
+        for update in self.quota.take_updates_now_within_limits(now.monotonic) {
             self.replica.handle_local_update(update, now);
         }
         self.replica.tick(now);
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
         self.finish_startup_waits_if_done(now);
-        self.send_acks(now);
+        self.send_due_route_ack_messages(now);
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn handle_local_update(&mut self, update: LocalUpdate, own: Now) {
-        let now = self.cluster_now(own);
-        if let Some(update) = self.quota.admit(update, now.monotonic) {
+    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, own: Now) {
+        let now = self.advance_cluster_clock(own);
+        if let Some(update) = self.quota.apply_limits_to_update(update, now.monotonic) {
             self.replica.handle_local_update(update, now);
         }
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
     }
 
     /// Starts or ends the drain of an instance of this host. Returns `None` if this host has no
@@ -324,7 +324,7 @@ impl ClusterMachine {
         operation: DrainOperation,
         own: Now,
     ) -> Option<DrainResult> {
-        let now = self.cluster_now(own);
+        let now = self.advance_cluster_clock(own);
         let result = self.replica.apply_drain_command(id, operation, now)?;
         let service = &result.name;
         if let DrainOperation::Drain { .. } = operation {
@@ -333,38 +333,40 @@ impl ClusterMachine {
         } else {
             info!(service, instance = id, "no longer draining");
         }
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
         Some(result)
     }
 
     /// Starts or ends the drain of the whole host.
     pub fn apply_host_drain_command(&mut self, operation: DrainOperation, own: Now) {
-        let now = self.cluster_now(own);
+        let now = self.advance_cluster_clock(own);
         self.replica.apply_host_drain_command(operation, now);
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
     }
 
     /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances
     /// during a deploy.
-    pub(crate) fn apply_hold_command(
+    pub(crate) fn apply_traffic_hold_command(
         &mut self,
         service: &str,
-        operation: HoldOperation,
+        operation: TrafficHoldOperation,
         own: Now,
     ) -> Result<(), TooManyHolds> {
-        let now = self.cluster_now(own);
-        let outcome = self.replica.apply_hold_command(service, operation, now);
-        self.apply_effects(now);
+        let now = self.advance_cluster_clock(own);
+        let outcome = self
+            .replica
+            .apply_traffic_hold_command(service, operation, now);
+        self.apply_replica_effects(now);
         outcome
     }
 
     /// Tells the state machine that the first join was attempted, successfully or not. Later calls
     /// have no effect.
     pub fn first_join_attempted(&mut self, own: Now) {
-        if self.replica.has_joined() {
+        if self.replica.has_attempted_first_join() {
             return;
         }
-        let now = self.cluster_now(own);
+        let now = self.advance_cluster_clock(own);
         self.initial_sync.start_timeout(now.monotonic);
         self.finish_startup_waits_if_done(now);
     }
@@ -385,24 +387,27 @@ impl ClusterMachine {
     fn finish_startup_waits_if_done(&mut self, now: Now) {
         self.finish_join_if_synced(now);
         let replica = &self.replica;
-        let (members, joined) = (replica.snapshot().members.size(), replica.has_joined());
+        let (members, joined) = (
+            replica.snapshot().members.size(),
+            replica.has_attempted_first_join(),
+        );
         let is_over = |peers: &mut RestartingPeersWait| {
             peers.update_and_check_done(
                 members,
                 joined,
-                replica.has_records_from_before_start(),
+                replica.has_pre_restart_peer_records(),
                 now.monotonic,
             )
         };
         if self.restarting_peers_wait.take_if(is_over).is_some() {
             self.replica.set_waiting_for_peers(false, now);
-            self.apply_effects(now);
+            self.apply_replica_effects(now);
         }
     }
 
     /// Completes the first join once the records of the cluster have arrived.
     fn finish_join_if_synced(&mut self, now: Now) {
-        if self.replica.has_joined() {
+        if self.replica.has_attempted_first_join() {
             return;
         }
         let ours = self.snapshot();
@@ -411,44 +416,44 @@ impl ClusterMachine {
             // Free the expected digest, which takes 8 KiB.
             self.initial_sync = InitialSync::default();
             self.replica.finish_first_join(now);
-            self.apply_effects(now);
+            self.apply_replica_effects(now);
         }
     }
 
     /// Writes tombstones for all own services.
     pub fn deregister_all(&mut self, own: Now) {
-        let now = self.cluster_now(own);
+        let now = self.advance_cluster_clock(own);
         self.quota = InstanceQuota::default();
         self.replica.deregister_all(now);
         info!(
             services = self.replica.effects.broadcasts.len(),
             "deregistered this host's services"
         );
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
     }
 
     /// Handles an event from gossip.
     pub fn handle_gossip_event(&mut self, event: Event, own: Now) {
-        let now = self.cluster_now(own);
-        self.handle_event(event, now);
-        self.apply_effects(now);
+        let now = self.advance_cluster_clock(own);
+        self.dispatch_gossip_event(event, now);
+        self.apply_replica_effects(now);
         self.finish_startup_waits_if_done(now);
-        self.send_acks(now);
+        self.send_due_route_ack_messages(now);
     }
 
-    fn handle_event(&mut self, event: Event, now: Now) {
+    fn dispatch_gossip_event(&mut self, event: Event, now: Now) {
         match event {
             Event::Joined(member) => {
                 // Log members individually only after the first join. The log line of that join
                 // counts the members that were already there.
-                if self.replica.has_joined() {
+                if self.replica.has_attempted_first_join() {
                     info!(node = member.name, address = %member.addr, "member is up");
                     self.member_changed(&member);
                 }
                 self.joins_since_sync += 1;
-                if self.joins_since_sync == JOINS_BEFORE_EXTRA_SYNC {
+                if self.joins_since_sync == JOIN_BURST_SYNC_THRESHOLD {
                     self.sync_scheduler
-                        .request_sync(now.monotonic + EXTRA_SYNC_DELAY);
+                        .request_random_member_sync(now.monotonic + JOIN_BURST_SYNC_DELAY);
                 }
                 self.new_member_sync
                     .member_joined(&member, now.monotonic, &mut self.rng);
@@ -456,11 +461,12 @@ impl ClusterMachine {
                     .member_joined(&member.name, now.monotonic);
                 let meta = MemberMeta::parse(&member.meta);
                 if let Some(started) = meta.started {
-                    self.replica.member_started(&member.name, started, now);
+                    self.replica
+                        .set_member_start_time(&member.name, started, now);
                 }
                 self.replica.member_up(&member.name, meta.kind, now);
-                self.apply_metadata(&member, &meta);
-                self.resync_if_had_primary(&member.name, now);
+                self.apply_member_metadata(&member, &meta);
+                self.resync_if_ran_primary_instance(&member.name, now);
             }
             Event::Contested => self.replica.name_conflict_suspected(now),
             Event::Updated(member) if member.name == self.replica.hostname() => {
@@ -473,7 +479,7 @@ impl ClusterMachine {
                     self.clock.remove_peer(&member.name);
                 }
                 self.replica.member_up(&member.name, meta.kind, now);
-                self.apply_metadata(&member, &meta);
+                self.apply_member_metadata(&member, &meta);
             }
             Event::Left(member) => {
                 info!(node = member.name, state = ?member.state, "member is gone");
@@ -502,12 +508,12 @@ impl ClusterMachine {
     }
 
     /// Applies a member's gossip metadata, such as its locality, to the replica.
-    fn apply_metadata(&mut self, member: &Member, meta: &MemberMeta<'_>) {
+    fn apply_member_metadata(&mut self, member: &Member, meta: &MemberMeta<'_>) {
         self.replica.set_locality(&member.name, meta.locality());
         self.replica
             .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
         self.replica
-            .set_member_skips_port_wait(&member.name, !meta.supports(Feature::WaitingClaims));
+            .set_member_ignores_port_owners(&member.name, !meta.supports(Feature::WaitingClaims));
         if meta.supports(Feature::RoutingAcks) {
             self.routing_ack_peers.insert(member.name.clone());
         } else {
@@ -547,24 +553,25 @@ impl ClusterMachine {
             .fix("set a different SIDECAR_NODE_NAME on each host and restart its agent");
         let conflict = self.name_conflicts.entry(name.to_owned());
         let (until, reporter) = conflict.or_insert_with(|| (now.monotonic, Reporter::default()));
-        *until = now.monotonic + CONFLICT_REPORT_TTL;
+        *until = now.monotonic + NAME_CONFLICT_REPORT_TTL;
         reporter.set([problem]);
     }
 
     /// Returns a problem for each host that has too many instances or ports.
-    pub(crate) fn limit_problems(&self) -> Vec<Problem> {
-        self.quota.problems(self.replica.overloaded_hosts())
+    pub(crate) fn per_host_limit_problems(&self) -> Vec<Problem> {
+        self.quota
+            .problems(self.replica.hosts_at_instance_or_port_limit())
     }
 
     /// Carries out the replica's pending effects: writes log lines, updates counters, and queues
     /// the rest as actions.
-    fn apply_effects(&mut self, now: Now) {
-        self.replica.enforce_limits(now);
-        self.limit_problems.set(self.limit_problems());
-        self.replica.reevaluate_holds(now);
-        self.replica.reevaluate_last_instances(now);
+    fn apply_replica_effects(&mut self, now: Now) {
+        self.replica.enforce_per_host_limits(now);
+        self.limit_problems.set(self.per_host_limit_problems());
+        self.replica.reevaluate_traffic_holds(now);
+        self.replica.reevaluate_kept_last_instances(now);
         self.replica.reevaluate_loopback_ports(now);
-        self.replica.reevaluate_claims(now);
+        self.replica.reevaluate_port_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
         add_to_counter(&self.counters.records_broadcast, effects.broadcasts.len());
         add_to_counter(&self.counters.changes, effects.changes.len());
@@ -574,7 +581,10 @@ impl ClusterMachine {
         }
         if let Some(drains) = self.replica.take_changed_drains() {
             self.actions.push(Action::StoreDrains(drains));
-            let problem = self.replica.host_drain().map(HostDrain::reminder_problem);
+            let problem = self
+                .replica
+                .host_drain()
+                .map(HostDrain::host_drained_warning);
             self.host_drain_problem.set(problem);
         }
         for broadcast in effects.broadcasts {
@@ -591,7 +601,7 @@ impl ClusterMachine {
                 urgent: !record.is_alive(),
             };
             self.actions.push(Action::Broadcast {
-                key: broadcast_key(&record),
+                key: broadcast_dedup_key(&record),
                 payload: received.unwrap_or_else(|| json::encode_service(&record).into()),
                 priority,
             });
@@ -613,8 +623,9 @@ impl ClusterMachine {
             if matches!(why, RecordRejection::Future(_)) {
                 // Either this host's clock or the peer's clock is wrong. Request a state exchange,
                 // which compares the clocks.
-                if self.is_agent(&record.hostname) {
-                    self.sync_scheduler.enqueue(&record.hostname, now.monotonic);
+                if self.is_peer_agent(&record.hostname) {
+                    self.sync_scheduler
+                        .queue_sync_with(&record.hostname, now.monotonic);
                 }
             }
             if self
@@ -629,7 +640,9 @@ impl ClusterMachine {
             // queued state exchange brings the records of the instances that do. Also send the
             // records to that host, which makes it write new tombstones for the instances that are
             // gone. The peer that relayed the records may have missed the original tombstones.
-            if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
+            if self.is_peer_agent(&host)
+                && self.sync_scheduler.queue_sync_with(&host, now.monotonic)
+            {
                 self.send_records(&host, &records);
             }
         }
@@ -652,7 +665,7 @@ impl ClusterMachine {
 
 /// Key of a broadcast: a newer record of the same instance replaces an older one that is still
 /// queued.
-fn broadcast_key(record: &Service) -> String {
+fn broadcast_dedup_key(record: &Service) -> String {
     format!("{}/{}", record.hostname, record.id)
 }
 

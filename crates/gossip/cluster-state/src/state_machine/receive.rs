@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catalog::{Digest, ExpiryPolicy, Now, Service, Status, json};
 use tracing::{debug, warn};
 
-use super::{Action, ClusterMachine, JOINS_BEFORE_EXTRA_SYNC, add_to_counter};
+use super::{Action, ClusterMachine, JOIN_BURST_SYNC_THRESHOLD, add_to_counter};
 use crate::{
     attachment_state::Attachment,
     route_ack::ExpectedRecord,
@@ -18,11 +18,11 @@ use crate::{
 
 /// In a cluster with more members than this, a joining agent requests missing records from a member
 /// other than its seed.
-const SEED_SYNC_CLUSTER_SIZE_MAX: usize = 64;
+const SYNC_FROM_SEED_MEMBERS_MAX: usize = 64;
 /// Minimum time between two member table exchanges that are triggered by replies, counted across
 /// all peers. It is slightly shorter than the interval between extra state exchanges, so that each
 /// extra state exchange can trigger a table exchange.
-const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
+const MEMBER_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 impl ClusterMachine {
     pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: Now) {
@@ -32,8 +32,8 @@ impl ClusterMachine {
         if StatusUpdate::is_status_update(payload) {
             return self.handle_status_update(payload, now);
         }
-        if Message::has_magic(payload) {
-            return self.handle_exchange(payload, false, now);
+        if Message::starts_with_magic_byte(payload) {
+            return self.handle_anti_entropy_message(payload, false, now);
         }
         add_to_counter(&self.counters.records_received, 1);
         match json::decode_service(payload) {
@@ -44,7 +44,7 @@ impl ClusterMachine {
                 for news in broadcasts.filter(|broadcast| Arc::ptr_eq(&broadcast.record, &record)) {
                     news.received = Some(payload.clone());
                 }
-                if let Some(updated) = self.early_updates.applied_to(&record) {
+                if let Some(updated) = self.early_updates.apply_newest_to(&record) {
                     self.replica.merge_remote(updated, now);
                 }
             }
@@ -72,22 +72,23 @@ impl ClusterMachine {
                 match snapshot.members.get(update.hostname.as_str()) {
                     _ if *snapshot.hostname == *update.hostname => {}
                     Some(ExpiryPolicy::Membership) => {
-                        self.sync_scheduler.enqueue(&update.hostname, now.monotonic);
+                        self.sync_scheduler
+                            .queue_sync_with(&update.hostname, now.monotonic);
                     }
                     Some(_) => {}
-                    None => self.sync_scheduler.enqueue_on_join(&update.hostname),
+                    None => self.sync_scheduler.queue_sync_once_joined(&update.hostname),
                 }
-                self.early_updates.keep(update);
+                self.early_updates.buffer_update(update);
             }
         }
     }
 
     pub(super) fn handle_remote_state(&mut self, state: &Bytes, join: bool, now: Now) {
-        if Message::has_magic(state) {
-            return self.handle_exchange(state, join, now);
+        if Message::starts_with_magic_byte(state) {
+            return self.handle_anti_entropy_message(state, join, now);
         }
-        let records = match json::decode_state(state) {
-            Ok(records) => self.valid_records(records, now),
+        let records = match json::decode_state_records(state) {
+            Ok(records) => self.discard_undecodable_records(records, now),
             Err(error) => {
                 self.count_undecodable("state", &error, now);
                 return;
@@ -98,7 +99,8 @@ impl ClusterMachine {
         self.new_member_sync.exchange_completed();
         if join {
             // A JSON state carries no clock, so request another exchange to compare clocks.
-            self.sync_scheduler.request_sync(now.monotonic);
+            self.sync_scheduler
+                .request_random_member_sync(now.monotonic);
         }
         debug!(records = records.len(), join, "merging a peer's state");
         self.replica.merge_exchanged_records(None, records, now);
@@ -107,8 +109,8 @@ impl ClusterMachine {
     /// Merges the catalog state that this host has fetched by polling a member. Returns whether
     /// this host now has the same records as that member. Also returns `true` if the state has no
     /// root hash to compare with.
-    pub fn merge_fetched(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
-        let mut now = self.cluster_now(own);
+    pub fn merge_fetched_state(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
+        let mut now = self.advance_cluster_clock(own);
         let mut root = None;
         if let Ok((
             head,
@@ -130,12 +132,12 @@ impl ClusterMachine {
         } else {
             self.handle_remote_state(state, false, now);
         }
-        self.apply_effects(now);
+        self.apply_replica_effects(now);
         // Compare the sender's digest both with and without this host's records. The sender
         // includes them only while it lists this host as alive.
         let own_roots = [
             self.snapshot().digest_root_of_other_hosts(),
-            self.snapshot().digest.root(),
+            self.snapshot().digest.root_hash(),
         ];
         let is_same = root.is_none_or(|root| own_roots.contains(&root));
         if is_same && root.is_some() {
@@ -145,7 +147,7 @@ impl ClusterMachine {
     }
 
     /// Handles one message of the anti-entropy protocol from another agent.
-    fn handle_exchange(&mut self, bytes: &Bytes, join: bool, now: Now) {
+    fn handle_anti_entropy_message(&mut self, bytes: &Bytes, join: bool, now: Now) {
         let (head, message) = match Message::decode(bytes) {
             Ok(read) => read,
             Err(error) => {
@@ -187,8 +189,11 @@ impl ClusterMachine {
                 self.send(from, messages);
             }
             Message::WantHosts(hosts) => {
-                let messages =
-                    anti_entropy::respond_to_want_hosts(self.snapshot(), hosts, self.own_clock);
+                let messages = anti_entropy::respond_to_host_records_request(
+                    self.snapshot(),
+                    hosts,
+                    self.own_clock,
+                );
                 self.send(from, messages);
             }
             // Ignore records from a non-member, which may belong to a cluster that this host has
@@ -199,7 +204,9 @@ impl ClusterMachine {
             // older version.
             Message::Offer { buckets, records } => {
                 let records = self.decode_records(&records, now);
-                let better = self.replica.merge_offer(from, &buckets, records, now);
+                let better = self
+                    .replica
+                    .merge_offered_buckets(from, &buckets, records, now);
                 self.send_records(from, &better);
             }
             Message::Records { records } => {
@@ -211,14 +218,14 @@ impl ClusterMachine {
             }
             // Ignore the request unless its sender is a known agent: other software would mistake
             // the confirmation for a record.
-            Message::Confirm { .. } if !self.is_agent(from) => {}
+            Message::Confirm { .. } if !self.is_peer_agent(from) => {}
             Message::Confirm {
                 number,
                 is_routed,
                 records,
             } => {
                 let records = self.decode_records(&records, now);
-                self.handle_confirm_request(from, number, is_routed, records, now);
+                self.handle_route_ack_request(from, number, is_routed, records, now);
             }
             Message::Confirmed { number } => {
                 self.route_acks
@@ -257,17 +264,18 @@ impl ClusterMachine {
         add_to_counter(&self.counters.exchanges_different, 1);
         let ours = self.replica.snapshot();
         let differing = ours.digest.differing_buckets(&digest);
-        let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERING_BUCKETS_MAX;
+        let many_differ = differing.len() > anti_entropy::TOLERATED_DIFFERING_BUCKETS_MAX;
         // Do not retry while some host is at its instance limit. The peer may keep more of that
         // host's records than this host does, and no exchange can remove that difference.
         let is_difference_permanent = self
             .replica
-            .overloaded_hosts()
-            .any(|(_, load)| load.is_full());
+            .hosts_at_instance_or_port_limit()
+            .any(|(_, load)| load.is_at_instance_limit());
         if many_differ && !is_difference_permanent {
             // Request another exchange with a random member, since this peer may have missed many
             // records too.
-            self.sync_scheduler.request_sync(now.monotonic);
+            self.sync_scheduler
+                .request_random_member_sync(now.monotonic);
         }
         debug!(
             peer = head.from,
@@ -275,11 +283,11 @@ impl ClusterMachine {
             "catalogs differ"
         );
         // A starting agent is ready only once the records of these buckets have arrived.
-        if !self.replica.has_joined() {
+        if !self.replica.has_attempted_first_join() {
             self.initial_sync
                 .expect_records(digest, head.clock, &differing);
         }
-        if many_differ && join && ours.members.size() > SEED_SYNC_CLUSTER_SIZE_MAX {
+        if many_differ && join && ours.members.size() > SYNC_FROM_SEED_MEMBERS_MAX {
             // Do not request the records from the seed: all starting agents contact the same few
             // seeds. The exchange with a random member fetches them instead.
             return;
@@ -290,7 +298,7 @@ impl ClusterMachine {
 
     /// Handles a peer's request to confirm that this host's routes reflect some records. Merges
     /// those records first, since gossip may not have delivered them yet.
-    fn handle_confirm_request(
+    fn handle_route_ack_request(
         &mut self,
         from: &str,
         number: u64,
@@ -325,13 +333,14 @@ impl ClusterMachine {
         now: Now,
     ) {
         let soon = self.last_table_exchange.is_some_and(|at| {
-            now.monotonic.saturating_duration_since(at) < TABLE_EXCHANGE_INTERVAL_MIN
+            now.monotonic.saturating_duration_since(at) < MEMBER_TABLE_EXCHANGE_INTERVAL_MIN
         });
         let differ = members == MemberTableComparison::Differ;
         if members == MemberTableComparison::Same {
             self.joins_since_sync = 0;
-        } else if differ && self.joins_since_sync >= JOINS_BEFORE_EXTRA_SYNC {
-            self.sync_scheduler.request_sync(now.monotonic);
+        } else if differ && self.joins_since_sync >= JOIN_BURST_SYNC_THRESHOLD {
+            self.sync_scheduler
+                .request_random_member_sync(now.monotonic);
         }
         if differ && !soon {
             self.last_table_exchange = Some(now.monotonic);
@@ -352,7 +361,7 @@ impl ClusterMachine {
     /// Decodes a JSON list of records, skipping malformed ones.
     fn decode_records(&mut self, list: &[u8], now: Now) -> Vec<Service> {
         match json::decode_records(list) {
-            Ok(records) => self.valid_records(records, now),
+            Ok(records) => self.discard_undecodable_records(records, now),
             Err(error) => {
                 self.count_undecodable("list of records", &error, now);
                 Vec::new()
@@ -360,7 +369,7 @@ impl ClusterMachine {
         }
     }
 
-    fn valid_records(
+    fn discard_undecodable_records(
         &mut self,
         records: Vec<Result<Service, json::DecodeError>>,
         now: Now,

@@ -5,10 +5,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    route_ack::{AckSubject, ExpectedRouting},
+    route_ack::{ExpectedRouting, RouteAckSubject},
     sync::anti_entropy::{self, MemberTableComparison},
     test_cluster::{
-        PauseKind, TestCluster, address, agent_member, checked_update, member, now, service,
+        PauseKind, TestCluster, agent_member, gossip_address, health_checked_update, member, now,
+        service,
     },
 };
 
@@ -62,7 +63,7 @@ fn wrong_clock_is_logged_with_the_remedy() {
     // line, and other tests have no subscriber.
     let _another = tracing::Dispatch::new(tracing_subscriber::fmt().finish());
     tracing::subscriber::with_default(subscriber, || {
-        joined(&[0, 0, 86_400 * 3]).run(5 * SECOND);
+        joined(&[0, 0, 86_400 * 3]).advance_time(5 * SECOND);
     });
     let output = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     let is_warning = |line: &&str| line.contains("this host's clock is");
@@ -80,8 +81,8 @@ fn resumed_records_are_checked_by_the_first_input() {
     let later = 10_000_000;
     let mut state = CatalogState::new("us", "c");
     for host in ["us", "other"] {
-        state.member_up(host, ExpiryPolicy::Membership, now(later));
-        let stored = state.apply(record(host, later), RecordAuthor::Own, now(later));
+        state.mark_member_up(host, ExpiryPolicy::Membership, now(later));
+        let stored = state.merge_record(record(host, later), RecordAuthor::Own, now(later));
         stored.expect("own records are always accepted");
     }
     let mut core = ClusterMachine::new(
@@ -89,7 +90,7 @@ fn resumed_records_are_checked_by_the_first_input() {
         Arc::default(),
         1,
     );
-    core.handle_local_update(checked_update(record("us", 0)), now(100));
+    core.handle_local_update(health_checked_update(record("us", 0)), now(100));
     assert_eq!(core.snapshot().service("other", "s"), None);
     let ours = core.snapshot().service("us", "s").map(|own| own.updated);
     assert!(ours.is_some_and(|stamp| stamp <= now(101).wall), "{ours:?}");
@@ -126,7 +127,7 @@ fn clock_that_is_years_off_hides_no_service() {
         ([0, 60], [0, 0]),
     ] {
         let mut lab = joined(&errors);
-        lab.run(5 * SECOND);
+        lab.advance_time(5 * SECOND);
         lab.assert_all_see(&["h0/s", "h1/s"]);
         assert_eq!(corrections(&lab), expected);
     }
@@ -135,7 +136,7 @@ fn clock_that_is_years_off_hides_no_service() {
             let mut errors = [0; 3];
             errors[host] = wrong;
             let mut lab = joined(&errors);
-            lab.run(5 * SECOND);
+            lab.advance_time(5 * SECOND);
             lab.assert_all_see(&["h0/s", "h1/s", "h2/s"]);
             assert_eq!(corrections(&lab), errors.map(|error| -error));
         }
@@ -146,7 +147,7 @@ fn clock_that_is_years_off_hides_no_service() {
 fn all_clocks_are_requested_while_they_differ() {
     let errors: [i64; 8] = std::array::from_fn(|host| host as i64 * YEAR);
     let mut lab = joined(&errors);
-    lab.run(15 * SECOND);
+    lab.advance_time(15 * SECOND);
     assert_eq!(corrections(&lab), errors.map(|error| 3 * YEAR - error));
 }
 
@@ -154,18 +155,18 @@ fn all_clocks_are_requested_while_they_differ() {
 fn clock_step_hides_no_service() {
     for error in [-2 * YEAR, 2 * YEAR] {
         let mut lab = joined(&[0, 0, 0]);
-        lab.run(2 * MINUTE);
+        lab.advance_time(2 * MINUTE);
         lab.hosts[1].clock_offset = error;
         lab.stop_service(1, "s");
-        lab.announce(1, "t");
-        lab.run(SECOND);
+        lab.announce_healthy_service(1, "t");
+        lab.advance_time(SECOND);
         lab.assert_all_see(&["h0/s", "h1/t", "h2/s"]);
         assert_eq!(corrections(&lab), [0, -error, 0]);
         lab.hosts[1].clock_offset = 0;
         lab.stop_service(1, "t");
-        lab.run(SECOND);
+        lab.advance_time(SECOND);
         lab.assert_all_see(&["h0/s", "h2/s"]);
-        lab.run(2 * MINUTE);
+        lab.advance_time(2 * MINUTE);
         lab.assert_all_see(&["h0/s", "h2/s"]);
         assert_eq!(corrections(&lab), [0, 0, 0]);
     }
@@ -175,16 +176,16 @@ fn clock_step_hides_no_service() {
 fn either_clock_of_two_hosts_may_be_set() {
     for error in [-2 * YEAR, 2 * YEAR] {
         let mut lab = joined(&[0, 0]);
-        lab.run(2 * MINUTE);
+        lab.advance_time(2 * MINUTE);
         lab.hosts[0].clock_offset = error;
-        lab.announce(0, "t");
+        lab.announce_healthy_service(0, "t");
         lab.stop_service(1, "s");
-        lab.run(MINUTE);
+        lab.advance_time(MINUTE);
         lab.assert_all_see(&["h0/s", "h0/t"]);
         lab.hosts[0].clock_offset = 0;
         lab.stop_service(0, "t");
-        lab.announce(1, "s");
-        lab.run(MINUTE);
+        lab.announce_healthy_service(1, "s");
+        lab.advance_time(MINUTE);
         lab.assert_all_see(&["h0/s", "h1/s"]);
         assert_eq!(corrections(&lab), [0, 0]);
     }
@@ -193,13 +194,13 @@ fn either_clock_of_two_hosts_may_be_set() {
 #[test]
 fn clock_corrected_before_the_join_has_no_effect() {
     let mut lab = TestCluster::new(&[5 * YEAR]);
-    lab.announce(0, "t");
-    lab.run(MINUTE);
+    lab.announce_healthy_service(0, "t");
+    lab.advance_time(MINUTE);
     lab.hosts[0].clock_offset = 0;
-    lab.run(2 * MINUTE);
+    lab.advance_time(2 * MINUTE);
     let host = lab.add_host(0);
     lab.join(host, 0);
-    lab.run(5 * SECOND);
+    lab.advance_time(5 * SECOND);
     lab.assert_all_see(&["h0/s", "h0/t", "h1/s"]);
     assert_eq!(corrections(&lab), [0, 0]);
 }
@@ -207,17 +208,17 @@ fn clock_corrected_before_the_join_has_no_effect() {
 #[test]
 fn tombstones_stamped_by_a_wrong_clock_persist() {
     let mut lab = joined(&[0, 0]);
-    lab.run(MINUTE);
+    lab.advance_time(MINUTE);
     // Alone and with a clock years ahead, the first host removes its service. The other one is
     // stopped, and holds the service as alive.
     lab.declare_dead(1);
-    lab.sleep(1, PauseKind::Stopped);
+    lab.pause_host(1, PauseKind::Stopped);
     lab.hosts[0].clock_offset = 2 * YEAR;
-    lab.run(MINUTE);
+    lab.advance_time(MINUTE);
     lab.stop_service(0, "s");
-    lab.run(MINUTE);
-    lab.wake(1);
-    lab.run(MINUTE);
+    lab.advance_time(MINUTE);
+    lab.resume_host(1);
+    lab.advance_time(MINUTE);
     lab.assert_all_see(&["h1/s"]);
 }
 
@@ -226,22 +227,22 @@ fn suspended_host_revives_no_deleted_records() {
     for how in [PauseKind::Suspended, PauseKind::Stopped] {
         for found_dead in [true, false] {
             let mut lab = joined(&[0, 0, 0]);
-            lab.announce(2, "own");
-            lab.run(MINUTE);
-            lab.sleep(2, how);
+            lab.announce_healthy_service(2, "own");
+            lab.advance_time(MINUTE);
+            lab.pause_host(2, how);
             if found_dead {
                 lab.declare_dead(2);
             }
-            lab.run(MINUTE);
+            lab.advance_time(MINUTE);
             lab.stop_service(0, "s");
-            lab.run(240 * MINUTE);
+            lab.advance_time(240 * MINUTE);
             let stored = |host: usize| lab.hosts[host].core.snapshot().service("h0", "s");
             assert_eq!(stored(0), None, "the tombstone has expired");
             assert_eq!(stored(1), None, "the tombstone has expired");
             assert!(stored(2).is_some_and(|record| record.is_alive()));
-            lab.wake(2);
+            lab.resume_host(2);
             for _ in 0..600 {
-                lab.run(SECOND / 10);
+                lab.advance_time(SECOND / 10);
                 for host in 0..2 {
                     assert!(
                         !lab.services_seen_by(host).contains(&"h0/s".to_owned()),
@@ -257,16 +258,16 @@ fn suspended_host_revives_no_deleted_records() {
 #[test]
 fn resumed_host_shows_only_own_services_until_an_exchange() {
     let mut lab = joined(&[0, 0, 0]);
-    lab.run(MINUTE);
-    lab.sleep(2, PauseKind::Suspended);
-    lab.run(120 * MINUTE);
+    lab.advance_time(MINUTE);
+    lab.pause_host(2, PauseKind::Suspended);
+    lab.advance_time(120 * MINUTE);
     lab.hosts[2].cut_off = true;
-    lab.wake(2);
-    lab.run(MINUTE);
+    lab.resume_host(2);
+    lab.advance_time(MINUTE);
     assert_eq!(lab.services_seen_by(2), ["h2/s"]);
     assert_eq!(lab.hosts[2].core.snapshot().members.size(), 3);
     lab.hosts[2].cut_off = false;
-    lab.run(MINUTE);
+    lab.advance_time(MINUTE);
     lab.assert_all_see(&["h0/s", "h1/s", "h2/s"]);
 }
 
@@ -274,13 +275,13 @@ fn resumed_host_shows_only_own_services_until_an_exchange() {
 fn short_suspends_without_an_exchange_add_up() {
     for (cut_off, forgets) in [(true, true), (false, false)] {
         let mut lab = joined(&[0, 0]);
-        lab.run(MINUTE);
+        lab.advance_time(MINUTE);
         for nap in 0..2 {
-            lab.sleep(1, PauseKind::Suspended);
-            lab.run(40 * MINUTE);
+            lab.pause_host(1, PauseKind::Suspended);
+            lab.advance_time(40 * MINUTE);
             lab.hosts[1].cut_off = cut_off;
-            lab.wake(1);
-            lab.run(MINUTE);
+            lab.resume_host(1);
+            lab.advance_time(MINUTE);
             let forgot = lab.services_seen_by(1) == ["h1/s"];
             assert_eq!(forgot, forgets && nap == 1, "{nap}");
         }
@@ -291,18 +292,19 @@ fn short_suspends_without_an_exchange_add_up() {
 fn join_completes_when_records_have_arrived() {
     for cut_off in [false, true] {
         let mut lab = joined(&[0; 5]);
-        lab.run(MINUTE);
+        lab.advance_time(MINUTE);
         let host = lab.add_unjoined_host(0);
         lab.join(host, 0);
-        lab.run(SECOND / 10);
+        lab.advance_time(SECOND / 10);
         // The reply has arrived, and the records are in transit.
         lab.with_machine(host, ClusterMachine::first_join_attempted);
-        let has_joined = |lab: &TestCluster| lab.hosts[host].core.replica().has_joined();
+        let has_joined =
+            |lab: &TestCluster| lab.hosts[host].core.replica().has_attempted_first_join();
         assert!(!has_joined(&lab));
         lab.hosts[host].cut_off = cut_off;
         let mut waited = Duration::ZERO;
         while !has_joined(&lab) {
-            lab.run(SECOND / 10);
+            lab.advance_time(SECOND / 10);
             waited += SECOND / 10;
         }
         if cut_off {
@@ -322,10 +324,10 @@ fn join_completes_when_records_have_arrived() {
 #[test]
 fn joining_agent_compares_clocks_at_once() {
     let mut lab = joined(&[0; 8]);
-    lab.run(2 * MINUTE);
+    lab.advance_time(2 * MINUTE);
     let host = lab.add_host(0);
     lab.join(host, 0);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     let peers = lab.hosts[..8].iter();
     let peers = peers.filter(|peer| lab.hosts[host].core.clock.has_clock_of(&peer.name));
     assert!(peers.count() >= 1);
@@ -334,14 +336,14 @@ fn joining_agent_compares_clocks_at_once() {
 #[test]
 fn impossible_stamps_cause_few_exchanges() {
     let mut lab = joined(&[0, 0, 0]);
-    lab.run(MINUTE);
+    lab.advance_time(MINUTE);
     let same = |lab: &TestCluster| lab.hosts[0].counters.exchanges_same.load(Ordering::Relaxed);
     let before = same(&lab);
     for _ in 0..600 {
         let record = service("h1", "x", 3_000_000_000, Status::Alive);
         let message = Bytes::from(json::encode_service(&record));
         lab.receive(0, message);
-        lab.run(SECOND / 10);
+        lab.advance_time(SECOND / 10);
     }
     let rejected = &lab.hosts[0].counters.records_rejected;
     assert_eq!(rejected.load(Ordering::Relaxed), 600);
@@ -364,18 +366,18 @@ proptest! {
     ) {
         let mut lab = TestCluster::new(&errors);
         for (host, through) in (1..errors.len()).zip(through) {
-            lab.announce(host, "gone");
+            lab.announce_healthy_service(host, "gone");
             lab.join(host, through.index(host));
         }
-        lab.run(3 * SECOND);
+        lab.advance_time(3 * SECOND);
         for (host, error) in set {
             lab.hosts[host.index(errors.len())].clock_offset = error;
-            lab.run(2 * SECOND);
+            lab.advance_time(2 * SECOND);
         }
         for host in 1..errors.len() {
             lab.stop_service(host, "gone");
         }
-        lab.run(2 * MINUTE);
+        lab.advance_time(2 * MINUTE);
         let expected: Vec<String> = (0..errors.len()).map(|host| format!("h{host}/s")).collect();
         let expected: Vec<&str> = expected.iter().map(String::as_str).collect();
         lab.assert_all_see(&expected);
@@ -402,7 +404,10 @@ fn state_of_another_program_cancels_no_exchange() {
         core.handle_gossip_event(event, now(100));
     }
     core.tick(now(101));
-    assert!(core.take_actions().contains(&Action::Exchange(address(2))));
+    assert!(
+        core.take_actions()
+            .contains(&Action::Exchange(gossip_address(2)))
+    );
 }
 
 #[test]
@@ -442,11 +447,11 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
         let state = anti_entropy::Message::Same { members }.encode(&head);
         core.handle_gossip_event(Event::RemoteState { state, join: false }, now(at));
     };
-    for few in 1..JOINS_BEFORE_EXTRA_SYNC {
+    for few in 1..JOIN_BURST_SYNC_THRESHOLD {
         core.handle_gossip_event(newcomer(few), now(100));
     }
     assert_eq!(caught_up(&mut core, 110), 0);
-    core.handle_gossip_event(newcomer(JOINS_BEFORE_EXTRA_SYNC), now(110));
+    core.handle_gossip_event(newcomer(JOIN_BURST_SYNC_THRESHOLD), now(110));
     assert_eq!(caught_up(&mut core, 110), 0, "more joins may follow");
     assert_eq!(caught_up(&mut core, 111), 1);
     for at in 112..115 {
@@ -475,35 +480,35 @@ fn order(lab: &mut TestCluster, order: DrainOperation) -> DrainResult {
 
 /// Makes the first host request confirmations for its instance `s`.
 fn inquire(lab: &mut TestCluster, timeout: Duration) {
-    let subject = AckSubject::OwnRecord("s".into());
+    let subject = RouteAckSubject::OwnRecord("s".into());
     lab.with_machine(0, |core, now| {
-        core.start_ack_query(subject, timeout, false, now)
+        core.start_route_ack_query(subject, timeout, false, now)
     });
 }
 
 /// Returns the latest result of the first host's confirmation queries.
-fn outcome(lab: &TestCluster) -> Option<AckResult> {
+fn outcome(lab: &TestCluster) -> Option<RouteAckResult> {
     let applied = lab.hosts[0].applied.last();
     applied.map(|(_, applied)| applied.clone())
 }
 
-fn confirmed(applied: &AckResult) -> Vec<String> {
+fn confirmed(applied: &RouteAckResult) -> Vec<String> {
     applied.confirmed_hosts().cloned().collect()
 }
 
 #[test]
 fn drain_is_confirmed_once_all_routes_include_it() {
     let mut lab = joined(&[0; 4]);
-    lab.run(5 * SECOND);
+    lab.advance_time(5 * SECOND);
     // This host has the record, but its routes do not include it yet.
     lab.hosts[3].applies_routes = false;
     order(&mut lab, DRAIN);
     inquire(&mut lab, 30 * SECOND);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(status_at(&lab, 3, "s"), Status::Draining);
     assert_eq!(outcome(&lab), None);
     lab.hosts[3].applies_routes = true;
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     let applied = outcome(&lab).expect("all have answered");
     assert_eq!(confirmed(&applied), ["h0", "h1", "h2", "h3"]);
     assert!(applied.unconfirmed.is_empty() && applied.not_asked.is_empty());
@@ -512,7 +517,7 @@ fn drain_is_confirmed_once_all_routes_include_it() {
 
     order(&mut lab, DrainOperation::Undrain);
     inquire(&mut lab, 30 * SECOND);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     let number = lab.hosts[0].applied.len();
     assert_eq!(number, 2, "each inquiry has one outcome");
     for host in 0..4 {
@@ -524,24 +529,24 @@ fn drain_is_confirmed_once_all_routes_include_it() {
 #[test]
 fn silent_hosts_are_reported_and_dead_ones_not_awaited() {
     let mut lab = joined(&[0; 4]);
-    lab.run(5 * SECOND);
-    lab.sleep(2, PauseKind::Stopped);
+    lab.advance_time(5 * SECOND);
+    lab.pause_host(2, PauseKind::Stopped);
     lab.hosts[3].cut_off = true;
     order(&mut lab, DRAIN);
     inquire(&mut lab, 10 * SECOND);
-    lab.run(9 * SECOND);
+    lab.advance_time(9 * SECOND);
     assert_eq!(outcome(&lab), None);
-    lab.run(2 * SECOND);
+    lab.advance_time(2 * SECOND);
     let applied = outcome(&lab).expect("timed out");
     assert_eq!(confirmed(&applied), ["h0", "h1"]);
     assert_eq!(applied.unconfirmed, ["h2", "h3"]);
 
     order(&mut lab, DRAIN);
     inquire(&mut lab, 10 * SECOND);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     lab.declare_dead(2);
     lab.declare_dead(3);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(lab.hosts[0].applied.len(), 2, "no host is pending");
     let again = outcome(&lab).expect("another result");
     assert_eq!(confirmed(&again), confirmed(&applied));
@@ -552,15 +557,15 @@ fn silent_hosts_are_reported_and_dead_ones_not_awaited() {
 #[test]
 fn host_that_missed_the_record_confirms_it() {
     let mut lab = joined(&[0; 3]);
-    lab.run(5 * SECOND);
+    lab.advance_time(5 * SECOND);
     lab.hosts[2].cut_off = true;
     order(&mut lab, DRAIN);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(status_at(&lab, 2, "s"), Status::Alive);
     inquire(&mut lab, 10 * SECOND);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     lab.hosts[2].cut_off = false;
-    lab.run(3 * SECOND);
+    lab.advance_time(3 * SECOND);
     let applied = outcome(&lab).expect("asked again");
     assert_eq!(confirmed(&applied), ["h0", "h1", "h2"]);
     assert_eq!(status_at(&lab, 2, "s"), Status::Draining);
@@ -569,7 +574,7 @@ fn host_that_missed_the_record_confirms_it() {
 #[test]
 fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
     let mut lab = joined(&[0; 2]);
-    lab.run(5 * SECOND);
+    lab.advance_time(5 * SECOND);
     let go = member("go", 9, r#"{"ClusterName":"c","State":"Running"}"#);
     let serf = member("serf", 9, &b"\xff\x81\xa4role\xa3web"[..]);
     for host in 0..2 {
@@ -579,13 +584,13 @@ fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
         });
     }
     order(&mut lab, DRAIN);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     order(&mut lab, DrainOperation::Undrain);
     inquire(&mut lab, 10 * SECOND);
-    lab.run(SECOND / 2);
+    lab.advance_time(SECOND / 2);
     assert_eq!(status_at(&lab, 1, "s"), Status::Unknown);
     assert_eq!(outcome(&lab), None, "the status is not final");
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(status_at(&lab, 1, "s"), Status::Alive);
     let applied = outcome(&lab).expect("all have answered");
     assert_eq!(confirmed(&applied), ["h0", "h1"]);
@@ -595,15 +600,15 @@ fn undrain_with_go_sidecars_is_confirmed_by_agents_only() {
 #[test]
 fn drain_timeout_reaches_all_hosts() {
     let mut lab = joined(&[0; 3]);
-    lab.run(5 * SECOND);
+    lab.advance_time(5 * SECOND);
     let timeout = Some(30 * SECOND);
     let commanded = order(&mut lab, DrainOperation::Drain { timeout });
     assert!(commanded.until.is_some());
-    lab.run(29 * SECOND);
+    lab.advance_time(29 * SECOND);
     for host in 0..3 {
         assert_eq!(status_at(&lab, host, "s"), Status::Draining);
     }
-    lab.run(2 * SECOND);
+    lab.advance_time(2 * SECOND);
     for host in 0..3 {
         assert_eq!(status_at(&lab, host, "s"), Status::Alive);
     }
@@ -613,13 +618,13 @@ fn drain_timeout_reaches_all_hosts() {
 #[test]
 fn agents_confirm_routing_of_a_remote_instance() {
     let mut lab = joined(&[0; 3]);
-    lab.run(5 * SECOND);
+    lab.advance_time(5 * SECOND);
     let ask = |lab: &mut TestCluster, is_routed| {
         lab.with_machine(1, |core, now| {
             let record = core.replica().record("h0", "s").expect("replicated record");
             let records = [record.clone()].into();
-            let subject = AckSubject::Routing(ExpectedRouting { records, is_routed });
-            core.start_ack_query(subject, 10 * SECOND, false, now)
+            let subject = RouteAckSubject::Routing(ExpectedRouting { records, is_routed });
+            core.start_route_ack_query(subject, 10 * SECOND, false, now)
         });
     };
     let results = |lab: &TestCluster| -> Vec<Vec<String>> {
@@ -628,13 +633,13 @@ fn agents_confirm_routing_of_a_remote_instance() {
     };
     let all = ["h0", "h1", "h2"];
     ask(&mut lab, true);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(results(&lab), [all]);
     // The instance is drained while the hosts are asked whether they still route to it.
     ask(&mut lab, false);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(results(&lab).len(), 1);
     order(&mut lab, DRAIN);
-    lab.run(SECOND);
+    lab.advance_time(SECOND);
     assert_eq!(results(&lab), [all, all]);
 }

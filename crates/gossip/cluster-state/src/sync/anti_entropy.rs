@@ -46,11 +46,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use catalog::{
-    BUCKET_BITMAP_BYTES, Buckets, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests,
+    BUCKET_BITMAP_BYTES, BucketSet, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests,
     Service, Snapshot, Timestamp, bucket_of, decode_buckets, encode_buckets, json,
 };
 use data_encoding::BASE64;
-use memberlist::STREAM_USER_BYTES_MAX;
+use memberlist::STREAM_USER_MESSAGE_BYTES_MAX;
 
 /// First byte of the messages between agents. Neither JSON nor a Serf message begins with it: Serf
 /// numbers its message types from 0.
@@ -74,14 +74,14 @@ const KIND_QUERY_RESPONSE: u8 = b'!';
 
 /// If more digest buckets than this differ between two catalogs, one of the hosts has probably
 /// missed records. A few buckets always differ, because records change all the time.
-pub const NORMAL_DIFFERING_BUCKETS_MAX: usize = 8;
+pub const TOLERATED_DIFFERING_BUCKETS_MAX: usize = 8;
 
 /// Start of the JSON field in a hello that holds the Base64-encoded root message.
-const CATALOG_HASH_JSON_PREFIX: &str = ",\"Exchange\":\"";
+const HELLO_ROOT_FIELD_PREFIX: &str = ",\"Exchange\":\"";
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
 /// a stream message.
-const HOST_DIGESTS_MAX: usize = STREAM_USER_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
+const HOSTS_PER_DIGEST_MESSAGE_MAX: usize = STREAM_USER_MESSAGE_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 
 /// Size of the encoded records at which a new message is started: half the size limit of a stream
 /// message.
@@ -152,7 +152,7 @@ pub enum Message {
     /// The sender's live records in the digest buckets that differ.
     Offer {
         /// The buckets that this message covers.
-        buckets: Buckets,
+        buckets: BucketSet,
         /// The sender's live records in these buckets, as JSON.
         records: Bytes,
     },
@@ -234,7 +234,7 @@ pub enum MessageDecodeError {
 
 impl Message {
     /// Whether `bytes` are a message of this protocol and not JSON.
-    pub fn has_magic(bytes: &[u8]) -> bool {
+    pub fn starts_with_magic_byte(bytes: &[u8]) -> bool {
         bytes.first() == Some(&MAGIC_BYTE)
     }
 
@@ -421,7 +421,7 @@ impl MessageHeader {
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        write_name(out, &self.from);
+        write_length_prefixed_name(out, &self.from);
         let micros = self.clock.as_unix_nanos().div_euclid(1000);
         // Ten thousand years in microseconds take less than half of the `i64` range.
         let micros = i64::try_from(micros).unwrap_or(i64::MAX);
@@ -429,7 +429,7 @@ impl MessageHeader {
     }
 
     fn read(bytes: &Bytes) -> Option<(Self, Bytes)> {
-        let (from, rest) = read_name(bytes)?;
+        let (from, rest) = read_length_prefixed_name(bytes)?;
         let (micros, _) = rest.split_first_chunk::<8>()?;
         let clock = Timestamp::from_unix_nanos(i128::from(i64::from_le_bytes(*micros)) * 1000);
         // Round down to whole microseconds again. An out-of-range clock was clamped to the maximum
@@ -440,14 +440,14 @@ impl MessageHeader {
     }
 }
 
-fn write_name(out: &mut Vec<u8>, name: &str) {
+fn write_length_prefixed_name(out: &mut Vec<u8>, name: &str) {
     // Names in gossip have at most 255 bytes.
     let name = &name.as_bytes()[..name.len().min(255)];
     out.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
     out.extend_from_slice(name);
 }
 
-fn read_name(bytes: &Bytes) -> Option<(String, Bytes)> {
+fn read_length_prefixed_name(bytes: &Bytes) -> Option<(String, Bytes)> {
     let length = usize::from(*bytes.first()?);
     let name = bytes.get(1..1 + length)?;
     let name = std::str::from_utf8(name).ok()?.to_owned();
@@ -476,7 +476,7 @@ fn read_table_comparison(bytes: &[u8]) -> Option<(MemberTableComparison, &[u8])>
 /// Opening message to another agent. `clock` is this host's wall clock. `members` is the digest of
 /// its member table, if the table itself is not sent.
 pub fn opening_message(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes {
-    let records = ours.digest.root();
+    let records = ours.digest.root_hash();
     Message::Root { records, members }.encode(&MessageHeader::from_snapshot(ours, clock))
 }
 
@@ -491,7 +491,7 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     }
     let mut state = json::encode_push_pull_state(&own);
     if state.pop() == Some('}') {
-        state.push_str(CATALOG_HASH_JSON_PREFIX);
+        state.push_str(HELLO_ROOT_FIELD_PREFIX);
         BASE64.encode_append(&opening_message(ours, clock, None), &mut state);
         state.push('"');
     }
@@ -501,12 +501,12 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
 
 /// Extracts the root message from a hello. The message is in the hello's last JSON field, so the
 /// rest need not be parsed.
-fn root_from_hello(state: &[u8]) -> Option<Bytes> {
+fn extract_root_message_from_hello(state: &[u8]) -> Option<Bytes> {
     let state = state.strip_suffix(b"\"}")?;
     let length = state.iter().rev().position(|byte| *byte == b'"')?;
     let (before, root) = state.split_at(state.len() - length);
     let root = before
-        .ends_with(CATALOG_HASH_JSON_PREFIX.as_bytes())
+        .ends_with(HELLO_ROOT_FIELD_PREFIX.as_bytes())
         .then_some(root)?;
     Some(BASE64.decode(root).ok()?.into())
 }
@@ -514,16 +514,16 @@ fn root_from_hello(state: &[u8]) -> Option<Bytes> {
 /// Reply to `theirs`, the opening message of another member, when both sides send their member
 /// tables.
 pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
-    let root = root_from_hello(theirs);
+    let root = extract_root_message_from_hello(theirs);
     let theirs = root.as_ref().unwrap_or(theirs);
-    if !Message::has_magic(theirs) {
+    if !Message::starts_with_magic_byte(theirs) {
         return json::encode_push_pull_state(ours).into();
     }
     let same = match Message::decode(theirs) {
-        Ok((_, Message::Root { records, .. })) => records == ours.digest.root(),
+        Ok((_, Message::Root { records, .. })) => records == ours.digest.root_hash(),
         _ => false,
     };
-    respond_to_root(ours, same, MemberTableComparison::NotCompared, clock)
+    respond_to_root_hash(ours, same, MemberTableComparison::NotCompared, clock)
 }
 
 /// Builds the reply to an opening message that carries only a hash of the sender's member table.
@@ -543,16 +543,16 @@ pub fn reply_without_member_table(
     else {
         return None;
     };
-    let same = records == ours.digest.root();
+    let same = records == ours.digest.root_hash();
     let members = if their_members == members {
         MemberTableComparison::Same
     } else {
         MemberTableComparison::Differ
     };
-    Some(respond_to_root(ours, same, members, clock))
+    Some(respond_to_root_hash(ours, same, members, clock))
 }
 
-fn respond_to_root(
+fn respond_to_root_hash(
     ours: &Snapshot,
     same: bool,
     members: MemberTableComparison,
@@ -570,9 +570,11 @@ fn respond_to_root(
 }
 
 /// Returns the messages for a peer whose digest differs from this host's in `buckets`.
-pub fn respond_to_digest(ours: &Snapshot, buckets: &Buckets, clock: Timestamp) -> Vec<Bytes> {
-    if buckets.len() <= NORMAL_DIFFERING_BUCKETS_MAX || ours.hosts.size() > HOST_DIGESTS_MAX {
-        return encode_offers(ours, buckets, clock);
+pub fn respond_to_digest(ours: &Snapshot, buckets: &BucketSet, clock: Timestamp) -> Vec<Bytes> {
+    if buckets.len() <= TOLERATED_DIFFERING_BUCKETS_MAX
+        || ours.hosts.size() > HOSTS_PER_DIGEST_MESSAGE_MAX
+    {
+        return encode_bucket_offers(ours, buckets, clock);
     }
     vec![
         Message::HostDigests(ours.host_digests())
@@ -590,7 +592,7 @@ pub fn respond_to_host_digests(
         offered,
         mut wanted,
     } = ours.compare_host_digests(theirs);
-    wanted.truncate(STREAM_USER_BYTES_MAX / 2 / size_of::<u64>());
+    wanted.truncate(STREAM_USER_MESSAGE_BYTES_MAX / 2 / size_of::<u64>());
     let head = MessageHeader::from_snapshot(ours, clock);
     let want = (!wanted.is_empty()).then(|| Message::WantHosts(wanted).encode(&head));
     want.into_iter()
@@ -599,7 +601,11 @@ pub fn respond_to_host_digests(
 }
 
 /// Returns the messages for a peer that has requested the records of these hosts.
-pub fn respond_to_want_hosts(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Vec<Bytes> {
+pub fn respond_to_host_records_request(
+    ours: &Snapshot,
+    hosts: Vec<u64>,
+    clock: Timestamp,
+) -> Vec<Bytes> {
     encode_record_batches(
         &MessageHeader::from_snapshot(ours, clock),
         ours.records_of_hosts(hosts),
@@ -607,7 +613,7 @@ pub fn respond_to_want_hosts(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp)
 }
 
 /// Encodes this host's records in the `differing` buckets as [`Message::Offer`] messages.
-fn encode_offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> {
+fn encode_bucket_offers(ours: &Snapshot, differing: &BucketSet, clock: Timestamp) -> Vec<Bytes> {
     let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
         .iter()
         .map(|bucket| (*bucket, Vec::new()))
@@ -618,9 +624,9 @@ fn encode_offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<
     }
     let mut offers = Vec::new();
     let mut batch = RecordBatch::default();
-    let mut buckets = Buckets::default();
+    let mut buckets = BucketSet::default();
     let head = MessageHeader::from_snapshot(ours, clock);
-    let mut close = |buckets: &mut Buckets, batch: &mut RecordBatch| {
+    let mut close = |buckets: &mut BucketSet, batch: &mut RecordBatch| {
         let message = Message::Offer {
             buckets: std::mem::take(buckets),
             records: batch.take(),
@@ -673,7 +679,7 @@ pub fn encode_record_batches<'a>(
 }
 
 /// Builds the [`Message::Confirm`] that asks a peer to confirm these records.
-pub fn build_confirm_request(
+pub fn build_route_ack_request(
     number: u64,
     is_routed: Option<bool>,
     records: &[Arc<Service>],
@@ -700,7 +706,8 @@ impl RecordBatch {
     /// Appends a record. Returns `false` if it does not fit into the message.
     fn push(&mut self, record: &Service) -> bool {
         let record = json::encode_service(record);
-        let fits = self.text.len() + record.len() + MESSAGE_OVERHEAD_BYTES <= STREAM_USER_BYTES_MAX;
+        let fits = self.text.len() + record.len() + MESSAGE_OVERHEAD_BYTES
+            <= STREAM_USER_MESSAGE_BYTES_MAX;
         if fits {
             self.text.push(if self.text.is_empty() { '[' } else { ',' });
             self.text.push_str(&record);

@@ -7,17 +7,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Buckets, Digest, Service, Snapshot, Timestamp, bucket_of};
+use catalog::{BucketSet, Digest, Service, Snapshot, Timestamp, bucket_of};
 
 /// How long to wait for the cluster's records after the first join.
 const INITIAL_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial sync counts as complete once the number of differing digest buckets has fallen to
 /// its initial value divided by this number. An exact match is not required, because the records of
 /// a large cluster change all the time.
-const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
+const TOLERATED_BUCKET_DIFFERENCE_DIVISOR: usize = 64;
 /// Maximum number of differing buckets that are searched for records newer than the expected
 /// digest. If more differ, the sync counts as incomplete without a search.
-const COMPARED_BUCKETS_MAX: usize = 64;
+const BUCKETS_SEARCHED_MAX: usize = 64;
 
 /// Tracks whether the cluster's records have arrived after the first join.
 #[derive(Debug, Default)]
@@ -39,8 +39,13 @@ struct ExpectedRecords {
 impl InitialSync {
     /// Sets the records to wait for. `digest` describes another agent's records at the time
     /// `taken_at`, and `missing` lists the buckets in which this host's records differ from them.
-    pub fn expect_records(&mut self, digest: Box<Digest>, taken_at: Timestamp, missing: &Buckets) {
-        let tolerated = missing.len() / BUCKETS_PER_TOLERATED_DIFFERENCE;
+    pub fn expect_records(
+        &mut self,
+        digest: Box<Digest>,
+        taken_at: Timestamp,
+        missing: &BucketSet,
+    ) {
+        let tolerated = missing.len() / TOLERATED_BUCKET_DIFFERENCE_DIVISOR;
         self.expected = Some(ExpectedRecords {
             digest,
             taken_at,
@@ -82,7 +87,7 @@ impl InitialSync {
         for record in changed {
             missing.remove(&bucket_of(record));
         }
-        if missing.len() <= expected.tolerated || missing.len() > COMPARED_BUCKETS_MAX {
+        if missing.len() <= expected.tolerated || missing.len() > BUCKETS_SEARCHED_MAX {
             return missing.len() <= expected.tolerated;
         }
         // Ignore buckets with a record that is newer than the expected digest: they will never

@@ -33,11 +33,11 @@ const SYNC_DELAY_JITTER_MAX: Duration = Duration::from_millis(600);
 /// Minimum time between exchanges, regardless of the number of joins.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of members that contact a single new member.
-const SYNCS_PER_NEW_MEMBER: usize = 3;
+const SYNCING_PEERS_PER_NEW_MEMBER: usize = 3;
 
 /// Schedules a state exchange with one of the newly joined members.
 #[derive(Debug)]
-pub struct NewMemberSync {
+pub struct NewMemberSyncScheduler {
     us: String,
     new_members: BTreeMap<String, SocketAddr>,
     /// When the next state exchange is due. Ignored while there are no new members.
@@ -45,7 +45,7 @@ pub struct NewMemberSync {
     last: Option<Instant>,
 }
 
-impl NewMemberSync {
+impl NewMemberSyncScheduler {
     /// Creates a scheduler without new members. `us` is the name of this node.
     pub fn new(us: &str) -> Self {
         Self {
@@ -58,7 +58,7 @@ impl NewMemberSync {
 
     /// Handles a member that joined or came back after a failure.
     pub fn member_joined(&mut self, member: &Member, now: Instant, rng: &mut impl Rng) {
-        if member.name == self.us || member_meta::kind(&member.meta) == Kind::Foreign {
+        if member.name == self.us || member_meta::software_kind(&member.meta) == Kind::Foreign {
             return;
         }
         if self.new_members.is_empty() {
@@ -79,15 +79,15 @@ impl NewMemberSync {
         self.new_members.clear();
     }
 
-    /// When [`NewMemberSync::take_due`] must next be called.
+    /// When [`NewMemberSyncScheduler::take_due_sync_address`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.due.filter(|_| !self.new_members.is_empty())
     }
 
     /// Returns the address of a new member to exchange states with, if an exchange is due. This
-    /// host skips it at random, so that only about [`SYNCS_PER_NEW_MEMBER`] of the cluster's
-    /// `members` contact each new one.
-    pub fn take_due(
+    /// host skips it at random, so that only about [`SYNCING_PEERS_PER_NEW_MEMBER`] of the
+    /// cluster's `members` contact each new one.
+    pub fn take_due_sync_address(
         &mut self,
         now: Instant,
         members: usize,
@@ -97,7 +97,7 @@ impl NewMemberSync {
         let new_members: Vec<SocketAddr> = std::mem::take(&mut self.new_members)
             .into_values()
             .collect();
-        if rng.random_range(0..members.max(1)) >= SYNCS_PER_NEW_MEMBER * new_members.len() {
+        if rng.random_range(0..members.max(1)) >= SYNCING_PEERS_PER_NEW_MEMBER * new_members.len() {
             return None;
         }
         self.last = Some(now);
@@ -112,7 +112,7 @@ mod tests {
     use rand::{SeedableRng, rngs::StdRng};
 
     use super::*;
-    use crate::test_cluster::{address, member};
+    use crate::test_cluster::{gossip_address, member};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -121,7 +121,7 @@ mod tests {
     }
 
     struct Fixture {
-        new_member_sync: NewMemberSync,
+        new_member_sync: NewMemberSyncScheduler,
         members: BTreeSet<String>,
         rng: StdRng,
         now: Instant,
@@ -130,7 +130,7 @@ mod tests {
     impl Fixture {
         fn new() -> Self {
             Self {
-                new_member_sync: NewMemberSync::new("us"),
+                new_member_sync: NewMemberSyncScheduler::new("us"),
                 members: BTreeSet::from(["us".to_owned()]),
                 rng: StdRng::seed_from_u64(7),
                 now: Instant::now(),
@@ -146,7 +146,7 @@ mod tests {
         fn take(&mut self) -> Option<SocketAddr> {
             let members = self.members.len();
             self.new_member_sync
-                .take_due(self.now, members, &mut self.rng)
+                .take_due_sync_address(self.now, members, &mut self.rng)
         }
 
         /// Advances to the next deadline. Returns the time until then and the result.
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(fixture.take(), None, "not at once");
         let (waited, with) = fixture.next().expect("an exchange is due");
         assert!(waited >= SYNC_DELAY_MIN && waited < SECOND, "{waited:?}");
-        assert_eq!(with, Some(address(1)));
+        assert_eq!(with, Some(gossip_address(1)));
         assert_eq!(fixture.next(), None);
     }
 
@@ -190,7 +190,7 @@ mod tests {
             let (_, with) = fixture.next().expect("an exchange is due");
             exchanges += usize::from(with.is_some());
         }
-        let expected = 1..=3 * SYNCS_PER_NEW_MEMBER;
+        let expected = 1..=3 * SYNCING_PEERS_PER_NEW_MEMBER;
         assert!(expected.contains(&exchanges), "{exchanges} of 200");
     }
 

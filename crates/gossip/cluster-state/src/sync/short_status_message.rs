@@ -49,7 +49,7 @@ pub struct BufferedStatusUpdates(VecDeque<StatusUpdate>);
 
 impl BufferedStatusUpdates {
     /// Keeps an update until its record arrives.
-    pub fn keep(&mut self, update: StatusUpdate) {
+    pub fn buffer_update(&mut self, update: StatusUpdate) {
         if self.0.len() == BUFFERED_UPDATES_MAX {
             self.0.pop_front();
         }
@@ -57,7 +57,7 @@ impl BufferedStatusUpdates {
     }
 
     /// Applies the newest buffered update for this record, if there is one, and returns the result.
-    pub fn applied_to(&self, record: &Service) -> Option<Service> {
+    pub fn apply_newest_to(&self, record: &Service) -> Option<Service> {
         let is_newer = |update: &&StatusUpdate| {
             update.hostname == record.hostname
                 && update.id == record.id
@@ -86,7 +86,7 @@ impl StatusUpdate {
         let mut out = Vec::with_capacity(FIXED_HEADER_BYTES + host.len() + record.id.len());
         out.extend([MAGIC_BYTE, KIND_STATUS_UPDATE]);
         out.extend(updated.to_le_bytes());
-        out.push(record.status.as_wire());
+        out.push(record.status.to_wire_number());
         out.extend(short_content_hash(record).to_le_bytes());
         out.push(u8::try_from(host.len()).ok()?);
         out.extend(host);

@@ -18,10 +18,10 @@ use std::{
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two exchanges with one specific member. Exchanges with a randomly chosen
 /// member are exempt.
-const SAME_MEMBER_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const SAME_MEMBER_SYNC_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of random members to try until one responds. After that, this host relies on the
 /// periodic state exchange.
-const SYNC_ATTEMPTS_MAX: u8 = 5;
+const RANDOM_MEMBER_SYNC_ATTEMPTS_MAX: u8 = 5;
 /// Maximum number of members that are queued for an extra state exchange.
 const QUEUED_MEMBERS_MAX: usize = 64;
 
@@ -45,19 +45,19 @@ pub struct SyncScheduler {
 impl SyncScheduler {
     /// Queues a state exchange with the member `name`, which has records that this host lacks.
     /// Returns `false` if the member is already queued, or the queue is full.
-    pub fn enqueue(&mut self, name: &str, now: Instant) -> bool {
+    pub fn queue_sync_with(&mut self, name: &str, now: Instant) -> bool {
         if self.queue.contains_key(name) || self.queue.len() >= QUEUED_MEMBERS_MAX {
             return false;
         }
         let recently_asked = self.recently_asked.get(name);
-        let soonest = recently_asked.map_or(now, |at| now.max(*at + SAME_MEMBER_INTERVAL_MIN));
+        let soonest = recently_asked.map_or(now, |at| now.max(*at + SAME_MEMBER_SYNC_INTERVAL_MIN));
         self.queue.insert(name.to_owned(), soonest);
         true
     }
 
     /// Remembers a host that has records this host lacks, and queues an exchange with it once it
     /// becomes a member.
-    pub fn enqueue_on_join(&mut self, name: &str) {
+    pub fn queue_sync_once_joined(&mut self, name: &str) {
         if self.awaiting_join.len() < QUEUED_MEMBERS_MAX {
             self.awaiting_join.insert(name.to_owned());
         }
@@ -66,12 +66,12 @@ impl SyncScheduler {
     /// Handles a member that has joined.
     pub fn member_joined(&mut self, name: &str, now: Instant) {
         if self.awaiting_join.remove(name) {
-            self.enqueue(name, now);
+            self.queue_sync_with(name, now);
         }
     }
 
     /// Requests one exchange with a random member.
-    pub fn request_sync(&mut self, now: Instant) {
+    pub fn request_random_member_sync(&mut self, now: Instant) {
         if self.attempts_left == 0 {
             self.attempts_left = 1;
             self.next_attempt = Some(now);
@@ -80,7 +80,7 @@ impl SyncScheduler {
 
     /// Requests exchanges with random members until one responds.
     pub fn request_sync_until_answered(&mut self, now: Instant) {
-        self.attempts_left = SYNC_ATTEMPTS_MAX;
+        self.attempts_left = RANDOM_MEMBER_SYNC_ATTEMPTS_MAX;
         self.next_attempt.get_or_insert(now);
     }
 
@@ -95,7 +95,7 @@ impl SyncScheduler {
         self.queue.remove(name);
     }
 
-    /// When [`SyncScheduler::take_due`] must next be called.
+    /// When [`SyncScheduler::take_due_sync_target`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         let queued = self.queue.values().min().copied();
         let soonest = [self.next_attempt, queued].into_iter().flatten().min()?;
@@ -107,7 +107,7 @@ impl SyncScheduler {
 
     /// Returns the member for an exchange that is due: its name, or `Some(None)` for a random
     /// member.
-    pub fn take_due(&mut self, now: Instant) -> Option<Option<String>> {
+    pub fn take_due_sync_target(&mut self, now: Instant) -> Option<Option<String>> {
         self.next_deadline().filter(|at| *at <= now)?;
         let member = if let Some(attempts_left) = self.attempts_left.checked_sub(1) {
             self.attempts_left = attempts_left;
@@ -120,7 +120,7 @@ impl SyncScheduler {
             let name = name.clone();
             self.queue.remove(&name);
             self.recently_asked
-                .retain(|_, at| now < *at + SAME_MEMBER_INTERVAL_MIN);
+                .retain(|_, at| now < *at + SAME_MEMBER_SYNC_INTERVAL_MIN);
             self.recently_asked.insert(name.clone(), now);
             Some(name)
         };
@@ -143,9 +143,9 @@ mod tests {
         for quarter in 0..120 {
             let now = start + SECOND / 4 * quarter;
             for name in ["a", "b"] {
-                sync_scheduler.enqueue(name, now);
+                sync_scheduler.queue_sync_with(name, now);
             }
-            let member = sync_scheduler.take_due(now);
+            let member = sync_scheduler.take_due_sync_target(now);
             taken.extend(member.map(|member| (now - start, member)));
         }
         let expected = (0..3).flat_map(|round| {
@@ -160,13 +160,16 @@ mod tests {
     fn repeated_exchange_with_a_member_is_deferred() {
         let start = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
-        sync_scheduler.enqueue("a", start);
-        assert!(sync_scheduler.take_due(start).is_some());
+        sync_scheduler.queue_sync_with("a", start);
+        assert!(sync_scheduler.take_due_sync_target(start).is_some());
         // The member may have received the missing records since.
-        sync_scheduler.enqueue("a", start + SECOND);
-        let again = start + SAME_MEMBER_INTERVAL_MIN;
+        sync_scheduler.queue_sync_with("a", start + SECOND);
+        let again = start + SAME_MEMBER_SYNC_INTERVAL_MIN;
         assert_eq!(sync_scheduler.next_deadline(), Some(again));
-        assert_eq!(sync_scheduler.take_due(again), Some(Some("a".to_owned())));
+        assert_eq!(
+            sync_scheduler.take_due_sync_target(again),
+            Some(Some("a".to_owned()))
+        );
         assert_eq!(sync_scheduler.next_deadline(), None);
     }
 
@@ -174,11 +177,14 @@ mod tests {
     fn exchange_waits_until_the_host_is_a_member() {
         let now = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
-        sync_scheduler.enqueue_on_join("a");
+        sync_scheduler.queue_sync_once_joined("a");
         sync_scheduler.member_joined("b", now);
         assert_eq!(sync_scheduler.next_deadline(), None);
         sync_scheduler.member_joined("a", now);
-        assert_eq!(sync_scheduler.take_due(now), Some(Some("a".to_owned())));
+        assert_eq!(
+            sync_scheduler.take_due_sync_target(now),
+            Some(Some("a".to_owned()))
+        );
         sync_scheduler.member_joined("a", now);
         assert_eq!(sync_scheduler.next_deadline(), None, "once");
     }
@@ -189,8 +195,12 @@ mod tests {
             let mut now = Instant::now();
             let mut sync_scheduler = SyncScheduler::default();
             sync_scheduler.request_sync_until_answered(now);
-            assert_eq!(sync_scheduler.take_due(now), Some(None), "at once");
-            assert_eq!(sync_scheduler.take_due(now), None);
+            assert_eq!(
+                sync_scheduler.take_due_sync_target(now),
+                Some(None),
+                "at once"
+            );
+            assert_eq!(sync_scheduler.take_due_sync_target(now), None);
             if answered {
                 sync_scheduler.exchange_completed();
             }
@@ -198,7 +208,7 @@ mod tests {
             while let Some(next) = sync_scheduler.next_deadline() {
                 assert_eq!(next, now + SYNC_INTERVAL_MIN);
                 now = next;
-                assert_eq!(sync_scheduler.take_due(now), Some(None));
+                assert_eq!(sync_scheduler.take_due_sync_target(now), Some(None));
                 more += 1;
             }
             assert_eq!(more, if answered { 0 } else { 4 });
@@ -209,12 +219,12 @@ mod tests {
     fn exchange_with_a_lost_member_is_cancelled() {
         let now = Instant::now();
         let mut sync_scheduler = SyncScheduler::default();
-        sync_scheduler.enqueue("a", now);
+        sync_scheduler.queue_sync_with("a", now);
         sync_scheduler.member_left("a");
         assert_eq!(sync_scheduler.next_deadline(), None);
-        assert_eq!(sync_scheduler.take_due(now), None);
-        sync_scheduler.request_sync(now);
-        assert_eq!(sync_scheduler.take_due(now), Some(None));
+        assert_eq!(sync_scheduler.take_due_sync_target(now), None);
+        sync_scheduler.request_random_member_sync(now);
+        assert_eq!(sync_scheduler.take_due_sync_target(now), Some(None));
         assert_eq!(sync_scheduler.next_deadline(), None);
     }
 }

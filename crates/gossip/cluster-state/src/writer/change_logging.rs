@@ -11,12 +11,12 @@ use tracing::info;
 
 /// Maximum number of changes that get their own log line in one rate-limit window. Further changes
 /// are summed up in a single line when the window ends.
-const LOGGED_PER_WINDOW_MAX: usize = 20;
+const LOG_LINES_PER_WINDOW_MAX: usize = 20;
 /// Length of a rate-limit window, which starts with the first change after the previous window has
 /// ended.
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of instances that are remembered as not ready.
-const UNREADY_INSTANCES_MAX: usize = 4096;
+const TRACKED_UNREADY_INSTANCES_MAX: usize = 4096;
 
 /// Rate-limits the log lines for catalog changes.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl ChangeLogger {
                         && change.service.status == Status::Unhealthy =>
                 {
                     let service = &change.service;
-                    if self.unready.len() == UNREADY_INSTANCES_MAX {
+                    if self.unready.len() == TRACKED_UNREADY_INSTANCES_MAX {
                         self.unready.clear();
                     }
                     self.unready.insert(service.id.clone());
@@ -78,8 +78,8 @@ impl ChangeLogger {
         }
     }
 
-    /// When [`ChangeLogger::log_changes`] must be called even without new changes, to log the count of
-    /// suppressed ones.
+    /// When [`ChangeLogger::log_changes`] must be called even without new changes, to log the count
+    /// of suppressed ones.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let began = self.began.filter(|_| !self.suppressed.is_empty())?;
         Some(began + RATE_LIMIT_WINDOW)
@@ -112,7 +112,7 @@ impl ChangeLogger {
             .filter(|change| change.service.status != Status::Unknown)
         {
             self.began.get_or_insert(now);
-            if self.logged < LOGGED_PER_WINDOW_MAX {
+            if self.logged < LOG_LINES_PER_WINDOW_MAX {
                 self.logged += 1;
                 lines.push(LogLine::Change(change));
             } else {

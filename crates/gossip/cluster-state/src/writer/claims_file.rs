@@ -9,7 +9,7 @@ use catalog::PortClaim;
 use routes::LocalClaimState;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::{sync::watch, time::sleep};
@@ -22,7 +22,7 @@ const CLAIMS_FILE: StateFile = StateFile {
     bytes_max: 16 << 20,
     // A stale file is worse than none: it could make a service wait for a port that it already
     // owns.
-    kind: RetentionPolicy::MustBeFresh,
+    kind: OldCopyPolicy::MustBeFresh,
     consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
@@ -32,7 +32,7 @@ const CLAIMS_FILE: StateFile = StateFile {
 const WRITE_DELAY_PER_CLAIM: Duration = Duration::from_micros(100);
 
 /// The state of each of this host's ServicePort claims, as stored for the next agent.
-pub type StoredClaims = BTreeMap<PortClaim, LocalClaimState>;
+pub type StoredPortClaims = BTreeMap<PortClaim, LocalClaimState>;
 
 #[derive(Serialize, Deserialize)]
 struct ClaimsFile {
@@ -49,7 +49,7 @@ struct ClaimsFileEntry {
 
 /// Loads the claim states that the previous agent stored; none if there is no readable file.
 /// Blocks.
-pub fn load(directory: &StateDirectory) -> StoredClaims {
+pub fn load(directory: &StateDirectory) -> StoredPortClaims {
     let document = directory.load_json::<ClaimsFile>(CLAIMS_FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries
@@ -60,7 +60,7 @@ pub fn load(directory: &StateDirectory) -> StoredClaims {
 /// Stores the claim states after each change, and a last time at `shutdown`.
 pub async fn persist_changes(
     directory: StateDirectory,
-    mut claims_rx: watch::Receiver<StoredClaims>,
+    mut claims_rx: watch::Receiver<StoredPortClaims>,
     shutdown: CancellationToken,
 ) {
     while changed_or_shutdown(&mut claims_rx, &shutdown).await {
@@ -73,7 +73,7 @@ pub async fn persist_changes(
     }
 }
 
-fn to_file_format(local_claims: StoredClaims) -> ClaimsFile {
+fn to_file_format(local_claims: StoredPortClaims) -> ClaimsFile {
     let entries = local_claims.into_iter();
     let claims = entries
         .map(|(claim, local_state)| ClaimsFileEntry { claim, local_state })
@@ -113,9 +113,9 @@ mod tests {
         };
         let claims = |count| {
             let states = (1..=count).map(|port| (claim(port), LocalClaimState::Holding));
-            StoredClaims::from_iter(states)
+            StoredPortClaims::from_iter(states)
         };
-        let (claims_tx, claims_rx) = watch::channel(StoredClaims::new());
+        let (claims_tx, claims_rx) = watch::channel(StoredPortClaims::new());
         let shutdown = CancellationToken::new();
         let keeper = tokio::spawn(persist_changes(
             directory.clone(),

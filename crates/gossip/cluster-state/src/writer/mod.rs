@@ -13,30 +13,30 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{Change, DepartedHost, LocalHost, Now};
-use routes::{RouteDeriver, View};
+use routes::{RouteDeriver, RoutingView};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use self::{change_logging::ChangeLogger, claims_file::StoredClaims, suspend::SuspendDetector};
+use self::{change_logging::ChangeLogger, claims_file::StoredPortClaims, suspend::SuspendDetector};
 pub use crate::drains::{DrainOperation, InstanceKey};
 use crate::{
     attachment_state::Attachment,
     drains::drains_file::StoredDrains,
     readiness::{self, ReadinessGate, StartupProgress},
-    replica::{DrainResult, HoldOperation, TooManyHolds},
-    route_ack::{AckResult, AckSubject, AppliedRoutes, ExpectedRouting},
+    replica::{DrainResult, TooManyHolds, TrafficHoldOperation},
+    route_ack::{AppliedRoutes, ExpectedRouting, RouteAckResult, RouteAckSubject},
     state_machine::{
         Action, ClusterMachine, MemberChange,
         step_timings::{StepTiming, WriterTimings},
     },
 };
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 
 /// Maximum number of inputs that are applied before a snapshot is published.
-const BATCH_INPUTS_MAX: usize = 1024;
+const INPUTS_PER_SNAPSHOT_MAX: usize = 1024;
 /// Maximum time spent applying inputs before a snapshot is published. The limit keeps one host's
 /// large records from delaying route updates for all services.
-const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
+const INPUT_BATCH_DURATION_MAX: Duration = Duration::from_millis(250);
 
 /// Commands from the agent to the writer.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ pub enum DrainOutcome {
         /// Revision of the stored drains that contains the change.
         drains_revision: u64,
         /// The confirmations, if the client waits for them.
-        applied_rx: Option<oneshot::Receiver<AckResult>>,
+        applied_rx: Option<oneshot::Receiver<RouteAckResult>>,
     },
     /// No instance of this host has the ID.
     UnknownInstance,
@@ -99,11 +99,11 @@ pub struct HostDrainRequest {
 /// A request to start, renew or end a hold, which keeps traffic away from a service's new instances
 /// during a deploy.
 #[derive(Debug)]
-pub struct HoldRequest {
+pub struct TrafficHoldRequest {
     /// Name of the service.
     pub service: String,
     /// Whether to start, renew or end the hold.
-    pub operation: HoldOperation,
+    pub operation: TrafficHoldOperation,
     /// Receives the outcome, once the published view shows the change.
     pub reply_tx: oneshot::Sender<Result<(), TooManyHolds>>,
 }
@@ -119,17 +119,17 @@ pub struct ConfirmRoutingRequest {
     /// Timeout for the confirmations.
     pub timeout: Duration,
     /// Receives the result. Dropping the receiver cancels the query.
-    pub applied_tx: oneshot::Sender<AckResult>,
+    pub applied_tx: oneshot::Sender<RouteAckResult>,
 }
 
 /// One event or request for the catalog writer to handle.
 #[derive(Debug)]
 enum WriterInput {
-    Local(LocalUpdate),
+    Local(LocalInstanceUpdate),
     Gossip(memberlist::Event),
     Drain(DrainRequest),
     HostDrain(HostDrainRequest),
-    Hold(HoldRequest),
+    Hold(TrafficHoldRequest),
     Routing(ConfirmRoutingRequest),
     WriterCommand(WriterCommand),
     Routed(AppliedRoutes),
@@ -140,7 +140,7 @@ enum WriterInput {
 #[derive(Debug)]
 pub struct WriterReceivers {
     /// Updates of this host's own instances.
-    pub local_rx: mpsc::Receiver<LocalUpdate>,
+    pub local_rx: mpsc::Receiver<LocalInstanceUpdate>,
     /// Gossip events: membership changes, messages and peers' states.
     pub gossip_rx: mpsc::Receiver<memberlist::Event>,
     /// Requests to drain or undrain an instance of this host.
@@ -148,7 +148,7 @@ pub struct WriterReceivers {
     /// Requests to drain or undrain the whole host.
     pub host_drain_rx: mpsc::Receiver<HostDrainRequest>,
     /// Requests to take or end the hold of a service.
-    pub hold_rx: mpsc::Receiver<HoldRequest>,
+    pub hold_rx: mpsc::Receiver<TrafficHoldRequest>,
     /// Requests to ask all agents whether they route to instances.
     pub routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
     /// Commands of the agent.
@@ -163,7 +163,7 @@ pub struct WriterReceivers {
 #[derive(Debug)]
 pub struct WriterSenders {
     /// The catalog with its routes, for all readers.
-    pub view_tx: watch::Sender<Arc<View>>,
+    pub view_tx: watch::Sender<Arc<RoutingView>>,
     /// Journal of instance changes. Each is added after the view that contains it has been
     /// published.
     pub changes: SharedJournal<Change>,
@@ -172,7 +172,7 @@ pub struct WriterSenders {
     /// The drains to store for the next agent.
     pub stored_drains_tx: watch::Sender<StoredDrains>,
     /// The port claim states to store for the next agent.
-    pub claims_tx: watch::Sender<StoredClaims>,
+    pub claims_tx: watch::Sender<StoredPortClaims>,
 }
 
 /// The catalog's single writer task: feeds inputs to the state machine and publishes the resulting
@@ -186,7 +186,7 @@ pub struct CatalogWriter {
     deriver: RouteDeriver,
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
-    ack_result_txs: BTreeMap<u64, oneshot::Sender<AckResult>>,
+    ack_result_txs: BTreeMap<u64, oneshot::Sender<RouteAckResult>>,
     /// Reply channels of host drain requests, which are answered once a published view shows the
     /// change.
     host_drain_txs: Vec<oneshot::Sender<StoredDrains>>,
@@ -226,16 +226,16 @@ impl CatalogWriter {
     pub async fn run(mut self, mut inputs: WriterReceivers) {
         self.publish_view(&inputs);
         while let Some(input) = inputs.next(self.next_deadline()).await {
-            let until = Instant::now() + BATCH_TIME_MAX;
-            self.process_input(input, &mut inputs);
-            for _ in 1..BATCH_INPUTS_MAX {
+            let until = Instant::now() + INPUT_BATCH_DURATION_MAX;
+            self.handle_input_in_order(input, &mut inputs);
+            for _ in 1..INPUTS_PER_SNAPSHOT_MAX {
                 if Instant::now() >= until {
                     break;
                 }
                 let Some(input) = inputs.try_next() else {
                     break;
                 };
-                self.process_input(input, &mut inputs);
+                self.handle_input_in_order(input, &mut inputs);
             }
             self.publish_view(&inputs);
         }
@@ -246,7 +246,7 @@ impl CatalogWriter {
             self.core.next_deadline(),
             self.log.deadline(),
             self.gate.deadline(),
-            self.deriver.next_deadline(),
+            self.deriver.next_ramp_up_step_at(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -256,7 +256,7 @@ impl CatalogWriter {
     /// - `Joined`, because the events contain the status that this host's services had before the
     ///   agent restarted.
     /// - `Fetched`, because the events announce the members whose records were fetched.
-    fn process_input(&mut self, input: WriterInput, inputs: &mut WriterReceivers) {
+    fn handle_input_in_order(&mut self, input: WriterInput, inputs: &mut WriterReceivers) {
         self.core
             .set_loopback_ports(&inputs.host_rx.borrow(), now());
         if let WriterInput::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) =
@@ -264,14 +264,14 @@ impl CatalogWriter {
         {
             for _ in 0..inputs.gossip_rx.len() {
                 if let Ok(event) = inputs.gossip_rx.try_recv() {
-                    self.handle(WriterInput::Gossip(event));
+                    self.dispatch_input(WriterInput::Gossip(event));
                 }
             }
         }
-        self.handle(input);
+        self.dispatch_input(input);
     }
 
-    fn handle(&mut self, input: WriterInput) {
+    fn dispatch_input(&mut self, input: WriterInput) {
         let now = now();
         let suspension = self.suspend_detector.record_activity(now.monotonic);
         self.core.set_suspended_total(suspension);
@@ -284,16 +284,16 @@ impl CatalogWriter {
                 self.core.apply_host_drain_command(request.operation, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
-            WriterInput::Hold(request) => self.handle_hold_request(request, now),
+            WriterInput::Hold(request) => self.handle_traffic_hold_request(request, now),
             WriterInput::Routing(request) => {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
                 let records = records.filter_map(|(host, id)| replica.record(host, id).cloned());
-                let subject = AckSubject::Routing(ExpectedRouting {
+                let subject = RouteAckSubject::Routing(ExpectedRouting {
                     records: records.collect(),
                     is_routed: request.is_routed,
                 });
-                self.start_ack_query(subject, request.timeout, request.applied_tx, now);
+                self.start_route_ack_query(subject, request.timeout, request.applied_tx, now);
             }
             WriterInput::Routed(routed) => self.core.set_applied_routes(routed, now),
             WriterInput::WriterCommand(WriterCommand::Joined) => {
@@ -314,17 +314,17 @@ impl CatalogWriter {
                 let _ = reply_tx.send(());
             }
             WriterInput::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
-                self.core.merge_departed(hosts, now);
+                self.core.merge_departed_hosts(hosts, now);
             }
             WriterInput::WriterCommand(WriterCommand::EndGracePeriod(name)) => {
-                self.core.end_grace_period(&name);
+                self.core.end_dead_host_grace_period(&name);
             }
             WriterInput::WriterCommand(WriterCommand::ClusterChanged) => {
-                self.core.cluster_changed();
+                self.core.handle_move_to_other_cluster();
             }
             WriterInput::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The follower may be gone if the host has rejoined gossip meanwhile.
-                let _ = is_same_tx.send(self.core.merge_fetched(&state, attachment, now));
+                let _ = is_same_tx.send(self.core.merge_fetched_state(&state, attachment, now));
             }
             WriterInput::Tick => self.core.tick(now),
         }
@@ -335,19 +335,21 @@ impl CatalogWriter {
     }
 
     /// Starts a route confirmation query, and cancels those whose callers have gone.
-    fn start_ack_query(
+    fn start_route_ack_query(
         &mut self,
-        subject: AckSubject,
+        subject: RouteAckSubject,
         within: Duration,
-        applied_tx: oneshot::Sender<AckResult>,
+        applied_tx: oneshot::Sender<RouteAckResult>,
         now: Now,
     ) {
         let abandoned = self.ack_result_txs.extract_if(.., |_, tx| tx.is_closed());
         for (number, _) in abandoned {
-            self.core.cancel_ack_query(number);
+            self.core.cancel_route_ack_query(number);
         }
         let is_detached = self.gossip.is_detached();
-        let number = self.core.start_ack_query(subject, within, is_detached, now);
+        let number = self
+            .core
+            .start_route_ack_query(subject, within, is_detached, now);
         self.ack_result_txs.insert(number, applied_tx);
     }
 
@@ -366,7 +368,7 @@ impl CatalogWriter {
         let applied_rx = match wait {
             Some(within) => {
                 let (applied_tx, applied_rx) = oneshot::channel();
-                self.start_ack_query(AckSubject::OwnRecord(id), within, applied_tx, now);
+                self.start_route_ack_query(RouteAckSubject::OwnRecord(id), within, applied_tx, now);
                 Some(applied_rx)
             }
             None => None,
@@ -383,10 +385,10 @@ impl CatalogWriter {
         let _ = reply_tx.send(outcome);
     }
 
-    fn handle_hold_request(&mut self, request: HoldRequest, now: Now) {
-        let outcome = self
-            .core
-            .apply_hold_command(&request.service, request.operation, now);
+    fn handle_traffic_hold_request(&mut self, request: TrafficHoldRequest, now: Now) {
+        let outcome =
+            self.core
+                .apply_traffic_hold_command(&request.service, request.operation, now);
         if outcome.is_ok() {
             self.hold_txs.push(request.reply_tx);
         } else {
@@ -405,10 +407,12 @@ impl CatalogWriter {
                     key,
                     payload,
                     priority,
-                } => self.gossip.broadcast_with(Some(key), payload, priority),
+                } => self
+                    .gossip
+                    .broadcast_with_priority(Some(key), payload, priority),
                 Action::Send { to, messages } => {
                     if let Some(member) = self.gossip.member(&to) {
-                        self.gossip.send(member.addr, messages);
+                        self.gossip.send_user_messages(member.addr, messages);
                     }
                 }
                 Action::Exchange(with) => self.gossip.start_state_exchange(with),
@@ -420,7 +424,7 @@ impl CatalogWriter {
                 Action::CatchUp(None) => self.gossip.exchange_with_random_member(),
                 Action::ExchangeTables { with } => {
                     if let Some(member) = self.gossip.member(&with) {
-                        self.gossip.exchange_tables(member.addr);
+                        self.gossip.start_exchange_with_tables(member.addr);
                     }
                 }
                 Action::Changed(change) => self.unpublished.push(change),
@@ -449,8 +453,8 @@ impl CatalogWriter {
         }
     }
 
-    fn store_claims(&mut self) {
-        let changed = self.core.take_changed_claims();
+    fn queue_port_claims_for_storage(&mut self) {
+        let changed = self.core.take_changed_port_claims();
         self.outputs.claims_tx.send_if_modified(|stored| {
             let is_modified = !changed.is_empty();
             for (claim, local_state) in changed {
@@ -465,14 +469,14 @@ impl CatalogWriter {
 
     /// Derives the routes, and publishes them with the catalog if readers would see a difference.
     fn publish_view(&mut self, inputs: &WriterReceivers) {
-        self.store_claims();
+        self.queue_port_claims_for_storage();
         let host = inputs.host_rx.borrow().clone();
-        self.core.set_host(&host);
+        self.core.set_local_host_state(&host);
         let catalog = self.core.snapshot();
         let replica = self.core.replica();
-        let mut pending = replica.pending_steps();
-        if replica.has_joined() && !self.gate.is_open {
-            pending.extend(readiness::pending_homes_condition(&host, catalog));
+        let mut pending = replica.pending_startup_steps();
+        if replica.has_attempted_first_join() && !self.gate.is_open {
+            pending.extend(readiness::pending_homes_sync_condition(&host, catalog));
             // Report the wait for published ports only if no discovery source is pending: the
             // source's name is more informative.
             if host.awaits_published_ports && pending.is_empty() {
@@ -481,8 +485,9 @@ impl CatalogWriter {
         }
         let progress = StartupProgress {
             pending,
-            joined: replica.has_joined() && !self.core.is_waiting_for_restarting_peers(),
-            has_unknown_status: !self.gate.is_open && replica.has_unknown_status(),
+            joined: replica.has_attempted_first_join()
+                && !self.core.is_waiting_for_restarting_peers(),
+            has_unknown_status: !self.gate.is_open && replica.any_instance_status_unknown(),
         };
         // Read this before `update` can open the readiness gate, so that the instances found at
         // startup are not logged as changes.
@@ -502,7 +507,7 @@ impl CatalogWriter {
                 || view.pending_steps != pending
                 || *view.host != host;
             if is_newer {
-                *view = Arc::new(View {
+                *view = Arc::new(RoutingView {
                     catalog: Arc::new(catalog.clone()),
                     routes,
                     host: Arc::new(host),
@@ -544,7 +549,7 @@ impl WriterReceivers {
             Some(request) = self.routing_rx.recv() => Some(WriterInput::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(WriterInput::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(WriterInput::Tick),
-            () = sys::task::sleep_until_some(deadline.map(Into::into)) => Some(WriterInput::Tick),
+            () = sys::task::sleep_until_or_forever(deadline.map(Into::into)) => Some(WriterInput::Tick),
         }
     }
 
@@ -582,10 +587,12 @@ fn timing_counter_for(input: &WriterInput) -> Option<fn(&WriterTimings) -> &Step
         WriterInput::Gossip(memberlist::Event::RemoteState { .. }) => {
             Some(|timings| &timings.merge)
         }
-        WriterInput::Local(LocalUpdate::Present { .. }) => Some(|timings| &timings.announce),
-        WriterInput::Local(LocalUpdate::Crashed { .. } | LocalUpdate::Gone { .. }) => {
-            Some(|timings| &timings.withdraw)
+        WriterInput::Local(LocalInstanceUpdate::Present { .. }) => {
+            Some(|timings| &timings.announce)
         }
+        WriterInput::Local(
+            LocalInstanceUpdate::Crashed { .. } | LocalInstanceUpdate::Gone { .. },
+        ) => Some(|timings| &timings.withdraw),
         WriterInput::Tick => Some(|timings| &timings.expire),
         _ => None,
     }

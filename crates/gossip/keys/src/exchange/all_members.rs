@@ -8,7 +8,7 @@ use memberlist::Member;
 use tracing::debug;
 
 use crate::{
-    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, SyncScope, compat},
+    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, RosterSyncScope, compat},
     store::KeyStore,
 };
 
@@ -17,15 +17,15 @@ const CONCURRENT_EXCHANGES_MAX: usize = 32;
 
 impl KeyStore {
     /// Exchanges keys and rosters with `members`. Failed exchanges are retried later.
-    pub(crate) async fn exchange_with_all(
+    pub(crate) async fn exchange_keys_with_all(
         self: &Arc<Self>,
         members: Vec<Member>,
-        scope: SyncScope,
+        scope: RosterSyncScope,
     ) -> Vec<(Member, Result<ExchangeOutcome, ExchangeError>)> {
         let exchanges = stream::iter(members).map(|member| async move {
             let outcome = match member_meta::host_key(&member.meta) {
                 Some(_) => {
-                    self.exchange(member.addr, ExpectedHost::Named(&member.name), scope)
+                    self.exchange_keys_with(member.addr, ExpectedHost::Named(&member.name), scope)
                         .await
                 }
                 None => compat::exchange(self, &member).await,

@@ -15,9 +15,11 @@ use memberlist::{Handle, KeysInUse, Member};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    exchange::{EXCHANGE_TIMEOUT, ExchangeError, ExchangeOutcome, ManualKeyStatus, PeerKeyStatus},
+    exchange::{
+        ExchangeError, ExchangeOutcome, KEY_EXCHANGE_TIMEOUT, ManualKeyStatus, PeerKeyStatus,
+    },
     key_document::KeyDocument,
-    peer_connection::EncryptionFlags,
+    peer_connection::GossipEncryptionFlags,
     store::KeyStore,
     trust::TrustState,
 };
@@ -30,7 +32,7 @@ struct KeyQuery {
 
 impl peer_query::PeerQuery for KeyQuery {
     const TOPIC: QueryTopic = QueryTopic::Keys;
-    const TIMEOUT: Duration = EXCHANGE_TIMEOUT;
+    const TIMEOUT: Duration = KEY_EXCHANGE_TIMEOUT;
     type Response = KeyResponse;
 
     fn decode(content: &[u8]) -> Option<Self> {
@@ -60,7 +62,7 @@ pub(crate) fn lacks_host_key(member: &Member) -> bool {
 
 /// Returns the serialised key document, or `None` while an expelled host still has a valid gossip
 /// key and could decrypt the message that carries it.
-fn shareable_document(trust: &TrustState) -> Option<String> {
+fn key_document_if_safe_to_send(trust: &TrustState) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }
 
@@ -87,9 +89,10 @@ pub(crate) async fn exchange_at(
     store: &Arc<KeyStore>,
     address: SocketAddr,
 ) -> Result<ExchangeOutcome, ExchangeError> {
-    let (Some(gossip), Some(gossip_keys)) =
-        (store.gossip(), shareable_document(&store.trust_state()))
-    else {
+    let (Some(gossip), Some(gossip_keys)) = (
+        store.gossip(),
+        key_document_if_safe_to_send(&store.trust_state()),
+    ) else {
         return Err(unsupported_error());
     };
     let query = KeyQuery { gossip_keys };
@@ -104,7 +107,7 @@ pub(crate) async fn exchange_at(
         .and_then(KeyDocument::decode)
     {
         store
-            .update_async(move |trust| adopt_newer_keys(trust, theirs))
+            .update_on_blocking_thread(move |trust| adopt_newer_keys(trust, theirs))
             .await;
     }
     Ok(ExchangeOutcome::Synced(PeerKeyStatus {
@@ -125,7 +128,7 @@ pub fn serve(responder: &QueryResponder, store: Arc<KeyStore>) {
 
 /// Like [`serve`], for an agent with operator-managed keys.
 pub fn serve_manual_keys(responder: &QueryResponder, gossip: Handle) {
-    responder.add_handler(move |query| respond_with_manual_keys(&gossip.keys(), &query));
+    responder.add_handler(move |query| respond_with_manual_keys(&gossip.keys_in_use(), &query));
 }
 
 /// Responds to a key query. Blocks.
@@ -139,8 +142,8 @@ fn respond(store: &KeyStore, query: &KeyQuery) -> Option<KeyResponse> {
     store.update(|trust| adopt_newer_keys(trust, theirs));
     Some(KeyResponse {
         survives_restart: store.keys_survive_restart(),
-        absent: tokio::runtime::Handle::current().block_on(store.absent_members()),
-        gossip_keys: Some(shareable_document(&store.trust_state())?),
+        absent: tokio::runtime::Handle::current().block_on(store.lost_member_names()),
+        gossip_keys: Some(key_document_if_safe_to_send(&store.trust_state())?),
         own_keys: None,
     })
 }
@@ -151,7 +154,7 @@ fn respond_with_manual_keys(keys: &KeysInUse, query: &KeyQuery) -> Option<KeyRes
         &theirs,
         &|key| keys.contains(key),
         keys.first() == Some(theirs.primary()),
-        EncryptionFlags::from_keys(keys),
+        GossipEncryptionFlags::from_keys(keys),
     );
     Some(KeyResponse {
         gossip_keys: None,

@@ -24,7 +24,7 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use memberlist::{AppConnection, Handle, JoinError, Key};
+use memberlist::{AppConnection, Handle, Key, PeerRequestError};
 use serde::{Deserialize, Serialize};
 use sys::task::run_blocking_work;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
@@ -34,11 +34,11 @@ use crate::{
     guest_connection::IncomingGuest,
     key_document::KeyDocument,
     now,
-    peer_connection::{EncryptionFlags, Hello, HostIdentity, PeerConnection},
+    peer_connection::{GossipEncryptionFlags, Hello, HostIdentity, PeerConnection},
     roster::{Id, Roster},
     store::KeyStore,
     token::{InvitationCredentials, InvitationSecret},
-    trust::{Peer, Rejection, TrustState, key_proofs},
+    trust::{PeerCredentials, TrustRejection, TrustState, key_proofs},
 };
 
 /// Timeout for connecting, including the TLS handshake. Linux retransmits a lost SYN after 1 s and
@@ -46,7 +46,7 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a whole exchange. An agent saves the keys before it responds, and its disk may be
 /// busy.
-pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const KEY_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for connecting back to a host that asks to join, to test its reachability. Allows for
 /// one lost SYN.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -70,7 +70,7 @@ struct ExchangeResponse {
 pub(crate) struct PeerKeyStatus {
     /// Whether the agent would still have the keys after a restart.
     pub(crate) survives_restart: bool,
-    /// Names of the members that the agent considers offline; see [`KeyStore::absent_members`].
+    /// Names of the members that the agent considers offline; see [`KeyStore::lost_member_names`].
     pub(crate) absent: BTreeSet<String>,
     /// Names of the detached hosts (followers) that have fetched the current key; see
     /// [`KeyStore::synced_followers`].
@@ -101,7 +101,7 @@ impl ManualKeyStatus {
         document: &KeyDocument,
         has_key: &dyn Fn(&Key) -> bool,
         encrypts_with_key: bool,
-        encryption: EncryptionFlags,
+        encryption: GossipEncryptionFlags,
     ) -> Self {
         Self {
             has_next: document.next_key().is_none_or(has_key),
@@ -126,17 +126,17 @@ pub(crate) enum ExchangeOutcome {
 pub(crate) enum ExchangeError {
     /// The other host does not trust this one.
     #[error(transparent)]
-    Refused(Rejection),
+    Refused(TrustRejection),
     /// This host does not trust the other one.
     #[error("it has no valid gossip key")]
-    Untrusted(Rejection),
+    Untrusted(TrustRejection),
     #[error("another host answers at its address")]
     OtherHost,
     #[error(transparent)]
     Failed(#[from] io::Error),
     /// The legacy exchange with an agent without a host key failed.
     #[error(transparent)]
-    Compat(JoinError),
+    Compat(PeerRequestError),
 }
 
 /// The host that a client expects at an address.
@@ -151,7 +151,7 @@ pub(crate) enum ExpectedHost<'a> {
 
 /// How much of the roster an exchange transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SyncScope {
+pub(crate) enum RosterSyncScope {
     /// The host list is sent only if the two sides know different expulsions.
     Updates,
     /// The server always sends its host list.
@@ -163,10 +163,10 @@ impl KeysAndRosterMessage {
     /// peer's hello message; if it matches ours, the host list is omitted.
     fn for_peer(
         trust: &TrustState,
-        peer: &Peer,
+        peer: &PeerCredentials,
         expulsions: Option<Id>,
-    ) -> Result<Self, Rejection> {
-        trust.authorize(peer)?;
+    ) -> Result<Self, TrustRejection> {
+        trust.authorize_key_access(peer)?;
         let roster = match expulsions == Some(trust.roster.expulsions_digest()) {
             true => trust.roster.without_hosts(),
             false => trust.roster.clone(),
@@ -197,51 +197,53 @@ async fn exchange_keys_and_roster(
     share: Option<KeysAndRosterMessage>,
 ) -> Result<(TrustState, PeerKeyStatus), ExchangeError> {
     connection.send(&share).await?;
-    let response: Result<ExchangeResponse, Rejection> = connection.receive().await?;
+    let response: Result<ExchangeResponse, TrustRejection> = connection.receive().await?;
     let response = response.map_err(ExchangeError::Refused)?;
     Ok((response.share.decode()?, response.holding))
 }
 
 impl KeyStore {
     /// Exchanges keys and rosters with the agent at `address`, which need not be a member.
-    pub(crate) async fn exchange(
+    pub(crate) async fn exchange_keys_with(
         self: &Arc<Self>,
         address: SocketAddr,
         expected: ExpectedHost<'_>,
-        scope: SyncScope,
+        scope: RosterSyncScope,
     ) -> Result<ExchangeOutcome, ExchangeError> {
-        with_timeout(EXCHANGE_TIMEOUT, async {
+        with_timeout(KEY_EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
             let mut hello = self.hello();
             hello
                 .expulsions
-                .take_if(|_| scope == SyncScope::WithHostList);
+                .take_if(|_| scope == RosterSyncScope::WithHostList);
             connection.send(&hello).await?;
             let (theirs, peer) = connection.receive_hello().await?;
             if matches!(expected, ExpectedHost::Named(name) if name != peer.name) {
                 return Err(ExchangeError::OtherHost);
             }
-            self.finish_exchange(connection, theirs, peer).await
+            self.run_client_key_exchange(connection, theirs, peer).await
         })
         .await
     }
 
     /// Runs the client side of a key exchange, after the hello messages.
-    async fn finish_exchange(
+    async fn run_client_key_exchange(
         self: &Arc<Self>,
         mut connection: PeerConnection,
         theirs: Hello,
-        peer: Peer,
+        peer: PeerCredentials,
     ) -> Result<ExchangeOutcome, ExchangeError> {
         let untrusted = ExchangeError::Untrusted;
         // Authorise the peer before believing its rejection: an untrusted host must not convince
         // this one that it was expelled.
-        self.trust_state().authorize(&peer).map_err(untrusted)?;
+        self.trust_state()
+            .authorize_key_access(&peer)
+            .map_err(untrusted)?;
         // Record this host's expulsion as soon as one peer reports it. Peers that still accept this
         // host have just not heard of the expulsion yet.
-        if let Some(Rejection::Expelled(command)) = theirs.refusal.clone() {
+        if let Some(TrustRejection::Expelled(command)) = theirs.refusal.clone() {
             let own = self.identity().clone();
-            self.update_async(move |trust| {
+            self.update_on_blocking_thread(move |trust| {
                 trust.record_own_expulsion(own.fingerprint, &own.name, command);
             })
             .await;
@@ -251,7 +253,9 @@ impl KeyStore {
         }
         let greeted = peer.clone();
         let greet = move |trust: &mut TrustState| trust.enrol_if_trusted(&greeted, now());
-        self.update_async(greet).await.map_err(untrusted)?;
+        self.update_on_blocking_thread(greet)
+            .await
+            .map_err(untrusted)?;
         if let Some(encryption) = theirs.own_keys {
             return Ok(ExchangeOutcome::ManualKeys(compare_manual_keys(
                 &self.key_document(),
@@ -263,7 +267,9 @@ impl KeyStore {
             .map_err(untrusted)?;
         let (their_trust, status) = exchange_keys_and_roster(&mut connection, Some(share)).await?;
         let learn = move |trust: &mut TrustState| trust.merge_from_peer(&peer, their_trust, now());
-        self.update_async(learn).await.map_err(untrusted)?;
+        self.update_on_blocking_thread(learn)
+            .await
+            .map_err(untrusted)?;
         Ok(ExchangeOutcome::Synced(status))
     }
 
@@ -274,7 +280,7 @@ impl KeyStore {
         address: SocketAddr,
         invited: &InvitationCredentials,
     ) -> Result<PeerKeyStatus, ExchangeError> {
-        with_timeout(EXCHANGE_TIMEOUT, async {
+        with_timeout(KEY_EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
             if connection.peer != invited.inviter {
                 return Err(ExchangeError::OtherHost);
@@ -292,7 +298,7 @@ impl KeyStore {
             }
             let (granted, status) = exchange_keys_and_roster(&mut connection, None).await?;
             let is_new = self
-                .update_async(move |trust| trust.adopt_from_inviter(granted))
+                .update_on_blocking_thread(move |trust| trust.adopt_from_inviter(granted))
                 .await;
             if is_new && self.trial_join.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
@@ -304,14 +310,14 @@ impl KeyStore {
 
     async fn dial(&self, address: SocketAddr) -> Result<PeerConnection, ExchangeError> {
         if let Some(command) = self.own_expulsion() {
-            return Err(ExchangeError::Refused(Rejection::Expelled(command)));
+            return Err(ExchangeError::Refused(TrustRejection::Expelled(command)));
         }
         let of_agent = self.trial_join.as_ref().map(|candidacy| &candidacy.gossip);
         let gossip = self.gossip().or(of_agent);
         let gossip = gossip.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
         let connecting = async {
             self.identity()
-                .connect(gossip.connect(address).await?)
+                .connect(gossip.open_app_connection(address).await?)
                 .await
         };
         Ok(with_timeout(CONNECT_TIMEOUT, connecting).await?)
@@ -321,7 +327,7 @@ impl KeyStore {
         let (trust, own) = (self.trust_state(), self.identity());
         Hello {
             expulsions: Some(trust.roster.expulsions_digest()),
-            is_detached: self.is_follower(),
+            is_detached: self.is_unreachable_for_some_peers(),
             candidate: self.trial_join.as_ref().map(|candidacy| candidacy.address),
             ..own.hello(trust.key_proofs(own.fingerprint))
         }
@@ -332,7 +338,7 @@ impl KeyStore {
         self: &Arc<Self>,
         mut connection: PeerConnection,
         theirs: Hello,
-        peer: Peer,
+        peer: PeerCredentials,
     ) -> io::Result<()> {
         let received = self.enrol_client(&theirs, peer).await;
         let mut hello = self.hello();
@@ -344,7 +350,9 @@ impl KeyStore {
             // Ignore a rejection here. The client is authorised again below, and that result is
             // sent to it.
             let _ = self
-                .update_async(move |trust| trust.merge_from_peer(&peer, their_trust, now()))
+                .update_on_blocking_thread(move |trust| {
+                    trust.merge_from_peer(&peer, their_trust, now())
+                })
                 .await;
         }
         // Respond only after the merge: the agent that coordinates a change takes the response as
@@ -352,10 +360,10 @@ impl KeyStore {
         let store = self.clone();
         let status = PeerKeyStatus {
             survives_restart: run_blocking_work(move || store.keys_survive_restart()).await,
-            absent: self.absent_members().await,
-            supplied: self.synced_followers(),
+            absent: self.lost_member_names().await,
+            supplied: self.hosts_that_fetched_current_key(),
             cannot_connect: self
-                .test_connection_to_candidate(theirs.candidate)
+                .connect_back_to_joining_host(theirs.candidate)
                 .await
                 .err()
                 .map(|error| error.to_string()),
@@ -370,16 +378,16 @@ impl KeyStore {
             }))
             .await?;
         if is_supplied {
-            self.record_synced_follower(peer.name, &trust.document);
+            self.record_host_fetched_keys(peer.name, &trust.document);
         }
         Ok(())
     }
 
     /// Tests whether a host that asks to join is reachable, by connecting back to its address
     /// `candidate`. The joining host cannot test this by itself.
-    async fn test_connection_to_candidate(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
+    async fn connect_back_to_joining_host(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
-            with_timeout(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
+            with_timeout(CONNECT_BACK_TIMEOUT, gossip.open_app_connection(address)).await?;
         }
         Ok(())
     }
@@ -389,28 +397,28 @@ impl KeyStore {
     async fn enrol_client(
         self: &Arc<Self>,
         hello: &Hello,
-        mut peer: Peer,
-    ) -> Result<Peer, Rejection> {
+        mut peer: PeerCredentials,
+    ) -> Result<PeerCredentials, TrustRejection> {
         if self.own_expulsion().is_some() {
-            return Err(Rejection::NotServing);
+            return Err(TrustRejection::NotServing);
         }
         if hello.cluster != self.identity().cluster {
-            return Err(Rejection::OtherCluster);
+            return Err(TrustRejection::OtherCluster);
         }
         if hello.candidate.is_some() && self.is_switching_cluster.load(Ordering::SeqCst) {
-            return Err(Rejection::Moving);
+            return Err(TrustRejection::Moving);
         }
         let same_name_member = self.gossip().and_then(|gossip| gossip.member(&peer.name));
         let conflicting_member =
             same_name_member.filter(|member| hello.candidate.is_some_and(|own| own != member.addr));
         let (own, invitation) = (self.identity().fingerprint, hello.invitation.clone());
-        self.update_async(move |trust| {
+        self.update_on_blocking_thread(move |trust| {
             if let Some(conflicting_member) = conflicting_member {
                 // Another member already has the client's name. Authorise the client before saying
                 // so, so that an untrusted host learns no member's address. Use a copy of the
                 // state, so that the rejected trial join does not use up its invitation.
                 enrol_peer(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
-                return Err(Rejection::NameTaken(conflicting_member.addr));
+                return Err(TrustRejection::NameTaken(conflicting_member.addr));
             }
             let enrolled = enrol_peer(trust, own, invitation.as_ref(), &mut peer);
             let (host, fingerprint) = (&peer.name, peer.fingerprint.to_short_hex());
@@ -431,8 +439,8 @@ fn enrol_peer(
     trust: &mut TrustState,
     own: Fingerprint,
     invitation: Option<&InvitationSecret>,
-    peer: &mut Peer,
-) -> Result<(), Rejection> {
+    peer: &mut PeerCredentials,
+) -> Result<(), TrustRejection> {
     match invitation {
         Some(secret) => trust.redeem_invitation(own, &secret.0, peer, now()),
         None => trust.enrol_if_trusted(peer, now()),
@@ -443,8 +451,8 @@ fn enrol_peer(
 /// possession) that the peer sent.
 fn compare_manual_keys(
     document: &KeyDocument,
-    mut peer: Peer,
-    encryption: EncryptionFlags,
+    mut peer: PeerCredentials,
+    encryption: GossipEncryptionFlags,
 ) -> ManualKeyStatus {
     let all = peer.clone();
     // Keep only the peer's first proof of key possession, which is the proof for its primary key.
@@ -477,10 +485,10 @@ impl KeyServer {
         while let Some(incoming) = streams_rx.recv().await {
             while tasks.try_join_next().is_some() {}
             let server = self.clone();
-            sys::task::spawn_in(&mut tasks, async move {
+            sys::task::spawn_in_join_set(&mut tasks, async move {
                 let peer = incoming.stream.peer_addr().ok();
                 if let Err(error) =
-                    with_timeout(EXCHANGE_TIMEOUT, server.serve_connection(incoming)).await
+                    with_timeout(KEY_EXCHANGE_TIMEOUT, server.serve_connection(incoming)).await
                 {
                     debug!(?peer, %error, "a call has failed");
                 }
@@ -510,9 +518,9 @@ impl KeyServer {
                 guests_tx.send(incoming).await.map_err(stopped)
             }
             (Self::ManualKeys(_, gossip), _) => {
-                let keys = gossip.keys();
+                let keys = gossip.keys_in_use();
                 let mut hello = own.hello(key_proofs(own.fingerprint, keys.iter()));
-                hello.own_keys = Some(EncryptionFlags::from_keys(&keys));
+                hello.own_keys = Some(GossipEncryptionFlags::from_keys(&keys));
                 connection.send(&hello).await
             }
         }

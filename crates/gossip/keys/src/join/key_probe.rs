@@ -6,8 +6,8 @@ use std::{net::SocketAddr, time::Duration};
 use memberlist::{
     Key,
     wire::{
-        ClusterFilter, Envelope, Ping, StreamDecoder, StreamMessage, StreamProgress, StreamSide,
-        encode_stream,
+        ClusterNameFilter, Envelope, Ping, StreamDecoder, StreamMessage, StreamProgress,
+        StreamSide, encode_stream,
     },
 };
 use tokio::{
@@ -62,7 +62,7 @@ pub async fn member_accepts_key(key: Option<&Key>, receiver: ProbeTarget<'_>) ->
     };
     // Use whatever was received, even if the connection failed or timed out.
     let _ = timeout(PING_TIMEOUT, exchange).await;
-    let filter = ClusterFilter {
+    let filter = ClusterNameFilter {
         name: receiver.cluster.to_owned(),
         accept_missing: true,
     };

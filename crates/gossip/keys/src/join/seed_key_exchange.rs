@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use cluster_state::join::{
-    KeyRenewal, RenewalOutcome,
+    KeyRenewal, KeyRenewalOutcome,
     seeds::{SeedError, SeedErrorKind},
 };
 use futures_util::{
@@ -15,10 +15,10 @@ use futures_util::{
 use sys::task::run_blocking_work;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedHost, PeerKeyStatus, SyncScope, compat},
+    exchange::{ExchangeError, ExpectedHost, PeerKeyStatus, RosterSyncScope, compat},
     store::KeyStore,
     token::InvitationCredentials,
-    trust::Rejection,
+    trust::TrustRejection,
 };
 
 /// Adapter through which [`cluster_state::join::Joiner`] fetches gossip keys from the seeds.
@@ -34,27 +34,27 @@ impl KeyRenewal for SeedKeyFetcher {
         self.0.own_expulsion().is_some()
     }
 
-    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome> {
+    fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, KeyRenewalOutcome> {
         Box::pin(async move {
             let mut reasons = BTreeMap::new();
             if !self.0.has_unredeemed_invitation() {
                 match self.fetch_current_keys(&seeds).await {
-                    RenewalOutcome::Unchanged(found) if !self.is_expelled() => reasons = found,
+                    KeyRenewalOutcome::Unchanged(found) if !self.is_expelled() => reasons = found,
                     renewal => return renewal,
                 }
             }
             let Some(invited) = self.0.pending_invitation() else {
-                return RenewalOutcome::Unchanged(reasons);
+                return KeyRenewalOutcome::Unchanged(reasons);
             };
             match self.redeem_invitation(invited, &seeds).await {
-                Ok(()) => RenewalOutcome::Renewed,
+                Ok(()) => KeyRenewalOutcome::Renewed,
                 // This host already has keys, so an unreachable inviter is not the reason why the
                 // join fails. Report the seeds' own errors instead.
                 Err(RedeemError::Unanswered(_)) if !self.is_renewal_needed() => {
-                    RenewalOutcome::Unchanged(reasons)
+                    KeyRenewalOutcome::Unchanged(reasons)
                 }
                 Err(RedeemError::Refused(error) | RedeemError::Unanswered(error)) => {
-                    RenewalOutcome::Unchanged(BTreeMap::from_iter(
+                    KeyRenewalOutcome::Unchanged(BTreeMap::from_iter(
                         seeds.iter().map(|seed| (*seed, error.clone())),
                     ))
                 }
@@ -83,7 +83,7 @@ impl SeedKeyFetcher {
         seeds: &[SocketAddr],
     ) -> Result<(), RedeemError> {
         let store = self.0.clone();
-        if !run_blocking_work(move || store.can_save()).await {
+        if !run_blocking_work(move || store.is_state_dir_writable()).await {
             let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
             return Err(RedeemError::Unanswered(seed_error(
                 SeedErrorKind::KeysNotStored,
@@ -93,11 +93,11 @@ impl SeedKeyFetcher {
         redeem_at_any_seed(&self.0, &invited, seeds).await.map(drop)
     }
 
-    async fn fetch_current_keys(&self, seeds: &[SocketAddr]) -> RenewalOutcome {
+    async fn fetch_current_keys(&self, seeds: &[SocketAddr]) -> KeyRenewalOutcome {
         let attempts = seeds.iter().map(async |seed| {
             match self
                 .0
-                .exchange(*seed, ExpectedHost::Any, SyncScope::Updates)
+                .exchange_keys_with(*seed, ExpectedHost::Any, RosterSyncScope::Updates)
                 .await
             {
                 // An agent without a host key closes the connection, so try the legacy exchange.
@@ -107,7 +107,7 @@ impl SeedKeyFetcher {
         });
         let outcomes = join_all(attempts).await;
         if outcomes.iter().any(Result::is_ok) {
-            return RenewalOutcome::Renewed;
+            return KeyRenewalOutcome::Renewed;
         }
         // A seed that has merely changed its keys can still prove that it knows this host's old
         // key. So if this host was a member before, a seed that gives no such proof belongs to
@@ -115,10 +115,10 @@ impl SeedKeyFetcher {
         let was_member = self.0.trust_state().roster.hosts.len() > 1;
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
-                ExchangeError::Refused(rejection @ Rejection::Expelled(_)) => {
+                ExchangeError::Refused(rejection @ TrustRejection::Expelled(_)) => {
                     rejection_error(rejection)
                 }
-                ExchangeError::Untrusted(Rejection::Expelled(_)) => {
+                ExchangeError::Untrusted(TrustRejection::Expelled(_)) => {
                     seed_error(SeedErrorKind::SeedExpelled, "that host was expelled")
                 }
                 ExchangeError::Untrusted(_) | ExchangeError::Compat(_) if was_member => seed_error(
@@ -129,7 +129,7 @@ impl SeedKeyFetcher {
             };
             Some((*seed, error))
         });
-        RenewalOutcome::Unchanged(BTreeMap::from_iter(reasons))
+        KeyRenewalOutcome::Unchanged(BTreeMap::from_iter(reasons))
     }
 }
 
@@ -171,10 +171,10 @@ pub(crate) async fn redeem_at_any_seed(
 }
 
 /// Converts a seed's rejection of this host into a [`SeedError`].
-pub(crate) fn rejection_error(rejection: Rejection) -> SeedError {
+pub(crate) fn rejection_error(rejection: TrustRejection) -> SeedError {
     let kind = match rejection {
-        Rejection::OtherCluster => SeedErrorKind::SettingsMismatch,
-        Rejection::NameTaken(_) => SeedErrorKind::NameTaken,
+        TrustRejection::OtherCluster => SeedErrorKind::SettingsMismatch,
+        TrustRejection::NameTaken(_) => SeedErrorKind::NameTaken,
         _ => SeedErrorKind::Uninvited,
     };
     seed_error(kind, rejection)

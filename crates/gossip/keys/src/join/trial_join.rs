@@ -13,17 +13,17 @@ use memberlist::Handle;
 use sys::files::state_file::StateDirectory;
 
 use crate::{
-    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, SyncScope},
+    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, RosterSyncScope},
     join::{
         key_probe::{self, ProbeTarget},
         seed_key_exchange::{RedeemError, redeem_at_any_seed, rejection_error, seed_error},
     },
     store::{
         KeyStore, TrialJoinContext,
-        startup::{HostSettings, StartupKeys, StoredKeysMatch},
+        startup::{HostIdentitySettings, StartupKeyState, StoredKeysMatch},
     },
     token::JoinToken,
-    trust::Rejection,
+    trust::TrustRejection,
 };
 
 /// A temporary key store with which this host tests a join line before adopting it.
@@ -49,10 +49,10 @@ impl JoinCandidate {
     pub fn new(
         directory: &StateDirectory,
         token: &JoinToken,
-        host: HostSettings<'_>,
+        host: HostIdentitySettings<'_>,
         gossip: Handle,
     ) -> io::Result<Self> {
-        let start = StartupKeys::load(directory, token, host)?;
+        let start = StartupKeyState::load(directory, token, host)?;
         let cluster = start.cluster;
         let mut store = KeyStore::new(StateDirectory::default(), token, start)?;
         let address = SocketAddr::new(host.ip, gossip.local_addr().port());
@@ -119,13 +119,13 @@ impl JoinCandidate {
     async fn authenticate_to(&self, seed: SocketAddr) -> Result<TrialJoinSuccess, SeedError> {
         match self
             .store
-            .exchange(seed, ExpectedHost::Any, SyncScope::Updates)
+            .exchange_keys_with(seed, ExpectedHost::Any, RosterSyncScope::Updates)
             .await
         {
             Ok(ExchangeOutcome::Synced(holding)) => Ok(TrialJoinSuccess {
                 cannot_connect: holding.cannot_connect,
             }),
-            Err(ExchangeError::Untrusted(Rejection::Expelled(_))) => Err(seed_error(
+            Err(ExchangeError::Untrusted(TrustRejection::Expelled(_))) => Err(seed_error(
                 SeedErrorKind::SeedExpelled,
                 "that host was expelled",
             )),

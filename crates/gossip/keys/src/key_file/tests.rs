@@ -77,7 +77,7 @@ impl memberlist::Delegate for NoState {
     }
 }
 
-async fn member(keys: &GossipKeys) -> Handle {
+async fn member(keys: &GossipKeySource) -> Handle {
     let config = memberlist::Config {
         bind: (Ipv4Addr::LOCALHOST, 0).into(),
         keyring: load_keyring(keys).await.unwrap(),
@@ -91,7 +91,7 @@ async fn member(keys: &GossipKeys) -> Handle {
 async fn until_keys_are(gossip: &Handle, expected: &[&str]) {
     let expected: Vec<Key> = expected.iter().map(|text| key(text)).collect();
     let reached = async {
-        while *gossip.keys() != *expected {
+        while *gossip.keys_in_use() != *expected {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -105,8 +105,8 @@ async fn key_file_changes_are_applied_to_a_running_member() {
     let path = folder.path().join("keys");
     let write = |lines: &[&str]| std::fs::write(&path, lines.join("\n")).unwrap();
     write(&[KEY_1]);
-    let gossip = member(&GossipKeys::File(path.clone())).await;
-    assert_eq!(*gossip.keys(), [key(KEY_1)]);
+    let gossip = member(&GossipKeySource::File(path.clone())).await;
+    assert_eq!(*gossip.keys_in_use(), [key(KEY_1)]);
     let shutdown = CancellationToken::new();
     let following = tokio::spawn(watch_key_file(
         path.clone(),
@@ -133,31 +133,31 @@ async fn missing_or_invalid_file_leaves_the_keys_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("keys");
     std::fs::write(&path, KEY_1).unwrap();
-    let gossip = member(&GossipKeys::File(path.clone())).await;
+    let gossip = member(&GossipKeySource::File(path.clone())).await;
     for wrong in ["", "# empty", "rubbish!", "AQEB"] {
         std::fs::write(&path, wrong).unwrap();
         let error =
             install_keys_from_file(&path, &gossip, secret_file::read(&path).await).unwrap_err();
         assert!(error.cause.contains("the previous gossip keys stay in use"));
-        assert_eq!(*gossip.keys(), [key(KEY_1)]);
+        assert_eq!(*gossip.keys_in_use(), [key(KEY_1)]);
     }
     std::fs::remove_file(&path).unwrap();
     let missing = secret_file::read(&path).await;
     assert!(install_keys_from_file(&path, &gossip, missing).is_err());
-    assert_eq!(*gossip.keys(), [key(KEY_1)]);
+    assert_eq!(*gossip.keys_in_use(), [key(KEY_1)]);
     std::fs::write(&path, KEY_2).unwrap();
     install_keys_from_file(&path, &gossip, secret_file::read(&path).await).unwrap();
-    assert_eq!(*gossip.keys(), [key(KEY_2)]);
+    assert_eq!(*gossip.keys_in_use(), [key(KEY_2)]);
 }
 
 #[tokio::test]
 async fn missing_key_file_prevents_the_start() {
-    let missing = GossipKeys::File("/nowhere/keys".into());
+    let missing = GossipKeySource::File("/nowhere/keys".into());
     let error = load_keyring(&missing).await.unwrap_err().to_string();
     assert!(error.contains("/nowhere/keys"), "{error}");
-    let error = load_keyring(&GossipKeys::File("/".into()))
+    let error = load_keyring(&GossipKeySource::File("/".into()))
         .await
         .unwrap_err();
     assert!(error.to_string().contains("\"/\""), "{error}");
-    assert_eq!(load_keyring(&GossipKeys::None).await.unwrap(), None);
+    assert_eq!(load_keyring(&GossipKeySource::None).await.unwrap(), None);
 }

@@ -5,10 +5,10 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 use bytes::Bytes;
 use catalog::Fingerprint;
 use cluster_state::{
-    join::{KeyRenewal as _, RenewalOutcome},
+    join::{KeyRenewal as _, KeyRenewalOutcome},
     peer_query::{QueryResponder, QueryTopic},
 };
-use memberlist::{AppChannels, AppConnection, Handle, Keyring, SharedPort};
+use memberlist::{AppConnection, AppConnectionSenders, Handle, Keyring, PortSharingOptions};
 use net::host_key::fingerprint_of;
 use sys::files::state_file::StateDirectory;
 use tempfile::TempDir;
@@ -22,7 +22,7 @@ use crate::{
     key_document::tests::token,
     store::{NotMemberError, startup::load_identity, tests::settings},
     token::{InvitationCredentials, InvitationSecret, JoinToken},
-    trust::Rejection,
+    trust::TrustRejection,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,9 +65,9 @@ async fn member(
         ..memberlist::Config::lan(name, Ipv4Addr::LOCALHOST.into())
     };
     let ((tls_tx, _), (connections_tx, connections_rx)) = (mpsc::channel(1), mpsc::channel(64));
-    let shared = SharedPort {
+    let shared = PortSharingOptions {
         inherited: None,
-        app_channels: Some(AppChannels {
+        app_channels: Some(AppConnectionSenders {
             tls_tx,
             connections_tx,
         }),
@@ -116,16 +116,16 @@ impl Agent {
     async fn exchange_with(&self, other: &Self) -> Result<ExchangeOutcome, ExchangeError> {
         let address = other.gossip.local_addr();
         self.store
-            .exchange(address, ExpectedHost::Any, SyncScope::Updates)
+            .exchange_keys_with(address, ExpectedHost::Any, RosterSyncScope::Updates)
             .await
     }
 
-    async fn change(&self, wanted: KeyChange) -> Result<KeyChangeOutcome, ChangeError> {
+    async fn change(&self, wanted: KeyChange) -> Result<KeyChangeOutcome, KeyChangeError> {
         change_keys(&self.store, wanted, &BTreeSet::new()).await
     }
 
-    async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, KeyProblem)]) {
-        let owned = |(name, problem): &(&str, KeyProblem)| (name.to_string(), problem.clone());
+    async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, HostKeyProblem)]) {
+        let owned = |(name, problem): &(&str, HostKeyProblem)| (name.to_string(), problem.clone());
         let problems = problems.iter().map(owned).collect();
         let report = self.change(wanted).await;
         let report = report.map(|report| (report.is_done, report.problems));
@@ -133,7 +133,7 @@ impl Agent {
     }
 
     async fn until_members_are(&self, count: usize) {
-        let mut changed = self.gossip.members_changed();
+        let mut changed = self.gossip.watch_members();
         let reached = changed.wait_for(|members| members.len() == count);
         let reached = tokio::time::timeout(TIMEOUT, reached).await;
         reached.expect("no timeout").expect("gossip is running");
@@ -180,7 +180,8 @@ async fn rotation_goes_on_without_a_member_that_has_just_failed() {
     let before = a.store.key_document();
     c.gossip.shutdown().await;
     assert!(a.gossip.member("c").is_some());
-    a.expect(Rotate, true, &[("c", KeyProblem::Offline)]).await;
+    a.expect(Rotate, true, &[("c", HostKeyProblem::Offline)])
+        .await;
     assert_ne!(b.store.key_document().primary(), before.primary());
 }
 
@@ -191,7 +192,7 @@ async fn departed_members_block_finish_on_every_host() {
     c.gossip.shutdown().await;
     a.until_members_are(2).await;
     b.until_members_are(2).await;
-    let away = [("c", KeyProblem::Offline)];
+    let away = [("c", HostKeyProblem::Offline)];
     a.expect(Rotate, true, &away).await;
     let late = Agent::start("late", &[&a, &b]).await;
     late.expect(Finish, false, &away).await;
@@ -199,7 +200,7 @@ async fn departed_members_block_finish_on_every_host() {
     for wanted in [Rotate, Finish, Open] {
         let refused = change_keys(&late.store, wanted, &["x".to_owned()].into()).await;
         let (name, nearest) = ("x".to_owned(), "c".to_owned());
-        assert_eq!(refused, Err(ChangeError::UnknownHost { name, nearest }));
+        assert_eq!(refused, Err(KeyChangeError::UnknownHost { name, nearest }));
     }
     assert_eq!(late.store.key_document(), before);
     let without = BTreeSet::from(["c".to_owned()]);
@@ -211,12 +212,12 @@ async fn departed_members_block_finish_on_every_host() {
 async fn agent_that_cannot_save_is_listed_until_it_can() {
     let [a, b, _c] = three_agents().await;
     let broken = a.break_disk();
-    let here = [("a", KeyProblem::NotStoredHere)];
+    let here = [("a", HostKeyProblem::NotStoredHere)];
     a.expect(Rotate, false, &here).await;
     assert_eq!(*a.store.key_document().primary(), token(1).key);
     fs::remove_dir(broken).unwrap();
     let broken = b.break_disk();
-    let there = [("b", KeyProblem::NotStored)];
+    let there = [("b", HostKeyProblem::NotStored)];
     a.expect(Rotate, true, &there).await;
     a.expect(Finish, false, &there).await;
     fs::remove_dir(broken).unwrap();
@@ -230,10 +231,10 @@ async fn rotations_end_when_gossip_accepts_no_more_keys() {
         a.expect(Rotate, true, &[]).await;
     }
     let before = a.store.key_document();
-    assert_eq!(a.change(Rotate).await, Err(ChangeError::Unfinished));
+    assert_eq!(a.change(Rotate).await, Err(KeyChangeError::Unfinished));
     assert_eq!(a.store.key_document(), before);
     a.expect(Finish, true, &[]).await;
-    assert_eq!(a.change(Finish).await, Err(ChangeError::NothingToFinish));
+    assert_eq!(a.change(Finish).await, Err(KeyChangeError::NothingToFinish));
 }
 
 #[tokio::test]
@@ -259,7 +260,7 @@ async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
     let a = Agent::start("a", &[]).await;
     let own = start_with_own_keys(&a, has_host_key).await;
     a.until_members_are(2).await;
-    let problem = |problem| [("own", KeyProblem::ManualKeys(problem))];
+    let problem = |problem| [("own", HostKeyProblem::ManualKeys(problem))];
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();
 
     a.expect(Rotate, false, &problem(LacksNext)).await;
@@ -272,7 +273,7 @@ async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
     a.expect(Finish, true, &[]).await;
 
     a.expect(Open, false, &problem(IsPrivate)).await;
-    own.replace_encryption(keys([new, old]), false, false)
+    own.replace_keys_and_verify_flags(keys([new, old]), false, false)
         .unwrap();
     a.expect(Finish, false, &problem(SendsPlainText)).await;
     a.expect(Open, true, &[]).await;
@@ -283,11 +284,11 @@ async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
 async fn rotation_can_finish_after_return_to_plain_text() {
     let a = Agent::start("a", &[]).await;
     let broken = a.break_disk();
-    a.expect(Rotate, false, &[("a", KeyProblem::NotStoredHere)])
+    a.expect(Rotate, false, &[("a", HostKeyProblem::NotStoredHere)])
         .await;
     fs::remove_dir(broken).unwrap();
     a.expect(Open, true, &[]).await;
-    assert_eq!(a.change(Finish).await, Err(ChangeError::NewKeyNotInUse));
+    assert_eq!(a.change(Finish).await, Err(KeyChangeError::NewKeyNotInUse));
     a.expect(Rotate, true, &[]).await;
     a.expect(Finish, true, &[]).await;
 }
@@ -307,13 +308,16 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
         (names(&["a", "b"]), names(&[]))
     );
     let document = a.store.key_document();
-    assert!(!document.has_unfinished_change() && *document.primary() != token(1).key);
+    assert!(!document.has_unfinished_key_change() && *document.primary() != token(1).key);
     assert_eq!(b.store.key_document(), document);
     a.until_members_are(2).await;
     b.until_members_are(2).await;
     let refused = c.exchange_with(&b).await;
     assert!(
-        matches!(refused, Err(ExchangeError::Refused(Rejection::Expelled(_)))),
+        matches!(
+            refused,
+            Err(ExchangeError::Refused(TrustRejection::Expelled(_)))
+        ),
         "{refused:?}"
     );
     assert_eq!(c.store.key_document(), KeyDocument::from_token(&token(1)));
@@ -414,8 +418,8 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
         .renew(vec![at.gossip.local_addr()])
         .await
     {
-        RenewalOutcome::Unchanged(mut reasons) => reasons.pop_first().unwrap().1.reason,
-        RenewalOutcome::Renewed => "Renewed".to_owned(),
+        KeyRenewalOutcome::Unchanged(mut reasons) => reasons.pop_first().unwrap().1.reason,
+        KeyRenewalOutcome::Renewed => "Renewed".to_owned(),
     };
     let first = Agent::with("first", &line, true).await;
     assert!(

@@ -23,13 +23,13 @@ const PROOF_CONTENT_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change an agent's keys. It is a randomly named file in the agent's
 /// state directory. It can be used once, and only until this value is dropped.
-pub struct CommandProof {
+pub struct KeyCommandProof {
     file: PathBuf,
     /// The proof file's random name, which the command presents to the agent as a token.
     pub text: String,
 }
 
-impl CommandProof {
+impl KeyCommandProof {
     /// Creates a proof. The agent reads `content` from the proof file, so it never passes through
     /// the API.
     ///
@@ -41,7 +41,7 @@ impl CommandProof {
         let proofs = directory.join(COMMAND_PROOF_DIR_NAME);
         // If the state directory was repaired after the agent started, the proof directory is
         // missing. Create it with the agent as its owner, so that the agent can remove the proof.
-        if let Ok(keys) = fs::metadata(directory.join(state_files::KEYS_FILE))
+        if let Ok(keys) = fs::metadata(directory.join(state_files::GOSSIP_KEYS_FILE_NAME))
             && create_proof_directory(directory)
         {
             lchown(&proofs, Some(keys.uid()), None)?;
@@ -60,13 +60,13 @@ impl CommandProof {
 }
 
 /// Omits `text` and the file name, because either reveals the secret token.
-impl fmt::Debug for CommandProof {
+impl fmt::Debug for KeyCommandProof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CommandProof(hidden)")
     }
 }
 
-impl Drop for CommandProof {
+impl Drop for KeyCommandProof {
     fn drop(&mut self) {
         // Ignore the error: if the agent has accepted the proof, it has already removed the file.
         let _ = fs::remove_file(&self.file);
@@ -96,7 +96,7 @@ pub fn prepare_proof_directory(state: &Path) {
 /// Blocks.
 ///
 /// # Errors
-/// As [`CommandProof::create`].
+/// As [`KeyCommandProof::create`].
 pub fn lock_key_commands(state: &Path) -> io::Result<File> {
     let proofs = File::open(state.join(COMMAND_PROOF_DIR_NAME))?;
     proofs.lock()?;
@@ -130,7 +130,7 @@ mod tests {
     fn proof_is_secret_and_valid_once() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path();
-        let missing = CommandProof::create(state, b"order").unwrap_err();
+        let missing = KeyCommandProof::create(state, b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         prepare_proof_directory(state);
         let mode = fs::metadata(state.join(COMMAND_PROOF_DIR_NAME))
@@ -139,10 +139,13 @@ mod tests {
             .mode();
         assert_eq!(mode & 0o777, 0o700);
 
-        let proof = CommandProof::create(state, b"order").unwrap();
+        let proof = KeyCommandProof::create(state, b"order").unwrap();
         assert_eq!(*consume_proof(state, &proof.text).unwrap(), b"order");
         assert!(consume_proof(state, &proof.text).is_none());
-        let unused = CommandProof::create(state, b"order").unwrap().text.clone();
+        let unused = KeyCommandProof::create(state, b"order")
+            .unwrap()
+            .text
+            .clone();
         assert!(
             consume_proof(state, &unused).is_none(),
             "expires with its command"
@@ -150,7 +153,7 @@ mod tests {
         for wrong in ["", "..", "../gossip-keys.json"] {
             assert!(consume_proof(state, wrong).is_none(), "{wrong}");
         }
-        let killed = CommandProof::create(state, b"order").unwrap();
+        let killed = KeyCommandProof::create(state, b"order").unwrap();
         prepare_proof_directory(state);
         assert!(
             consume_proof(state, &killed.text).is_none(),

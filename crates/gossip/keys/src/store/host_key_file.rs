@@ -12,7 +12,7 @@ use std::{io, net::IpAddr};
 use catalog::TunnelKey;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile, is_from_other_host};
+use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile, was_written_by_other_host};
 use tracing::info;
 use zeroize::Zeroizing;
 
@@ -24,7 +24,7 @@ const HOST_KEY_STATE_FILE: StateFile = StateFile {
     name: HOST_KEY_FILE_NAME,
     version: 1,
     bytes_max: 4 << 10,
-    kind: RetentionPolicy::Secret,
+    kind: OldCopyPolicy::Secret,
     consequence_if_lost: "the host has a new key pair",
 };
 
@@ -53,7 +53,7 @@ impl StoredKeyPair {
         Ok(Self { seed, line })
     }
 
-    fn decode_seed(&self) -> io::Result<TunnelKey> {
+    fn decode_private_key(&self) -> io::Result<TunnelKey> {
         let bytes = Zeroizing::new(
             BASE64
                 .decode(self.seed.as_bytes())
@@ -67,7 +67,7 @@ impl StoredKeyPair {
 
 /// The previous and the new join line of a host, each identified by the fingerprint of its key.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct JoinLineIds {
+pub(crate) struct JoinLineFingerprints {
     /// Fingerprint of the join line that was in use when the gossip keys were saved.
     pub(crate) stored: Option<Id>,
     /// Fingerprint of the currently configured join line; `None` if the saved gossip keys already
@@ -82,10 +82,10 @@ fn invalid_key_error() -> io::Error {
 
 fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
     let file: HostKeyFile = serde_json::from_slice(content).map_err(|_| invalid_key_error())?;
-    file.pair.decode_seed()?;
+    file.pair.decode_private_key()?;
     file.pending
         .as_ref()
-        .map(StoredKeyPair::decode_seed)
+        .map(StoredKeyPair::decode_private_key)
         .transpose()?;
     Ok(file)
 }
@@ -94,14 +94,14 @@ fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
 ///
 /// # Errors
 /// If a pair has to be made, and the system has no random numbers.
-pub(crate) fn load_or_generate(
+pub(crate) fn load_or_generate_private_key(
     directory: &StateDirectory,
     name: &str,
     ip: IpAddr,
-    lines: JoinLineIds,
+    lines: JoinLineFingerprints,
 ) -> io::Result<TunnelKey> {
     let stored = directory.load(HOST_KEY_STATE_FILE, parse).filter(|file| {
-        let is_copy = is_from_other_host(&file.host, name, ip);
+        let is_copy = was_written_by_other_host(&file.host, name, ip);
         if is_copy {
             let original = &file.host.0;
             info!(
@@ -132,7 +132,10 @@ pub(crate) fn load_or_generate(
         // `StateDirectory` reports a failed write and retries it.
         directory.save(HOST_KEY_STATE_FILE, HOST_KEY_STATE_FILE.encode(&file));
     }
-    file.pending.as_ref().unwrap_or(&file.pair).decode_seed()
+    file.pending
+        .as_ref()
+        .unwrap_or(&file.pair)
+        .decode_private_key()
 }
 
 #[cfg(test)]
@@ -147,8 +150,8 @@ mod tests {
         let directory = StateDirectory::open(path.path(), true);
         let start = |name, last: u8, stored: Option<u8>, new: Option<u8>| {
             let [stored, new] = [stored, new].map(|line| line.map(|fill| Fingerprint([fill; 16])));
-            let lines = JoinLineIds { stored, new };
-            load_or_generate(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
+            let lines = JoinLineFingerprints { stored, new };
+            load_or_generate_private_key(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
         };
         let first = start("a", 1, None, Some(1));
         // The pair stays the same before and after the invitation is used, after a rename, and

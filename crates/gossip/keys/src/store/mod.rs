@@ -26,22 +26,22 @@ use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use self::{
-    startup::{HostSettings, StartupKeys, StoredKeysMatch},
-    state_files::{KEYS_FILE, KEYS_STATE_FILE, REPLACED_FILE_SUFFIX},
+    startup::{HostIdentitySettings, StartupKeyState, StoredKeysMatch},
+    state_files::{GOSSIP_KEYS_FILE_NAME, KEYS_STATE_FILE, REPLACED_FILE_SUFFIX},
 };
 use crate::{
     key_document::{EncryptionMode, KeyDocument, StoredKeys},
     now,
     peer_connection::HostIdentity,
     random_key,
-    roster::{ActionRecord, Roster},
+    roster::{ActorAndTime, Roster},
     token::{InvitationCredentials, JoinToken},
     trust::TrustState,
 };
 
 /// Maximum number of hosts that are recorded as having fetched the current key themselves, because
 /// members cannot connect to them. Further ones count as offline.
-const SYNCED_FOLLOWERS_MAX: usize = 1024;
+const KEY_FETCHING_HOSTS_MAX: usize = 1024;
 
 /// This agent's gossip keys and roster. Changes are applied to gossip and saved to disk.
 #[derive(Debug)]
@@ -123,26 +123,26 @@ impl KeyStore {
     pub fn open(
         directory: StateDirectory,
         token: &JoinToken,
-        host: HostSettings<'_>,
+        host: HostIdentitySettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
-        let start = StartupKeys::load(&directory, token, host)?;
+        let start = StartupKeyState::load(&directory, token, host)?;
         if start.cluster == StoredKeysMatch::Other {
             info!(
                 "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
-                 {KEYS_FILE}.{REPLACED_FILE_SUFFIX}"
+                 {GOSSIP_KEYS_FILE_NAME}.{REPLACED_FILE_SUFFIX}"
             );
-            directory.back_up_on_next_write(KEYS_STATE_FILE, REPLACED_FILE_SUFFIX);
+            directory.keep_backup_on_next_write(KEYS_STATE_FILE, REPLACED_FILE_SUFFIX);
         }
         let seed = start.seed.clone();
         let store = Self::new(directory, token, start)?;
-        store.save_all();
+        store.save_including_host_list();
         Ok((store, seed))
     }
 
     pub(crate) fn new(
         directory: StateDirectory,
         token: &JoinToken,
-        start: StartupKeys,
+        start: StartupKeyState,
     ) -> io::Result<Self> {
         Ok(Self {
             directory,
@@ -211,8 +211,8 @@ impl KeyStore {
     }
 
     /// Returns an audit record with this host's name and fingerprint and the current time.
-    pub(crate) fn new_host_action(&self) -> ActionRecord {
-        ActionRecord {
+    pub(crate) fn new_action_record(&self) -> ActorAndTime {
+        ActorAndTime {
             at: now(),
             host: self.own.name.clone(),
             fingerprint: self.own.fingerprint,
@@ -260,7 +260,7 @@ impl KeyStore {
     }
 
     /// Returns who expelled this host and when, if this host knows that it was expelled.
-    pub(crate) fn own_expulsion(&self) -> Option<ActionRecord> {
+    pub(crate) fn own_expulsion(&self) -> Option<ActorAndTime> {
         let trust = self.trust_state();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
         Some(expulsion.made.clone())
@@ -268,7 +268,7 @@ impl KeyStore {
 
     /// Sets whether this host is asking another cluster for admission. While it is asking, it
     /// admits no other host to its current cluster.
-    pub fn set_switching_cluster(&self, is_moving: bool) {
+    pub fn set_joining_other_cluster(&self, is_moving: bool) {
         self.is_switching_cluster.store(is_moving, Ordering::SeqCst);
     }
 
@@ -309,21 +309,21 @@ impl KeyStore {
     }
 
     /// Sets the channel that tells whether this host is a full member or detached.
-    pub fn watch_attachment(&self, attachment_rx: watch::Receiver<Attachment>) {
+    pub fn set_attachment_receiver(&self, attachment_rx: watch::Receiver<Attachment>) {
         // Cannot fail: each component of the agent starts only once.
         let _ = self.attachment_rx.set(attachment_rx);
     }
 
     /// Whether some or all members cannot connect to this host. Such a host fetches the keys itself
     /// after each change.
-    pub(crate) fn is_follower(&self) -> bool {
+    pub(crate) fn is_unreachable_for_some_peers(&self) -> bool {
         let attachment_rx = self.attachment_rx.get();
         attachment_rx.is_some_and(|attachment_rx| *attachment_rx.borrow() != Attachment::Member)
     }
 
     /// Returns the names of the members that have failed or left within the last days, and may
     /// return.
-    pub(crate) async fn absent_members(&self) -> BTreeSet<String> {
+    pub(crate) async fn lost_member_names(&self) -> BTreeSet<String> {
         let Some(gossip) = self.gossip() else {
             return BTreeSet::new();
         };
@@ -340,7 +340,7 @@ impl KeyStore {
 
     /// Returns the names of the hosts that have fetched the current key from this host, because
     /// members cannot connect to them. They may seem offline, but no longer need an old key.
-    pub(crate) fn synced_followers(&self) -> BTreeSet<String> {
+    pub(crate) fn hosts_that_fetched_current_key(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.synced_followers);
         match key.as_ref() == Some(self.key_document().primary()) {
             true => names.clone(),
@@ -350,12 +350,12 @@ impl KeyStore {
 
     /// Records that the host `name`, to which some members cannot connect, has fetched the keys in
     /// `document`.
-    pub(crate) fn record_synced_follower(&self, name: String, document: &KeyDocument) {
+    pub(crate) fn record_host_fetched_keys(&self, name: String, document: &KeyDocument) {
         let (names, key) = &mut *lock(&self.synced_followers);
         if key.replace(document.primary().clone()).as_ref() != Some(document.primary()) {
             names.clear();
         }
-        if names.len() < SYNCED_FOLLOWERS_MAX {
+        if names.len() < KEY_FETCHING_HOSTS_MAX {
             names.insert(name);
         }
     }
@@ -385,26 +385,26 @@ impl KeyStore {
     /// waits for a running save and retries a failed one.
     pub(crate) fn keys_survive_restart(&self) -> bool {
         let document = self.key_document();
-        let is_saved = self.save(Roster::eq_ignoring_hosts);
+        let is_saved = self.save_keys_and_roster(Roster::eq_ignoring_hosts);
         // Unsaved keys also survive if they match the join token, because an agent without a key
         // file starts with the token's key.
         is_saved || (self.token.key == *document.primary() && !document.has_next_key())
     }
 
     /// Whether the state directory is writable. Blocks.
-    pub(crate) fn can_save(&self) -> bool {
+    pub(crate) fn is_state_dir_writable(&self) -> bool {
         self.directory.flush_and_check_writable()
     }
 
     /// Saves the keys and the roster, including its host list, if they have changed. Blocks.
-    pub(crate) fn save_all(&self) {
-        self.save(Roster::eq);
+    pub(crate) fn save_including_host_list(&self) {
+        self.save_keys_and_roster(Roster::eq);
     }
 
     /// Saves the keys if they have changed. Also saves the roster if `is_current`, which is given
     /// the stored and the current roster, returns `false`. Returns whether the keys are on disk
     /// now.
-    fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
+    fn save_keys_and_roster(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {
             // Try to create the proof directory on every save, as the state directory may have been
@@ -453,16 +453,16 @@ impl KeyStore {
         let mut after = TrustState::clone(&before);
         let result = change(&mut after);
         if after != *before {
-            self.apply_to_gossip(&before, &after);
+            self.apply_keys_and_bans_to_gossip(&before, &after);
             self.trust_tx.send_replace(Arc::new(after));
             drop(changing);
-            self.save(Roster::eq_ignoring_hosts);
+            self.save_keys_and_roster(Roster::eq_ignoring_hosts);
         }
         result
     }
 
     /// Like [`Self::update`], but runs on a blocking thread.
-    pub(crate) async fn update_async<T: Send + 'static>(
+    pub(crate) async fn update_on_blocking_thread<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut TrustState) -> T + Send + 'static,
     ) -> T {
@@ -471,7 +471,7 @@ impl KeyStore {
     }
 
     /// Applies changed keys and new expulsions to gossip, and logs them.
-    fn apply_to_gossip(&self, before: &TrustState, after: &TrustState) {
+    fn apply_keys_and_bans_to_gossip(&self, before: &TrustState, after: &TrustState) {
         let Some(gossip) = self.gossip() else { return };
         let expulsions = after.roster.expulsions.iter();
         let mut new = expulsions
@@ -494,7 +494,9 @@ impl KeyStore {
             return;
         }
         let (incoming, outgoing) = (document.rejects_plaintext(), document.encrypts_outgoing());
-        if let Err(error) = gossip.replace_encryption(document.keyring(), incoming, outgoing) {
+        if let Err(error) =
+            gossip.replace_keys_and_verify_flags(document.keyring(), incoming, outgoing)
+        {
             return warn!(%error, "gossip keys cannot be changed");
         }
         let protection = match document.encryption_mode {
@@ -512,7 +514,7 @@ impl KeyStore {
         let marks = expelled.into_iter().map(member_meta::encode_host_key_field);
         // The gossip task drops the ban if its queue is full. That is tolerable: the expelled host
         // is still declared dead once the cluster has retired the old gossip key.
-        gossip.ban(marks.map(Into::into).collect());
+        gossip.set_banned_meta_patterns(marks.map(Into::into).collect());
     }
 }
 
@@ -526,10 +528,10 @@ pub(crate) mod tests {
         store::state_files::{read_stored_keys, store_new_cluster_keys},
     };
 
-    const FILE: &str = KEYS_FILE;
+    const FILE: &str = GOSSIP_KEYS_FILE_NAME;
 
-    pub(crate) fn settings(name: &str) -> HostSettings<'_> {
-        HostSettings {
+    pub(crate) fn settings(name: &str) -> HostIdentitySettings<'_> {
+        HostIdentitySettings {
             name,
             ip: [127, 0, 0, 1].into(),
             cluster: "lab",
@@ -579,7 +581,7 @@ pub(crate) mod tests {
     fn expelled_host_gives_up_its_keys_for_good() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), 1);
-        let (own, command) = (store.identity().fingerprint, store.new_host_action());
+        let (own, command) = (store.identity().fingerprint, store.new_action_record());
         store.update(|trust| trust.record_own_expulsion(own, "h1", command));
         for store in [store, open(directory.path(), 1)] {
             assert_eq!(store.require_membership(), Err(NotMemberError::Expelled));
@@ -587,7 +589,7 @@ pub(crate) mod tests {
         }
         let state = StateDirectory::open(directory.path(), true);
         assert_ne!(
-            state_files::new_cluster_key(&state, "h1").unwrap(),
+            state_files::load_or_create_cluster_key(&state, "h1").unwrap(),
             token(1).key
         );
     }

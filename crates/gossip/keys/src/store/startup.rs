@@ -17,7 +17,7 @@ use crate::{
     peer_connection::HostIdentity,
     roster::Roster,
     store::{
-        host_key_file::{self, JoinLineIds},
+        host_key_file::{self, JoinLineFingerprints},
         state_files,
     },
     token::JoinToken,
@@ -26,7 +26,7 @@ use crate::{
 
 /// The settings by which other agents know a host.
 #[derive(Debug, Clone, Copy)]
-pub struct HostSettings<'a> {
+pub struct HostIdentitySettings<'a> {
     /// The host's name.
     pub name: &'a str,
     /// The host's advertised address.
@@ -44,17 +44,17 @@ pub struct HostSettings<'a> {
 /// If the system has no random numbers.
 pub fn load_identity(
     directory: &StateDirectory,
-    host: HostSettings<'_>,
+    host: HostIdentitySettings<'_>,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
-    load_identity_for_join_lines(directory, host, JoinLineIds::default())
+    load_identity_for_join_lines(directory, host, JoinLineFingerprints::default())
 }
 
 fn load_identity_for_join_lines(
     directory: &StateDirectory,
-    host: HostSettings<'_>,
-    lines: JoinLineIds,
+    host: HostIdentitySettings<'_>,
+    lines: JoinLineFingerprints,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
-    let seed = host_key_file::load_or_generate(directory, host.name, host.ip, lines)?;
+    let seed = host_key_file::load_or_generate_private_key(directory, host.name, host.ip, lines)?;
     Ok((
         HostIdentity::new(host.name, &seed, host.cluster, host.label)?,
         seed,
@@ -74,7 +74,7 @@ pub enum StoredKeysMatch {
 
 /// The identity, gossip keys and roster that a host loads when it starts with a join line.
 #[derive(Debug)]
-pub(crate) struct StartupKeys {
+pub(crate) struct StartupKeyState {
     pub(crate) own: HostIdentity,
     /// Seed of the host's key pair.
     pub(crate) seed: TunnelKey,
@@ -84,7 +84,7 @@ pub(crate) struct StartupKeys {
     pub(crate) stored_roster: Option<Roster>,
 }
 
-impl StartupKeys {
+impl StartupKeyState {
     /// Loads the host's key pair, gossip keys and roster from the state directory. Blocks.
     ///
     /// Only the key pair file may be written. In particular, a new join line gets a new key pair,
@@ -92,7 +92,7 @@ impl StartupKeys {
     pub(crate) fn load(
         directory: &StateDirectory,
         token: &JoinToken,
-        host: HostSettings<'_>,
+        host: HostIdentitySettings<'_>,
     ) -> io::Result<Self> {
         let (stored, roster) = (
             state_files::load_keys(directory),
@@ -103,7 +103,7 @@ impl StartupKeys {
             .and_then(|keys| keys.document_for_token(token))
             .is_some();
         let id = |key: &Key| fingerprint_of(key.secret_bytes());
-        let lines = JoinLineIds {
+        let lines = JoinLineFingerprints {
             stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
             new: (!is_known).then(|| id(&token.key)),
         };

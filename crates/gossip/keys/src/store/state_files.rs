@@ -6,7 +6,7 @@ use std::{fs, io, path::Path};
 use memberlist::Key;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{RetentionPolicy, StateDirectory, StateFile},
+    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
     text::format_list_up_to,
 };
 
@@ -16,13 +16,13 @@ use crate::{
 };
 
 /// Name of the file with the keys.
-pub const KEYS_FILE: &str = "gossip-keys.json";
+pub const GOSSIP_KEYS_FILE_NAME: &str = "gossip-keys.json";
 pub(crate) const KEYS_STATE_FILE: StateFile = StateFile {
-    name: KEYS_FILE,
+    name: GOSSIP_KEYS_FILE_NAME,
     version: key_document::KEY_FORMAT_VERSION,
     // Enough for sixteen valid keys and sixteen retired ones.
     bytes_max: 64 << 10,
-    kind: RetentionPolicy::Secret,
+    kind: OldCopyPolicy::Secret,
     consequence_if_lost: "the agent uses the key in its join line",
 };
 /// The file with the roster. It is separate from the key file, so that a downgraded agent leaves it
@@ -31,7 +31,7 @@ const ROSTER_STATE_FILE: StateFile = StateFile {
     name: "roster.json",
     version: 1,
     bytes_max: 32 << 20,
-    kind: RetentionPolicy::Secret,
+    kind: OldCopyPolicy::Secret,
     consequence_if_lost: "the agent learns of invitations and expulsions only from other hosts",
 };
 /// Suffix of the backup that is made when another cluster's keys replace the key file.
@@ -82,7 +82,10 @@ pub enum NewClusterKeyError {
 ///
 /// # Errors
 /// If the host has the keys of another cluster, or cannot store a key.
-pub fn new_cluster_key(directory: &StateDirectory, name: &str) -> Result<Key, NewClusterKeyError> {
+pub fn load_or_create_cluster_key(
+    directory: &StateDirectory,
+    name: &str,
+) -> Result<Key, NewClusterKeyError> {
     if let Some(StoredKeys { document, token }) = load_keys(directory) {
         // Reuse a key that the `join-token` command has created: other hosts may already have a
         // join line with it.

@@ -43,30 +43,30 @@ impl Host {
         Self { fingerprint, trust }
     }
 
-    fn peer(&self) -> Peer {
-        Peer {
+    fn peer(&self) -> PeerCredentials {
+        PeerCredentials {
             fingerprint: self.fingerprint,
             name: self.fingerprint.to_short_hex(),
             passes: self.trust.key_proofs(self.fingerprint),
         }
     }
 
-    fn act(&self) -> ActionRecord {
-        ActionRecord {
+    fn act(&self) -> ActorAndTime {
+        ActorAndTime {
             at: NOW,
             host: self.fingerprint.to_short_hex(),
             fingerprint: self.fingerprint,
         }
     }
 
-    fn meet(&mut self, server: &mut Self) -> Result<(), Rejection> {
+    fn meet(&mut self, server: &mut Self) -> Result<(), TrustRejection> {
         let (near, far) = (self.peer(), server.peer());
         server.trust.enrol_if_trusted(&near, NOW)?;
         self.trust.enrol_if_trusted(&far, NOW)?;
         server
             .trust
             .merge_from_peer(&near, self.trust.clone(), NOW)?;
-        server.trust.authorize(&near)?;
+        server.trust.authorize_key_access(&near)?;
         self.trust.merge_from_peer(&far, server.trust.clone(), NOW)
     }
 
@@ -82,12 +82,17 @@ impl Host {
         invitations.insert(fingerprint_of(secret), invitation);
     }
 
-    fn admit(&mut self, secret: &[u8], number: u16, now: Timestamp) -> Result<Self, Rejection> {
+    fn admit(
+        &mut self,
+        secret: &[u8],
+        number: u16,
+        now: Timestamp,
+    ) -> Result<Self, TrustRejection> {
         let mut new = Self::new(number, &key(u16::MAX));
         let mut peer = new.peer();
         self.trust
             .redeem_invitation(self.fingerprint, secret, &mut peer, now)?;
-        self.trust.authorize(&peer)?;
+        self.trust.authorize_key_access(&peer)?;
         new.trust = self.trust.clone();
         Ok(new)
     }
@@ -155,8 +160,11 @@ fn expelled_host_is_told_and_a_new_key_pair_does_not_help_it() {
     a.expel(100, x.fingerprint);
     // The host is rejected at every step, even while its key is still valid.
     loop {
-        assert_eq!(x.meet(&mut a), Err(Rejection::Expelled(a.act())));
-        assert_eq!(Host::new(9, &key(0)).meet(&mut a), Err(Rejection::NoKey));
+        assert_eq!(x.meet(&mut a), Err(TrustRejection::Expelled(a.act())));
+        assert_eq!(
+            Host::new(9, &key(0)).meet(&mut a),
+            Err(TrustRejection::NoKey)
+        );
         if !a.step(key(1)) {
             break;
         }
@@ -175,12 +183,17 @@ fn host_that_was_away_catches_up_until_a_rotation_is_finished_without_it() {
     }
     let mut finished = a.clone();
     let rotated = a.trust.document.with_next_key(key(3)).unwrap();
-    finished.trust.document = rotated.with_next_key_as_primary().without_old_keys();
-    assert_eq!(away.clone().meet(&mut finished), Err(Rejection::NoKey));
+    finished.trust.document = rotated
+        .with_next_key_as_primary()
+        .without_former_primary_keys();
+    assert_eq!(away.clone().meet(&mut finished), Err(TrustRejection::NoKey));
 
     assert_eq!(away.meet(&mut a), Ok(()));
     assert_eq!(away.trust, a.trust);
-    assert!(matches!(x.meet(&mut away), Err(Rejection::Expelled(_))));
+    assert!(matches!(
+        x.meet(&mut away),
+        Err(TrustRejection::Expelled(_))
+    ));
 }
 
 #[test]
@@ -194,7 +207,7 @@ fn host_that_was_away_does_not_bring_the_reinstalled_machine_along() {
     let mut invited = away.admit(b"later", 10, NOW).unwrap();
     assert_eq!(away.meet(&mut a), Ok(()));
     for host in [&mut a, &mut away] {
-        assert_eq!(reinstalled.meet(host), Err(Rejection::NoKey));
+        assert_eq!(reinstalled.meet(host), Err(TrustRejection::NoKey));
     }
     assert_eq!(invited.meet(&mut a), Ok(()));
     assert_eq!(*invited.trust.document.primary(), key(1));
@@ -205,12 +218,18 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     let [mut a, mut b, x] = cluster();
     a.invite(b"two", 2);
     a.meet(&mut b).unwrap();
-    assert_eq!(b.admit(b"two", 7, NOW).unwrap_err(), Rejection::Forgotten);
-    assert_eq!(a.admit(b"none", 7, NOW).unwrap_err(), Rejection::Forgotten);
+    assert_eq!(
+        b.admit(b"two", 7, NOW).unwrap_err(),
+        TrustRejection::Forgotten
+    );
+    assert_eq!(
+        a.admit(b"none", 7, NOW).unwrap_err(),
+        TrustRejection::Forgotten
+    );
     let end = NOW.plus(Duration::from_secs(600));
     assert_eq!(
         a.admit(b"two", 7, end).unwrap_err(),
-        Rejection::Expired(end)
+        TrustRejection::Expired(end)
     );
     // The second host asks twice, as if it had lost the first response.
     for number in [7, 8, 8] {
@@ -219,13 +238,18 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     let later = NOW.plus(INVITATION_REUSE_WINDOW);
     assert!(matches!(
         a.admit(b"two", 8, later),
-        Err(Rejection::UsedUp(_))
+        Err(TrustRejection::UsedUp(_))
     ));
-    assert!(matches!(a.admit(b"two", 9, NOW), Err(Rejection::UsedUp(names)) if names.len() == 2));
+    assert!(
+        matches!(a.admit(b"two", 9, NOW), Err(TrustRejection::UsedUp(names)) if names.len() == 2)
+    );
 
     a.invite(b"open", 1);
     a.expel(100, x.fingerprint);
-    assert_eq!(a.admit(b"open", 9, NOW).unwrap_err(), Rejection::Cancelled);
+    assert_eq!(
+        a.admit(b"open", 9, NOW).unwrap_err(),
+        TrustRejection::Cancelled
+    );
 }
 
 #[test]
@@ -251,7 +275,7 @@ fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
     first.trust.roster.guests.get_mut(&id(2)).unwrap().ended = Some(first.act());
     first.expel(100, second.peer().fingerprint);
     away.meet(&mut first).unwrap();
-    let ended = Err(Rejection::GuestExpelled(first.act()));
+    let ended = Err(TrustRejection::GuestExpelled(first.act()));
     for host in [&first, &away] {
         let judge = |number, now| host.trust.authorize_guest(id(number), now).map(drop);
         assert_eq!(
@@ -260,9 +284,9 @@ fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
         );
         assert_eq!(
             judge(1, NOW.plus(hour)),
-            Err(Rejection::Expired(NOW.plus(hour)))
+            Err(TrustRejection::Expired(NOW.plus(hour)))
         );
-        assert_eq!(judge(4, NOW), Err(Rejection::UnknownGuest));
+        assert_eq!(judge(4, NOW), Err(TrustRejection::UnknownGuest));
     }
 }
 

@@ -16,10 +16,10 @@ use tokio_util::task::TaskTracker;
 
 use super::decode_errors;
 use super::event_backlog::EventBacklog;
-use super::security::{self, SharedEnvelope};
+use super::security::{self, SharedLabelAndKeys};
 use super::sockets;
 use super::stats::{SharedStats, micros};
-use super::streams::{StreamError, Streams};
+use super::streams::{StreamContext, StreamError};
 use crate::node::{Event, Member, Node, StreamRequest, Transmit};
 
 /// Largest possible datagram.
@@ -40,7 +40,7 @@ const QUEUED_COMMANDS_MAX: usize = 4096;
 const COMMANDS_PER_ITERATION: usize = 1024;
 
 /// How long to wait for space in a full send buffer before dropping the datagram.
-const SEND_TIMEOUT: Duration = Duration::from_millis(10);
+const UDP_SEND_BUFFER_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// A closure that runs on the core task and receives the current time.
 type CoreJob = Box<dyn FnOnce(&mut CoreTask, Instant) + Send>;
@@ -81,7 +81,7 @@ impl CoreQueue {
     ///
     /// # Errors
     /// The core has stopped.
-    pub(super) async fn call<T: Send + 'static>(
+    pub(super) async fn run_on_core_task<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut CoreTask, Instant) -> T + Send + 'static,
     ) -> Result<T, StreamError> {
@@ -95,7 +95,7 @@ impl CoreQueue {
 
 pub(super) struct CoreTask {
     pub(super) node: Node,
-    security: Arc<SharedEnvelope>,
+    security: Arc<SharedLabelAndKeys>,
     udp: UdpSocket,
     bound: SocketAddr,
     events_tx: mpsc::Sender<Event>,
@@ -106,7 +106,7 @@ pub(super) struct CoreTask {
     /// Callers of `Handle::leave`, to be notified when the leave message has been sent.
     pub(super) leave_waiters: Vec<oneshot::Sender<()>>,
     stats: Arc<SharedStats>,
-    streams: Arc<Streams>,
+    streams: Arc<StreamContext>,
     tasks: TaskTracker,
     buffer: Box<[u8]>,
 }
@@ -118,7 +118,7 @@ impl CoreTask {
         events_tx: mpsc::Sender<Event>,
         members_tx: watch::Sender<Arc<Vec<Member>>>,
         stats: Arc<SharedStats>,
-        streams: Arc<Streams>,
+        streams: Arc<StreamContext>,
         tasks: TaskTracker,
     ) -> Self {
         Self {
@@ -172,7 +172,7 @@ impl CoreTask {
             }
             // Handle commands and events on every iteration, so that datagrams cannot starve them.
             self.handle_queued_commands(&mut commands_rx);
-            self.deliver_backlog();
+            self.deliver_backlogged_events();
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 // Drain the socket first, so that timers do not suspect members whose replies have
                 // already arrived.
@@ -207,7 +207,7 @@ impl CoreTask {
                     };
                     for error in errors {
                         let kind = decode_errors::error_kind(&error);
-                        self.stats.record_error(kind, from, &error);
+                        self.stats.record_invalid_input(kind, from, &error);
                     }
                     // Deliver events after each datagram: the node's event queue is unbounded.
                     self.deliver_events();
@@ -240,9 +240,9 @@ impl CoreTask {
     async fn process_outputs(&mut self, cancel: &CancellationToken) {
         loop {
             if let Some(transmit) = self.node.poll_transmit() {
-                self.send(transmit).await;
+                self.send_datagram(transmit).await;
             } else if let Some(request) = self.node.poll_stream_request() {
-                self.open_stream(request, cancel);
+                self.spawn_stream_task(request, cancel);
             } else if let Some(event) = self.node.poll_event() {
                 self.deliver_event(event);
             } else {
@@ -259,7 +259,7 @@ impl CoreTask {
             self.udp_closed_version = version;
             self.publish_tcp_only_members();
         }
-        if !self.leave_waiters.is_empty() && !self.node.leave_pending() {
+        if !self.leave_waiters.is_empty() && !self.node.is_leave_message_pending() {
             for done_tx in self.leave_waiters.drain(..) {
                 // The receiver may have timed out.
                 let _ = done_tx.send(());
@@ -275,7 +275,7 @@ impl CoreTask {
         self.stats.publish_tcp_only_members(closed);
     }
 
-    async fn send(&mut self, transmit: Transmit) {
+    async fn send_datagram(&mut self, transmit: Transmit) {
         let envelope = self.security.envelope();
         let datagram = match envelope.seal_packet(&transmit.bytes, security::random_nonce) {
             Ok(datagram) => datagram,
@@ -287,7 +287,7 @@ impl CoreTask {
             let writable = self.udp.writable();
             // Ignore a timeout. If the buffer is still full, the retry below fails and is handled
             // as a send failure.
-            let _ = tokio::time::timeout(SEND_TIMEOUT, writable).await;
+            let _ = tokio::time::timeout(UDP_SEND_BUFFER_WAIT_MAX, writable).await;
             sent = self.udp.try_send_to(&datagram, to);
         }
         match sent {
@@ -305,14 +305,14 @@ impl CoreTask {
         self.node.handle_send_error(Instant::now(), to);
     }
 
-    fn open_stream(&self, request: StreamRequest, cancel: &CancellationToken) {
+    fn spawn_stream_task(&self, request: StreamRequest, cancel: &CancellationToken) {
         let streams = self.streams.clone();
-        let execute = async move { streams.execute(request).await };
+        let execute = async move { streams.execute_request(request).await };
         self.tasks
             .spawn(cancel.clone().run_until_cancelled_owned(execute));
     }
 
-    fn deliver_backlog(&mut self) {
+    fn deliver_backlogged_events(&mut self) {
         while !self.backlog.is_empty()
             && let Ok(permit) = self.events_tx.try_reserve()
             && let Some(event) = self.backlog.pop()

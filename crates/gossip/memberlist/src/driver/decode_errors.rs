@@ -29,7 +29,7 @@ struct ErrorHistory {
 
 impl ErrorHistory {
     /// Records an error. Returns whether it is new and should be logged.
-    fn record_and_check_new(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
+    fn record_and_should_log(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
         let lasts = |at: &Instant| now.duration_since(*at) < LOG_SUPPRESSION_PERIOD;
         if let Some(latest) = self.latest.get_mut(&(kind, peer)) {
             let lasted = lasts(latest);
@@ -49,17 +49,17 @@ impl ErrorHistory {
 
 /// Logs peer errors, suppressing repeats.
 #[derive(Debug, Default)]
-pub(super) struct ErrorLog {
+pub(super) struct ThrottledErrorLog {
     history: Mutex<ErrorHistory>,
 }
 
-impl ErrorLog {
+impl ThrottledErrorLog {
     /// Logs an error, unless this peer caused one of the same kind within the last
     /// [`LOG_SUPPRESSION_PERIOD`].
     pub(super) fn record(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
         let history = self.history.lock();
         let mut history = history.unwrap_or_else(PoisonError::into_inner);
-        let is_new = history.record_and_check_new(kind, peer.ip(), Instant::now());
+        let is_new = history.record_and_should_log(kind, peer.ip(), Instant::now());
         drop(history);
         if !is_new {
             return;
@@ -113,7 +113,7 @@ mod tests {
         let begin = Instant::now();
         let [one, other] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         let mut is_new = |kind, peer, minutes: u64| {
-            history.record_and_check_new(kind, peer, begin + Duration::from_secs(60 * minutes))
+            history.record_and_should_log(kind, peer, begin + Duration::from_secs(60 * minutes))
         };
         assert!(is_new(ERROR_KIND_ENCRYPTION, one, 0) && is_new("msgpack", one, 0));
         assert!(is_new(ERROR_KIND_ENCRYPTION, other, 1));
@@ -131,10 +131,10 @@ mod tests {
         let mut history = ErrorHistory::default();
         let begin = Instant::now();
         for peer in 0..5000_u32 {
-            history.record_and_check_new("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
+            history.record_and_should_log("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
         }
         assert_eq!(history.latest.len(), ERROR_HISTORY_ENTRIES_MAX);
         let later = begin + LOG_SUPPRESSION_PERIOD;
-        assert!(history.record_and_check_new("msgpack", IpAddr::from([1, 1, 1, 1]), later));
+        assert!(history.record_and_should_log("msgpack", IpAddr::from([1, 1, 1, 1]), later));
     }
 }

@@ -68,7 +68,7 @@ impl EventBacklog {
 mod tests {
     use super::*;
     use crate::node::Member;
-    use crate::wire::message::{NodeState, Versions};
+    use crate::wire::message::{NodeState, ProtocolVersions};
     use bytes::Bytes;
 
     fn member(incarnation: u32) -> Member {
@@ -78,7 +78,7 @@ mod tests {
             meta: Bytes::new(),
             incarnation,
             state: NodeState::Alive,
-            versions: Versions::SUPPORTED,
+            versions: ProtocolVersions::SUPPORTED,
             silent_since: None,
         }
     }

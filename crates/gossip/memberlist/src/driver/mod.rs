@@ -36,23 +36,23 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::core::{CoreQueue, CoreTask};
-use self::security::SharedEnvelope;
+use self::security::SharedLabelAndKeys;
 use self::stats::SharedStats;
-use self::streams::{StreamError, Streams};
+use self::streams::{StreamContext, StreamError};
 use crate::node::{BroadcastPriority, ConfigError, Node, StreamRequest};
 use crate::wire::{Keyring, KeyringError};
 
 pub use self::security::KeysInUse;
 pub use self::stats::Stats;
 pub use self::streams::{
-    APP_CONNECTION_FIRST_BYTE, AppChannels, AppConnection, ConnectionPermit, JoinError,
-    JoinErrorKind,
+    APP_CONNECTION_FIRST_BYTE, AppConnection, AppConnectionSenders, ConnectionPermit,
+    PeerRequestError, PeerRequestErrorKind,
 };
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 
 /// The application's side of state exchanges (push/pull). All methods except
-/// `responds_when_detached` and `long_poll` are called on blocking threads, possibly several at
-/// once.
+/// `responds_when_detached` and `long_poll_wait` are called on blocking threads, possibly several
+/// at once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true
     /// for an explicit join.
@@ -68,7 +68,7 @@ pub trait Delegate: Send + Sync + 'static {
 
     /// Returns the application state to send in reply to `peer_state`, the state received from a
     /// member. `peer_state` is merged only after this call. The default returns the complete state.
-    fn reply(&self, peer_state: &Bytes, join: bool) -> Bytes {
+    fn reply_state(&self, peer_state: &Bytes, join: bool) -> Bytes {
         let _ = peer_state;
         self.local_state(join)
     }
@@ -77,7 +77,8 @@ pub trait Delegate: Send + Sync + 'static {
     /// `None` if the peer does not support that. The default returns `None`.
     ///
     /// The message must include `table_digest`, the digest of the local member table. The
-    /// application compares the digests and calls [`Handle::exchange_tables`] if they differ.
+    /// application compares the digests and calls [`Handle::start_exchange_with_tables`] if they
+    /// differ.
     fn initial_state_without_table(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
         let _ = (peer, table_digest);
         None
@@ -110,7 +111,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// future that the driver awaits before replying. The future's output tells whether to reply at
     /// all. The application must limit the number and duration of these waits. This method is
     /// called on the async runtime, so it must not block.
-    fn long_poll(
+    fn long_poll_wait(
         &self,
         peer_state: &Bytes,
     ) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
@@ -149,7 +150,7 @@ pub struct JoinOutcome {
     /// Number of seeds that completed a state exchange.
     pub contacted: usize,
     /// The seeds that failed, each with its error.
-    pub errors: Vec<(SocketAddr, JoinError)>,
+    pub errors: Vec<(SocketAddr, PeerRequestError)>,
 }
 
 /// A running member. Cheap to clone. Dropping the last clone stops everything without announcing a
@@ -164,8 +165,8 @@ struct HandleInner {
     core: CoreQueue,
     members_rx: watch::Receiver<Arc<Vec<Member>>>,
     stats: Arc<SharedStats>,
-    streams: Arc<Streams>,
-    security: Arc<SharedEnvelope>,
+    streams: Arc<StreamContext>,
+    security: Arc<SharedLabelAndKeys>,
     local_addr: SocketAddr,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -182,18 +183,18 @@ pub async fn start(
     delegate: Arc<dyn Delegate>,
 ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
     let (handle, events_rx, _) =
-        start_on_shared_port(config, delegate, SharedPort::default()).await?;
+        start_on_shared_port(config, delegate, PortSharingOptions::default()).await?;
     Ok((handle, events_rx))
 }
 
 /// Options for sharing the gossip TCP port with the application's own protocols.
 #[derive(Debug, Default)]
-pub struct SharedPort {
+pub struct PortSharingOptions {
     /// Non-blocking listener inherited from an earlier process. Used if it is bound to
     /// `config.bind`.
     pub inherited: Option<std::net::TcpListener>,
     /// Channels that receive non-gossip connections; `None` if the port is only for gossip.
-    pub app_channels: Option<AppChannels>,
+    pub app_channels: Option<AppConnectionSenders>,
 }
 
 /// Like [`start`], but shares the TCP port with the application. Also returns a duplicate of the
@@ -204,7 +205,7 @@ pub struct SharedPort {
 pub async fn start_on_shared_port(
     mut config: Config,
     delegate: Arc<dyn Delegate>,
-    shared: SharedPort,
+    shared: PortSharingOptions,
 ) -> Result<(Handle, mpsc::Receiver<Event>, std::net::TcpListener), StartError> {
     let (udp, tcp) = sockets::bind(config.bind, shared.inherited)?;
     let addr = config.bind;
@@ -213,9 +214,9 @@ pub async fn start_on_shared_port(
     let listener = socket2::SockRef::from(&tcp).try_clone().map_err(failed)?;
     config.bind = local_addr;
     let node = Node::new(config.clone(), Instant::now())?;
-    let security = Arc::new(SharedEnvelope::new(config.envelope()));
-    // From here on only `SharedEnvelope` holds the keys, so that no copy of a key stays in memory
-    // after it is removed from the keyring.
+    let security = Arc::new(SharedLabelAndKeys::new(config.envelope()));
+    // From here on only `SharedLabelAndKeys` holds the keys, so that no copy of a key stays in
+    // memory after it is removed from the keyring.
     config.keyring = None;
 
     let (queue, commands_rx) = CoreQueue::new();
@@ -224,7 +225,7 @@ pub async fn start_on_shared_port(
     let stats = Arc::new(SharedStats::default());
     let cancel = CancellationToken::new();
     let tasks = TaskTracker::new();
-    let streams = Arc::new(Streams::new(
+    let streams = Arc::new(StreamContext::new(
         config,
         delegate,
         queue.clone(),
@@ -243,7 +244,7 @@ pub async fn start_on_shared_port(
     );
     let stop = cancel.clone();
     tasks.spawn(async move { core.run(commands_rx, stop).await });
-    tasks.spawn(streams::accept(
+    tasks.spawn(streams::run_accept_loop(
         streams.clone(),
         tcp,
         shared.app_channels,
@@ -271,13 +272,19 @@ impl Handle {
     /// Broadcasts a message to all members, see [`Node::broadcast`]. Never waits: if the command
     /// queue is full, the message is dropped and counted.
     pub fn broadcast(&self, key: Option<String>, payload: Bytes) {
-        self.broadcast_with(key, payload, BroadcastPriority::default());
+        self.broadcast_with_priority(key, payload, BroadcastPriority::default());
     }
 
-    /// Like [`Handle::broadcast`], with a source and an urgency, see [`Node::broadcast_with`].
-    pub fn broadcast_with(&self, key: Option<String>, payload: Bytes, priority: BroadcastPriority) {
+    /// Like [`Handle::broadcast`], with a source and an urgency, see
+    /// [`Node::broadcast_with_priority`].
+    pub fn broadcast_with_priority(
+        &self,
+        key: Option<String>,
+        payload: Bytes,
+        priority: BroadcastPriority,
+    ) {
         let broadcast = move |core: &mut CoreTask, _| {
-            core.node.broadcast_with(key, payload, &priority);
+            core.node.broadcast_with_priority(key, payload, &priority);
         };
         if !self.inner.core.try_send(broadcast) {
             self.inner
@@ -286,17 +293,18 @@ impl Handle {
         }
     }
 
-    /// Changes the advertised address and announces it to peers. See [`Node::set_advertise`].
-    pub async fn set_advertise(&self, advertise: IpAddr) {
-        let change = move |core: &mut CoreTask, now| core.node.set_advertise(now, advertise);
+    /// Changes the advertised address and announces it to peers. See [`Node::set_advertised_ip`].
+    pub async fn set_advertised_ip(&self, advertise: IpAddr) {
+        let change = move |core: &mut CoreTask, now| core.node.set_advertised_ip(now, advertise);
         // Sending fails only after a shutdown, when no peer needs the address.
         let _ = self.inner.core.send(change).await;
     }
 
-    /// Replaces the ban list, see [`Node::ban`]. Never waits: returns `false` if the command queue
-    /// is full.
-    pub fn ban(&self, meta_patterns: Vec<Bytes>) -> bool {
-        let ban = move |core: &mut CoreTask, now| core.node.ban(now, meta_patterns);
+    /// Replaces the ban list, see [`Node::set_banned_meta_patterns`]. Never waits: returns `false`
+    /// if the command queue is full.
+    pub fn set_banned_meta_patterns(&self, meta_patterns: Vec<Bytes>) -> bool {
+        let ban =
+            move |core: &mut CoreTask, now| core.node.set_banned_meta_patterns(now, meta_patterns);
         self.inner.core.try_send(ban)
     }
 
@@ -304,7 +312,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the connection fails.
-    pub async fn connect(&self, to: SocketAddr) -> io::Result<tokio::net::TcpStream> {
+    pub async fn open_app_connection(&self, to: SocketAddr) -> io::Result<tokio::net::TcpStream> {
         sockets::dial(self.inner.local_addr, to).await
     }
 
@@ -326,7 +334,11 @@ impl Handle {
             .iter()
             .map(|&seed| {
                 let (streams, cancel) = (self.inner.streams.clone(), self.inner.cancel.clone());
-                let exchange = async move { streams.exchange(seed, true, true).await };
+                let exchange = async move {
+                    streams
+                        .exchange_states_and_record_stats(seed, true, true)
+                        .await
+                };
                 let task = self
                     .inner
                     .tasks
@@ -353,7 +365,7 @@ impl Handle {
         let lost = self
             .inner
             .core
-            .call(|core, now| core.node.lost_members(now))
+            .run_on_core_task(|core, now| core.node.lost_members(now))
             .await;
         // Ignore the error: the core task stops only at shutdown.
         lost.unwrap_or_default()
@@ -370,13 +382,13 @@ impl Handle {
     /// Starts a state exchange with a member in the background, in addition to the periodic
     /// exchanges with members that the node selects.
     pub fn start_state_exchange(&self, with: SocketAddr) {
-        self.spawn_requests(vec![StreamRequest::exchange(with)]);
+        self.spawn_stream_requests(vec![StreamRequest::state_exchange(with)]);
     }
 
     /// Like [`Handle::start_state_exchange`], but both sides always send their member tables,
     /// regardless of the delegate.
-    pub fn exchange_tables(&self, with: SocketAddr) {
-        self.spawn_requests(vec![StreamRequest::PushPull {
+    pub fn start_exchange_with_tables(&self, with: SocketAddr) {
+        self.spawn_stream_requests(vec![StreamRequest::PushPull {
             to: with,
             join: false,
             full: true,
@@ -385,7 +397,7 @@ impl Handle {
 
     /// Joins the node at this address in the background, without remembering it as a seed.
     pub fn join_without_adding_seed(&self, node: SocketAddr) {
-        self.spawn_requests(vec![StreamRequest::join(node)]);
+        self.spawn_stream_requests(vec![StreamRequest::join(node)]);
     }
 
     /// Starts a state exchange with a random member.
@@ -403,7 +415,7 @@ impl Handle {
     ///
     /// # Errors
     /// If the connection fails or there is no response. Nothing has changed.
-    pub async fn query(&self, to: SocketAddr, query: Bytes) -> Result<Bytes, JoinError> {
+    pub async fn query(&self, to: SocketAddr, query: Bytes) -> Result<Bytes, PeerRequestError> {
         let reply = self.inner.streams.query(to, query, false).await;
         reply.map_err(|error| (&error).into())
     }
@@ -413,16 +425,20 @@ impl Handle {
     ///
     /// # Errors
     /// If there are no keys, the connection fails, or there is no response. Nothing has changed.
-    pub async fn query_encrypted(&self, to: SocketAddr, query: Bytes) -> Result<Bytes, JoinError> {
+    pub async fn query_encrypted(
+        &self,
+        to: SocketAddr,
+        query: Bytes,
+    ) -> Result<Bytes, PeerRequestError> {
         let reply = self.inner.streams.query(to, query, true).await;
         reply.map_err(|error| (&error).into())
     }
 
-    /// Detaches or attaches this node, see [`Node::detach`].
+    /// Detaches or attaches this node, see [`Node::enter_detached_mode`].
     pub async fn set_detached(&self, is_detached: bool) {
         let change = move |core: &mut CoreTask, now| match is_detached {
-            true => core.node.detach(now),
-            false => core.node.attach(now),
+            true => core.node.enter_detached_mode(now),
+            false => core.node.exit_detached_mode(now),
         };
         // Ignore the error: the core task stops only at shutdown.
         let _ = self.inner.core.send(change).await;
@@ -444,39 +460,45 @@ impl Handle {
         &self,
         to: SocketAddr,
         request: Bytes,
-    ) -> Result<(Bytes, Option<u64>), JoinError> {
-        let reply = self.inner.streams.fetch(to, request).await;
+    ) -> Result<(Bytes, Option<u64>), PeerRequestError> {
+        let reply = self.inner.streams.fetch_state(to, request).await;
         reply.map_err(|error| (&error).into())
     }
 
     /// Returns the digest of the member table, see [`Node::table_digest`].
     pub async fn table_digest(&self) -> u64 {
-        let digest = self.inner.core.call(|core, _| core.node.table_digest());
+        let digest = self
+            .inner
+            .core
+            .run_on_core_task(|core, _| core.node.table_digest());
         // Ignore the error: the core task stops only at shutdown.
         digest.await.unwrap_or_default()
     }
 
     /// Returns the addresses of the seeds.
     pub async fn seeds(&self) -> Vec<SocketAddr> {
-        let seeds = self.inner.core.call(|core, _| core.node.seeds());
+        let seeds = self
+            .inner
+            .core
+            .run_on_core_task(|core, _| core.node.seeds());
         // Ignore the error: the core task stops only at shutdown.
         seeds.await.unwrap_or_default()
     }
 
     /// Sends messages to one member by stream, sequentially and in the background. Messages that
     /// cannot be delivered are dropped and counted.
-    pub fn send(&self, to: SocketAddr, payloads: Vec<Bytes>) {
+    pub fn send_user_messages(&self, to: SocketAddr, payloads: Vec<Bytes>) {
         let messages = payloads.into_iter();
         let messages = messages.map(|payload| StreamRequest::User { to, payload });
-        self.spawn_requests(messages.collect());
+        self.spawn_stream_requests(messages.collect());
     }
 
     /// Carries out requests sequentially in the background, until shutdown.
-    fn spawn_requests(&self, requests: Vec<StreamRequest>) {
+    fn spawn_stream_requests(&self, requests: Vec<StreamRequest>) {
         let (streams, cancel) = (self.inner.streams.clone(), self.inner.cancel.clone());
         let work = async move {
             for request in requests {
-                streams.execute(request).await;
+                streams.execute_request(request).await;
             }
         };
         self.inner
@@ -497,7 +519,7 @@ impl Handle {
     }
 
     /// Returns a receiver for changes of [`Handle::members`].
-    pub fn members_changed(&self) -> watch::Receiver<Arc<Vec<Member>>> {
+    pub fn watch_members(&self) -> watch::Receiver<Arc<Vec<Member>>> {
         self.inner.members_rx.clone()
     }
 
@@ -507,12 +529,12 @@ impl Handle {
     }
 
     /// Returns and clears the names of members that missed a direct ping although they are up; see
-    /// [`Node::take_missed_pings`].
-    pub async fn take_missed_pings(&self) -> BTreeSet<String> {
+    /// [`Node::take_members_with_missed_pings`].
+    pub async fn take_members_with_missed_pings(&self) -> BTreeSet<String> {
         let unanswered = self
             .inner
             .core
-            .call(|core, _| core.node.take_missed_pings())
+            .run_on_core_task(|core, _| core.node.take_members_with_missed_pings())
             .await;
         // Ignore the error: the core task stops only at shutdown.
         unanswered.unwrap_or_default()
@@ -537,7 +559,7 @@ impl Handle {
     ///
     /// # Errors
     /// The member was started without a keyring.
-    pub fn replace_encryption(
+    pub fn replace_keys_and_verify_flags(
         &self,
         new: Keyring,
         verify_incoming: bool,
@@ -548,7 +570,7 @@ impl Handle {
     }
 
     /// Returns a receiver that wakes after each replacement of the keys.
-    pub fn keys_changed(&self) -> watch::Receiver<u64> {
+    pub fn watch_key_changes(&self) -> watch::Receiver<u64> {
         self.inner.security.changed_tx.subscribe()
     }
 
@@ -564,8 +586,8 @@ impl Handle {
 
     /// Returns the gossip keys, primary key first, with the `verify_incoming` and `verify_outgoing`
     /// settings. The list is empty without a keyring.
-    pub fn keys(&self) -> KeysInUse {
-        self.inner.security.keys()
+    pub fn keys_in_use(&self) -> KeysInUse {
+        self.inner.security.keys_in_use()
     }
 
     /// Announces the leave, so that peers do not suspect this node, and waits until the

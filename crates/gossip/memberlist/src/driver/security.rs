@@ -16,7 +16,7 @@ use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 
 /// The gossip label and encryption keys that apply to all traffic.
 #[derive(Debug)]
-pub(super) struct SharedEnvelope {
+pub(super) struct SharedLabelAndKeys {
     envelope: Mutex<Envelope>,
     /// Counts how often the keys have been replaced.
     pub(super) changed_tx: watch::Sender<u64>,
@@ -40,7 +40,7 @@ impl Deref for KeysInUse {
     }
 }
 
-impl SharedEnvelope {
+impl SharedLabelAndKeys {
     pub(super) fn new(envelope: Envelope) -> Self {
         Self {
             envelope: Mutex::new(envelope),
@@ -53,7 +53,7 @@ impl SharedEnvelope {
         self.lock().clone()
     }
 
-    pub(super) fn keys(&self) -> KeysInUse {
+    pub(super) fn keys_in_use(&self) -> KeysInUse {
         let envelope = self.envelope();
         let keyring = envelope.keyring.as_ref();
         KeysInUse {

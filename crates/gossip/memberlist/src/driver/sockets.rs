@@ -62,7 +62,7 @@ pub(super) fn destination_for_socket(bound: SocketAddr, to: SocketAddr) -> Socke
     }
 }
 
-fn new_tcp(addr: SocketAddr) -> io::Result<TcpSocket> {
+fn new_tcp_socket(addr: SocketAddr) -> io::Result<TcpSocket> {
     if addr.is_ipv4() {
         TcpSocket::new_v4()
     } else {
@@ -71,7 +71,7 @@ fn new_tcp(addr: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = new_tcp(addr)?;
+    let socket = new_tcp_socket(addr)?;
     // `SO_REUSEADDR` lets a restarted process bind the port before the connections of its previous
     // run have timed out.
     socket.set_reuseaddr(true)?;
@@ -98,7 +98,7 @@ fn request_buffer_size(set: impl Fn(usize) -> io::Result<()>) {
 /// Opens a TCP connection to `to` from the IP address of `bind`, so that the peer can recognise
 /// this member by the source address.
 pub(super) async fn dial(bind: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = new_tcp(to)?;
+    let socket = new_tcp_socket(to)?;
     if !bind.ip().is_unspecified() && bind.is_ipv4() == to.is_ipv4() {
         socket.bind(SocketAddr::new(bind.ip(), 0))?;
     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::decode_errors::ErrorLog;
+use super::decode_errors::ThrottledErrorLog;
 use crate::node::{Counters, Node, TcpOnlyMember};
 
 /// Counters (since the start) and gauges of a running member.
@@ -77,7 +77,7 @@ pub struct Stats {
 #[derive(Debug, Default)]
 pub(super) struct SharedStats {
     stats: Mutex<Stats>,
-    error_log: ErrorLog,
+    error_log: ThrottledErrorLog,
     udp_closed: Mutex<Arc<Vec<TcpOnlyMember>>>,
 }
 
@@ -92,7 +92,12 @@ impl SharedStats {
     }
 
     /// Counts and logs unusable input from a peer.
-    pub(super) fn record_error(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
+    pub(super) fn record_invalid_input(
+        &self,
+        kind: &'static str,
+        peer: SocketAddr,
+        reason: &dyn Display,
+    ) {
         self.update(|stats| *stats.malformed.entry(kind).or_default() += 1);
         self.error_log.record(kind, peer, reason);
     }
@@ -115,8 +120,8 @@ impl SharedStats {
             stats.is_detached = node.is_detached();
             stats.health_score = node.health_score();
             stats.members = members;
-            stats.membership_queue = node.membership_queue_len();
-            stats.user_queue = node.user_queue_len();
+            stats.membership_queue = node.queued_membership_message_count();
+            stats.user_queue = node.queued_user_broadcast_count();
         });
     }
 }

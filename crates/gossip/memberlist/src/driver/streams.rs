@@ -26,20 +26,22 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use self::budget::{RECEIVE_BUDGET_KIB, Reservation, with_reservation};
+use self::budget::{MemoryReservation, RECEIVE_BUDGET_KIB, attach_reservation};
 use self::limits::INBOUND_CONNECTIONS_MAX;
 use self::reading::DecodeLimiter;
 use super::core::{CoreQueue, CoreTask};
-use super::security::{self, SharedEnvelope};
+use super::security::{self, SharedLabelAndKeys};
 use super::stats::SharedStats;
 use super::{Config, Delegate};
 use crate::wire::message::{PushPull, StreamMessage};
 use crate::wire::{Envelope, SealError, StreamEncryption, StreamSide, encode_stream};
 
 pub(super) use self::error::StreamError;
-pub use self::error::{JoinError, JoinErrorKind};
-pub(super) use self::limits::accept;
-pub use self::limits::{APP_CONNECTION_FIRST_BYTE, AppChannels, AppConnection, ConnectionPermit};
+pub use self::error::{PeerRequestError, PeerRequestErrorKind};
+pub(super) use self::limits::run_accept_loop;
+pub use self::limits::{
+    APP_CONNECTION_FIRST_BYTE, AppConnection, AppConnectionSenders, ConnectionPermit,
+};
 
 /// Maximum number of concurrent state exchanges initiated by peers.
 const INBOUND_EXCHANGES_MAX: usize = 32;
@@ -47,12 +49,12 @@ const INBOUND_EXCHANGES_MAX: usize = 32;
 const OUTBOUND_CONNECTIONS_MAX: usize = 64;
 
 /// Settings, limits and handles that all TCP connection tasks share.
-pub(super) struct Streams {
+pub(super) struct StreamContext {
     config: Config,
     delegate: Arc<dyn Delegate>,
     core: CoreQueue,
     stats: Arc<SharedStats>,
-    pub(super) security: Arc<SharedEnvelope>,
+    pub(super) security: Arc<SharedLabelAndKeys>,
     inbound: Arc<Semaphore>,
     inbound_exchanges: Semaphore,
     outbound: Semaphore,
@@ -61,7 +63,7 @@ pub(super) struct Streams {
     connections_by_ip: Mutex<HashMap<IpAddr, usize>>,
 }
 
-impl std::fmt::Debug for Streams {
+impl std::fmt::Debug for StreamContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Streams").finish_non_exhaustive()
     }
@@ -109,13 +111,13 @@ impl ExchangeRole {
     }
 }
 
-impl Streams {
+impl StreamContext {
     pub(super) fn new(
         config: Config,
         delegate: Arc<dyn Delegate>,
         core: CoreQueue,
         stats: Arc<SharedStats>,
-        security: Arc<SharedEnvelope>,
+        security: Arc<SharedLabelAndKeys>,
     ) -> Self {
         Self {
             config,
@@ -132,10 +134,11 @@ impl Streams {
         }
     }
 
-    fn record_error(&self, peer: SocketAddr, error: &StreamError) {
+    fn record_stream_failure(&self, peer: SocketAddr, error: &StreamError) {
         if !matches!(error, StreamError::Stopped) {
             self.stats.update(|stats| stats.streams_failed += 1);
-            self.stats.record_error(error.counter_name(), peer, error);
+            self.stats
+                .record_invalid_input(error.counter_name(), peer, error);
         }
     }
 
@@ -160,7 +163,7 @@ impl Streams {
 
     /// Returns an encoder with the current keys, for use on any thread. `request` tells how the
     /// request being replied to, if any, was encrypted.
-    fn encoder(
+    fn reply_encoder(
         &self,
         request: &StreamEncryption,
     ) -> impl Fn(&StreamMessage, StreamSide) -> Result<Vec<u8>, SealError> + Send + use<> {
@@ -180,7 +183,7 @@ impl Streams {
 
     /// Encodes the member table and the application's state. Serialising, compressing and
     /// encrypting run on a blocking thread, since they would delay the threads that answer pings.
-    async fn encode_own_state(&self, exchange: ExchangeParams) -> Result<Vec<u8>, StreamError> {
+    async fn encode_push_pull(&self, exchange: ExchangeParams) -> Result<Vec<u8>, StreamError> {
         let ExchangeParams {
             join,
             role,
@@ -188,23 +191,23 @@ impl Streams {
             ..
         } = exchange;
         if exchange.may_omit_table
-            && let Some(brief) = self.encode_without_table(&role).await?
+            && let Some(brief) = self.encode_push_pull_without_table(&role).await?
         {
             return Ok(brief);
         }
         let (peer, side) = role.peer_and_side();
         let own_state = move |core: &mut CoreTask, _| {
-            let peer = peer.and_then(|addr| core.node.last_member_at(addr));
+            let peer = peer.and_then(|addr| core.node.live_or_former_member_at(addr));
             let table = match is_fetch {
                 true => core.node.push_pull_for_detached_peer(),
                 false => core.node.local_push_pull_state(join),
             };
             (table, peer, core.node.is_detached())
         };
-        let (mut ours, peer, is_detached) = self.core.call(own_state).await?;
+        let (mut ours, peer, is_detached) = self.core.run_on_core_task(own_state).await?;
         let (delegate, encode) = (
             self.delegate.clone(),
-            self.encoder(role.request_encryption()),
+            self.reply_encoder(role.request_encryption()),
         );
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
@@ -212,7 +215,7 @@ impl Streams {
                 // of a node that they cannot reach.
                 _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.initial_state(peer.as_ref(), join),
-                ExchangeRole::Responder { theirs, .. } => delegate.reply(&theirs, join),
+                ExchangeRole::Responder { theirs, .. } => delegate.reply_state(&theirs, join),
             };
             encode(&StreamMessage::PushPull(ours), side)
         });
@@ -221,7 +224,7 @@ impl Streams {
 
     /// Encodes only the application's state, if the application knows that the peer does not need
     /// the table.
-    async fn encode_without_table(
+    async fn encode_push_pull_without_table(
         &self,
         role: &ExchangeRole,
     ) -> Result<Option<Vec<u8>>, StreamError> {
@@ -230,14 +233,14 @@ impl Streams {
             let peer = peer.and_then(|addr| core.node.member_at(addr));
             (core.node.table_digest(), peer)
         };
-        let (members, peer) = self.core.call(digest).await?;
+        let (members, peer) = self.core.run_on_core_task(digest).await?;
         let theirs = match role {
             ExchangeRole::Initiator(_) => None,
             ExchangeRole::Responder { theirs, .. } => Some(theirs.clone()),
         };
         let (delegate, encode) = (
             self.delegate.clone(),
-            self.encoder(role.request_encryption()),
+            self.reply_encoder(role.request_encryption()),
         );
         let encode_secret = match role.request_encryption() {
             StreamEncryption::Key(key) => {
@@ -277,22 +280,22 @@ impl Streams {
         &self,
         mut remote: PushPull,
         join: bool,
-        mut reserved: Reservation,
+        mut reserved: MemoryReservation,
     ) -> Result<(), StreamError> {
         // The table's memory is released after the merge, and the state's memory when the
         // application drops it.
         let for_table = reserved.split_off(remote.user_state.len());
         if !remote.user_state.is_empty() {
-            remote.user_state = with_reservation(remote.user_state, reserved);
+            remote.user_state = attach_reservation(remote.user_state, reserved);
         }
         let merge = move |core: &mut CoreTask, now| {
-            let merged = core.node.merge(now, remote, join);
+            let merged = core.node.merge_push_pull(now, remote, join);
             // Deliver the merge's events now, so that they are already queued when the caller gets
             // the result.
             core.deliver_events();
             merged
         };
-        let merged = self.core.call(merge).await?;
+        let merged = self.core.run_on_core_task(merge).await?;
         drop(for_table);
         Ok(merged?)
     }

@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::cluster_id::{ClusterId, ClusterMembership};
-use super::membership::ReportSource;
+use super::cluster_id::{ClusterId, ClusterIdAndSeedHash};
+use super::membership::FailureReportSource;
 use super::{Node, StreamRequest};
 use crate::wire::message::{
-    Ack, Alive, FailureReport, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
+    Ack, Alive, FailureReport, Message, MessageRef, NodeState, PushPull, PushPullEntry, socket_addr,
 };
 
 /// How long messages from a node of another cluster are dropped. This is long enough for that node
@@ -44,12 +44,12 @@ pub struct OtherClusterError {
     pub reply: Option<PushPull>,
 }
 
-fn live_rows(table: &PushPull) -> impl Iterator<Item = &PushNode> {
+fn live_rows(table: &PushPull) -> impl Iterator<Item = &PushPullEntry> {
     let rows = table.nodes.iter();
     rows.filter(|row| matches!(row.state, NodeState::Alive | NodeState::Suspect))
 }
 
-fn address_of(row: &PushNode) -> SocketAddr {
+fn address_of(row: &PushPullEntry) -> SocketAddr {
     socket_addr(row.addr, row.port)
 }
 
@@ -59,7 +59,7 @@ impl Node {
     ///
     /// # Errors
     /// The peer belongs to another cluster.
-    pub fn admit_request(
+    pub fn check_request_cluster(
         &mut self,
         now: Instant,
         table: &PushPull,
@@ -68,7 +68,7 @@ impl Node {
         let (Some(own), Some(sender)) = (self.identity.own, table.nodes.first()) else {
             return Ok(());
         };
-        let clusters = self.clusters_in(table);
+        let clusters = self.cluster_ids_by_frequency(table);
         let has_one_side_none = own.cluster.is_none() || clusters.is_empty();
         if has_one_side_none && !table.join && !self.looks_like_own_cluster(now, own, sender, table)
         {
@@ -76,11 +76,11 @@ impl Node {
             return Err(OtherClusterError { reply: None });
         }
         if table.join
-            && let Some(theirs) = self.decode_membership(&sender.meta)
+            && let Some(theirs) = self.decode_cluster_membership(&sender.meta)
         {
-            self.rejoin_larger_cluster(now, theirs, live_rows(table).count());
+            self.move_to_joiners_larger_cluster(now, theirs, live_rows(table).count());
         }
-        self.admit_table(now, sender, table, &clusters)
+        self.check_table_cluster(now, sender, table, &clusters)
     }
 
     /// Checks that the reply from `from` to a state exchange comes from this cluster. Call it
@@ -88,7 +88,7 @@ impl Node {
     ///
     /// # Errors
     /// The peer belongs to another cluster. If it is a seed, this node may move there.
-    pub fn admit_reply(
+    pub fn check_reply_cluster(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -97,16 +97,16 @@ impl Node {
         let (Some(_), Some(sender)) = (self.identity.own, table.nodes.first()) else {
             return Ok(());
         };
-        let clusters = self.clusters_in(table);
-        let admitted = self.admit_table(now, sender, table, &clusters);
+        let clusters = self.cluster_ids_by_frequency(table);
+        let admitted = self.check_table_cluster(now, sender, table, &clusters);
         self.record_seed_reply(now, from, sender, clusters.first().copied());
         admitted
     }
 
-    fn admit_table(
+    fn check_table_cluster(
         &mut self,
         now: Instant,
-        sender: &PushNode,
+        sender: &PushPullEntry,
         table: &PushPull,
         clusters: &[ClusterId],
     ) -> Result<(), OtherClusterError> {
@@ -116,14 +116,14 @@ impl Node {
                 self.add_foreign_nodes(now, live_rows(table).map(address_of));
                 // Do not reply to a peer that does not support cluster identities, because it would
                 // merge the reply into its table.
-                if self.decode_membership(&sender.meta).is_none() {
+                if self.decode_cluster_membership(&sender.meta).is_none() {
                     return Err(OtherClusterError { reply: None });
                 }
-                self.evict(now, &sender.name, address_of(sender));
+                self.evict_member(now, &sender.name, address_of(sender));
                 let own = self.table.find(&self.config.name);
                 let reply = own.map(|entry| PushPull {
                     join: table.join,
-                    nodes: vec![entry.to_push_node()],
+                    nodes: vec![entry.to_push_pull_entry()],
                     ..PushPull::default()
                 });
                 return Err(OtherClusterError { reply });
@@ -138,9 +138,10 @@ impl Node {
 
     /// Returns the cluster identities in a table, the most frequent first. Only peers that do not
     /// support identities list more than one.
-    fn clusters_in(&self, table: &PushPull) -> Vec<ClusterId> {
+    fn cluster_ids_by_frequency(&self, table: &PushPull) -> Vec<ClusterId> {
         let mut counts = BTreeMap::<ClusterId, usize>::new();
-        for cluster in live_rows(table).filter_map(|row| self.decode_membership(&row.meta)?.cluster)
+        for cluster in
+            live_rows(table).filter_map(|row| self.decode_cluster_membership(&row.meta)?.cluster)
         {
             *counts.entry(cluster).or_default() += 1;
         }
@@ -154,24 +155,30 @@ impl Node {
     fn looks_like_own_cluster(
         &self,
         now: Instant,
-        own: ClusterMembership,
-        sender: &PushNode,
+        own: ClusterIdAndSeedHash,
+        sender: &PushPullEntry,
         table: &PushPull,
     ) -> bool {
-        let seeds_of = |meta: &[u8]| self.decode_membership(meta).map(|theirs| theirs.seeds);
-        let is_common_member = |row: &PushNode| match self.table.find(&row.name) {
+        let seeds_of = |meta: &[u8]| {
+            self.decode_cluster_membership(meta)
+                .map(|theirs| theirs.seeds)
+        };
+        let is_common_member = |row: &PushPullEntry| match self.table.find(&row.name) {
             _ if row.name == self.config.name => false,
             Some(entry) => match (seeds_of(&entry.meta), seeds_of(&row.meta)) {
                 (Some(ours), Some(listed)) => ours == listed,
                 _ => entry.addr() == address_of(row),
             },
-            None => self.rejoin.address_of(&row.name).is_some_and(|address| {
-                address == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
-            }),
+            None => self
+                .rejoin
+                .lost_member_address(&row.name)
+                .is_some_and(|address| {
+                    address == address_of(row) || seeds_of(&row.meta) == Some(own.seeds)
+                }),
         };
         // After a restart without stored state, this node knows no members. It can then recognise
         // its cluster only by comparing the hashes of the seed lists.
-        let has_own_settings = |row: &PushNode| match seeds_of(&row.meta) {
+        let has_own_settings = |row: &PushPullEntry| match seeds_of(&row.meta) {
             seeds if row.name == self.config.name => seeds.is_none_or(|seeds| seeds == own.seeds),
             seeds => own.seeds != 0 && seeds == Some(own.seeds),
         };
@@ -184,7 +191,7 @@ impl Node {
     /// Returns whether another node's alive message may be applied to the member table. This has
     /// side effects: the local node may adopt the sender's cluster identity, or evict the sender if
     /// it has moved to another cluster.
-    pub(super) fn admit_alive(&mut self, now: Instant, alive: &Alive) -> bool {
+    pub(super) fn screen_alive_message(&mut self, now: Instant, alive: &Alive) -> bool {
         if self.is_banned(&alive.meta) {
             return false;
         }
@@ -192,8 +199,8 @@ impl Node {
         let theirs = self
             .identity
             .own
-            .and_then(|_| self.decode_membership(&alive.meta));
-        let Some(ClusterMembership {
+            .and_then(|_| self.decode_cluster_membership(&alive.meta));
+        let Some(ClusterIdAndSeedHash {
             cluster: Some(cluster),
             seeds,
         }) = theirs
@@ -209,14 +216,14 @@ impl Node {
             .filter(|entry| entry.addr() == address && entry.incarnation < alive.incarnation);
         if self.cluster_id().is_some() {
             if existing.is_some() {
-                self.evict(now, &alive.node, address);
+                self.evict_member(now, &alive.node, address);
             }
             return false;
         }
         // This node has no cluster identity yet. Adopt the identity in the alive message only if
         // the sender's seed list is unchanged. A member whose seeds have changed may have moved to
         // another cluster.
-        let before = existing.and_then(|entry| self.decode_membership(&entry.meta));
+        let before = existing.and_then(|entry| self.decode_cluster_membership(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
             self.adopt_cluster_id(cluster);
@@ -227,7 +234,7 @@ impl Node {
 
     /// Removes the members whose metadata contains one of the byte strings in `meta_patterns`, and
     /// rejects them from now on. Replaces the previous ban list.
-    pub fn ban(&mut self, now: Instant, meta_patterns: Vec<Bytes>) {
+    pub fn set_banned_meta_patterns(&mut self, now: Instant, meta_patterns: Vec<Bytes>) {
         self.identity.banned = meta_patterns;
         let banned = self
             .table
@@ -235,7 +242,7 @@ impl Node {
             .filter(|entry| self.is_banned(&entry.meta));
         let banned = Vec::from_iter(banned.map(|entry| (entry.name.clone(), entry.addr())));
         for (name, address) in banned {
-            self.evict(now, &name, address);
+            self.evict_member(now, &name, address);
         }
     }
 
@@ -247,7 +254,7 @@ impl Node {
     }
 
     /// Announces the leave of a member that is banned, or has moved to another cluster.
-    fn evict(&mut self, now: Instant, name: &str, address: SocketAddr) {
+    fn evict_member(&mut self, now: Instant, name: &str, address: SocketAddr) {
         let entry = self
             .table
             .find(name)
@@ -255,7 +262,7 @@ impl Node {
         if let Some(entry) = entry.filter(|_| name != self.config.name) {
             let leave = FailureReport::leave(name, entry.incarnation);
             self.add_foreign_nodes(now, [address]);
-            self.handle_dead(now, leave, ReportSource::Local);
+            self.handle_dead(now, leave, FailureReportSource::Local);
         }
     }
 
@@ -278,7 +285,7 @@ impl Node {
     }
 
     /// Whether a ping or a user message on a connection from this address must be dropped.
-    pub fn rejects_stream(&self, now: Instant, from: IpAddr) -> bool {
+    pub fn drops_streams_from(&self, now: Instant, from: IpAddr) -> bool {
         let ports = SocketAddr::new(from, 0)..=SocketAddr::new(from, u16::MAX);
         let mut outsiders = self.identity.outsiders.range(ports);
         let mut members = self.table.iter().filter(|entry| entry.is_live());
@@ -287,7 +294,11 @@ impl Node {
 
     /// Responds to a node of another cluster in a way that makes it remove this node from its
     /// table.
-    pub(super) fn respond_to_foreign_node(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
+    pub(super) fn send_rejection_to_foreign_node(
+        &mut self,
+        from: SocketAddr,
+        message: &MessageRef<'_>,
+    ) {
         let us = self.config.name.as_str();
         match message {
             // Reply with a wrong sequence number, so that the foreign node's probe of this node
@@ -297,7 +308,7 @@ impl Node {
             }
             Message::Suspect(suspect) if suspect.node == us && self.cluster_id().is_some() => {
                 let leave = Message::Dead(FailureReport::leave(us, suspect.incarnation));
-                self.send(from, &[self.encode(&leave)], false);
+                self.send_datagram(from, &[self.encode_for_own_cluster(&leave)], false);
             }
             _ => {}
         }
@@ -307,16 +318,21 @@ impl Node {
     pub(super) fn send_ack_with_cluster_id(&mut self, to: SocketAddr, seq_no: u32) {
         let cluster = self.cluster_id().map_or(0, |cluster| cluster.0.get());
         let payload = cluster.to_be_bytes().to_vec().into();
-        self.send(
+        self.send_datagram(
             to,
-            &[self.encode(&Message::Ack(Ack { seq_no, payload }))],
+            &[self.encode_for_own_cluster(&Message::Ack(Ack { seq_no, payload }))],
             false,
         );
     }
 
     /// Exchanges tables with the probed member at `to` if the payload of its ack shows that it does
     /// not know this node.
-    pub(super) fn handle_ack_payload(&mut self, now: Instant, to: SocketAddr, payload: &[u8]) {
+    pub(super) fn exchange_tables_if_unrecognised(
+        &mut self,
+        now: Instant,
+        to: SocketAddr,
+        payload: &[u8],
+    ) {
         let (Some(own), Ok(theirs)) = (self.identity.own, payload.try_into()) else {
             return;
         };

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 /// The local health score, in `0..max`. Higher is worse.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Awareness {
+pub(super) struct LocalHealth {
     score: u32,
     max: u32,
 }
 
-impl Awareness {
+impl LocalHealth {
     /// Creates a score of 0 that always stays below `max`, which must be at least 1.
     pub(super) fn new(max: u32) -> Self {
         Self { score: 0, max }
@@ -26,7 +26,7 @@ impl Awareness {
 
     /// Returns the probe interval multiplied by the score plus one, so that an unhealthy node
     /// probes more slowly.
-    pub(super) fn scale(self, interval: Duration) -> Duration {
+    pub(super) fn scale_probe_interval(self, interval: Duration) -> Duration {
         interval.saturating_mul(self.score + 1)
     }
 }
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn score_is_clamped_at_both_ends() {
-        let mut awareness = Awareness::new(8);
+        let mut awareness = LocalHealth::new(8);
         let scores: Vec<u32> = [0, -1, -10, 1, -1, 10, -1]
             .into_iter()
             .map(|delta| {
@@ -47,7 +47,7 @@ mod tests {
             .collect();
         assert_eq!(scores, [0, 0, 0, 1, 0, 7, 6]);
         assert_eq!(
-            awareness.scale(Duration::from_secs(1)),
+            awareness.scale_probe_interval(Duration::from_secs(1)),
             Duration::from_secs(7)
         );
     }

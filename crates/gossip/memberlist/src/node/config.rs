@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster_id::MembershipCodec;
+use super::cluster_id::ClusterIdCodec;
 use super::subnet::Subnet;
-use crate::wire::{ClusterFilter, Envelope, Keyring, LABEL_BYTES_MAX};
+use crate::wire::{ClusterNameFilter, Envelope, Keyring, LABEL_BYTES_MAX};
 
 /// Longest metadata of a member, in bytes. Go rejects longer metadata at the sender.
 pub const META_BYTES_MAX: usize = 512;
@@ -24,18 +24,18 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
 /// Size of a compound message that holds only the longest possible alive message, excluding the
 /// cluster name: name and metadata at their limits, an IPv6 address, any incarnation and port.
-const ANNOUNCEMENT_BYTES_MAX: usize = 4 + 91 + NAME_BYTES_MAX + META_BYTES_MAX;
+const ALIVE_DATAGRAM_BYTES_MAX: usize = 4 + 91 + NAME_BYTES_MAX + META_BYTES_MAX;
 
 /// Upper limit of `udp_buffer_size`: the maximum UDP payload, less room for headers.
 const UDP_BUFFER_SIZE_MAX: usize = 65_000;
 
 /// Longest user message sent by stream, in bytes.
-pub const STREAM_USER_BYTES_MAX: usize = 1 << 20;
+pub const STREAM_USER_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The memberlist variant for which outgoing messages are written. Messages from both variants are
 /// always accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Profile {
+pub enum MemberlistVariant {
     /// The fork inside Go Sidecar. It does not know the state *left*, which is therefore sent as
     /// *dead*.
     GoSidecar,
@@ -55,8 +55,9 @@ pub struct Config {
     /// Accept announcements without a cluster name, for HashiCorp peers. A *different* name is
     /// still rejected. Default no.
     pub accept_missing_cluster_name: bool,
-    /// The memberlist variant for which messages are written. Default [`Profile::GoSidecar`].
-    pub profile: Profile,
+    /// The memberlist variant for which messages are written. Default
+    /// [`MemberlistVariant::GoSidecar`].
+    pub profile: MemberlistVariant,
     /// Bind address of the UDP socket and the TCP listener. Default `0.0.0.0:7946`; port 0 picks a
     /// free port.
     pub bind: SocketAddr,
@@ -68,7 +69,7 @@ pub struct Config {
     pub meta: Bytes,
     /// How the cluster identity is encoded in member metadata. Cluster identities are enabled if
     /// this codec can decode `meta`. Default none, since Go does not support them.
-    pub membership: Option<MembershipCodec>,
+    pub membership: Option<ClusterIdCodec>,
     /// Addresses of the members of a cluster that this node may have left. Their messages are
     /// dropped for a minute after the start, or until a seed's member table lists them. Default
     /// none.
@@ -220,7 +221,7 @@ impl Config {
             name: name.into(),
             cluster_name: "default".to_owned(),
             accept_missing_cluster_name: false,
-            profile: Profile::GoSidecar,
+            profile: MemberlistVariant::GoSidecar,
             bind: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 7946),
             advertise,
             advertise_port: None,
@@ -320,8 +321,8 @@ impl Config {
 
     /// Minimum datagram size at which every announcement can be forwarded.
     fn udp_buffer_size_min(&self) -> usize {
-        let overhead = self.envelope().packet_overhead();
-        ANNOUNCEMENT_BYTES_MAX + self.cluster_name.len() + overhead
+        let overhead = self.envelope().packet_overhead_bytes();
+        ALIVE_DATAGRAM_BYTES_MAX + self.cluster_name.len() + overhead
     }
 
     /// Whether traffic from this address is accepted.
@@ -330,8 +331,8 @@ impl Config {
     }
 
     /// Returns the filter that drops messages with another cluster name.
-    pub fn cluster_filter(&self) -> ClusterFilter {
-        ClusterFilter {
+    pub fn cluster_name_filter(&self) -> ClusterNameFilter {
+        ClusterNameFilter {
             name: self.cluster_name.clone(),
             accept_missing: self.accept_missing_cluster_name,
         }
@@ -349,7 +350,7 @@ impl Config {
 
     /// Returns the port at which peers reach this member. If a peer's alive message gives port 0,
     /// this port is assumed for that peer too.
-    pub fn port(&self) -> u16 {
+    pub fn advertised_port(&self) -> u16 {
         self.advertise_port.unwrap_or_else(|| self.bind.port())
     }
 }

@@ -19,7 +19,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::membership::ReportSource;
+use super::membership::FailureReportSource;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, Node, StreamRequest};
@@ -109,8 +109,8 @@ impl Node {
             // The claimant learns of the holder from any state exchange, but the holder would never
             // learn of the claimant, because the claim is not gossiped. The holder would then
             // mistake the claimant's records for old records of its own.
-            let claim = self.encode(&Message::Alive(alive.clone()));
-            self.send(existing, &[claim], false);
+            let claim = self.encode_for_own_cluster(&Message::Alive(alive.clone()));
+            self.send_datagram(existing, &[claim], false);
         }
         self.probe_disputed_addrs(now, &alive.node);
     }
@@ -134,7 +134,7 @@ impl Node {
 
     /// Number of address conflicts under examination.
     #[cfg(feature = "sim")]
-    pub(crate) fn address_conflicts_len(&self) -> usize {
+    pub(crate) fn address_conflict_count(&self) -> usize {
         self.address_conflicts.len()
     }
 
@@ -171,14 +171,14 @@ impl Node {
             if self.table.find(name).is_some_and(is_suspect) {
                 self.ping_suspect(seq_no, name);
             } else {
-                let ping = self.encode(&Message::Ping(ping));
-                self.send(to, &[ping], false);
+                let ping = self.encode_for_own_cluster(&Message::Ping(ping));
+                self.send_datagram(to, &[ping], false);
             }
         }
     }
 
     /// Records an ack from a disputed address. Returns whether one was expected.
-    pub(super) fn handle_conflict_ack(&mut self, seq_no: u32) -> bool {
+    pub(super) fn handle_disputed_addr_ack(&mut self, seq_no: u32) -> bool {
         let mut addresses = self
             .address_conflicts
             .values_mut()
@@ -193,7 +193,7 @@ impl Node {
     /// Checks whether a received ping is one that this node sent to a disputed address of its own
     /// name. If so, that address also belongs to this host, and the conflict is resolved at once.
     /// Returns whether `seq_no` is such a ping.
-    pub(super) fn handle_own_ping(&mut self, now: Instant, seq_no: u32) -> bool {
+    pub(super) fn detect_conflict_ping_to_self(&mut self, now: Instant, seq_no: u32) -> bool {
         let name = self.config.name.clone();
         let own = self.address_conflicts.get(&name);
         let is_own = own.is_some_and(|conflict| conflict.old.seq_no == seq_no);
@@ -221,7 +221,7 @@ impl Node {
             return;
         }
         match conflict.new {
-            _ if conflict.old.is_answered => self.report_conflict(now, &conflict.claim),
+            _ if conflict.old.is_answered => self.emit_conflict_event(now, &conflict.claim),
             None => self.announce_own_address_change(conflict.claim.incarnation),
             Some(new) if new.is_answered => self.apply_address_change(now, conflict.claim),
             Some(_) => {}
@@ -229,7 +229,7 @@ impl Node {
     }
 
     /// Tells the application that two live nodes have the same name.
-    fn report_conflict(&mut self, now: Instant, claim: &Alive) {
+    fn emit_conflict_event(&mut self, now: Instant, claim: &Alive) {
         let limits = self.rate_limits.entry(claim.node.clone()).or_default();
         limits.last_conflict_event = Some(now);
         if let Some(entry) = self.table.find(&claim.node) {
@@ -252,7 +252,7 @@ impl Node {
             self.handle_dead(
                 now,
                 FailureReport::leave(&name, incarnation),
-                ReportSource::Local,
+                FailureReportSource::Local,
             );
         } else {
             entry.state = NodeState::Left;
@@ -263,7 +263,7 @@ impl Node {
     }
 
     /// Changes the address that peers reach us at, and announces the move.
-    pub fn set_advertise(&mut self, now: Instant, advertise: IpAddr) {
+    pub fn set_advertised_ip(&mut self, now: Instant, advertise: IpAddr) {
         self.advance_clock(now);
         if advertise == self.config.advertise || self.leaving {
             return;
@@ -276,7 +276,7 @@ impl Node {
                 addr: RawIp::from(advertise),
                 ..entry.to_alive_message()
             };
-            entry.update(&moved);
+            entry.update_from_alive(&moved);
         }
         self.announce_own_address_change(self.incarnation);
     }
@@ -307,16 +307,17 @@ impl Node {
         let Some(entry) = self.table.find(name) else {
             return;
         };
-        let alive = self.encode(&Message::Alive(entry.to_alive_message()));
-        let leave_message = self.encode(&Message::Dead(FailureReport::leave(name, left_at)));
+        let alive = self.encode_for_own_cluster(&Message::Alive(entry.to_alive_message()));
+        let leave_message =
+            self.encode_for_own_cluster(&Message::Dead(FailureReport::leave(name, left_at)));
         for target in self.sample_live_members(ADDRESS_CHANGE_RECIPIENTS_MAX) {
-            self.send(
+            self.send_datagram(
                 target.to,
                 &[leave_message.clone(), alive.clone()],
                 target.crc,
             );
         }
         self.membership.push(name.to_owned(), alive);
-        self.wake_gossip();
+        self.ensure_gossip_timer_armed();
     }
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 
 use super::Node;
-use super::membership::ReportSource;
+use super::membership::FailureReportSource;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use crate::wire::message::{FailureReport, NodeState};
@@ -74,19 +74,19 @@ pub(super) struct ConflictChecks {
 impl ConflictChecks {
     /// Whether any accused member's response is pending.
     #[cfg(feature = "sim")]
-    pub(super) fn has_pending(&self) -> bool {
+    pub(super) fn has_pending_refutations(&self) -> bool {
         !self.pending.is_empty()
     }
 
     /// Records that a long-dead member has returned with a newer incarnation.
-    pub(super) fn record_rejoin(&mut self, now: Instant) {
+    pub(super) fn record_long_dead_return(&mut self, now: Instant) {
         self.rejoins.push_back(now);
         if self.rejoins.len() > MASS_REJOIN_THRESHOLD {
             self.rejoins.pop_front();
         }
     }
 
-    fn has_capacity(&self) -> bool {
+    fn can_await_another_refutation(&self) -> bool {
         self.pending.len() < PENDING_REFUTATIONS_MAX
     }
 
@@ -99,21 +99,21 @@ impl ConflictChecks {
 
 impl Node {
     /// Whether a member has been dead for so long that it no longer receives gossip.
-    pub(super) fn is_long_dead(&self, entry: &MemberEntry, now: Instant) -> bool {
+    pub(super) fn is_dead_beyond_gossip_window(&self, entry: &MemberEntry, now: Instant) -> bool {
         let keep = self.config.gossip_to_the_dead;
         entry.state == NodeState::Dead && now.saturating_duration_since(entry.state_change) > keep
     }
 
     /// Whether to accept an alive message that is not newer than the member's death, because many
     /// members are rejoining.
-    pub(super) fn accepts_rejoin(
+    pub(super) fn accepts_alive_in_mass_rejoin(
         &self,
         entry: &MemberEntry,
         incarnation: u32,
         now: Instant,
     ) -> bool {
         incarnation == entry.incarnation
-            && self.is_long_dead(entry, now)
+            && self.is_dead_beyond_gossip_window(entry, now)
             && self.conflict_checks.is_mass_rejoin(now)
     }
 
@@ -139,7 +139,7 @@ impl Node {
     /// Contacts the disputed members that were sampled while merging a peer's member table. Does
     /// nothing while many members are rejoining, because the peer's table is then probably just
     /// outdated. Skipping is safe, since a real contradiction shows up again in the next merge.
-    pub(super) fn check_sampled_rows(&mut self, now: Instant) {
+    pub(super) fn verify_sampled_conflicting_rows(&mut self, now: Instant) {
         self.conflict_checks.rows_seen = 0;
         if self.conflict_checks.is_mass_rejoin(now) {
             self.conflict_checks.sampled.clear();
@@ -161,14 +161,14 @@ impl Node {
     }
 
     /// Handles a `dead` message of a peer.
-    pub(super) fn handle_reported_death(&mut self, now: Instant, dead: FailureReport) {
+    pub(super) fn verify_or_apply_dead_message(&mut self, now: Instant, dead: FailureReport) {
         let pending = self.conflict_checks.pending.get(&dead.node);
         let is_pending = pending.is_some_and(|check| {
             check.declared_by.is_some() && check.incarnation == dead.incarnation
         });
         match self.refutation_deadline(now, &dead) {
             Some(_) if is_pending => {}
-            Some(until) if self.conflict_checks.has_capacity() => {
+            Some(until) if self.conflict_checks.can_await_another_refutation() => {
                 let check = PendingRefutation {
                     incarnation: dead.incarnation,
                     declared_by: Some(dead.from),
@@ -176,7 +176,7 @@ impl Node {
                 };
                 self.request_refutation(dead.node, check);
             }
-            _ => self.handle_dead(now, dead, ReportSource::Peer),
+            _ => self.handle_dead(now, dead, FailureReportSource::Peer),
         }
     }
 
@@ -200,12 +200,13 @@ impl Node {
     /// Sends the accused member a suspect message, and starts waiting for its refutation.
     fn request_refutation(&mut self, name: String, check: PendingRefutation) {
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|_| self.conflict_checks.has_capacity()) else {
+        let Some(entry) = entry.filter(|_| self.conflict_checks.can_await_another_refutation())
+        else {
             return;
         };
         let to = entry.addr();
         let suspect = self.encode_suspect(&name, check.incarnation);
-        self.send(to, &[suspect], false);
+        self.send_datagram(to, &[suspect], false);
         self.counters.accused_asked += 1;
         self.timers
             .arm_no_later_than(Timer::ConflictChecks, check.until);
@@ -213,7 +214,7 @@ impl Node {
     }
 
     /// Applies the suspect and dead reports about members that have not refuted them in time.
-    pub(super) fn expire_conflict_checks(&mut self, now: Instant) {
+    pub(super) fn apply_unrefuted_reports(&mut self, now: Instant) {
         let pending = std::mem::take(&mut self.conflict_checks.pending);
         let (unanswered, pending): (BTreeMap<_, _>, _) = pending
             .into_iter()
@@ -237,7 +238,7 @@ impl Node {
                 node,
                 from,
             };
-            let source = ReportSource::Peer;
+            let source = FailureReportSource::Peer;
             match check.declared_by {
                 Some(accuser) => self.handle_dead(now, report_from(accuser), source),
                 None => self.handle_suspect(now, report_from(self.config.name.clone()), source),

@@ -12,9 +12,9 @@ use crate::wire::message::{FailureReport, Message};
 /// Size of a compound message's header: its type and its number of parts.
 pub(super) const COMPOUND_HEADER_BYTES: usize = 2;
 /// Size of the length field that each part adds to a compound message.
-pub(super) const PART_OVERHEAD_BYTES: usize = 2;
+pub(super) const COMPOUND_PART_OVERHEAD_BYTES: usize = 2;
 /// Size of a user message's type byte.
-pub(super) const USER_TYPE_BYTES: usize = 1;
+pub(super) const USER_MESSAGE_TYPE_BYTES: usize = 1;
 
 /// Lowest protocol version that supports a checksum in front of a datagram.
 const CRC_PROTOCOL_VERSION_MIN: u8 = 5;
@@ -39,15 +39,19 @@ impl Node {
     }
 
     /// Sends the packet under construction to each of `targets`, and clears it.
-    pub(super) fn send_to_all(&mut self, targets: &[GossipTarget]) {
+    pub(super) fn send_packet_to_targets(&mut self, targets: &[GossipTarget]) {
         let [mut plain, mut checked]: [Option<Bytes>; 2] = [None, None];
         for &GossipTarget { to, crc, .. } in targets {
-            if self.replace_gossip_by_exchange(to) {
+            if self.exchange_instead_if_udp_blocked(to) {
                 continue;
             }
             let cached = if crc { &mut checked } else { &mut plain };
             let bytes = cached
-                .get_or_insert_with(|| self.packet.finish(self.config.compression, crc).into())
+                .get_or_insert_with(|| {
+                    self.packet
+                        .build_datagram(self.config.compression, crc)
+                        .into()
+                })
                 .clone();
             self.transmits.push_back(Transmit { to, bytes });
         }
@@ -56,13 +60,16 @@ impl Node {
 
     /// Sends the packet under construction, and clears it.
     pub(super) fn send_packet(&mut self, to: SocketAddr, crc: bool) {
-        let bytes = self.packet.finish(self.config.compression, crc).into();
+        let bytes = self
+            .packet
+            .build_datagram(self.config.compression, crc)
+            .into();
         self.transmits.push_back(Transmit { to, bytes });
         self.packet.clear();
     }
 
     /// Sends encoded messages. The caller has checked their count and size.
-    pub(super) fn send(&mut self, to: SocketAddr, parts: &[Bytes], crc: bool) {
+    pub(super) fn send_datagram(&mut self, to: SocketAddr, parts: &[Bytes], crc: bool) {
         for part in parts {
             let fits = self.packet.push(part);
             debug_assert!(fits, "parts are measured before they are packed");
@@ -72,14 +79,14 @@ impl Node {
 
     /// Encodes a suspect message from this node.
     pub(super) fn encode_suspect(&self, name: &str, incarnation: u32) -> Bytes {
-        self.encode(&Message::Suspect(FailureReport {
+        self.encode_for_own_cluster(&Message::Suspect(FailureReport {
             incarnation,
             node: name.to_owned(),
             from: self.config.name.clone(),
         }))
     }
 
-    pub(super) fn encode(&self, message: &Message) -> Bytes {
+    pub(super) fn encode_for_own_cluster(&self, message: &Message) -> Bytes {
         encode_message(message, &self.config.cluster_name).into()
     }
 }

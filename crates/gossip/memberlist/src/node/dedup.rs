@@ -13,7 +13,7 @@ impl Node {
     /// in a large cluster fill all its queues for minutes.
     pub(super) fn count_duplicate_as_transmit(&mut self, message: &MessageRef<'_>) {
         let round = self.config.gossip_messages * self.packet_budget;
-        if self.membership.bytes() <= round {
+        if self.membership.total_bytes() <= round {
             return;
         }
         let (name, incarnation) = match message {
@@ -34,11 +34,11 @@ impl Node {
     }
 
     /// Whether the message is certain to change nothing and needs no reply.
-    pub(super) fn is_duplicate(&self, message: &MessageRef<'_>) -> bool {
+    pub(super) fn is_redundant_message(&self, message: &MessageRef<'_>) -> bool {
         match message {
             MessageRef::Alive(alive) => {
                 let port = match alive.port {
-                    0 => self.config.port(),
+                    0 => self.config.advertised_port(),
                     port => port,
                 };
                 alive.node != self.config.name
@@ -48,13 +48,17 @@ impl Node {
                             && entry.addr() == socket_addr(alive.addr, port)
                     })
             }
-            MessageRef::Suspect(report) => self.is_duplicate_report(report, true),
-            MessageRef::Dead(report) => self.is_duplicate_report(report, false),
+            MessageRef::Suspect(report) => self.is_redundant_failure_report(report, true),
+            MessageRef::Dead(report) => self.is_redundant_failure_report(report, false),
             _ => false,
         }
     }
 
-    fn is_duplicate_report(&self, report: &FailureReport<&str>, merely_suspect: bool) -> bool {
+    fn is_redundant_failure_report(
+        &self,
+        report: &FailureReport<&str>,
+        merely_suspect: bool,
+    ) -> bool {
         // Never filter out these two kinds of report. One about this node may need a refutation.
         // One at the maximum incarnation must reach the code that rejects and counts it.
         if report.node == self.config.name || report.incarnation == u32::MAX {

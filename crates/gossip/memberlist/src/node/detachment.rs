@@ -12,16 +12,16 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::digest::row_hash;
-use super::membership::Urgency;
+use super::membership::BroadcastTiming;
 use super::queue::TransmitQueue;
 use super::table::MemberEntry;
 use super::timers::Timers;
 use super::{Event, Member, Node, StreamRequest};
-use crate::wire::message::{Alive, FailureReport, Message, NodeState, PushNode, socket_addr};
+use crate::wire::message::{Alive, FailureReport, Message, NodeState, PushPullEntry, socket_addr};
 
 /// Maximum number of members that receive the leave message directly. The others receive it by
 /// gossip.
-const LEAVE_RECIPIENTS_MAX: usize = 1024;
+const DETACH_NOTICE_RECIPIENTS_MAX: usize = 1024;
 
 impl Node {
     /// Whether this node is detached.
@@ -29,8 +29,8 @@ impl Node {
         self.is_detached
     }
 
-    /// Leaves the cluster until [`Node::attach`].
-    pub fn detach(&mut self, now: Instant) {
+    /// Leaves the cluster until [`Node::exit_detached_mode`].
+    pub fn enter_detached_mode(&mut self, now: Instant) {
         self.advance_clock(now);
         if self.is_detached || self.leaving {
             return;
@@ -42,23 +42,23 @@ impl Node {
         self.relays.clear();
         self.address_conflicts.clear();
         self.conflict_checks = Default::default();
-        self.drop_broadcasts();
+        self.clear_broadcast_queues();
         for entry in self.table.iter() {
-            self.udp_paths.clear(&entry.name);
+            self.udp_paths.forget_member(&entry.name);
         }
         self.send_detach_leave(self.incarnation);
     }
 
     /// Makes a detached node a member again.
-    pub fn attach(&mut self, now: Instant) {
+    pub fn exit_detached_mode(&mut self, now: Instant) {
         self.advance_clock(now);
         if self.leaving || !std::mem::take(&mut self.is_detached) {
             return;
         }
-        self.drop_broadcasts();
+        self.clear_broadcast_queues();
         self.incarnation = self.incarnation.saturating_add(1);
         self.members_version += 1;
-        self.announce_self(Urgency::Immediate);
+        self.queue_own_alive_message(BroadcastTiming::Immediate);
         self.arm_periodic_timers(now);
         self.postpone_cluster_id_creation(now);
         // Exchange states with one member, since the cluster lacks this node's application state.
@@ -69,7 +69,7 @@ impl Node {
 
     /// Applies the member table fetched from a peer. Returns the digest of that table as the peer
     /// computes it.
-    pub fn apply_fetched_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
+    pub fn apply_fetched_table(&mut self, now: Instant, rows: Vec<PushPullEntry>) -> u64 {
         self.advance_clock(now);
         let live = rows
             .iter()
@@ -88,13 +88,13 @@ impl Node {
         // so merging it would only make their state flap faster.
         for row in rows {
             if matches!(row.state, NodeState::Alive | NodeState::Left) {
-                self.merge_node(now, row);
+                self.merge_peer_table_entry(now, row);
             }
         }
         digest
     }
 
-    fn replace_table(&mut self, now: Instant, rows: Vec<PushNode>) {
+    fn replace_table(&mut self, now: Instant, rows: Vec<PushPullEntry>) {
         let Some(own) = self.table.find(&self.config.name) else {
             return;
         };
@@ -106,8 +106,8 @@ impl Node {
         for row in rows {
             let state = row.state;
             if !matches!(state, NodeState::Alive | NodeState::Suspect) {
-                if self.rejoin.address_of(&row.name).is_none() {
-                    self.remember_unknown_node(now, &row, state);
+                if self.rejoin.lost_member_address(&row.name).is_none() {
+                    self.remember_unknown_node_as_lost(now, &row, state);
                 }
                 departures.insert(row.name, state);
                 continue;
@@ -130,7 +130,7 @@ impl Node {
                 Some(known) if known.hash == entry.hash => {}
                 Some(_) => self.events.push_back(Event::Updated(entry.to_member())),
             }
-            self.rejoin.remove(&entry.name);
+            self.rejoin.forget_lost_member(&entry.name);
             self.table.insert(entry, &mut self.rng);
         }
         for entry in old.iter() {
@@ -151,7 +151,7 @@ impl Node {
                 .push_back(Event::Left(Member { state, ..member }));
         }
         // Expire old lost members here, because a detached node runs no rejoin timer.
-        self.rejoin.expire(now);
+        self.rejoin.forget_expired_members(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {
             self.send_detach_leave(incarnation);
@@ -159,7 +159,12 @@ impl Node {
     }
 
     /// Remembers a node as lost if it is neither in the table nor banned.
-    pub(super) fn remember_unknown_node(&mut self, now: Instant, row: &PushNode, state: NodeState) {
+    pub(super) fn remember_unknown_node_as_lost(
+        &mut self,
+        now: Instant,
+        row: &PushPullEntry,
+        state: NodeState,
+    ) {
         if self.table.find(&row.name).is_none() && !self.is_banned(&row.meta) {
             let address = socket_addr(row.addr, row.port);
             self.rejoin
@@ -182,20 +187,23 @@ impl Node {
         self.members_version += 1;
         let alive = Message::Alive(own.to_alive_message());
         let leave = Message::Dead(FailureReport::leave(&self.config.name, self.incarnation));
-        let parts = [self.encode(&alive), self.encode(&leave)];
-        for target in self.sample_live_members(LEAVE_RECIPIENTS_MAX) {
-            self.send(target.to, &parts, target.crc);
+        let parts = [
+            self.encode_for_own_cluster(&alive),
+            self.encode_for_own_cluster(&leave),
+        ];
+        for target in self.sample_live_members(DETACH_NOTICE_RECIPIENTS_MAX) {
+            self.send_datagram(target.to, &parts, target.crc);
         }
     }
 
-    pub(super) fn drop_broadcasts(&mut self) {
+    pub(super) fn clear_broadcast_queues(&mut self) {
         (self.membership, self.user) = (TransmitQueue::new(), TransmitQueue::new());
         self.eager.clear();
         self.eager_urgent = 0;
     }
 }
 
-pub(super) fn alive_from_row(row: PushNode) -> Alive {
+pub(super) fn alive_from_row(row: PushPullEntry) -> Alive {
     Alive {
         incarnation: row.incarnation,
         node: row.name,

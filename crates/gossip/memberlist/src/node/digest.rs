@@ -9,7 +9,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Node;
-use crate::wire::message::{NodeState, RawIp, Versions};
+use crate::wire::message::{NodeState, ProtocolVersions, RawIp};
 
 /// The last computed digest, as (`members_version`, digest).
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ pub(super) fn announcement_hash(
     addr: RawIp,
     port: u16,
     meta: &Bytes,
-    versions: Versions,
+    versions: ProtocolVersions,
 ) -> u64 {
     let mut bytes = Vec::with_capacity(40 + name.len() + meta.len());
     for field in [name.as_bytes(), meta] {

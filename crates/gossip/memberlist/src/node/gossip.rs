@@ -1,26 +1,28 @@
 //! Gossip rounds, piggybacked broadcasts and immediate broadcasts. Based on `gossip` in `state.go`
 //! and `sendMsg` in `net.go` of the memberlist fork.
 //!
-//! An application broadcast is sent in two ways. [`Node::send_eager_broadcasts`] sends it at once to a few
-//! members. [`Node::gossip`] then repeats it in each gossip round. A round sends only the message's
-//! ID to members that support lazy push. It sends the full content if any of its receivers does
-//! not.
+//! An application broadcast is sent in two ways. [`Node::send_eager_broadcasts`] sends it at once
+//! to a few members. [`Node::run_gossip_round`] then repeats it in each gossip round. A round sends
+//! only the message's ID to members that support lazy push. It sends the full content if any of its
+//! receivers does not.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::datagram::{COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_TYPE_BYTES};
+use super::datagram::{
+    COMPOUND_HEADER_BYTES, COMPOUND_PART_OVERHEAD_BYTES, GossipTarget, USER_MESSAGE_TYPE_BYTES,
+};
 use super::queue::{BroadcastPriority, transmit_limit};
 use super::table::MemberEntry;
-use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, UserBroadcastKey, lazy_push};
+use super::{Node, STREAM_USER_MESSAGE_BYTES_MAX, StreamRequest, UserBroadcastKey, lazy_push};
 use crate::wire::limits::COMPOUND_PARTS_MAX;
 use crate::wire::message::{Message, MessageRef, NodeState};
 
 /// Number of live members that receive an oversized broadcast by stream. The others receive it by
 /// push/pull.
-const STREAM_BROADCAST_TARGETS: usize = 3;
+const OVERSIZED_BROADCAST_RECIPIENTS: usize = 3;
 
 /// Limit on the total size of queued user broadcasts, in bytes.
 const USER_QUEUE_BYTES_MAX: usize = 8 << 20;
@@ -47,12 +49,12 @@ impl Node {
     /// older one of that key that is still queued. The next gossip round is scheduled by the node's
     /// clock; see [`Node::advance_clock`].
     pub fn broadcast(&mut self, key: Option<String>, payload: Bytes) {
-        self.broadcast_with(key, payload, &BroadcastPriority::default());
+        self.broadcast_with_priority(key, payload, &BroadcastPriority::default());
     }
 
     /// Like [`Node::broadcast`], with a source and an urgency. When the queue exceeds the available
     /// bandwidth, sources take turns and urgent messages go first.
-    pub fn broadcast_with(
+    pub fn broadcast_with_priority(
         &mut self,
         key: Option<String>,
         payload: Bytes,
@@ -68,8 +70,10 @@ impl Node {
             Some(brief) if !self.user.has_full_form_queued(&key) => (brief.clone(), true),
             _ => (payload, false),
         };
-        let datagram_bytes =
-            COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + USER_TYPE_BYTES + payload.len();
+        let datagram_bytes = COMPOUND_HEADER_BYTES
+            + COMPOUND_PART_OVERHEAD_BYTES
+            + USER_MESSAGE_TYPE_BYTES
+            + payload.len();
         if datagram_bytes > self.packet_budget {
             // An oversized message bypasses the queue, but still supersedes a queued message with
             // the same key.
@@ -80,8 +84,8 @@ impl Node {
         let message_id = lazy_push::message_id(&payload);
         // Mark the message as seen, so that copies relayed by other members are not delivered back
         // to the application.
-        self.record_seen(message_id);
-        let encoded = self.encode(&Message::User(payload));
+        self.mark_own_message_seen(message_id);
+        let encoded = self.encode_for_own_cluster(&Message::User(payload));
         let eager = EagerBroadcast {
             encoded: encoded.clone(),
             lazy_push_only,
@@ -95,7 +99,7 @@ impl Node {
         self.truncate_eager_queue();
         self.user
             .push_round_robin(key, encoded, message_id, lazy_push_only, priority);
-        self.wake_gossip();
+        self.ensure_gossip_timer_armed();
         self.truncate_user_queue();
     }
 
@@ -112,7 +116,7 @@ impl Node {
     /// Drops the broadcasts with the most transmits until the queue is within its limits.
     fn truncate_user_queue(&mut self) {
         while self.user.len() > self.config.broadcasts_max
-            || self.user.bytes() > USER_QUEUE_BYTES_MAX
+            || self.user.total_bytes() > USER_QUEUE_BYTES_MAX
         {
             self.counters.broadcasts_overflowed += 1;
             self.user.drop_most_transmitted(|_| true);
@@ -126,12 +130,12 @@ impl Node {
     }
 
     fn broadcast_by_stream(&mut self, payload: &Bytes, lazy_push_only: bool) {
-        if payload.len() > STREAM_USER_BYTES_MAX {
+        if payload.len() > STREAM_USER_MESSAGE_BYTES_MAX {
             self.counters.broadcasts_too_long += 1;
             return;
         }
         self.counters.broadcasts_by_stream += 1;
-        for target in self.sample_live_members(STREAM_BROADCAST_TARGETS) {
+        for target in self.sample_live_members(OVERSIZED_BROADCAST_RECIPIENTS) {
             if target.supports_lazy_push || !lazy_push_only {
                 self.requests.push_back(StreamRequest::User {
                     to: target.to,
@@ -150,12 +154,12 @@ impl Node {
     ///
     /// Returns `true` if there was both a broadcast and a receiver. If a receiver joins later, its
     /// alive message re-arms the gossip timer.
-    pub(super) fn gossip(&mut self, now: Instant) -> bool {
+    pub(super) fn run_gossip_round(&mut self, now: Instant) -> bool {
         self.counters.gossip_rounds += 1;
         // Reset both byte budgets, which apply per gossip interval.
         self.eager_bytes_spent = 0;
         self.lazy_push.bytes_served = 0;
-        if !self.has_broadcasts() {
+        if !self.has_queued_broadcasts() {
             return false;
         }
         let targets = self.sample_gossip_targets(now);
@@ -166,14 +170,14 @@ impl Node {
         // below, and request what they lack.
         if targets.iter().any(|target| !target.supports_lazy_push) {
             for _ in 0..self.config.gossip_messages {
-                self.add_broadcasts(self.packet_budget - COMPOUND_HEADER_BYTES);
+                self.add_broadcasts_to_packet(self.packet_budget - COMPOUND_HEADER_BYTES);
                 if self.packet.is_empty() {
                     break;
                 }
-                self.send_to_all(&targets);
+                self.send_packet_to_targets(&targets);
             }
         }
-        self.advertise_ids(&targets);
+        self.send_ihave_messages(&targets);
         // Requeue only at the end, so that the round sends no broadcast twice.
         self.requeue_sent_broadcasts();
         true
@@ -184,7 +188,7 @@ impl Node {
         let keep = self.config.gossip_to_the_dead;
         let us = &self.config.name;
         let count = self.config.gossip_nodes;
-        let sample = self.table.sample(&mut self.rng, count, |entry| {
+        let sample = self.table.random_sample(&mut self.rng, count, |entry| {
             receives_gossip(entry, now, keep) && entry.name != *us
         });
         sample
@@ -226,17 +230,17 @@ impl Node {
             }
             self.eager_bytes_spent += cost;
             self.counters.eager_datagrams += targets.len() as u64;
-            self.send_to_all(&targets);
+            self.send_packet_to_targets(&targets);
         }
     }
 
     /// Fills the packet with `first` and the waiting broadcasts that follow it, while they fit and
     /// have the same receivers. Returns the size of the datagram in bytes.
     fn pack_eager_broadcasts(&mut self, first: &EagerBroadcast) -> usize {
-        let mut size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + first.encoded.len();
+        let mut size = COMPOUND_HEADER_BYTES + COMPOUND_PART_OVERHEAD_BYTES + first.encoded.len();
         self.packet.push(&first.encoded);
         while let Some(next) = self.eager.front() {
-            let size_with_next = size + PART_OVERHEAD_BYTES + next.encoded.len();
+            let size_with_next = size + COMPOUND_PART_OVERHEAD_BYTES + next.encoded.len();
             if next.lazy_push_only != first.lazy_push_only || size_with_next > self.packet_budget {
                 break;
             }
@@ -253,7 +257,7 @@ impl Node {
     /// Returns up to `count` random live members other than this node.
     pub(super) fn sample_live_members(&mut self, count: usize) -> Vec<GossipTarget> {
         let us = &self.config.name;
-        let sample = self.table.sample(&mut self.rng, count, |entry| {
+        let sample = self.table.random_sample(&mut self.rng, count, |entry| {
             entry.is_live() && entry.name != *us
         });
         sample
@@ -263,10 +267,13 @@ impl Node {
     }
 
     /// Adds broadcasts of up to `free` bytes to the packet, membership messages first.
-    fn add_broadcasts(&mut self, free: usize) {
-        let mut free = self.add_protocol_broadcasts(free);
+    fn add_broadcasts_to_packet(&mut self, free: usize) {
+        let mut free = self.add_membership_messages_to_packet(free);
         let count = COMPOUND_PARTS_MAX - self.packet.len();
-        for (part, lazy_push_only) in self.user.take(&mut free, PART_OVERHEAD_BYTES, count) {
+        for (part, lazy_push_only) in
+            self.user
+                .take_entries_that_fit(&mut free, COMPOUND_PART_OVERHEAD_BYTES, count)
+        {
             // Skip short forms, since some receivers of this packet may not support lazy push.
             if !lazy_push_only {
                 self.packet.push(part);
@@ -276,9 +283,12 @@ impl Node {
 
     /// Adds queued membership messages to the packet. Returns how many of the `free` bytes are
     /// left.
-    pub(super) fn add_protocol_broadcasts(&mut self, mut free: usize) -> usize {
+    pub(super) fn add_membership_messages_to_packet(&mut self, mut free: usize) -> usize {
         let count = COMPOUND_PARTS_MAX - self.packet.len();
-        for (part, _) in self.membership.take(&mut free, PART_OVERHEAD_BYTES, count) {
+        for (part, _) in
+            self.membership
+                .take_entries_that_fit(&mut free, COMPOUND_PART_OVERHEAD_BYTES, count)
+        {
             self.packet.push(part);
         }
         free
@@ -287,29 +297,33 @@ impl Node {
     /// Requeues the taken broadcasts, counting one transmit for each.
     fn requeue_sent_broadcasts(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
-        self.membership.put_back(limit);
+        self.membership.requeue_taken_entries(limit);
         // Lazy push needs fewer transmits, but use its lower limit only if all members support it.
         // A member without lazy push is only occasionally among a round's receivers, so reaching
         // that member takes the full number of transmits.
-        let user_limit = if self.all_support_lazy_push() {
-            self.advertise_round_limit(limit)
+        let user_limit = if self.all_members_support_lazy_push() {
+            self.ihave_round_limit(limit)
         } else {
             limit
         };
-        self.user.put_back(user_limit);
+        self.user.requeue_taken_entries(user_limit);
     }
 
     /// Sends a message and fills the rest of its datagram with broadcasts.
-    pub(super) fn send_with_gossip(&mut self, to: SocketAddr, message: &MessageRef<'_>) {
+    pub(super) fn send_with_piggybacked_gossip(
+        &mut self,
+        to: SocketAddr,
+        message: &MessageRef<'_>,
+    ) {
         self.packet.push_message(message, &self.config.cluster_name);
         let used = self.packet.size_bytes() + COMPOUND_HEADER_BYTES;
         let free = self.packet_budget.saturating_sub(used);
-        if self.all_support_lazy_push() {
+        if self.all_members_support_lazy_push() {
             // Piggyback only membership messages. Gossip rounds advertise the IDs of application
             // broadcasts, and members request those themselves.
-            self.add_protocol_broadcasts(free);
+            self.add_membership_messages_to_packet(free);
         } else {
-            self.add_broadcasts(free);
+            self.add_broadcasts_to_packet(free);
         }
         self.requeue_sent_broadcasts();
         // Go never adds a checksum here, even if the receiver supports it.

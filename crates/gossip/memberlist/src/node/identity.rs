@@ -1,10 +1,10 @@
 //! Cluster identities: random IDs that keep clusters with the same name apart. Go memberlist has
 //! none, so one datagram to a reused address merges two clusters permanently.
 //!
-//! Each member announces its cluster's identity in its metadata, as a [`ClusterMembership`]. A node
-//! without a stored identity adopts the first one that it sees. If no member has one, the member
-//! with the lowest name generates it, once all its seeds have joined or a timeout has passed. Until
-//! then, groups that contact each other merge, so hosts may start in any order.
+//! Each member announces its cluster's identity in its metadata, as a [`ClusterIdAndSeedHash`]. A
+//! node without a stored identity adopts the first one that it sees. If no member has one, the
+//! member with the lowest name generates it, once all its seeds have joined or a timeout has
+//! passed. Until then, groups that contact each other merge, so hosts may start in any order.
 //!
 //! Clusters with different identities never merge, because no setting could separate them again. A
 //! single node can still move to the cluster of its seeds; see the `seed_choice` module. The
@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::RngExt;
 
-use super::cluster_id::{ClusterId, ClusterMembership};
-use super::membership::Urgency;
+use super::cluster_id::{ClusterId, ClusterIdAndSeedHash};
+use super::membership::BroadcastTiming;
 use super::table::MemberEntry;
 use super::timers::Timer;
-use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
+use super::{DIRECT_LEAVE_RECIPIENTS_MAX, Event, Member, Node};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 
 /// How long no new member must have joined before a cluster identity is generated. The delay is two
@@ -37,7 +37,7 @@ const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 #[derive(Debug, Default)]
 pub(super) struct ClusterIdentityState {
     /// This node's cluster ID and seed hash; `None` if cluster identities are disabled.
-    pub(super) own: Option<ClusterMembership>,
+    pub(super) own: Option<ClusterIdAndSeedHash>,
     /// Time until which this node waits for missing seeds ([`CLUSTER_FORMATION_TIMEOUT`]); `None`
     /// after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
@@ -55,12 +55,12 @@ impl Node {
         self.identity.own?.cluster
     }
 
-    pub(super) fn decode_membership(&self, meta: &[u8]) -> Option<ClusterMembership> {
+    pub(super) fn decode_cluster_membership(&self, meta: &[u8]) -> Option<ClusterIdAndSeedHash> {
         (self.config.membership?.read)(meta)
     }
 
     pub(super) fn init_cluster_identity(&mut self, now: Instant) {
-        self.identity.own = self.decode_membership(&self.config.meta);
+        self.identity.own = self.decode_cluster_membership(&self.config.meta);
         self.identity.forming_until = self
             .cluster_id()
             .is_none()
@@ -82,11 +82,11 @@ impl Node {
     /// Generates the cluster identity if this node is responsible for it. Otherwise tries again
     /// later.
     pub(super) fn try_create_cluster_id(&mut self, now: Instant) {
-        let peers = self.live_peers_len();
+        let peers = self.live_peer_count();
         let is_complete = if self.is_cluster_forming(now) {
-            peers > 0 && self.has_all_seeds()
+            peers > 0 && self.all_seeds_are_live_members()
         } else {
-            peers > 0 || self.has_all_seeds()
+            peers > 0 || self.all_seeds_are_live_members()
         };
         // Require a majority, so that only one side of a partition generates an identity.
         let has_majority = || {
@@ -96,7 +96,7 @@ impl Node {
         let precedes = |entry: &MemberEntry| {
             entry.is_live()
                 && entry.name < self.config.name
-                && self.decode_membership(&entry.meta).is_some()
+                && self.decode_cluster_membership(&entry.meta).is_some()
         };
         if is_complete && !self.table.iter().any(precedes) && has_majority() {
             let cluster = ClusterId(self.rng.random());
@@ -118,23 +118,23 @@ impl Node {
         }
         own.cluster = Some(cluster);
         self.config.meta = (codec.write)(&self.config.meta, *own);
-        entry.update(&Alive {
+        entry.update_from_alive(&Alive {
             meta: self.config.meta.clone(),
             ..entry.to_alive_message()
         });
         self.incarnation = self.incarnation.saturating_add(1);
         self.members_version += 1;
         self.timers.cancel(&Timer::CreateClusterId);
-        self.announce_self(Urgency::Immediate);
+        self.queue_own_alive_message(BroadcastTiming::Immediate);
     }
 
     /// Leaves the current cluster, forgets its members, and joins the seeds as a member of
     /// `cluster`.
     pub(super) fn move_to_cluster(&mut self, now: Instant, cluster: ClusterId) {
         let leave = FailureReport::leave(&self.config.name, self.incarnation);
-        let leave = [self.encode(&Message::Dead(leave))];
-        for target in self.sample_live_members(LEAVE_TARGETS_MAX) {
-            self.send(target.to, &leave, target.crc);
+        let leave = [self.encode_for_own_cluster(&Message::Dead(leave))];
+        for target in self.sample_live_members(DIRECT_LEAVE_RECIPIENTS_MAX) {
+            self.send_datagram(target.to, &leave, target.crc);
         }
         for entry in std::mem::take(&mut self.table).iter() {
             if entry.name == self.config.name {
@@ -142,7 +142,7 @@ impl Node {
                 self.table.insert(own, &mut self.rng);
             } else if entry.is_live() {
                 self.add_foreign_nodes(now, [entry.addr()]);
-                self.udp_paths.clear(&entry.name);
+                self.udp_paths.forget_member(&entry.name);
                 self.cancel_suspicion(&entry.name);
                 self.events.push_back(Event::Left(Member {
                     state: NodeState::Left,
@@ -153,7 +153,7 @@ impl Node {
         self.abandon_probe();
         self.rate_limits.clear();
         self.rejoin.forget_cluster();
-        self.drop_broadcasts();
+        self.clear_broadcast_queues();
         self.adopt_cluster_id(cluster);
         self.timers
             .arm(Timer::JoinSeeds, now + CLUSTER_SWITCH_DELAY);

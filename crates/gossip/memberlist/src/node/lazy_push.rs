@@ -26,7 +26,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::datagram::{COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_TYPE_BYTES};
+use super::datagram::{
+    COMPOUND_HEADER_BYTES, COMPOUND_PART_OVERHEAD_BYTES, GossipTarget, USER_MESSAGE_TYPE_BYTES,
+};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, Node, StreamRequest};
@@ -44,10 +46,10 @@ const MESSAGE_ID_BYTES: usize = size_of::<u32>();
 /// Maximum number of gossip rounds that advertise a message's ID. The count restarts when a member
 /// requests the message. With twelve rounds, each member receives the ID about 36 times. That
 /// reaches all of several thousand members even if a third of all datagrams is lost.
-const ADVERTISE_ROUNDS_MAX: u32 = 12;
+const IHAVE_ROUNDS_PER_MESSAGE_MAX: u32 = 12;
 
 /// Limit on message IDs sent in one round.
-const IDS_PER_ROUND_MAX: usize = 2048;
+const IHAVE_IDS_PER_ROUND_MAX: usize = 2048;
 
 /// Minimum time for which a message is remembered as seen; the maximum is twice that. It must
 /// exceed the time for which the message's ID is gossiped.
@@ -62,10 +64,10 @@ const RECENT_IHAVE_RECIPIENTS_MAX: usize = 32;
 
 /// Maximum number of missing messages that may be requested at once. Further missing messages are
 /// requested when their IDs are received again.
-const PENDING_REQUESTS_MAX: usize = 4096;
+const PENDING_IWANT_REQUESTS_MAX: usize = 4096;
 
 /// Number of requests for a missing message before falling back to a state exchange.
-const REQUEST_ATTEMPTS_MAX: u8 = 6;
+const IWANT_ATTEMPTS_MAX: u8 = 6;
 
 /// Minimum interval between the state exchanges that are started because requested messages did not
 /// arrive.
@@ -73,7 +75,7 @@ const PUSH_PULL_FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A missing message that was requested.
 #[derive(Debug, Clone, Copy)]
-struct MessageRequest {
+struct MissingMessageRequest {
     /// Time of the latest request.
     sent_at: Instant,
     peer: SocketAddr,
@@ -87,7 +89,7 @@ pub(super) struct LazyPush {
     seen: [HashSet<u32>; 2],
     /// Start of the period that `seen[0]` covers.
     since: Option<Instant>,
-    requested: BTreeMap<u32, MessageRequest>,
+    requested: BTreeMap<u32, MissingMessageRequest>,
     /// Time of the latest state exchange that was started because requested messages did not
     /// arrive.
     last_fallback: Option<Instant>,
@@ -102,7 +104,7 @@ pub(super) struct LazyPush {
 impl LazyPush {
     /// Whether requested messages are outstanding.
     #[cfg(feature = "sim")]
-    pub(super) fn has_pending(&self) -> bool {
+    pub(super) fn has_pending_requests(&self) -> bool {
         !self.requested.is_empty()
     }
 
@@ -112,7 +114,7 @@ impl LazyPush {
 
     /// Number of messages remembered as seen.
     #[cfg(test)]
-    pub(super) fn seen_len(&self) -> usize {
+    pub(super) fn seen_message_count(&self) -> usize {
         self.seen.iter().map(HashSet::len).sum()
     }
 
@@ -135,7 +137,7 @@ pub(super) fn message_id(content: &[u8]) -> u32 {
 }
 
 /// Parses an *IHAVE* or *IWANT* message. Returns `None` for a message of the application.
-fn parse_ids(content: &[u8]) -> Option<(u8, impl Iterator<Item = u32>)> {
+fn parse_ihave_or_iwant(content: &[u8]) -> Option<(u8, impl Iterator<Item = u32>)> {
     match content {
         [LAZY_PUSH_MAGIC, kind @ (IHAVE | IWANT), ids @ ..] => {
             let (ids, _) = ids.as_chunks::<MESSAGE_ID_BYTES>();
@@ -160,7 +162,7 @@ impl Node {
     }
 
     /// Whether all live members support lazy push.
-    pub(super) fn all_support_lazy_push(&mut self) -> bool {
+    pub(super) fn all_members_support_lazy_push(&mut self) -> bool {
         if !self.lazy_push_enabled() {
             return false;
         }
@@ -176,7 +178,7 @@ impl Node {
     }
 
     /// Records a message of the local application as seen, so that it is not delivered back.
-    pub(super) fn record_seen(&mut self, message_id: u32) {
+    pub(super) fn mark_own_message_seen(&mut self, message_id: u32) {
         if self.lazy_push_enabled() {
             self.lazy_push.mark_seen(self.clock, message_id);
         }
@@ -186,7 +188,7 @@ impl Node {
     /// seen message is dropped. Any other message is delivered to the application.
     pub(super) fn deliver_user_message(&mut self, now: Instant, from: SocketAddr, content: &[u8]) {
         if self.lazy_push_enabled() {
-            match parse_ids(content) {
+            match parse_ihave_or_iwant(content) {
                 Some((IHAVE, ids)) => return self.handle_ihave(now, from, ids),
                 Some((_, requested)) => return self.handle_iwant(from, requested.collect()),
                 None => {}
@@ -217,8 +219,8 @@ impl Node {
                 missing.push(message_id);
             }
         }
-        if lazy_push.requested.len() + missing.len() > PENDING_REQUESTS_MAX {
-            let capacity = PENDING_REQUESTS_MAX.saturating_sub(lazy_push.requested.len());
+        if lazy_push.requested.len() + missing.len() > PENDING_IWANT_REQUESTS_MAX {
+            let capacity = PENDING_IWANT_REQUESTS_MAX.saturating_sub(lazy_push.requested.len());
             let is_requested = |message_id: &u32| lazy_push.requested.contains_key(message_id);
             let (mut repeated, mut new): (Vec<u32>, Vec<u32>) =
                 missing.into_iter().partition(is_requested);
@@ -243,7 +245,7 @@ impl Node {
             let attempts = attempts.saturating_add(1);
             self.lazy_push.requested.insert(
                 message_id,
-                MessageRequest {
+                MissingMessageRequest {
                     sent_at: now,
                     peer,
                     attempts,
@@ -256,8 +258,8 @@ impl Node {
         }
         self.counters.messages_wanted += missing.len() as u64;
         for list in missing.chunks(self.ids_per_datagram_max()) {
-            let want = self.encode_ids(IWANT, list);
-            self.send(peer, &[want.into()], false);
+            let want = self.encode_ihave_or_iwant(IWANT, list);
+            self.send_datagram(peer, &[want.into()], false);
         }
     }
 
@@ -267,7 +269,7 @@ impl Node {
     ///
     /// Requests are repeated only to members, so that one forged datagram cannot trigger many
     /// datagrams to a foreign address.
-    pub(super) fn retry_requests(&mut self, now: Instant) {
+    pub(super) fn retry_missing_message_requests(&mut self, now: Instant) {
         let retry_after = self.config.gossip_interval;
         let mut late: BTreeMap<SocketAddr, Vec<u32>> = BTreeMap::new();
         let mut failed_peer = None;
@@ -275,7 +277,7 @@ impl Node {
             if now.saturating_duration_since(request.sent_at) < retry_after {
                 return true;
             }
-            if request.attempts >= REQUEST_ATTEMPTS_MAX {
+            if request.attempts >= IWANT_ATTEMPTS_MAX {
                 failed_peer = Some(request.peer);
                 return false;
             }
@@ -283,7 +285,7 @@ impl Node {
             true
         });
         for (peer, ids) in late {
-            if self.table.knows_addr(peer) {
+            if self.table.has_entry_with_addr(peer) {
                 self.counters.messages_wanted_again += ids.len() as u64;
                 self.request_messages(now, peer, &ids);
             } else {
@@ -305,12 +307,12 @@ impl Node {
         let is_too_soon = lazy_push
             .last_fallback
             .is_some_and(|at| now.saturating_duration_since(at) < PUSH_PULL_FALLBACK_INTERVAL_MIN);
-        if is_too_soon || !self.table.knows_addr(peer) {
+        if is_too_soon || !self.table.has_entry_with_addr(peer) {
             return;
         }
         lazy_push.last_fallback = Some(now);
         self.counters.messages_given_up += 1;
-        self.requests.push_back(StreamRequest::exchange(peer));
+        self.requests.push_back(StreamRequest::state_exchange(peer));
     }
 
     /// Handles an *IWANT* request, if it comes from a member that was recently sent an *IHAVE*.
@@ -322,9 +324,9 @@ impl Node {
             return;
         }
         let budget = self.config.eager_bytes_per_interval;
-        let contents = self.user.reset_transmits(&requested);
+        let contents = self.user.reset_transmits_and_get_messages(&requested);
         for content in contents {
-            let size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + content.len();
+            let size = COMPOUND_HEADER_BYTES + COMPOUND_PART_OVERHEAD_BYTES + content.len();
             if self.lazy_push.bytes_served + size > budget {
                 break;
             }
@@ -342,7 +344,7 @@ impl Node {
 
     /// Sends the IDs of queued messages to those `targets` that support lazy push. Protocol
     /// broadcasts not yet sent in this round fill the same datagrams.
-    pub(super) fn advertise_ids(&mut self, targets: &[GossipTarget]) {
+    pub(super) fn send_ihave_messages(&mut self, targets: &[GossipTarget]) {
         let targets: Vec<GossipTarget> = targets
             .iter()
             .filter(|entry| entry.supports_lazy_push)
@@ -351,7 +353,7 @@ impl Node {
         if targets.is_empty() {
             return;
         }
-        let ids: Vec<u32> = self.user.take_ids(IDS_PER_ROUND_MAX).collect();
+        let ids: Vec<u32> = self.user.take_ids(IHAVE_IDS_PER_ROUND_MAX).collect();
         if !ids.is_empty() {
             let addresses = targets.iter().map(|target| target.to);
             self.lazy_push.advertised_to.extend(addresses);
@@ -366,35 +368,35 @@ impl Node {
         for _ in 0..self.config.gossip_messages {
             let mut free = self.packet_budget - COMPOUND_HEADER_BYTES;
             if let Some(list) = lists.next() {
-                let have = self.encode_ids(IHAVE, list);
-                free -= PART_OVERHEAD_BYTES + have.len();
+                let have = self.encode_ihave_or_iwant(IHAVE, list);
+                free -= COMPOUND_PART_OVERHEAD_BYTES + have.len();
                 self.packet.push(&have);
             }
-            self.add_protocol_broadcasts(free);
+            self.add_membership_messages_to_packet(free);
             if self.packet.is_empty() {
                 break;
             }
-            self.send_to_all(&targets);
+            self.send_packet_to_targets(&targets);
         }
     }
 
     /// Returns the number of gossip rounds that advertise a message's ID, given the transmit
     /// `limit`.
-    pub(super) fn advertise_round_limit(&self, limit: u32) -> u32 {
-        limit.min(ADVERTISE_ROUNDS_MAX)
+    pub(super) fn ihave_round_limit(&self, limit: u32) -> u32 {
+        limit.min(IHAVE_ROUNDS_PER_MESSAGE_MAX)
     }
 
     /// Number of IDs that fit into one datagram.
     fn ids_per_datagram_max(&self) -> usize {
         let free_bytes = self.packet_budget
             - COMPOUND_HEADER_BYTES
-            - PART_OVERHEAD_BYTES
-            - USER_TYPE_BYTES
+            - COMPOUND_PART_OVERHEAD_BYTES
+            - USER_MESSAGE_TYPE_BYTES
             - LAZY_PUSH_HEADER_BYTES;
         free_bytes / MESSAGE_ID_BYTES
     }
 
-    fn encode_ids(&self, kind: u8, ids: &[u32]) -> Vec<u8> {
+    fn encode_ihave_or_iwant(&self, kind: u8, ids: &[u32]) -> Vec<u8> {
         let mut content = Vec::with_capacity(LAZY_PUSH_HEADER_BYTES + ids.len() * MESSAGE_ID_BYTES);
         content.extend([LAZY_PUSH_MAGIC, kind]);
         content.extend(ids.iter().flat_map(|message_id| message_id.to_le_bytes()));

@@ -14,12 +14,12 @@ use super::timers::Timer;
 use super::{Event, Node};
 use crate::wire::encode_message;
 use crate::wire::message::{
-    Alive, FailureReport, Message, NodeState, RawIp, Versions, socket_addr,
+    Alive, FailureReport, Message, NodeState, ProtocolVersions, RawIp, socket_addr,
 };
 
 /// Largest plausible gap between the local incarnation and that of a suspect or dead message about
 /// this node. A larger gap is counted as corrupt or forged.
-const INCARNATION_GAP_MAX: u32 = 1 << 20;
+const PLAUSIBLE_INCARNATION_GAP_MAX: u32 = 1 << 20;
 
 /// Average number of members that probe a suspect as soon as they receive the suspect message. They
 /// provide the three confirmations that a suspicion needs to reach its minimum timeout.
@@ -28,19 +28,19 @@ const PROBERS_PER_SUSPECT: f64 = 10.0;
 /// A member is declared dead early only while the number of unresponsive members is at most the
 /// table size divided by this number. A single unresponsive member always qualifies. If more are
 /// unresponsive at once, the network has probably failed and the hosts will be back.
-const UNRESPONSIVE_SHARE_DIVISOR: usize = 10;
+const EARLY_DEATH_LIMIT_DIVISOR: usize = 10;
 /// How long a dead member is still counted among the unresponsive members when deciding whether an
-/// early death is allowed; see `UNRESPONSIVE_SHARE_DIVISOR`.
+/// early death is allowed; see `EARLY_DEATH_LIMIT_DIVISOR`.
 const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. With the default settings, gossip
 /// sends this many in half a second. A longer queue would not help: when more nodes change at once,
 /// state exchanges spread the changes faster than gossip.
-const MEMBERSHIP_QUEUE_MAX: usize = 512;
+const QUEUED_MEMBERSHIP_MESSAGES_MAX: usize = 512;
 
 /// Origin of a suspect or dead report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReportSource {
+pub(super) enum FailureReportSource {
     /// The report came from a peer's message or member table.
     Peer,
     /// This node made the report, for example after a failed probe, an expired suspicion or its own
@@ -50,18 +50,18 @@ pub(super) enum ReportSource {
 
 /// When a membership message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Urgency {
+pub(super) enum BroadcastTiming {
     /// The message is sent with the next gossip round.
     NextRound,
     /// The message is sent at once to a few members, and then with the gossip rounds.
     Immediate,
 }
 
-impl From<ReportSource> for Urgency {
-    fn from(source: ReportSource) -> Self {
+impl From<FailureReportSource> for BroadcastTiming {
+    fn from(source: FailureReportSource) -> Self {
         match source {
-            ReportSource::Peer => Self::NextRound,
-            ReportSource::Local => Self::Immediate,
+            FailureReportSource::Peer => Self::NextRound,
+            FailureReportSource::Local => Self::Immediate,
         }
     }
 }
@@ -70,21 +70,21 @@ impl Node {
     /// Inserts the local node into the member table, and announces it.
     pub(super) fn insert_local_node(&mut self, now: Instant) {
         let [min, max, current] = self.config.delegate_versions;
-        let mut versions = Versions::SUPPORTED;
+        let mut versions = ProtocolVersions::SUPPORTED;
         versions.0[3..].copy_from_slice(&[min, max, current]);
         self.incarnation = 1;
         let ourselves = Alive {
             incarnation: self.incarnation,
             node: self.config.name.clone(),
             addr: RawIp::from(self.config.advertise),
-            port: self.config.port(),
+            port: self.config.advertised_port(),
             meta: self.config.meta.clone(),
             versions,
         };
         self.table
             .insert(MemberEntry::new(ourselves, now), &mut self.rng);
-        self.announce_self(Urgency::Immediate);
-        self.emit_joined(&self.config.name.clone());
+        self.queue_own_alive_message(BroadcastTiming::Immediate);
+        self.emit_joined_event(&self.config.name.clone());
     }
 
     /// Handles an `alive` message.
@@ -94,9 +94,9 @@ impl Node {
             return;
         }
         if alive.port == 0 {
-            alive.port = self.config.port();
+            alive.port = self.config.advertised_port();
         }
-        if !ours && !self.admit_alive(now, &alive) {
+        if !ours && !self.screen_alive_message(now, &alive) {
             return;
         }
         let Some(entry) = self.table.find(&alive.node) else {
@@ -105,14 +105,14 @@ impl Node {
         };
         let claimed = socket_addr(alive.addr, alive.port);
         let moved = entry.addr() != claimed;
-        if moved && (ours || !self.can_reclaim_name(now, entry)) {
+        if moved && (ours || !self.can_other_address_take_name(now, entry)) {
             self.handle_address_conflict(now, &alive);
             return;
         }
         if ours {
-            self.handle_own_alive(&alive);
+            self.handle_alive_about_self(&alive);
         } else if alive.incarnation <= entry.incarnation && !moved {
-            if self.accepts_rejoin(entry, alive.incarnation, now) {
+            if self.accepts_alive_in_mass_rejoin(entry, alive.incarnation, now) {
                 self.counters.believed_back += 1;
                 self.apply_alive(now, alive);
                 return;
@@ -124,7 +124,7 @@ impl Node {
     }
 
     /// Whether a node at another address may take over the name of `entry`.
-    fn can_reclaim_name(&self, now: Instant, entry: &MemberEntry) -> bool {
+    fn can_other_address_take_name(&self, now: Instant, entry: &MemberEntry) -> bool {
         let reclaim = self.config.dead_node_reclaim;
         match entry.state {
             NodeState::Left => true,
@@ -142,17 +142,17 @@ impl Node {
         self.counters.announcements_applied += 1;
         let first_peer = self.table.len() == 1;
         let name = alive.node.clone();
-        self.rejoin.remove(&name);
+        self.rejoin.forget_lost_member(&name);
         self.table
             .insert(MemberEntry::new(alive.clone(), now), &mut self.rng);
         self.reschedule_push_pull(now);
         self.postpone_cluster_id_creation(now);
-        self.record_seed_join(&alive);
-        self.announce(&name, Message::Alive(alive), Urgency::NextRound);
-        self.emit_joined(&name);
+        self.record_seed_list_of_new_member(&alive);
+        self.queue_membership_broadcast(&name, Message::Alive(alive), BroadcastTiming::NextRound);
+        self.emit_joined_event(&name);
         if first_peer && !self.leaving {
             // Announce this node again, since it had no peer to send its first alive message to.
-            self.announce_self(Urgency::Immediate);
+            self.queue_own_alive_message(BroadcastTiming::Immediate);
         }
     }
 
@@ -162,8 +162,8 @@ impl Node {
         let Some(entry) = self.table.find(&name) else {
             return;
         };
-        if alive.incarnation > entry.incarnation && self.is_long_dead(entry, now) {
-            self.conflict_checks.record_rejoin(now);
+        if alive.incarnation > entry.incarnation && self.is_dead_beyond_gossip_window(entry, now) {
+            self.conflict_checks.record_long_dead_return(now);
         }
         let Some(entry) = self.table.find_mut(&name) else {
             return;
@@ -172,7 +172,7 @@ impl Node {
         let was_live = entry.is_live();
         let has_just_left = entry.state == NodeState::Left && entry.state_change == now;
         let meta_changed = entry.meta != alive.meta;
-        entry.update(&alive);
+        entry.update_from_alive(&alive);
         let was_suspect = entry.suspicion.take().is_some();
         if entry.state != NodeState::Alive {
             entry.state = NodeState::Alive;
@@ -187,7 +187,7 @@ impl Node {
         if was_suspect {
             self.cancel_suspicion(&name);
         }
-        self.announce(&name, Message::Alive(alive), Urgency::NextRound);
+        self.queue_membership_broadcast(&name, Message::Alive(alive), BroadcastTiming::NextRound);
         self.members_version += 1;
         if !was_live {
             if has_just_left && self.retract_left_event(&name) {
@@ -215,7 +215,7 @@ impl Node {
     /// Handles an alive message about the local node that arrives from a peer. Refutes it if it is
     /// newer than this node's own or differs from it, as happens when the cluster remembers this
     /// node from before a restart.
-    fn handle_own_alive(&mut self, alive: &Alive) {
+    fn handle_alive_about_self(&mut self, alive: &Alive) {
         let Some(entry) = self.table.find(&self.config.name) else {
             return;
         };
@@ -244,7 +244,7 @@ impl Node {
         *last_reply = Some(now);
         let to = entry.addr();
         let suspect = self.encode_suspect(name, entry.incarnation);
-        self.send(to, &[suspect], false);
+        self.send_datagram(to, &[suspect], false);
         self.counters.accusations_repeated += 1;
     }
 
@@ -253,8 +253,8 @@ impl Node {
         let us = &self.config.name;
         let to = self.table.find(accuser).filter(|entry| entry.name != *us);
         if let (Some(to), Some(entry)) = (to.map(MemberEntry::addr), self.table.find(us)) {
-            let alive = self.encode(&Message::Alive(entry.to_alive_message()));
-            self.send(to, &[alive], false);
+            let alive = self.encode_for_own_cluster(&Message::Alive(entry.to_alive_message()));
+            self.send_datagram(to, &[alive], false);
         }
     }
 
@@ -278,14 +278,14 @@ impl Node {
         }
         *last_reply = Some(now);
         let alive = Message::Alive(entry.to_alive_message());
-        let encoded = self.encode(&alive);
+        let encoded = self.encode_for_own_cluster(&alive);
         if !self.membership.contains(&self.config.name) {
             self.membership
                 .push(self.config.name.clone(), encoded.clone());
-            self.wake_gossip();
+            self.ensure_gossip_timer_armed();
         }
         if let Some(to) = to {
-            self.send(to, &[encoded], false);
+            self.send_datagram(to, &[encoded], false);
         }
         self.counters.old_accusations_answered += 1;
     }
@@ -295,7 +295,7 @@ impl Node {
         &mut self,
         now: Instant,
         suspect: FailureReport,
-        source: ReportSource,
+        source: FailureReportSource,
     ) {
         if self.reject_irrefutable_report(suspect.incarnation, &suspect.node, source) {
             return;
@@ -309,10 +309,10 @@ impl Node {
         }
         let timer = Timer::Suspicion(suspect.node.clone());
         if let Some(suspicion) = &mut entry.suspicion {
-            if suspicion.confirm(&suspect.from, now) {
+            if suspicion.add_confirmation(&suspect.from, now) {
                 self.timers.arm(timer, suspicion.deadline());
                 let name = suspect.node.clone();
-                self.announce(&name, Message::Suspect(suspect), source.into());
+                self.queue_membership_broadcast(&name, Message::Suspect(suspect), source.into());
             }
             return;
         }
@@ -344,12 +344,12 @@ impl Node {
         self.members_version += 1;
         self.counters.suspicions += 1;
         let name = suspect.node.clone();
-        self.announce(&name, Message::Suspect(suspect), source.into());
+        self.queue_membership_broadcast(&name, Message::Suspect(suspect), source.into());
         let share = PROBERS_PER_SUSPECT / self.table.len() as f64;
-        if source == ReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
+        if source == FailureReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
             // Probe the suspect now to confirm the suspicion: the regular probe order would reach
             // it much later.
-            self.probe_soon(now, name);
+            self.request_extra_probe(now, name);
         }
     }
 
@@ -376,7 +376,7 @@ impl Node {
             NodeState::Dead => lately(entry),
             NodeState::Alive | NodeState::Left => false,
         });
-        silent.count() <= (self.table.len() / UNRESPONSIVE_SHARE_DIVISOR).max(1)
+        silent.count() <= (self.table.len() / EARLY_DEATH_LIMIT_DIVISOR).max(1)
     }
 
     pub(super) fn cancel_suspicion(&mut self, name: &str) {
@@ -385,7 +385,12 @@ impl Node {
     }
 
     /// Handles a `dead` message: a declared death, or the leave message of a node.
-    pub(super) fn handle_dead(&mut self, now: Instant, dead: FailureReport, source: ReportSource) {
+    pub(super) fn handle_dead(
+        &mut self,
+        now: Instant,
+        dead: FailureReport,
+        source: FailureReportSource,
+    ) {
         if self.reject_irrefutable_report(dead.incarnation, &dead.node, source) {
             return;
         }
@@ -415,7 +420,7 @@ impl Node {
         entry.state_change = now;
         let member = entry.to_member();
         self.counters.deaths_applied += 1;
-        self.udp_paths.clear(&dead.node);
+        self.udp_paths.forget_member(&dead.node);
         if was_suspect {
             // Cancel only the suspicion timer. Suspect messages are still resent for a while after
             // the death, so that a member that returns can refute.
@@ -427,11 +432,11 @@ impl Node {
         // members before they send further requests to that node. A reported death is less urgent,
         // because many members detect it at the same time.
         let urgency = if leaves {
-            Urgency::Immediate
+            BroadcastTiming::Immediate
         } else {
             source.into()
         };
-        self.announce(&name, Message::Dead(dead), urgency);
+        self.queue_membership_broadcast(&name, Message::Dead(dead), urgency);
         self.retry_seeds_after_leave(now, &member);
         self.events.push_back(Event::Left(member));
     }
@@ -443,16 +448,17 @@ impl Node {
         &mut self,
         incarnation: u32,
         name: &str,
-        source: ReportSource,
+        source: FailureReportSource,
     ) -> bool {
-        let refused =
-            incarnation == u32::MAX && name != self.config.name && source == ReportSource::Peer;
+        let refused = incarnation == u32::MAX
+            && name != self.config.name
+            && source == FailureReportSource::Peer;
         self.counters.irrefutable_refused += u64::from(refused);
         refused
     }
 
     /// Handles the expiry of a suspicion.
-    pub(super) fn suspicion_expired(&mut self, now: Instant, name: &str) {
+    pub(super) fn handle_suspicion_timeout(&mut self, now: Instant, name: &str) {
         let are_few = self.is_early_death_allowed(now);
         let Some(entry) = self.table.find_mut(name) else {
             return;
@@ -471,7 +477,7 @@ impl Node {
         let confirmed = entry
             .suspicion
             .as_ref()
-            .is_none_or(|suspicion| suspicion.is_confirmed());
+            .is_none_or(|suspicion| suspicion.has_enough_confirmations());
         let dead = FailureReport {
             incarnation: entry.incarnation,
             node: name.to_owned(),
@@ -479,12 +485,12 @@ impl Node {
         };
         self.counters.deaths_declared += 1;
         self.counters.deaths_unconfirmed += u64::from(!confirmed);
-        self.handle_dead(now, dead, ReportSource::Local);
+        self.handle_dead(now, dead, FailureReportSource::Local);
     }
 
     /// Refutes a suspect or dead message by announcing a higher incarnation.
     fn refute(&mut self, accused_incarnation: u32) {
-        if accused_incarnation.saturating_sub(self.incarnation) > INCARNATION_GAP_MAX {
+        if accused_incarnation.saturating_sub(self.incarnation) > PLAUSIBLE_INCARNATION_GAP_MAX {
             self.counters.far_accusations += 1;
         }
         // Saturate, because peers would ignore all alive messages after the incarnation wrapped
@@ -493,11 +499,11 @@ impl Node {
         self.counters.refutations += 1;
         self.awareness.apply_delta(1);
         self.members_version += 1;
-        self.announce_self(Urgency::Immediate);
+        self.queue_own_alive_message(BroadcastTiming::Immediate);
     }
 
     /// Queues an alive message about the local node.
-    pub(super) fn announce_self(&mut self, urgency: Urgency) {
+    pub(super) fn queue_own_alive_message(&mut self, urgency: BroadcastTiming) {
         let incarnation = self.incarnation;
         let name = self.config.name.clone();
         let Some(entry) = self.table.find_mut(&name) else {
@@ -505,11 +511,16 @@ impl Node {
         };
         entry.incarnation = incarnation;
         let alive = entry.to_alive_message();
-        self.announce(&name, Message::Alive(alive), urgency);
+        self.queue_membership_broadcast(&name, Message::Alive(alive), urgency);
     }
 
     /// Queues a message about a node. It replaces an older one about the same node.
-    fn announce(&mut self, name: &str, message: Message, urgency: Urgency) {
+    fn queue_membership_broadcast(
+        &mut self,
+        name: &str,
+        message: Message,
+        urgency: BroadcastTiming,
+    ) {
         if let Message::Suspect(report) | Message::Dead(report) = &message
             && report.incarnation == u32::MAX
         {
@@ -519,7 +530,7 @@ impl Node {
         let encoded: Bytes = encode_message(&message, &self.config.cluster_name)
             .into_boxed_slice()
             .into();
-        if urgency == Urgency::Immediate {
+        if urgency == BroadcastTiming::Immediate {
             self.eager.push_front(EagerBroadcast {
                 encoded: encoded.clone(),
                 lazy_push_only: false,
@@ -528,15 +539,15 @@ impl Node {
             self.truncate_eager_queue();
         }
         self.membership.push(name.to_owned(), encoded);
-        if self.membership.len() > MEMBERSHIP_QUEUE_MAX {
+        if self.membership.len() > QUEUED_MEMBERSHIP_MESSAGES_MAX {
             let us = &self.config.name;
             self.membership.drop_most_transmitted(|name| name != us);
             self.counters.announcements_overflowed += 1;
         }
-        self.wake_gossip();
+        self.ensure_gossip_timer_armed();
     }
 
-    fn emit_joined(&mut self, name: &str) {
+    fn emit_joined_event(&mut self, name: &str) {
         self.members_version += 1;
         if let Some(entry) = self.table.find(name) {
             self.events.push_back(Event::Joined(entry.to_member()));

@@ -75,10 +75,10 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
 pub use self::admission::OtherClusterError;
-pub use self::cluster_id::{ClusterId, ClusterMembership, MembershipCodec};
+pub use self::cluster_id::{ClusterId, ClusterIdAndSeedHash, ClusterIdCodec};
 pub use self::config::{
-    CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, NAME_BYTES_MAX, Profile,
-    STREAM_USER_BYTES_MAX,
+    CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, MemberlistVariant, NAME_BYTES_MAX,
+    STREAM_USER_MESSAGE_BYTES_MAX,
 };
 pub use self::counters::Counters;
 pub use self::queue::BroadcastPriority;
@@ -86,28 +86,28 @@ pub use self::rejoin::LostMember;
 #[cfg(feature = "sim")]
 pub use self::sim_inspect::TableRow;
 #[cfg(feature = "sim")]
-pub(crate) use self::sim_shared_table::{SharedRow, SharedTable};
+pub(crate) use self::sim_shared_table::{SharedMemberRow, SharedMemberTable};
 pub use self::subnet::{Subnet, SubnetError};
-pub use self::sync::MergeError;
+pub use self::sync::IncompatibleVersionError;
 pub use self::table::Member;
 pub use self::udp::TcpOnlyMember;
 
-use self::awareness::Awareness;
+use self::awareness::LocalHealth;
 use self::conflict::AddressConflict;
 use self::conflict_check::ConflictChecks;
 use self::gossip::EagerBroadcast;
 use self::lazy_push::LazyPush;
-use self::membership::ReportSource;
+use self::membership::FailureReportSource;
 use self::neighbours::Neighbours;
 pub use self::probe::TcpOutcome;
 use self::probe::{Probe, RelayedPing};
 use self::queue::TransmitQueue;
 use self::rejoin::RejoinState;
-use self::sync::push_pull_scale;
-use self::table::{MemberTable, RateLimits};
+use self::sync::push_pull_interval_factor;
+use self::table::{MemberTable, RateLimitTimestamps};
 use self::timers::{Timer, Timers};
 use crate::wire::message::{FailureReport, Message, MessageRef, Ping};
-use crate::wire::{ClusterFilter, PacketBuilder, WireError, read_packet};
+use crate::wire::{ClusterNameFilter, PacketBuilder, WireError, read_packet};
 
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
@@ -117,10 +117,10 @@ const RELAYED_PINGS_MAX: usize = 1024;
 const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 
 /// Maximum number of members that receive the leave message directly, in addition to gossip.
-const LEAVE_TARGETS_MAX: usize = 8;
+const DIRECT_LEAVE_RECIPIENTS_MAX: usize = 8;
 
 /// Maximum delay that one stall of this process may add to failure detection.
-const STALL_EXTENSION_MAX: Duration = Duration::from_secs(10);
+const STALL_SUSPICION_EXTENSION_MAX: Duration = Duration::from_secs(10);
 
 /// A datagram to send, from the socket that is bound to the advertised port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +175,7 @@ impl StreamRequest {
     }
 
     /// Returns a request for a state exchange in which the member tables may be omitted.
-    pub fn exchange(to: SocketAddr) -> Self {
+    pub fn state_exchange(to: SocketAddr) -> Self {
         Self::PushPull {
             to,
             join: false,
@@ -229,7 +229,7 @@ enum UserBroadcastKey {
 #[derive(Debug)]
 pub struct Node {
     config: Config,
-    filter: Arc<ClusterFilter>,
+    filter: Arc<ClusterNameFilter>,
     /// Number of bytes per datagram that are available for messages, after the label and encryption
     /// overhead.
     packet_budget: usize,
@@ -245,7 +245,7 @@ pub struct Node {
 
     table: MemberTable,
     /// Rate limits by node name. Only nodes in the table have an entry.
-    rate_limits: BTreeMap<String, RateLimits>,
+    rate_limits: BTreeMap<String, RateLimitTimestamps>,
     /// Counter that increases whenever [`Node::members`] may have changed.
     members_version: u64,
     digest: digest::CachedDigest,
@@ -253,7 +253,7 @@ pub struct Node {
     leaving: bool,
     is_detached: bool,
 
-    awareness: Awareness,
+    awareness: LocalHealth,
     seq_no: u32,
     probe: Option<Probe>,
     probe_tick_pending: bool,
@@ -286,7 +286,7 @@ pub struct Node {
     push_pull_partner: Option<String>,
     rejoin: RejoinState,
     identity: identity::ClusterIdentityState,
-    udp_paths: udp::UdpPaths,
+    udp_paths: udp::UdpPathTracker,
     conflict_checks: ConflictChecks,
     lazy_push: LazyPush,
 
@@ -303,13 +303,13 @@ impl Node {
     /// A setting out of range.
     pub fn new(mut config: Config, now: Instant) -> Result<Self, ConfigError> {
         config.validate()?;
-        let packet_budget = config.udp_buffer_size - config.envelope().packet_overhead();
+        let packet_budget = config.udp_buffer_size - config.envelope().packet_overhead_bytes();
         // Drop the keyring from the node's copy of the settings. Otherwise a key would stay in
         // memory here after it was removed from the driver's keyring.
         config.keyring = None;
         let mut rng = Pcg64Mcg::seed_from_u64(config.seed);
         let mut node = Self {
-            filter: Arc::new(config.cluster_filter()),
+            filter: Arc::new(config.cluster_name_filter()),
             packet_budget,
             timers: Timers::default(),
             addr_changed_at: now,
@@ -322,7 +322,7 @@ impl Node {
             incarnation: 0,
             leaving: false,
             is_detached: false,
-            awareness: Awareness::new(config.awareness_max_multiplier),
+            awareness: LocalHealth::new(config.awareness_max_multiplier),
             // Start at a random sequence number, so that an attacker who cannot see the pings has
             // trouble forging acks.
             seq_no: rng.next_u32(),
@@ -344,7 +344,7 @@ impl Node {
             push_pull_partner: None,
             rejoin: RejoinState::default(),
             identity: identity::ClusterIdentityState::default(),
-            udp_paths: udp::UdpPaths::default(),
+            udp_paths: udp::UdpPathTracker::default(),
             conflict_checks: ConflictChecks::default(),
             lazy_push: LazyPush::default(),
             transmits: VecDeque::new(),
@@ -365,29 +365,29 @@ impl Node {
     /// Arms each timer at a random phase, so that members started together do not act in step.
     fn arm_periodic_timers(&mut self, now: Instant) {
         if !self.config.probe_interval.is_zero() {
-            let phase = self.random_within(self.config.probe_interval);
+            let phase = self.random_duration_below(self.config.probe_interval);
             self.timers.arm(Timer::ProbeTick, now + phase);
             if self.config.watch_neighbour {
-                let phase = self.random_within(self.config.probe_interval);
+                let phase = self.random_duration_below(self.config.probe_interval);
                 self.timers.arm(Timer::NeighbourProbe, now + phase);
             }
         }
         if self.gossip_enabled() {
-            self.gossip_phase = now + self.random_within(self.config.gossip_interval);
+            self.gossip_phase = now + self.random_duration_below(self.config.gossip_interval);
             // Arm the gossip timer right away, because this node's own alive message is already
             // queued.
             self.timers.arm(Timer::Gossip, self.gossip_phase);
         }
         if !self.config.push_pull_interval.is_zero() {
-            let phase = self.random_within(self.config.push_pull_interval);
-            let first = now + phase + self.push_pull_period();
+            let phase = self.random_duration_below(self.config.push_pull_interval);
+            let first = now + phase + self.scaled_push_pull_interval();
             self.timers.arm(Timer::PushPull, first);
         }
-        self.push_pull_scale = push_pull_scale(self.table.len());
-        self.arm_rejoin(now);
+        self.push_pull_scale = push_pull_interval_factor(self.table.len());
+        self.arm_rejoin_timer(now);
     }
 
-    fn random_within(&mut self, interval: Duration) -> Duration {
+    fn random_duration_below(&mut self, interval: Duration) -> Duration {
         interval.mul_f64(self.rng.random::<f64>())
     }
 
@@ -410,7 +410,7 @@ impl Node {
         if self.is_detached {
             return Vec::new();
         }
-        self.udp_paths.note_datagram(from);
+        self.udp_paths.record_datagram_received(from);
         let filter = self.filter.clone();
         let mut requests = 0;
         let is_outsider = self.is_foreign_node(now, from);
@@ -424,7 +424,7 @@ impl Node {
                 }
             }
             if is_outsider {
-                self.respond_to_foreign_node(from, &message);
+                self.send_rejection_to_foreign_node(from, &message);
             } else {
                 self.handle_message(now, from, message);
             }
@@ -432,7 +432,7 @@ impl Node {
     }
 
     fn handle_message(&mut self, now: Instant, from: SocketAddr, message: MessageRef<'_>) {
-        if self.is_duplicate(&message) {
+        if self.is_redundant_message(&message) {
             self.count_duplicate_as_transmit(&message);
             return;
         }
@@ -442,10 +442,10 @@ impl Node {
             Message::Ack(ack) => self.handle_ack(now, from, &ack),
             Message::Nack(nack) => self.handle_nack(nack),
             Message::Suspect(suspect) => {
-                self.handle_suspect(now, suspect.into_owned(), ReportSource::Peer);
+                self.handle_suspect(now, suspect.into_owned(), FailureReportSource::Peer);
             }
             Message::Alive(alive) => self.handle_alive(now, alive.into_owned()),
-            Message::Dead(dead) => self.handle_reported_death(now, dead.into_owned()),
+            Message::Dead(dead) => self.verify_or_apply_dead_message(now, dead.into_owned()),
             Message::User(content) => self.deliver_user_message(now, from, content),
         }
     }
@@ -472,7 +472,7 @@ impl Node {
             Timer::ProbeDeadline => self.handle_probe_deadline(now),
             Timer::ProbeTick => {
                 self.rearm_periodic_timer(now, due, Timer::ProbeTick, self.config.probe_interval);
-                self.probe_tick(now);
+                self.start_regular_probe(now);
                 if self.config.watch_neighbour {
                     self.send_heartbeat();
                 }
@@ -486,28 +486,33 @@ impl Node {
                 );
                 self.probe_neighbour(now);
             }
-            Timer::RelayNack(seq_no) => self.relay_nack(seq_no),
-            Timer::RelayExpiry(seq_no) => self.relay_expired(seq_no),
-            Timer::Suspicion(name) => self.suspicion_expired(now, &name),
+            Timer::RelayNack(seq_no) => self.send_relayed_ping_nack(seq_no),
+            Timer::RelayExpiry(seq_no) => self.forget_relayed_ping(seq_no),
+            Timer::Suspicion(name) => self.handle_suspicion_timeout(now, &name),
             Timer::Reminder(name) => self.send_suspect_reminder(now, name),
             Timer::Gossip => {
                 self.gossip_phase = due;
-                if self.gossip(now) {
+                if self.run_gossip_round(now) {
                     // Re-arm even if the queues are now empty, because the next round must still
                     // reset the per-interval byte budgets.
-                    self.arm_gossip();
+                    self.arm_gossip_timer();
                 }
             }
             Timer::AddressConflict(name) => self.probe_disputed_addrs(now, &name),
-            Timer::ConflictChecks => self.expire_conflict_checks(now),
-            Timer::RetryRequests => self.retry_requests(now),
+            Timer::ConflictChecks => self.apply_unrefuted_reports(now),
+            Timer::RetryRequests => self.retry_missing_message_requests(now),
             Timer::PushPull => {
-                self.push_pull_scale = push_pull_scale(self.table.len());
-                self.rearm_periodic_timer(now, due, Timer::PushPull, self.push_pull_period());
-                self.push_pull_tick(now);
+                self.push_pull_scale = push_pull_interval_factor(self.table.len());
+                self.rearm_periodic_timer(
+                    now,
+                    due,
+                    Timer::PushPull,
+                    self.scaled_push_pull_interval(),
+                );
+                self.run_periodic_state_exchange(now);
             }
             Timer::Exchange(name) => self.exchange_with_tcp_only_member(now, &name),
-            Timer::Rejoin => self.rejoin_tick(now),
+            Timer::Rejoin => self.retry_lost_members_and_seeds(now),
             Timer::CreateClusterId => self.try_create_cluster_id(now),
             Timer::ClusterChoice => self.choose_cluster(now),
             Timer::JoinSeeds => self.join_missing_seeds(),
@@ -533,20 +538,20 @@ impl Node {
     }
 
     /// Whether any broadcast is queued.
-    fn has_broadcasts(&self) -> bool {
+    fn has_queued_broadcasts(&self) -> bool {
         self.membership.len() + self.user.len() > 0
     }
 
     /// Arms the gossip timer, unless it is running, so that a newly queued broadcast is sent with
     /// the next tick. The timer stops while the queue is empty or no peer can receive gossip, and
     /// resumes on its original schedule.
-    fn wake_gossip(&mut self) {
+    fn ensure_gossip_timer_armed(&mut self) {
         if self.gossip_enabled() && !self.timers.is_armed(&Timer::Gossip) {
-            self.arm_gossip();
+            self.arm_gossip_timer();
         }
     }
 
-    fn arm_gossip(&mut self) {
+    fn arm_gossip_timer(&mut self) {
         let interval = self.config.gossip_interval;
         let passed = self.clock.saturating_duration_since(self.gossip_phase);
         let into_interval = passed.as_nanos() % interval.as_nanos().max(1);
@@ -564,7 +569,7 @@ impl Node {
             self.abandon_probe();
         }
         self.awareness.apply_delta(1);
-        let grace = late.min(STALL_EXTENSION_MAX);
+        let grace = late.min(STALL_SUSPICION_EXTENSION_MAX);
         for entry in self.table.iter_mut() {
             if let Some(suspicion) = &mut entry.suspicion {
                 let overdue = now.saturating_duration_since(suspicion.deadline());
@@ -577,8 +582,8 @@ impl Node {
     }
 
     /// Leaves the cluster: peers see the departure at once instead of suspecting this node. It
-    /// cannot be undone. Keep driving the node until [`Node::leave_pending`] is false or a timeout
-    /// of the caller expires.
+    /// cannot be undone. Keep driving the node until [`Node::is_leave_message_pending`] is false or
+    /// a timeout of the caller expires.
     pub fn leave(&mut self, now: Instant) {
         self.advance_clock(now);
         if self.leaving {
@@ -586,15 +591,15 @@ impl Node {
         }
         self.leaving = true;
         let leave_message = FailureReport::leave(&self.config.name, self.incarnation);
-        let encoded = self.encode(&Message::Dead(leave_message.clone()));
-        self.handle_dead(now, leave_message, ReportSource::Local);
-        for target in self.sample_live_members(LEAVE_TARGETS_MAX) {
-            self.send(target.to, std::slice::from_ref(&encoded), target.crc);
+        let encoded = self.encode_for_own_cluster(&Message::Dead(leave_message.clone()));
+        self.handle_dead(now, leave_message, FailureReportSource::Local);
+        for target in self.sample_live_members(DIRECT_LEAVE_RECIPIENTS_MAX) {
+            self.send_datagram(target.to, std::slice::from_ref(&encoded), target.crc);
         }
     }
 
     /// Whether the leave message still has to be sent to a live member.
-    pub fn leave_pending(&self) -> bool {
+    pub fn is_leave_message_pending(&self) -> bool {
         self.leaving
             && !self.is_detached
             && self.membership.contains(&self.config.name)
@@ -667,7 +672,7 @@ impl Node {
     }
 
     /// Returns the live node at an address, or else a dead or left node that had it.
-    pub fn last_member_at(&self, addr: SocketAddr) -> Option<Member> {
+    pub fn live_or_former_member_at(&self, addr: SocketAddr) -> Option<Member> {
         self.member_at(addr).or_else(|| {
             let mut entries = self.table.iter();
             let at = entries.find(|entry| entry.addr() == addr);
@@ -686,12 +691,12 @@ impl Node {
     }
 
     /// Number of alive, suspect and dead messages still to be transmitted.
-    pub fn membership_queue_len(&self) -> usize {
+    pub fn queued_membership_message_count(&self) -> usize {
         self.membership.len()
     }
 
     /// Number of user broadcasts still to be transmitted.
-    pub fn user_queue_len(&self) -> usize {
+    pub fn queued_user_broadcast_count(&self) -> usize {
         self.user.len()
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn heartbeat_seq_no(name: &str) -> u32 {
 }
 
 impl Node {
-    fn neighbours(&mut self) -> &Neighbours {
+    fn ring_neighbours(&mut self) -> &Neighbours {
         let version = Some(self.members_version);
         if self.neighbours.version != version {
             let us = &self.config.name;
@@ -53,36 +53,36 @@ impl Node {
 
     /// Probes the watched member, unless it is already suspect.
     pub(super) fn probe_neighbour(&mut self, now: Instant) {
-        if let Some(name) = self.neighbours().watched.clone()
+        if let Some(name) = self.ring_neighbours().watched.clone()
             && let Some(neighbour) = self.table.find(&name)
             && neighbour.state == NodeState::Alive
         {
-            self.probe_soon(now, name);
+            self.request_extra_probe(now, name);
         }
     }
 
     /// Sends a heartbeat to the member that watches this node. Nothing is sent if that member runs
     /// an implementation without neighbour monitoring.
     pub(super) fn send_heartbeat(&mut self) {
-        if let Some(name) = self.neighbours().watcher.clone()
+        if let Some(name) = self.ring_neighbours().watcher.clone()
             && let Some(watcher) = self.table.find(&name)
             && self.supports_lazy_push(watcher)
         {
-            self.acknowledge(watcher.addr(), heartbeat_seq_no(&self.config.name));
+            self.send_ack(watcher.addr(), heartbeat_seq_no(&self.config.name));
         }
     }
 
     /// Checks whether an ack is a heartbeat from the watched neighbour, and if so postpones the
     /// next probe of that neighbour. Returns whether it was a heartbeat.
     pub(super) fn handle_heartbeat(&mut self, now: Instant, from: SocketAddr, seq_no: u32) -> bool {
-        let Some(name) = self.neighbours().watched.clone() else {
+        let Some(name) = self.ring_neighbours().watched.clone() else {
             return false;
         };
         let is_heartbeat = seq_no == heartbeat_seq_no(&name)
             && self.timers.is_armed(&Timer::NeighbourProbe)
             && (self.table.find(&name)).is_some_and(|entry| entry.addr() == from);
         if is_heartbeat {
-            self.record_ack(now, &name);
+            self.record_last_ack_time(now, &name);
             let timeout = self
                 .config
                 .probe_interval

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::membership::ReportSource;
+use super::membership::FailureReportSource;
 use super::suspicion::Suspicion;
 use super::table::MemberEntry;
 use super::timers::Timer;
@@ -38,15 +38,15 @@ const PINGS_BEFORE_INDIRECT_PROBE: u32 = 5;
 /// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more
 /// members than this are unreachable, the fault is probably at this node or in the network. The
 /// limit also bounds the datagrams that a table full of forged members can trigger.
-const REMINDED_SUSPECTS_MAX: usize = 4;
+const SUSPECTS_WITH_REMINDERS_MAX: usize = 4;
 /// How long suspect messages are still resent to a member after it is declared dead. Without these
 /// messages, a member that comes back may not learn that it was declared dead until its next state
 /// exchange, because its own pings are acknowledged as usual. For example, a member that is
 /// unreachable for 8 s comes back about 5 s after it was declared dead.
-const DEAD_REMINDER_DURATION: Duration = Duration::from_secs(10);
+const REMINDERS_AFTER_DEATH_WINDOW: Duration = Duration::from_secs(10);
 /// Number of TCP pings per probe interval to a suspect whose host seems unresponsive. Each opens a
 /// new connection, since TCP retransmits a lost SYN only after a second.
-const TCP_RETRIES_PER_INTERVAL: u32 = 5;
+const TCP_PINGS_PER_PROBE_INTERVAL: u32 = 5;
 
 /// Maximum number of members queued for an extra probe.
 const EXTRA_PROBES_MAX: usize = 4;
@@ -67,13 +67,13 @@ pub(super) struct Probe {
     send_failed: bool,
     nacks_expected: u32,
     nacks: u32,
-    tcp: TcpPing,
+    tcp: TcpPingState,
     is_extra: bool,
 }
 
 /// Progress of a probe round's TCP ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TcpPing {
+enum TcpPingState {
     NotSent,
     /// The host has not responded to the connection attempt: it is powered off or cut off from the
     /// network.
@@ -103,17 +103,17 @@ pub(super) struct RelayedPing {
 
 impl Node {
     /// Starts a due probe round. If another round is running, the new one starts right after it.
-    pub(super) fn probe_tick(&mut self, now: Instant) {
+    pub(super) fn start_regular_probe(&mut self, now: Instant) {
         if self.probe.is_some() {
             self.probe_tick_pending = true;
             return;
         }
         let keep = self.config.gossip_to_the_dead;
-        let (target, reaped) = self
-            .table
-            .next_probe(&self.config.name, &mut self.rng, |entry| {
-                !entry.is_live() && now.saturating_duration_since(entry.state_change) > keep
-            });
+        let (target, reaped) =
+            self.table
+                .next_probe_target_and_reap(&self.config.name, &mut self.rng, |entry| {
+                    !entry.is_live() && now.saturating_duration_since(entry.state_change) > keep
+                });
         for entry in reaped {
             self.handle_reaped_member(&entry);
         }
@@ -126,7 +126,7 @@ impl Node {
     /// an extra probe raises a suspicion only if the member's host neither accepts nor refuses a
     /// TCP connection. So an agent that was killed on a running host still has the usual time to
     /// restart.
-    pub(super) fn probe_soon(&mut self, now: Instant, target: String) {
+    pub(super) fn request_extra_probe(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
             // Probing is disabled, or this node is detached.
             return;
@@ -151,7 +151,10 @@ impl Node {
         };
         let (addr, incarnation, state) = (entry.addr(), entry.incarnation, entry.state);
         let seq_no = self.next_seq_no();
-        let deadline = now + self.awareness.scale(self.config.probe_interval);
+        let deadline = now
+            + self
+                .awareness
+                .scale_probe_interval(self.config.probe_interval);
         self.counters.probes_stretched += u64::from(self.awareness.score() > 0);
         self.timers.arm(Timer::ProbeDeadline, deadline);
         // If the member is only reachable by TCP, do not wait for a direct ack.
@@ -177,7 +180,7 @@ impl Node {
             send_failed: false,
             nacks_expected: 0,
             nacks: 0,
-            tcp: TcpPing::NotSent,
+            tcp: TcpPingState::NotSent,
             is_extra: false,
         });
         self.arm_ping_retry(now);
@@ -198,14 +201,14 @@ impl Node {
         let wants_crc = entry.versions.protocol_max() >= 5;
         let ping = self.encode_ping(seq_no, name);
         if incarnation == u32::MAX {
-            return self.send(to, &[ping], false);
+            return self.send_datagram(to, &[ping], false);
         }
         let suspect = self.encode_suspect(name, incarnation);
-        self.send(to, &[ping, suspect], wants_crc);
+        self.send_datagram(to, &[ping, suspect], wants_crc);
     }
 
     fn encode_ping(&self, seq_no: u32, name: &str) -> Bytes {
-        self.encode(&Message::Ping(Ping::new(seq_no, name.to_owned())))
+        self.encode_for_own_cluster(&Message::Ping(Ping::new(seq_no, name.to_owned())))
     }
 
     fn arm_ping_retry(&mut self, now: Instant) {
@@ -231,7 +234,7 @@ impl Node {
             // Do not piggyback broadcasts on the retry. The first ping already carried some, and
             // they may have arrived even though no ack came back.
             let ping = self.encode_ping(seq_no, &target);
-            self.send(to, &[ping], false);
+            self.send_datagram(to, &[ping], false);
         } else {
             self.ping_suspect(seq_no, &target);
         }
@@ -267,7 +270,7 @@ impl Node {
         let us = &self.config.name;
         let relays: Vec<(SocketAddr, bool)> = self
             .table
-            .sample(&mut self.rng, self.config.indirect_checks, |entry| {
+            .random_sample(&mut self.rng, self.config.indirect_checks, |entry| {
                 entry.state == NodeState::Alive && entry.name != *us && entry.name != target.name
             })
             .into_iter()
@@ -281,7 +284,7 @@ impl Node {
         probe.nacks_expected = relays.iter().filter(|(_, nack)| *nack).count() as u32;
         if self.config.tcp_pings && target.versions.protocol_max() >= TCP_PING_PROTOCOL_VERSION_MIN
         {
-            probe.tcp = TcpPing::Silent;
+            probe.tcp = TcpPingState::Silent;
             self.requests.push_back(StreamRequest::Ping {
                 to: target.addr(),
                 ping: Ping::new(seq_no, target.name.clone()),
@@ -298,7 +301,7 @@ impl Node {
                 nack,
                 source: None,
             });
-            self.send_with_gossip(relay, &request);
+            self.send_with_piggybacked_gossip(relay, &request);
         }
     }
 
@@ -312,13 +315,13 @@ impl Node {
             && probe.seq_no == seq_no
         {
             probe.tcp = match outcome {
-                TcpOutcome::Reached => TcpPing::Reached,
-                TcpOutcome::Answered => TcpPing::Answered,
+                TcpOutcome::Reached => TcpPingState::Reached,
+                TcpOutcome::Answered => TcpPingState::Answered,
             };
             let target = probe.target.clone();
             self.update_suspicion(&target, Suspicion::mark_reachable);
             if outcome == TcpOutcome::Answered {
-                self.record_ack(self.clock, &target);
+                self.record_last_ack_time(self.clock, &target);
             }
             if outcome == TcpOutcome::Answered && self.is_tcp_only(&target) {
                 // UDP to this member is known to be blocked, so end the round now instead of
@@ -333,7 +336,7 @@ impl Node {
         {
             self.handle_tcp_only_ack(self.clock, name, addr);
         } else if outcome == TcpOutcome::Answered && !self.handle_rejoin_ack(seq_no) {
-            self.handle_conflict_ack(seq_no);
+            self.handle_disputed_addr_ack(seq_no);
         }
     }
 
@@ -343,12 +346,12 @@ impl Node {
             return;
         };
         self.cancel_probe_timers();
-        self.count_probe_time(&probe, now);
-        if probe.tcp == TcpPing::Answered {
+        self.record_probe_duration(&probe, now);
+        if probe.tcp == TcpPingState::Answered {
             self.counters.probes_answered_by_tcp_only += 1;
             self.awareness.apply_delta(-1);
             self.handle_tcp_only_ack(now, probe.target, probe.addr);
-        } else if probe.is_extra && probe.tcp != TcpPing::Silent {
+        } else if probe.is_extra && probe.tcp != TcpPingState::Silent {
             self.counters.probes_failed += 1;
         } else {
             self.counters.probes_failed += 1;
@@ -362,17 +365,17 @@ impl Node {
                 node: probe.target.clone(),
                 from: self.config.name.clone(),
             };
-            self.handle_suspect(now, suspect, ReportSource::Local);
+            self.handle_suspect(now, suspect, FailureReportSource::Local);
             self.update_suspicion(&probe.target, |suspicion| match probe.tcp {
-                TcpPing::Silent if !probe.send_failed => {
+                TcpPingState::Silent if !probe.send_failed => {
                     suspicion.mark_unresponsive(now, probe.seq_no);
                 }
-                TcpPing::Reached => suspicion.mark_reachable(),
+                TcpPingState::Reached => suspicion.mark_reachable(),
                 _ => {}
             });
             self.schedule_suspect_reminder(now, probe.target);
         }
-        self.resume_probing(now, probe.is_extra);
+        self.start_next_queued_probe(now, probe.is_extra);
     }
 
     /// Schedules the next reminder: a suspect message that is resent to the suspect itself, once
@@ -383,13 +386,13 @@ impl Node {
     /// suspicion timeout causes no false death. After a slightly longer outage, the member becomes
     /// alive again at once.
     fn schedule_suspect_reminder(&mut self, now: Instant, name: String) {
-        let has_capacity = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
+        let has_capacity = self.suspects_with_reminders().count() < SUSPECTS_WITH_REMINDERS_MAX;
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|entry| has_capacity && may_refute(entry, now)) else {
             return;
         };
         let delay = match tcp_retry_seq_no(entry, now) {
-            Some(_) => self.config.probe_interval / TCP_RETRIES_PER_INTERVAL,
+            Some(_) => self.config.probe_interval / TCP_PINGS_PER_PROBE_INTERVAL,
             None => self.config.probe_interval,
         };
         self.timers.arm(Timer::Reminder(name), now + delay);
@@ -409,12 +412,12 @@ impl Node {
             });
         }
         let suspect = self.encode_suspect(&name, entry.incarnation);
-        self.send(to, &[suspect], false);
+        self.send_datagram(to, &[suspect], false);
         self.counters.suspects_reminded += 1;
         self.schedule_suspect_reminder(now, name);
     }
 
-    fn reminded_suspects(&self) -> impl Iterator<Item = &String> {
+    fn suspects_with_reminders(&self) -> impl Iterator<Item = &String> {
         self.timers.iter().filter_map(|(_, timer)| match timer {
             Timer::Reminder(name) => Some(name),
             _ => None,
@@ -427,13 +430,13 @@ impl Node {
             let entry = self.table.find(name);
             entry.is_some_and(|entry| tcp_retry_seq_no(entry, self.clock) == Some(seq_no))
         };
-        self.reminded_suspects().find(is_tested).cloned()
+        self.suspects_with_reminders().find(is_tested).cloned()
     }
 
     /// Records the time of a member's latest ack. Only acks prove that the member is up, because a
     /// ping names its target. Other datagrams may come from another node that has taken over the
     /// address.
-    pub(super) fn record_ack(&mut self, now: Instant, name: &str) {
+    pub(super) fn record_last_ack_time(&mut self, now: Instant, name: &str) {
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
@@ -445,7 +448,7 @@ impl Node {
         }
     }
 
-    fn count_probe_time(&mut self, probe: &Probe, now: Instant) {
+    fn record_probe_duration(&mut self, probe: &Probe, now: Instant) {
         let took = now.saturating_duration_since(probe.started).as_micros();
         self.counters.probe_micros += u64::try_from(took).unwrap_or(u64::MAX);
     }
@@ -453,9 +456,9 @@ impl Node {
     /// Starts the next waiting probe round, if any. If both a regular round and extra rounds are
     /// waiting, the two kinds alternate. That happens, for example, when all other members are
     /// gone.
-    fn resume_probing(&mut self, now: Instant, after_extra_probe: bool) {
+    fn start_next_queued_probe(&mut self, now: Instant, after_extra_probe: bool) {
         if after_extra_probe && std::mem::take(&mut self.probe_tick_pending) {
-            self.probe_tick(now);
+            self.start_regular_probe(now);
         }
         while self.probe.is_none()
             && let Some(target) = self.probe_next.pop_front()
@@ -463,7 +466,7 @@ impl Node {
             self.start_extra_probe(now, target);
         }
         if self.probe.is_none() && std::mem::take(&mut self.probe_tick_pending) {
-            self.probe_tick(now);
+            self.start_regular_probe(now);
         }
     }
 
@@ -485,17 +488,17 @@ impl Node {
         if let Some(probe) = &self.probe
             && [probe.seq_no, !probe.seq_no].contains(&ack.seq_no)
         {
-            self.handle_ack_payload(now, probe.addr, ack.payload);
+            self.exchange_tables_if_unrecognised(now, probe.addr, ack.payload);
         }
         if let Some(probe) = self.probe.take_if(|probe| probe.seq_no == ack.seq_no) {
             self.cancel_probe_timers();
-            self.record_ack(now, &probe.target);
+            self.record_last_ack_time(now, &probe.target);
             if !probe.send_failed {
                 self.awareness.apply_delta(-1);
             }
             if from == probe.addr {
-                self.udp_paths.clear(&probe.target);
-            } else if probe.tcp == TcpPing::Answered {
+                self.udp_paths.forget_member(&probe.target);
+            } else if probe.tcp == TcpPingState::Answered {
                 self.handle_tcp_only_ack(now, probe.target.clone(), probe.addr);
             } else {
                 if probe.indirect {
@@ -504,14 +507,14 @@ impl Node {
                 self.relay_only_ack = Some((probe.seq_no, probe.target.clone(), probe.addr));
             }
             self.counters.probes_succeeded += 1;
-            self.count_probe_time(&probe, now);
-            self.resume_probing(now, probe.is_extra);
+            self.record_probe_duration(&probe, now);
+            self.start_next_queued_probe(now, probe.is_extra);
         } else if let Some(relay) = self.relays.remove(&ack.seq_no) {
             self.timers.cancel(&Timer::RelayNack(ack.seq_no));
             self.timers.cancel(&Timer::RelayExpiry(ack.seq_no));
-            self.acknowledge(relay.requester, relay.seq_no);
+            self.send_ack(relay.requester, relay.seq_no);
         } else if !self.handle_heartbeat(now, from, ack.seq_no)
-            && !self.handle_conflict_ack(ack.seq_no)
+            && !self.handle_disputed_addr_ack(ack.seq_no)
         {
             self.counters.acks_unknown += 1;
         }
@@ -532,15 +535,15 @@ impl Node {
             self.counters.pings_for_others += 1;
             return;
         }
-        if self.handle_own_ping(now, ping.seq_no) {
+        if self.detect_conflict_ping_to_self(now, ping.seq_no) {
             return;
         }
         self.counters.pings_answered += 1;
         let to = self.reply_address(from, ping.source.as_ref());
-        if self.identity.own.is_some() && !self.table.knows_addr(to) {
+        if self.identity.own.is_some() && !self.table.has_entry_with_addr(to) {
             self.send_ack_with_cluster_id(to, ping.seq_no);
         } else {
-            self.acknowledge(to, ping.seq_no);
+            self.send_ack(to, ping.seq_no);
         }
     }
 
@@ -555,10 +558,10 @@ impl Node {
             return;
         }
         let requester = self.reply_address(from, request.source.as_ref());
-        let target = self.relay_target(request.target, request.port);
+        let target = self.relay_target_addr(request.target, request.port);
         let is_member = match self.table.find(request.node) {
             Some(entry) if entry.addr() == target => true,
-            _ => self.table.knows_addr(target),
+            _ => self.table.has_entry_with_addr(target),
         };
         if !is_member {
             // Relay only to members. Otherwise any sender could make this node send datagrams to
@@ -587,21 +590,25 @@ impl Node {
     }
 
     fn send_ping(&mut self, to: SocketAddr, seq_no: u32, node: &str) {
-        self.send_with_gossip(to, &Message::Ping(Ping::new(seq_no, node)));
+        self.send_with_piggybacked_gossip(to, &Message::Ping(Ping::new(seq_no, node)));
     }
 
-    fn relay_target(&self, addr: RawIp, port: u16) -> SocketAddr {
-        let port = if port == 0 { self.config.port() } else { port };
+    fn relay_target_addr(&self, addr: RawIp, port: u16) -> SocketAddr {
+        let port = if port == 0 {
+            self.config.advertised_port()
+        } else {
+            port
+        };
         socket_addr(addr, port)
     }
 
-    pub(super) fn relay_nack(&mut self, seq_no: u32) {
+    pub(super) fn send_relayed_ping_nack(&mut self, seq_no: u32) {
         if let Some(relay) = self.relays.get(&seq_no) {
             self.send_nack(relay.requester, relay.seq_no);
         }
     }
 
-    pub(super) fn relay_expired(&mut self, seq_no: u32) {
+    pub(super) fn forget_relayed_ping(&mut self, seq_no: u32) {
         self.relays.remove(&seq_no);
     }
 
@@ -624,16 +631,16 @@ impl Node {
         }
     }
 
-    pub(super) fn acknowledge(&mut self, to: SocketAddr, seq_no: u32) {
+    pub(super) fn send_ack(&mut self, to: SocketAddr, seq_no: u32) {
         let ack = Message::Ack(Ack {
             seq_no,
             payload: &[][..],
         });
-        self.send_with_gossip(to, &ack);
+        self.send_with_piggybacked_gossip(to, &ack);
     }
 
     fn send_nack(&mut self, to: SocketAddr, seq_no: u32) {
-        self.send_with_gossip(to, &Message::Nack(Nack { seq_no }));
+        self.send_with_piggybacked_gossip(to, &Message::Nack(Nack { seq_no }));
     }
 
     pub(super) fn next_seq_no(&mut self) -> u32 {
@@ -648,7 +655,7 @@ fn may_refute(entry: &MemberEntry, now: Instant) -> bool {
     let is_accused = match entry.state {
         NodeState::Suspect => true,
         NodeState::Dead => {
-            now.saturating_duration_since(entry.state_change) < DEAD_REMINDER_DURATION
+            now.saturating_duration_since(entry.state_change) < REMINDERS_AFTER_DEATH_WINDOW
         }
         NodeState::Alive | NodeState::Left => false,
     };

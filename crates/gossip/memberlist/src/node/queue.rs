@@ -173,7 +173,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Sum of the lengths of all entries.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn total_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -187,10 +187,11 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Takes up to `count` entries that fit into `free` bytes, each costing its length plus
-    /// `overhead`. Taken entries stay out of the queue until [`TransmitQueue::put_back`], so that
-    /// one gossip round does not send a message to the same members twice. The returned flag marks
-    /// entries that are only for members with lazy push.
-    pub(super) fn take(
+    /// `overhead`. Taken entries stay out of the queue until
+    /// [`TransmitQueue::requeue_taken_entries`], so that one gossip round does not send a message
+    /// to the same members twice. The returned flag marks entries that are only for members with
+    /// lazy push.
+    pub(super) fn take_entries_that_fit(
         &mut self,
         free: &mut usize,
         overhead: usize,
@@ -240,7 +241,10 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Returns the entries with these IDs, and resets their transmit counts to zero.
-    pub(super) fn reset_transmits(&mut self, message_ids: &HashSet<u32>) -> Vec<Bytes> {
+    pub(super) fn reset_transmits_and_get_messages(
+        &mut self,
+        message_ids: &HashSet<u32>,
+    ) -> Vec<Bytes> {
         let matching: Vec<SendOrder> = self
             .entries
             .iter()
@@ -297,7 +301,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Returns each taken entry to the queue, with its transmit count increased by one. Entries
     /// whose count reaches `limit` are dropped instead.
-    pub(super) fn put_back(&mut self, limit: u32) {
+    pub(super) fn requeue_taken_entries(&mut self, limit: u32) {
         for ((class, length, id), entry) in std::mem::take(&mut self.taken) {
             let (transmits, slot, is_non_urgent) = class;
             self.requeue(
@@ -323,10 +327,10 @@ mod tests {
 
     fn take(queue: &mut TransmitQueue<&'static str>, mut free: usize, limit: u32) -> Vec<Bytes> {
         let taken = queue
-            .take(&mut free, 2, 127)
+            .take_entries_that_fit(&mut free, 2, 127)
             .map(|(bytes, _)| bytes.clone())
             .collect();
-        queue.put_back(limit);
+        queue.requeue_taken_entries(limit);
         taken
     }
 
@@ -378,18 +382,18 @@ mod tests {
         let order = |queue: &mut TransmitQueue<&'static str>| -> Vec<Bytes> {
             std::iter::from_fn(|| {
                 let mut free = 4;
-                let taken = queue.take(&mut free, 2, 1).next();
+                let taken = queue.take_entries_that_fit(&mut free, 2, 1).next();
                 taken.map(|(bytes, _)| bytes.clone())
             })
             .collect()
         };
         assert_eq!(order(&mut queue), ["c!", "a!", "b1", "a1", "a2", "a3"]);
-        queue.put_back(9);
+        queue.requeue_taken_entries(9);
         // A new entry that has not been sent precedes all that have been.
         let is_non_urgent = Bytes::from_static(b"a4");
         queue.push_round_robin("a4", is_non_urgent, 0, false, &priority("a", false));
         assert_eq!(order(&mut queue)[..2], ["a4", "c!"]);
-        queue.put_back(2);
+        queue.requeue_taken_entries(2);
         assert_eq!(queue.sources.len(), 1, "only the entry sent once remains");
         queue.remove(&"a4");
         assert!(queue.sources.is_empty());
@@ -402,10 +406,13 @@ mod tests {
         assert_eq!(take(&mut queue, 100, 3), ["2", "1"]);
         queue.count_duplicate_as_transmit("a", 3);
         assert_eq!(take(&mut queue, 100, 3), ["2"]);
-        assert_eq!((queue.len(), queue.bytes()), (1, 1));
+        assert_eq!((queue.len(), queue.total_bytes()), (1, 1));
         queue.count_duplicate_as_transmit("c", 3);
         queue.count_duplicate_as_transmit("b", 3);
-        assert_eq!((queue.len(), queue.bytes(), queue.ranks.len()), (0, 0, 0));
+        assert_eq!(
+            (queue.len(), queue.total_bytes(), queue.ranks.len()),
+            (0, 0, 0)
+        );
     }
 
     #[test]
@@ -426,11 +433,11 @@ mod tests {
     #[test]
     fn entry_expires_at_its_limit_or_is_replaced() {
         let mut queue = queue(&[("a", "old"), ("a", "new")]);
-        assert_eq!((queue.len(), queue.bytes()), (1, 3));
+        assert_eq!((queue.len(), queue.total_bytes()), (1, 3));
         assert_eq!(take(&mut queue, 100, 2), ["new"]);
         assert!(queue.contains(&"a"));
         assert_eq!(take(&mut queue, 100, 2), ["new"]);
-        assert_eq!((queue.len(), queue.bytes()), (0, 0));
+        assert_eq!((queue.len(), queue.total_bytes()), (0, 0));
         queue.push("b", Bytes::from_static(b"x"));
         assert_eq!(take(&mut queue, 100, 0), ["x"], "limit 0 is one transmit");
         assert_eq!(queue.len(), 0);
@@ -442,19 +449,19 @@ mod tests {
         let mut free = 3;
         assert!(
             queue
-                .take(&mut free, 2, 127)
+                .take_entries_that_fit(&mut free, 2, 127)
                 .map(|(bytes, _)| bytes)
                 .eq(["2"].iter())
         );
         let mut free = 100;
         assert!(
             queue
-                .take(&mut free, 2, 127)
+                .take_entries_that_fit(&mut free, 2, 127)
                 .map(|(bytes, _)| bytes)
                 .eq(["1"].iter())
         );
-        assert_eq!(queue.take(&mut free, 2, 127).len(), 0);
-        queue.put_back(9);
+        assert_eq!(queue.take_entries_that_fit(&mut free, 2, 127).len(), 0);
+        queue.requeue_taken_entries(9);
         assert_eq!(queue.len(), 2);
     }
 

@@ -5,9 +5,10 @@
 //! within [`FAILED_MEMBER_TTL`], even if reaped. Members that left gracefully are remembered, but
 //! not retried.
 //!
-//! In each interval, about [`REJOIN_ATTEMPTS_PER_CANDIDATE`] members contact each candidate, whatever the
-//! cluster size. No member contacts more than [`REJOIN_ATTEMPTS_PER_TICK_MAX`] candidates. The interval
-//! has no backoff, because a host that is gone for good must not delay the retries of the others.
+//! In each interval, about [`REJOIN_ATTEMPTS_PER_CANDIDATE`] members contact each candidate,
+//! whatever the cluster size. No member contacts more than [`REJOIN_ATTEMPTS_PER_TICK_MAX`]
+//! candidates. The interval has no backoff, because a host that is gone for good must not delay the
+//! retries of the others.
 //!
 //! A failed member's address may belong to another host by now. So the member is first pinged by
 //! name over TCP, and states are exchanged only after its ack. That exchange also checks the
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use super::seed_choice::SeedObservation;
+use super::seed_choice::SeedInfo;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Node, StreamRequest};
@@ -34,7 +35,7 @@ const REJOIN_ATTEMPTS_PER_TICK_MAX: usize = 3;
 const ISOLATED_REJOIN_DELAY_MIN: Duration = Duration::from_secs(2);
 /// Timeout for the TCP ping to a failed member. It leaves time for Linux to retransmit a lost SYN,
 /// which it does after 1 s.
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
+const LOST_MEMBER_PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of seeds.
 const SEEDS_MAX: usize = 256;
 /// Maximum number of reaped members remembered, each for `FAILED_MEMBER_TTL` after its death.
@@ -72,7 +73,7 @@ struct FailedMember {
 /// The seeds and failed members through which lost parts of the cluster may be found again.
 #[derive(Debug, Default)]
 pub(super) struct RejoinState {
-    pub(super) seeds: BTreeMap<SocketAddr, SeedObservation>,
+    pub(super) seeds: BTreeMap<SocketAddr, SeedInfo>,
     /// Lost members by name. None of them is a live member of the table.
     failed: BTreeMap<String, FailedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
@@ -83,12 +84,12 @@ pub(super) struct RejoinState {
 
 impl RejoinState {
     /// Removes a member from the lost members, because it has joined again.
-    pub(super) fn remove(&mut self, name: &str) {
+    pub(super) fn forget_lost_member(&mut self, name: &str) {
         self.failed.remove(name);
     }
 
     /// Last address of a lost member.
-    pub(super) fn address_of(&self, name: &str) -> Option<SocketAddr> {
+    pub(super) fn lost_member_address(&self, name: &str) -> Option<SocketAddr> {
         self.failed.get(name).map(|failed| failed.addr)
     }
 
@@ -97,7 +98,7 @@ impl RejoinState {
         let seeds = self
             .seeds
             .keys()
-            .map(|address| (*address, SeedObservation::default()));
+            .map(|address| (*address, SeedInfo::default()));
         *self = Self {
             seeds: seeds.collect(),
             ..Self::default()
@@ -118,15 +119,15 @@ impl RejoinState {
             was_live: false,
             has_left: state == NodeState::Left,
         };
-        self.remember(name.to_owned(), failed);
+        self.insert_lost_member(name.to_owned(), failed);
     }
 
     /// Forgets the members that were lost too long ago.
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn forget_expired_members(&mut self, now: Instant) {
         self.failed.retain(|_, failed| failed.until > now);
     }
 
-    fn remember(&mut self, name: String, failed: FailedMember) {
+    fn insert_lost_member(&mut self, name: String, failed: FailedMember) {
         self.failed.insert(name, failed);
         if self.failed.len() > FAILED_MEMBERS_MAX {
             let failed = self.failed.iter();
@@ -157,7 +158,7 @@ impl Node {
                 self.rejoin.seeds.entry(*seed).or_default();
             }
         }
-        self.arm_rejoin(now);
+        self.arm_rejoin_timer(now);
     }
 
     /// Addresses of the seeds.
@@ -194,14 +195,14 @@ impl Node {
                     was_live: failed.is_none(),
                     has_left,
                 };
-                self.rejoin.remember(name, failed);
+                self.rejoin.insert_lost_member(name, failed);
             }
         }
         if !self.rejoin.failed.is_empty() && !self.config.rejoin_interval.is_zero() {
-            if self.live_peers_len() == 0 {
+            if self.live_peer_count() == 0 {
                 self.timers.arm_no_later_than(Timer::Rejoin, now);
             } else {
-                self.arm_rejoin(now);
+                self.arm_rejoin_timer(now);
             }
         }
     }
@@ -248,7 +249,7 @@ impl Node {
         );
     }
 
-    pub(super) fn live_peers_len(&self) -> usize {
+    pub(super) fn live_peer_count(&self) -> usize {
         let us = &self.config.name;
         let others = self.table.iter().filter(|entry| entry.name != *us);
         others.filter(|entry| entry.is_live()).count()
@@ -257,12 +258,12 @@ impl Node {
     /// Schedules the next rejoin attempt. An attempt that is already scheduled for an earlier time
     /// is kept, so that an application that sets its seeds frequently cannot postpone the attempts
     /// forever.
-    pub(super) fn arm_rejoin(&mut self, now: Instant) {
+    pub(super) fn arm_rejoin_timer(&mut self, now: Instant) {
         let interval = self.config.rejoin_interval;
         if interval.is_zero() {
             return;
         }
-        let delay = if self.live_peers_len() > 0 {
+        let delay = if self.live_peer_count() > 0 {
             self.rejoin.attempts_alone = 0;
             interval
         } else {
@@ -276,13 +277,13 @@ impl Node {
             .arm_no_later_than(Timer::Rejoin, now + delay.mul_f64(jitter));
     }
 
-    pub(super) fn rejoin_tick(&mut self, now: Instant) {
+    pub(super) fn retry_lost_members_and_seeds(&mut self, now: Instant) {
         if self.leaving || self.is_detached {
             return;
         }
         self.rejoin.attempts_alone += 1;
         self.rejoin.pinged.clear();
-        if self.live_peers_len() > 0 {
+        if self.live_peer_count() > 0 {
             for failed in self
                 .rejoin
                 .failed
@@ -292,13 +293,13 @@ impl Node {
                 failed.until = failed.until.min(now + RESTORED_MEMBER_TTL);
             }
         }
-        self.rejoin.expire(now);
+        self.rejoin.forget_expired_members(now);
         self.identity.outsiders.retain(|_, until| *until > now);
         let mut candidates = self.rejoin_candidates();
         // Spread the retries evenly over the live members: `share` is the number of candidates that
         // this node contacts. It is rounded up or down at random, so that the average is right.
         let share = REJOIN_ATTEMPTS_PER_CANDIDATE * candidates.len() as f64
-            / (self.live_peers_len() + 1) as f64;
+            / (self.live_peer_count() + 1) as f64;
         let targets = (share + self.rng.random::<f64>()) as usize;
         candidates.shuffle(&mut self.rng);
         for candidate in candidates
@@ -306,9 +307,9 @@ impl Node {
             .take(targets.min(REJOIN_ATTEMPTS_PER_TICK_MAX))
         {
             self.counters.rejoin_attempts += 1;
-            self.contact_candidate(now, candidate);
+            self.contact_rejoin_candidate(now, candidate);
         }
-        self.arm_rejoin(now);
+        self.arm_rejoin_timer(now);
     }
 
     fn rejoin_candidates(&self) -> Vec<RejoinCandidate> {
@@ -322,7 +323,7 @@ impl Node {
         seeds.chain(reaped).chain(dead).collect()
     }
 
-    fn contact_candidate(&mut self, now: Instant, candidate: RejoinCandidate) {
+    fn contact_rejoin_candidate(&mut self, now: Instant, candidate: RejoinCandidate) {
         match candidate {
             RejoinCandidate::Seed(to) => self.requests.push_back(StreamRequest::join(to)),
             RejoinCandidate::Failed(node, to) => {
@@ -331,7 +332,7 @@ impl Node {
                 self.requests.push_back(StreamRequest::Ping {
                     to,
                     ping: Ping::new(seq_no, node),
-                    deadline: now + PING_TIMEOUT,
+                    deadline: now + LOST_MEMBER_PING_TIMEOUT,
                 });
             }
         }

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::cluster_id::{ClusterId, ClusterMembership};
+use super::cluster_id::{ClusterId, ClusterIdAndSeedHash};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
-use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
+use crate::wire::message::{Alive, NodeState, PushPullEntry, socket_addr};
 
 /// Delay before choosing a cluster, so that the other seeds can reply.
 ///
@@ -33,7 +33,7 @@ const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
 
 /// What this node knows about the node at a seed address.
 #[derive(Debug, Default)]
-pub(super) struct SeedObservation {
+pub(super) struct SeedInfo {
     /// Name of the node at the seed address. It identifies the seed in the member table, where the
     /// seed may be listed under a different, advertised address.
     name: Option<String>,
@@ -56,7 +56,7 @@ struct ClusterSeedCounts {
 
 impl Node {
     /// Returns the table entry of the live member at a seed's address.
-    fn seed_entry(&self, address: SocketAddr, seed: &SeedObservation) -> Option<&MemberEntry> {
+    fn live_member_for_seed(&self, address: SocketAddr, seed: &SeedInfo) -> Option<&MemberEntry> {
         let name = seed.name.as_ref().filter(|_| seed.elsewhere.is_none());
         let mut live = self.table.iter().filter(|entry| entry.is_live());
         live.find(|entry| entry.addr() == address || Some(&entry.name) == name)
@@ -65,12 +65,13 @@ impl Node {
     /// Seeds that are not live members.
     pub(super) fn missing_seeds(&self) -> impl Iterator<Item = SocketAddr> {
         let seeds = self.rejoin.seeds.iter();
-        let missing = seeds.filter(|(address, seed)| self.seed_entry(**address, seed).is_none());
+        let missing =
+            seeds.filter(|(address, seed)| self.live_member_for_seed(**address, seed).is_none());
         missing.map(|(address, _)| *address)
     }
 
     /// Whether all configured seeds are resolved and are live members.
-    pub(super) fn has_all_seeds(&self) -> bool {
+    pub(super) fn all_seeds_are_live_members(&self) -> bool {
         let has_none = self.identity.own.is_some_and(|own| own.seeds == 0);
         (has_none || !self.rejoin.seeds.is_empty()) && self.missing_seeds().next().is_none()
     }
@@ -86,11 +87,11 @@ impl Node {
         &mut self,
         now: Instant,
         from: SocketAddr,
-        sender: &PushNode,
+        sender: &PushPullEntry,
         cluster: Option<ClusterId>,
     ) {
         let other = cluster.filter(|_| cluster != self.cluster_id());
-        let theirs = self.decode_membership(&sender.meta);
+        let theirs = self.decode_cluster_membership(&sender.meta);
         let Some(seed) = self.rejoin.seeds.get_mut(&from) else {
             return;
         };
@@ -98,7 +99,8 @@ impl Node {
         seed.seeds = theirs.map(|theirs| theirs.seeds);
         seed.elsewhere = other.map(|cluster| (cluster, now));
         if other.is_some() {
-            let delay = CLUSTER_SELECTION_DELAY + self.random_within(2 * CLUSTER_SELECTION_DELAY);
+            let delay =
+                CLUSTER_SELECTION_DELAY + self.random_duration_below(2 * CLUSTER_SELECTION_DELAY);
             self.timers
                 .arm_no_later_than(Timer::ClusterChoice, now + delay);
         } else {
@@ -107,9 +109,9 @@ impl Node {
     }
 
     /// If a new member is a seed, records the hash of its seed list.
-    pub(super) fn record_seed_join(&mut self, alive: &Alive) {
+    pub(super) fn record_seed_list_of_new_member(&mut self, alive: &Alive) {
         let seeds = self
-            .decode_membership(&alive.meta)
+            .decode_cluster_membership(&alive.meta)
             .map(|theirs| theirs.seeds);
         if let Some(seed) = self
             .rejoin
@@ -123,7 +125,8 @@ impl Node {
     /// Schedules contact with the missing seeds after a member has left. That member may be a seed
     /// that moved to another cluster, or may have followed one there.
     pub(super) fn retry_seeds_after_leave(&mut self, now: Instant, member: &Member) {
-        if member.state == NodeState::Left && self.decode_membership(&member.meta).is_some() {
+        if member.state == NodeState::Left && self.decode_cluster_membership(&member.meta).is_some()
+        {
             self.timers
                 .arm_no_later_than(Timer::JoinSeeds, now + CLUSTER_SELECTION_DELAY);
         }
@@ -137,9 +140,9 @@ impl Node {
         };
         let mut clusters = BTreeMap::<ClusterId, ClusterSeedCounts>::new();
         for (address, seed) in &self.rejoin.seeds {
-            let entry = self.seed_entry(*address, seed);
+            let entry = self.live_member_for_seed(*address, seed);
             let (cluster, seeds, is_eligible) = match (
-                entry.map(|entry| self.decode_membership(&entry.meta)),
+                entry.map(|entry| self.decode_cluster_membership(&entry.meta)),
                 seed.elsewhere,
             ) {
                 (Some(Some(theirs)), _) => (present, Some(theirs.seeds), true),
@@ -178,19 +181,19 @@ impl Node {
     /// This case arises when this node has lost its state and created a new cluster before its old
     /// cluster found it. If this node did not move back, all members of the old cluster would have
     /// to follow their seed into the new one.
-    pub(super) fn rejoin_larger_cluster(
+    pub(super) fn move_to_joiners_larger_cluster(
         &mut self,
         now: Instant,
-        joiner: ClusterMembership,
+        joiner: ClusterIdAndSeedHash,
         members: usize,
     ) {
-        let own_address = SocketAddr::new(self.config.advertise, self.config.port());
+        let own_address = SocketAddr::new(self.config.advertise, self.config.advertised_port());
         if let (Some(own), Some(theirs)) = (self.identity.own, joiner.cluster)
             && own.cluster.is_some_and(|ours| ours != theirs)
             && own.seeds == joiner.seeds
             && self.rejoin.seeds.keys().eq([&own_address])
             && self.is_cluster_forming(now)
-            && members > self.live_peers_len() + 1
+            && members > self.live_peer_count() + 1
         {
             self.move_to_cluster(now, theirs);
         }

@@ -39,7 +39,7 @@ impl Node {
     }
 
     /// Number of rows in the table.
-    pub(crate) fn rows_len(&self) -> usize {
+    pub(crate) fn member_table_len(&self) -> usize {
         self.table.len()
     }
 
@@ -49,7 +49,7 @@ impl Node {
     }
 
     /// Number of outstanding pings relayed for other members.
-    pub fn relays_len(&self) -> usize {
+    pub fn relayed_ping_count(&self) -> usize {
         self.relays.len()
     }
 
@@ -62,7 +62,7 @@ impl Node {
     }
 
     /// Number of armed expiry timers for relayed pings.
-    pub(crate) fn relay_timers_len(&self) -> usize {
+    pub(crate) fn relay_expiry_timer_count(&self) -> usize {
         let timers = self.timers.iter();
         timers
             .filter(|(_, timer)| matches!(timer, Timer::RelayExpiry(_)))
@@ -70,7 +70,7 @@ impl Node {
     }
 
     /// Time of the next gossip round, if one is armed.
-    pub(crate) fn gossip_timer(&self) -> Option<Instant> {
+    pub(crate) fn next_gossip_round_at(&self) -> Option<Instant> {
         let mut timers = self.timers.iter();
         let gossip = timers.find(|(_, timer)| matches!(timer, Timer::Gossip));
         gossip.map(|(at, _)| at)
@@ -99,11 +99,13 @@ impl Node {
             ),
             (
                 Timer::RetryRequests,
-                !self.lazy_push.has_pending() || self.timers.is_armed(&Timer::RetryRequests),
+                !self.lazy_push.has_pending_requests()
+                    || self.timers.is_armed(&Timer::RetryRequests),
             ),
             (
                 Timer::ConflictChecks,
-                self.conflict_checks.has_pending() == self.timers.is_armed(&Timer::ConflictChecks),
+                self.conflict_checks.has_pending_refutations()
+                    == self.timers.is_armed(&Timer::ConflictChecks),
             ),
         ];
         let amiss = timers.into_iter().find(|(_, right)| !right);
@@ -111,7 +113,7 @@ impl Node {
     }
 
     /// Number of armed timers.
-    pub(crate) fn timers_len(&self) -> usize {
+    pub(crate) fn armed_timer_count(&self) -> usize {
         self.timers.iter().count()
     }
 }

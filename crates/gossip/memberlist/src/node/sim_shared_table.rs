@@ -11,7 +11,7 @@ use super::digest::{self, CachedDigest};
 use super::name_index::NameIndex;
 use super::table::{Announcement, MemberEntry};
 use super::{Event, Node};
-use crate::wire::message::{NodeState, PushNode};
+use crate::wire::message::{NodeState, PushPullEntry};
 
 /// Size of a table row in a state exchange, excluding the node's name and metadata. It covers the
 /// field names and the small fields.
@@ -23,15 +23,15 @@ const PREFILLED_DEATH_AGE: Duration = Duration::from_secs(3600);
 
 /// Row of a node's table, shared between nodes.
 #[derive(Debug, Clone)]
-pub(crate) struct SharedRow {
+pub(crate) struct SharedMemberRow {
     announcement: Arc<Announcement>,
     incarnation: u32,
     state: NodeState,
 }
 
-impl SharedRow {
+impl SharedMemberRow {
     /// Approximate size in a state exchange, uncompressed.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn estimated_wire_bytes(&self) -> usize {
         ROW_OVERHEAD_BYTES + self.announcement.name.len() + self.announcement.meta.len()
     }
 
@@ -47,7 +47,7 @@ impl SharedRow {
         }
     }
 
-    fn entry(&self, now: Instant) -> MemberEntry {
+    fn to_member_entry(&self, now: Instant) -> MemberEntry {
         let died = now
             .checked_sub(PREFILLED_DEATH_AGE)
             .filter(|_| self.state == NodeState::Dead);
@@ -65,21 +65,23 @@ impl SharedRow {
 /// A member table that simulated nodes are prefilled from. Its rows have unique names. The name
 /// index and the digest are computed once, and reused by all those nodes.
 #[derive(Debug)]
-pub(crate) struct SharedTable {
-    rows: Vec<SharedRow>,
+pub(crate) struct SharedMemberTable {
+    rows: Vec<SharedMemberRow>,
     name_index: NameIndex,
     digest: u64,
 }
 
-impl SharedTable {
+impl SharedMemberTable {
     /// Builds the index and the digest of these rows.
-    pub(crate) fn new(rows: Vec<SharedRow>) -> Self {
+    pub(crate) fn new(rows: Vec<SharedMemberRow>) -> Self {
         let mut name_index = NameIndex::default();
         name_index.rebuild(rows.len(), |at| rows[at].announcement.name.as_str());
         let live = rows
             .iter()
             .filter(|row| matches!(row.state, NodeState::Alive | NodeState::Suspect));
-        let digest = live.map(SharedRow::row_hash).fold(0, u64::wrapping_add);
+        let digest = live
+            .map(SharedMemberRow::row_hash)
+            .fold(0, u64::wrapping_add);
         Self {
             rows,
             name_index,
@@ -92,12 +94,12 @@ impl SharedTable {
             .find(name, |at| self.rows[at].announcement.name.as_str())
     }
 
-    fn find(&self, name: &str) -> Option<&SharedRow> {
+    fn find(&self, name: &str) -> Option<&SharedMemberRow> {
         self.position(name).map(|at| &self.rows[at])
     }
 }
 
-impl From<&MemberEntry> for SharedRow {
+impl From<&MemberEntry> for SharedMemberRow {
     fn from(entry: &MemberEntry) -> Self {
         Self {
             announcement: entry.announcement.clone(),
@@ -109,28 +111,30 @@ impl From<&MemberEntry> for SharedRow {
 
 impl Node {
     /// Returns the row of the local node.
-    pub(crate) fn own_row(&self) -> Option<SharedRow> {
-        self.table.find(&self.config.name).map(SharedRow::from)
+    pub(crate) fn own_row(&self) -> Option<SharedMemberRow> {
+        self.table
+            .find(&self.config.name)
+            .map(SharedMemberRow::from)
     }
 
     /// Returns the rows that [`Node::local_push_pull_state`] would send, as shared rows and with
     /// their states unchanged.
-    pub(crate) fn shared_rows(&self) -> Vec<SharedRow> {
+    pub(crate) fn shared_rows(&self) -> Vec<SharedMemberRow> {
         self.table
             .iter()
             .filter(|entry| entry.incarnation < u32::MAX || entry.state == NodeState::Alive)
-            .map(SharedRow::from)
+            .map(SharedMemberRow::from)
             .collect()
     }
 
     /// Adds all rows with unknown names. Neither peers nor the application are notified, and
     /// pending announcements of the local node are dropped as if they had been sent.
-    pub(crate) fn prefill_table(&mut self, now: Instant, others: &SharedTable) {
+    pub(crate) fn prefill_table(&mut self, now: Instant, others: &SharedMemberTable) {
         self.advance_clock(now);
         self.members_version += 1;
         match others.find(&self.config.name) {
             Some(ours) if self.table.len() == 1 => {
-                let rows = others.rows.iter().map(|other| other.entry(now));
+                let rows = others.rows.iter().map(|other| other.to_member_entry(now));
                 let mut entries: Vec<MemberEntry> = rows.collect();
                 let same = self
                     .own_row()
@@ -150,7 +154,7 @@ impl Node {
             _ => {
                 for other in &others.rows {
                     if self.table.find(&other.announcement.name).is_none() {
-                        self.table.insert(other.entry(now), &mut self.rng);
+                        self.table.insert(other.to_member_entry(now), &mut self.rng);
                     }
                 }
             }
@@ -159,8 +163,8 @@ impl Node {
         self.membership.remove(&self.config.name);
         self.eager.clear();
         self.eager_urgent = 0;
-        if self.has_broadcasts() {
-            self.wake_gossip();
+        if self.has_queued_broadcasts() {
+            self.ensure_gossip_timer_armed();
         }
     }
 
@@ -168,7 +172,7 @@ impl Node {
     pub(crate) fn merge_shared_rows(
         &mut self,
         now: Instant,
-        rows: &[SharedRow],
+        rows: &[SharedMemberRow],
         state: Bytes,
         join: bool,
     ) {
@@ -184,7 +188,7 @@ impl Node {
                         && *name != self.config.name
                 });
             if !old {
-                let node = PushNode {
+                let node = PushPullEntry {
                     name: name.clone(),
                     addr: row.announcement.addr,
                     port: row.announcement.port,
@@ -193,10 +197,10 @@ impl Node {
                     state: row.state,
                     versions: row.announcement.versions,
                 };
-                self.merge_node(now, node);
+                self.merge_peer_table_entry(now, node);
             }
         }
-        self.check_sampled_rows(now);
+        self.verify_sampled_conflicting_rows(now);
         if !state.is_empty() {
             self.events.push_back(Event::RemoteState { state, join });
         }

@@ -180,7 +180,7 @@ impl Suspicion {
 
     /// Whether enough other members have confirmed the suspicion to reduce its timeout to the
     /// minimum.
-    pub(super) fn is_confirmed(&self) -> bool {
+    pub(super) fn has_enough_confirmations(&self) -> bool {
         self.confirmations >= self.timeouts.confirmations_max
     }
 
@@ -190,7 +190,7 @@ impl Suspicion {
     ///
     /// The new deadline is never before `now`, because an overdue timer would look like a stall of
     /// this process.
-    pub(super) fn confirm(&mut self, accuser: &str, now: Instant) -> bool {
+    pub(super) fn add_confirmation(&mut self, accuser: &str, now: Instant) -> bool {
         if !self.is_new_accuser(accuser) {
             return false;
         }
@@ -296,16 +296,16 @@ mod tests {
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 10, SECOND), "a", now);
         assert_eq!(suspicion.deadline(), now + SECOND * 30);
         assert!(
-            !suspicion.confirm("a", now),
+            !suspicion.add_confirmation("a", now),
             "the first accuser does not confirm itself"
         );
-        assert!(suspicion.confirm("b", now));
-        assert!(!suspicion.confirm("b", now));
+        assert!(suspicion.add_confirmation("b", now));
+        assert!(!suspicion.add_confirmation("b", now));
         assert_eq!(suspicion.deadline(), now + Duration::from_millis(17_500));
-        assert!(suspicion.confirm("c", now));
-        assert!(suspicion.confirm("d", now));
+        assert!(suspicion.add_confirmation("c", now));
+        assert!(suspicion.add_confirmation("d", now));
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
-        assert!(!suspicion.confirm("e", now), "three are enough");
+        assert!(!suspicion.add_confirmation("e", now), "three are enough");
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
     }
 
@@ -314,9 +314,9 @@ mod tests {
         let start = Instant::now();
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 10, SECOND), "a", start);
         let late = start + SECOND * 20;
-        assert!(suspicion.confirm("b", late));
+        assert!(suspicion.add_confirmation("b", late));
         assert_eq!(suspicion.deadline(), late, "17.5 s are over");
-        assert!(suspicion.confirm("c", late + SECOND * 20));
+        assert!(suspicion.add_confirmation("c", late + SECOND * 20));
         assert_eq!(suspicion.deadline(), late, "it was over before");
     }
 
@@ -325,9 +325,9 @@ mod tests {
         let now = Instant::now();
         let mut suspicion = Suspicion::new(SuspicionTimeouts::new(5, 6, 30, SECOND), "a", now);
         suspicion.mark_unresponsive(now, 1);
-        assert!(suspicion.confirm("b", now) && suspicion.confirm("c", now));
+        assert!(suspicion.add_confirmation("b", now) && suspicion.add_confirmation("c", now));
         assert!(suspicion.deadline() > now + SECOND * 7, "two are too few");
-        assert!(suspicion.confirm("d", now));
+        assert!(suspicion.add_confirmation("d", now));
         assert_eq!(suspicion.deadline(), now + SILENT);
         assert!(suspicion.has_expired_early(now + SECOND * 3));
         suspicion.mark_reachable();
@@ -346,7 +346,7 @@ mod tests {
             suspicion.mark_unresponsive(now, 1);
             for accuser in &["b", "c"][..live - 2] {
                 assert!(suspicion.deadline() >= now + SECOND * 5, "{live}");
-                assert!(suspicion.confirm(accuser, now));
+                assert!(suspicion.add_confirmation(accuser, now));
             }
             assert_eq!(suspicion.deadline(), now + SILENT, "{live}");
         }
@@ -358,7 +358,7 @@ mod tests {
         let timeouts = SuspicionTimeouts::new(5, 6, 3, SECOND).capped_by_live_members(0..3);
         let mut suspicion = Suspicion::new(timeouts, "a", now);
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
-        assert!(suspicion.confirm("b", now) && !suspicion.confirm("c", now));
+        assert!(suspicion.add_confirmation("b", now) && !suspicion.add_confirmation("c", now));
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
     }
 }

@@ -4,14 +4,16 @@
 use std::time::{Duration, Instant};
 
 use super::detachment::alive_from_row;
-use super::membership::{ReportSource, Urgency};
+use super::membership::{BroadcastTiming, FailureReportSource};
 use super::timers::Timer;
-use super::{Event, Node, Profile, StreamRequest};
-use crate::wire::message::{FailureReport, NodeState, PushNode, PushPull, Versions, socket_addr};
+use super::{Event, MemberlistVariant, Node, StreamRequest};
+use crate::wire::message::{
+    FailureReport, NodeState, ProtocolVersions, PushPull, PushPullEntry, socket_addr,
+};
 
 /// Largest member table for which the configured push/pull interval applies unscaled. For larger
 /// tables, the interval grows.
-const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
+const UNSCALED_PUSH_PULL_MEMBERS_MAX: usize = 32;
 
 /// For this long after startup or an address change, this node announces itself again with every
 /// periodic state exchange. The repetition is needed because a peer that knows this node at another
@@ -23,7 +25,7 @@ const SELF_REANNOUNCE_WINDOW: Duration = Duration::from_secs(300);
 /// support. The peer's state was not merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{protocol} version {spoken} of node {node:?}: the cluster understands {min} to {max}")]
-pub struct MergeError {
+pub struct IncompatibleVersionError {
     /// Kind of version: protocol or delegate protocol.
     protocol: &'static str,
     /// The incompatible node, from either table.
@@ -47,20 +49,20 @@ impl Node {
     /// Like [`Node::local_push_pull_state`], for a detached peer that copies the table. Keeps the
     /// state *left*, since that peer has no other way to tell a leave from a death.
     pub fn push_pull_for_detached_peer(&self) -> PushPull {
-        self.push_pull_for_profile(false, Profile::HashiCorp)
+        self.push_pull_for_profile(false, MemberlistVariant::HashiCorp)
     }
 
-    fn push_pull_for_profile(&self, join: bool, profile: Profile) -> PushPull {
+    fn push_pull_for_profile(&self, join: bool, profile: MemberlistVariant) -> PushPull {
         let nodes = self
             .table
             .iter()
             .filter(|entry| entry.incarnation < u32::MAX || entry.state == NodeState::Alive)
             .map(|entry| {
-                let mut node = entry.to_push_node();
+                let mut node = entry.to_push_pull_entry();
                 if self.is_detached && node.name == self.config.name {
                     node.state = NodeState::Left;
                 }
-                if node.state == NodeState::Left && profile == Profile::GoSidecar {
+                if node.state == NodeState::Left && profile == MemberlistVariant::GoSidecar {
                     node.state = NodeState::Dead;
                 }
                 node
@@ -78,28 +80,33 @@ impl Node {
     ///
     /// # Errors
     /// If the protocol versions are incompatible. Nothing was merged.
-    pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
+    pub fn merge_push_pull(
+        &mut self,
+        now: Instant,
+        remote: PushPull,
+        join: bool,
+    ) -> Result<(), IncompatibleVersionError> {
         self.advance_clock(now);
         if self.is_detached {
             // A detached node merges nothing. But remember the sender, which is the first row of
             // its table, so that the application can test whether the sender is reachable.
             if let Some(sender) = remote.nodes.first() {
-                self.remember_unknown_node(now, sender, NodeState::Left);
+                self.remember_unknown_node_as_lost(now, sender, NodeState::Left);
             }
             return Ok(());
         }
         // A peer that omits its table has no versions to check.
         if !remote.nodes.is_empty()
-            && let Err(error) = self.check_versions(&remote.nodes)
+            && let Err(error) = self.check_protocol_versions(&remote.nodes)
         {
             self.counters.merges_refused += 1;
             return Err(error);
         }
         self.counters.merges += 1;
         for node in remote.nodes {
-            self.merge_node(now, node);
+            self.merge_peer_table_entry(now, node);
         }
-        self.check_sampled_rows(now);
+        self.verify_sampled_conflicting_rows(now);
         if !remote.user_state.is_empty() {
             self.events.push_back(Event::RemoteState {
                 state: remote.user_state,
@@ -109,9 +116,9 @@ impl Node {
         Ok(())
     }
 
-    pub(super) fn merge_node(&mut self, now: Instant, mut node: PushNode) {
+    pub(super) fn merge_peer_table_entry(&mut self, now: Instant, mut node: PushPullEntry) {
         if node.port == 0 {
-            node.port = self.config.port();
+            node.port = self.config.advertised_port();
         }
         let existing = self.table.find(&node.name);
         let other = existing.filter(|entry| entry.name != self.config.name);
@@ -119,7 +126,7 @@ impl Node {
             (NodeState::Alive, Some(entry))
                 if node.incarnation <= entry.incarnation
                     && entry.addr() == socket_addr(node.addr, node.port)
-                    && !self.accepts_rejoin(entry, node.incarnation, now) =>
+                    && !self.accepts_alive_in_mass_rejoin(entry, node.incarnation, now) =>
             {
                 if entry.state != NodeState::Alive {
                     self.sample_conflicting_row(node.name, None);
@@ -146,19 +153,22 @@ impl Node {
                     node: node.name,
                     from: self.config.name.clone(),
                 },
-                ReportSource::Peer,
+                FailureReportSource::Peer,
             ),
             NodeState::Left => self.handle_dead(
                 now,
                 FailureReport::leave(&node.name, node.incarnation),
-                ReportSource::Peer,
+                FailureReportSource::Peer,
             ),
         }
     }
 
     /// Checks protocol compatibility across the local and the remote member table. Every node must
     /// speak a version that all alive nodes support.
-    fn check_versions(&self, remote: &[PushNode]) -> Result<(), MergeError> {
+    fn check_protocol_versions(
+        &self,
+        remote: &[PushPullEntry],
+    ) -> Result<(), IncompatibleVersionError> {
         let local = self
             .table
             .iter()
@@ -172,14 +182,14 @@ impl Node {
             let alive = all
                 .clone()
                 .filter(|(_, state, _)| *state == NodeState::Alive);
-            for (_, _, Versions(versions)) in alive {
+            for (_, _, ProtocolVersions(versions)) in alive {
                 min = min.max(versions[at]);
                 max = max.min(versions[at + 1]);
             }
-            for (node, _, Versions(versions)) in all.clone() {
+            for (node, _, ProtocolVersions(versions)) in all.clone() {
                 let spoken = versions[at + 2];
                 if !(min..=max).contains(&spoken) {
-                    return Err(MergeError {
+                    return Err(IncompatibleVersionError {
                         protocol,
                         node: node.to_owned(),
                         spoken,
@@ -193,8 +203,8 @@ impl Node {
     }
 
     /// Time between state exchanges of this node at the current size of the cluster.
-    pub(super) fn push_pull_period(&self) -> Duration {
-        self.config.push_pull_interval * push_pull_scale(self.table.len())
+    pub(super) fn scaled_push_pull_interval(&self) -> Duration {
+        self.config.push_pull_interval * push_pull_interval_factor(self.table.len())
     }
 
     /// Reschedules the next state exchange after the member table has grown. If that makes the
@@ -202,20 +212,20 @@ impl Node {
     /// randomness keeps members that learn of many others at the same time from all exchanging
     /// states at once.
     pub(super) fn reschedule_push_pull(&mut self, now: Instant) {
-        let scale = push_pull_scale(self.table.len());
+        let scale = push_pull_interval_factor(self.table.len());
         if scale > self.push_pull_scale && !self.config.push_pull_interval.is_zero() {
-            let phase = self.random_within(self.push_pull_period());
+            let phase = self.random_duration_below(self.scaled_push_pull_interval());
             self.timers.arm(Timer::PushPull, now + phase);
         }
         self.push_pull_scale = self.push_pull_scale.max(scale);
     }
 
-    pub(super) fn push_pull_tick(&mut self, now: Instant) {
+    pub(super) fn run_periodic_state_exchange(&mut self, now: Instant) {
         if now.saturating_duration_since(self.addr_changed_at) < SELF_REANNOUNCE_WINDOW
             && !self.leaving
-            && !self.all_support_lazy_push()
+            && !self.all_members_support_lazy_push()
         {
-            self.announce_self(Urgency::NextRound);
+            self.queue_own_alive_message(BroadcastTiming::NextRound);
         }
         self.exchange_with_random_member();
     }
@@ -223,22 +233,22 @@ impl Node {
     /// Requests a state exchange with a random member that is not suspect.
     pub fn exchange_with_random_member(&mut self) {
         let us = &self.config.name;
-        let partner = self.table.sample(&mut self.rng, 1, |entry| {
+        let partner = self.table.random_sample(&mut self.rng, 1, |entry| {
             entry.state == NodeState::Alive && entry.name != *us
         });
         if let Some(partner) = partner.first() {
             self.push_pull_partner = Some(partner.name.clone());
-            let request = StreamRequest::exchange(partner.addr());
+            let request = StreamRequest::state_exchange(partner.addr());
             self.requests.push_back(request);
         }
     }
 }
 
 /// Returns the factor by which the push/pull interval grows for a table of `members` entries.
-pub(super) fn push_pull_scale(members: usize) -> u32 {
-    if members <= PUSH_PULL_SCALE_THRESHOLD {
+pub(super) fn push_pull_interval_factor(members: usize) -> u32 {
+    if members <= UNSCALED_PUSH_PULL_MEMBERS_MAX {
         return 1;
     }
-    let doublings = (members as f64).log2() - (PUSH_PULL_SCALE_THRESHOLD as f64).log2();
+    let doublings = (members as f64).log2() - (UNSCALED_PUSH_PULL_MEMBERS_MAX as f64).log2();
     doublings.ceil() as u32 + 1
 }

@@ -14,7 +14,7 @@ use rand_pcg::Pcg64Mcg;
 use super::digest;
 use super::name_index::NameIndex;
 use super::suspicion::Suspicion;
-use crate::wire::message::{Alive, NodeState, PushNode, RawIp, Versions, socket_addr};
+use crate::wire::message::{Alive, NodeState, ProtocolVersions, PushPullEntry, RawIp, socket_addr};
 
 /// A node as seen by other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Member {
     /// State in the local table.
     pub state: NodeState,
     /// Protocol versions that the member supports and speaks.
-    pub versions: Versions,
+    pub versions: ProtocolVersions,
     /// When the member last responded to a probe from this node, directly or through a relay.
     /// `None` if it never has. Also `None` while the member is alive, so that the member list does
     /// not change with every ack.
@@ -45,7 +45,7 @@ pub(super) struct Announcement {
     pub(super) addr: RawIp,
     pub(super) port: u16,
     pub(super) meta: Bytes,
-    pub(super) versions: Versions,
+    pub(super) versions: ProtocolVersions,
     /// Hash of the other fields, used for the member table's digest.
     pub(super) hash: u64,
 }
@@ -67,7 +67,7 @@ pub(super) struct MemberEntry {
 /// Timestamps that rate-limit repeated messages and events about one node. Most nodes never need
 /// them.
 #[derive(Debug, Default)]
-pub(super) struct RateLimits {
+pub(super) struct RateLimitTimestamps {
     /// When the local node last replied to a stale message about the member. It replies to a stale
     /// alive message with a suspect message, and to a stale suspect or dead message about itself
     /// with an alive message.
@@ -98,7 +98,7 @@ impl MemberEntry {
     }
 
     /// Updates the entry from an alive message.
-    pub(super) fn update(&mut self, alive: &Alive) {
+    pub(super) fn update_from_alive(&mut self, alive: &Alive) {
         self.incarnation = alive.incarnation;
         let same = (self.addr, self.port, &self.meta, self.versions)
             == (alive.addr, alive.port, &alive.meta, alive.versions);
@@ -139,8 +139,8 @@ impl MemberEntry {
         }
     }
 
-    pub(super) fn to_push_node(&self) -> PushNode {
-        PushNode {
+    pub(super) fn to_push_pull_entry(&self) -> PushPullEntry {
+        PushPullEntry {
             name: self.name.clone(),
             addr: self.addr,
             port: self.port,
@@ -208,7 +208,7 @@ impl MemberTable {
     }
 
     /// Whether any entry, in any state, has this address.
-    pub(super) fn knows_addr(&self, addr: SocketAddr) -> bool {
+    pub(super) fn has_entry_with_addr(&self, addr: SocketAddr) -> bool {
         self.entries.iter().any(|entry| entry.addr() == addr)
     }
 
@@ -257,7 +257,7 @@ impl MemberTable {
     /// Returns the name of the next live member to probe, skipping the local node `local_name`. At
     /// the end of a probe cycle, this also shuffles the probe order and removes the entries for
     /// which `expired` is true. The removed entries are the second return value.
-    pub(super) fn next_probe(
+    pub(super) fn next_probe_target_and_reap(
         &mut self,
         local_name: &str,
         rng: &mut Pcg64Mcg,
@@ -289,7 +289,7 @@ impl MemberTable {
 
     /// Returns up to `count` distinct random entries for which `wanted` returns `true`. Every such
     /// selection is equally likely.
-    pub(super) fn sample(
+    pub(super) fn random_sample(
         &self,
         rng: &mut Pcg64Mcg,
         count: usize,

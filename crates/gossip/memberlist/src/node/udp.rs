@@ -2,9 +2,9 @@
 //! only allows TCP.
 //!
 //! Such a member counts as alive, but does not receive gossip. Each gossip datagram to it is
-//! therefore replaced by a state exchange, at most one per [`TCP_ONLY_EXCHANGE_INTERVAL_MIN`]. Every kind of
-//! peer supports state exchanges, and they transfer members and messages in both directions. Pings
-//! by UDP continue, and the first ack ends this state.
+//! therefore replaced by a state exchange, at most one per [`TCP_ONLY_EXCHANGE_INTERVAL_MIN`].
+//! Every kind of peer supports state exchanges, and they transfer members and messages in both
+//! directions. Pings by UDP continue, and the first ack ends this state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use super::{Node, StreamRequest, timers::Timer};
 
 /// UDP to a member counts as blocked after this many consecutive probe rounds in which only the TCP
 /// ping succeeded. Each round sends ten UDP pings.
-const TCP_ONLY_ROUNDS_THRESHOLD: u32 = 3;
+const TCP_ONLY_PROBES_UNTIL_BLOCKED: u32 = 3;
 /// Minimum time between two state exchanges with a member that is reachable only by TCP. These
 /// exchanges replace the gossip datagrams to that member.
 const TCP_ONLY_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -34,31 +34,31 @@ pub struct TcpOnlyMember {
 
 /// State of the UDP path to a member that has answered only by TCP.
 #[derive(Debug)]
-struct UdpReachability {
+struct MemberUdpPath {
     addr: SocketAddr,
     rounds: u32,
     is_heard: bool,
     exchanged: Option<Instant>,
 }
 
-impl UdpReachability {
+impl MemberUdpPath {
     fn is_blocked(&self) -> bool {
-        self.rounds >= TCP_ONLY_ROUNDS_THRESHOLD
+        self.rounds >= TCP_ONLY_PROBES_UNTIL_BLOCKED
     }
 }
 
 /// UDP paths that may be blocked, by member name.
 #[derive(Debug, Default)]
-pub(super) struct UdpPaths {
-    paths: BTreeMap<String, UdpReachability>,
+pub(super) struct UdpPathTracker {
+    paths: BTreeMap<String, MemberUdpPath>,
     version: u64,
     /// Names of the members that missed a direct ping although they are up.
     unanswered: BTreeSet<String>,
 }
 
-impl UdpPaths {
+impl UdpPathTracker {
     /// Stops tracking the UDP path to a member, because it has responded by UDP or is dead.
-    pub(super) fn clear(&mut self, name: &str) {
+    pub(super) fn forget_member(&mut self, name: &str) {
         let removed = self.paths.remove(name);
         self.version += u64::from(removed.is_some_and(|path| path.is_blocked()));
     }
@@ -71,7 +71,7 @@ impl UdpPaths {
     }
 
     /// Records that a datagram has arrived from this address, so UDP works in that direction.
-    pub(super) fn note_datagram(&mut self, from: SocketAddr) {
+    pub(super) fn record_datagram_received(&mut self, from: SocketAddr) {
         for path in self.paths.values_mut().filter(|path| path.addr == from) {
             if !std::mem::replace(&mut path.is_heard, true) {
                 self.version += 1;
@@ -83,7 +83,7 @@ impl UdpPaths {
 impl Node {
     /// Returns and clears the names of members that missed a direct ping although they are up, as
     /// shown by a relayed ack or a refutation.
-    pub fn take_missed_pings(&mut self) -> BTreeSet<String> {
+    pub fn take_members_with_missed_pings(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.udp_paths.unanswered)
     }
 
@@ -112,7 +112,7 @@ impl Node {
         self.udp_paths
             .paths
             .get(name)
-            .is_some_and(UdpReachability::is_blocked)
+            .is_some_and(MemberUdpPath::is_blocked)
     }
 
     /// Handles a probe round in which only the TCP ping succeeded. Gossip to the member may have
@@ -125,11 +125,11 @@ impl Node {
         }
         // If UDP is already blocked for one member, it is most likely blocked for all. A single
         // TCP-only round is then enough evidence.
-        let others = udp.paths.values().any(UdpReachability::is_blocked);
-        let path = udp.paths.entry(name.clone()).or_insert(UdpReachability {
+        let others = udp.paths.values().any(MemberUdpPath::is_blocked);
+        let path = udp.paths.entry(name.clone()).or_insert(MemberUdpPath {
             addr,
             rounds: if others {
-                TCP_ONLY_ROUNDS_THRESHOLD - 1
+                TCP_ONLY_PROBES_UNTIL_BLOCKED - 1
             } else {
                 0
             },
@@ -145,7 +145,7 @@ impl Node {
             udp.version += 1;
             self.counters.udp_closed += 1;
         } else {
-            self.probe_soon(now, name.clone());
+            self.request_extra_probe(now, name.clone());
         }
         self.exchange_with_tcp_only_member(now, &name);
     }
@@ -162,14 +162,15 @@ impl Node {
             Some(next) => self.timers.arm(Timer::Exchange(name.to_owned()), next),
             None => {
                 path.exchanged = Some(now);
-                self.requests.push_back(StreamRequest::exchange(path.addr));
+                self.requests
+                    .push_back(StreamRequest::state_exchange(path.addr));
             }
         }
     }
 
     /// Requests a state exchange with `to` if UDP to that address may be blocked. Returns `true` if
     /// UDP is known to be blocked, in which case the caller should not send its gossip datagram.
-    pub(super) fn replace_gossip_by_exchange(&mut self, to: SocketAddr) -> bool {
+    pub(super) fn exchange_instead_if_udp_blocked(&mut self, to: SocketAddr) -> bool {
         let mut paths = self.udp_paths.paths.iter();
         let doubtful = paths.find(|(_, path)| path.addr == to);
         let Some((name, is_closed)) =

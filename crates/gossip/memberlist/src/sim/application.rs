@@ -29,7 +29,7 @@ pub trait Application {
 
     /// Returns the application state to send in reply to `peer_state`. Called before `peer_state`
     /// is merged.
-    fn reply(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
+    fn reply_state(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
 
     /// Returns the state that opens an exchange with `peer` without member tables, or `None` for an
     /// exchange with tables. `table_digest` is the digest of the local member table. If the two
@@ -58,5 +58,5 @@ pub trait Application {
 
     /// Returns the application as it is after a restart, with its in-memory state lost.
     #[must_use]
-    fn restarted(&self, now: Instant) -> Self;
+    fn new_after_restart(&self, now: Instant) -> Self;
 }

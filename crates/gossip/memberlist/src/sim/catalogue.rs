@@ -12,11 +12,11 @@ use crate::node::{Event, Member, Node, StreamRequest};
 
 /// A minimal gossip application that keeps the newest version number of each key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Catalogue {
+pub struct VersionedRecordApp {
     records: BTreeMap<String, u64>,
 }
 
-impl Catalogue {
+impl VersionedRecordApp {
     /// Encodes one record, with `padding` extra bytes.
     pub fn encode_record(key: &str, version: u64, padding: usize) -> Bytes {
         let mut record = format!("{key} {version} {}", "x".repeat(padding));
@@ -26,7 +26,7 @@ impl Catalogue {
     }
 
     /// Merges a record. Returns its key if it was new.
-    pub fn merge(&mut self, bytes: &[u8]) -> Option<String> {
+    pub fn merge_record(&mut self, bytes: &[u8]) -> Option<String> {
         let record = std::str::from_utf8(bytes).ok()?;
         let (content, sum) = record.rsplit_once(' ')?;
         if sum != format!("{:08x}", crc32fast::hash(content.as_bytes())) {
@@ -56,7 +56,7 @@ impl Catalogue {
     pub(super) fn merge_state(&mut self, state: &[u8]) -> Vec<(String, Bytes)> {
         state
             .split(|byte| *byte == b'\n')
-            .filter_map(|line| Some((self.merge(line)?, Bytes::copy_from_slice(line))))
+            .filter_map(|line| Some((self.merge_record(line)?, Bytes::copy_from_slice(line))))
             .collect()
     }
 
@@ -66,12 +66,12 @@ impl Catalogue {
     }
 }
 
-impl Application for Catalogue {
+impl Application for VersionedRecordApp {
     /// Merges received records, and broadcasts those that were new.
     fn handle_event(&mut self, _now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest> {
         let new_records: Vec<(String, Bytes)> = match event {
             Event::Message(bytes) => self
-                .merge(&bytes)
+                .merge_record(&bytes)
                 .map(|key| (key, bytes))
                 .into_iter()
                 .collect(),
@@ -88,11 +88,11 @@ impl Application for Catalogue {
         self.encode_state()
     }
 
-    fn reply(&self, _now: Instant, _theirs: &Bytes, _join: bool) -> Bytes {
+    fn reply_state(&self, _now: Instant, _theirs: &Bytes, _join: bool) -> Bytes {
         self.encode_state()
     }
 
-    fn restarted(&self, _now: Instant) -> Self {
+    fn new_after_restart(&self, _now: Instant) -> Self {
         Self::default()
     }
 }
@@ -103,15 +103,18 @@ mod tests {
 
     #[test]
     fn newest_record_wins_and_corruption_is_detected() {
-        let mut catalogue = Catalogue::default();
-        let new = Catalogue::encode_record("a", 2, 3);
-        assert_eq!(catalogue.merge(&new).as_deref(), Some("a"));
-        assert_eq!(catalogue.merge(&new), None);
-        assert_eq!(catalogue.merge(&Catalogue::encode_record("a", 1, 0)), None);
-        let mut damaged = Catalogue::encode_record("a", 3, 0).to_vec();
+        let mut catalogue = VersionedRecordApp::default();
+        let new = VersionedRecordApp::encode_record("a", 2, 3);
+        assert_eq!(catalogue.merge_record(&new).as_deref(), Some("a"));
+        assert_eq!(catalogue.merge_record(&new), None);
+        assert_eq!(
+            catalogue.merge_record(&VersionedRecordApp::encode_record("a", 1, 0)),
+            None
+        );
+        let mut damaged = VersionedRecordApp::encode_record("a", 3, 0).to_vec();
         damaged[2] = b'9';
-        assert_eq!(catalogue.merge(&damaged), None);
-        let mut other = Catalogue::default();
+        assert_eq!(catalogue.merge_record(&damaged), None);
+        let mut other = VersionedRecordApp::default();
         assert_eq!(other.merge_state(&catalogue.encode_state()).len(), 1);
         assert_eq!(other, catalogue);
     }

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use super::HostId;
 use super::go_sidecar;
-use super::stats::Tally;
-use crate::node::{Config, Counters, Event, Node, Profile, Transmit};
+use super::stats::SimEventCounts;
+use crate::node::{Config, Counters, Event, MemberlistVariant, Node, Transmit};
 use crate::wire::message::{Message, NodeState};
 
 /// Bytes by which a datagram may exceed its packing budget, to allow for one length field and the
@@ -38,7 +38,7 @@ const COMPOUND_PARTS_MAX: usize = 127;
 const REPLIES_PER_DATAGRAM_MAX: u64 = 4;
 /// Maximum number of armed timers, not counting those for suspects, relayed pings and address
 /// conflicts.
-const GENERAL_TIMERS_MAX: usize = 10;
+const NODE_WIDE_TIMERS_MAX: usize = 10;
 /// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
 const REMINDER_TIMERS_MAX: usize = 4;
 
@@ -56,7 +56,7 @@ pub(super) enum StepTrigger {
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Violation {
+pub struct InvariantViolation {
     /// Name of the invariant, starting with its number, such as `P2 accuracy`.
     pub invariant: &'static str,
     /// Virtual time since the start.
@@ -82,7 +82,7 @@ pub struct OptionalInvariants {
 }
 
 #[derive(Debug, Clone)]
-struct ObservedRow {
+struct ObservedMemberRow {
     state: NodeState,
     incarnation: u32,
     addr: SocketAddr,
@@ -95,7 +95,7 @@ struct ObservedRow {
 #[derive(Debug, Default)]
 struct ObservedNode {
     name: String,
-    rows: BTreeMap<String, ObservedRow>,
+    rows: BTreeMap<String, ObservedMemberRow>,
     rows_len: usize,
     version: u64,
     counters: Counters,
@@ -118,7 +118,7 @@ struct ObservedNode {
 
 /// State of the invariant checks.
 #[derive(Debug, Default)]
-pub struct Checker {
+pub struct InvariantChecker {
     views: Vec<ObservedNode>,
     /// Whether the host is running, by host name. `clusters` holds each host's cluster name.
     running: BTreeMap<String, bool>,
@@ -132,10 +132,10 @@ pub struct Checker {
     /// The extra invariants currently enabled.
     pub rules: OptionalInvariants,
     /// The first violated invariant.
-    pub violation: Option<Violation>,
+    pub violation: Option<InvariantViolation>,
 }
 
-impl Checker {
+impl InvariantChecker {
     /// Creates a checker. `corrupts_datagrams` tells whether the simulated network damages
     /// datagrams.
     pub fn new(corrupts_datagrams: bool) -> Self {
@@ -145,13 +145,13 @@ impl Checker {
         }
     }
 
-    pub(super) fn failed(&self) -> bool {
+    pub(super) fn has_violation(&self) -> bool {
         self.violation.is_some()
     }
 
     /// Records a violation, unless there is an earlier one.
     pub fn record_violation(&mut self, invariant: &'static str, at: Duration, detail: String) {
-        self.violation.get_or_insert(Violation {
+        self.violation.get_or_insert(InvariantViolation {
             invariant,
             at,
             detail,
@@ -159,13 +159,13 @@ impl Checker {
     }
 
     /// Records the start of a host.
-    pub(super) fn record_start(&mut self, id: HostId, config: &Config) {
+    pub(super) fn record_host_start(&mut self, id: HostId, config: &Config) {
         while self.views.len() <= id {
             self.views.push(ObservedNode::default());
         }
         self.views[id] = ObservedNode {
             name: config.name.clone(),
-            running_addr: Some(SocketAddr::new(config.advertise, config.port())),
+            running_addr: Some(SocketAddr::new(config.advertise, config.advertised_port())),
             ..ObservedNode::default()
         };
         self.running.insert(config.name.clone(), true);
@@ -173,7 +173,7 @@ impl Checker {
             .insert(config.name.clone(), config.cluster_name.clone());
     }
 
-    pub(super) fn record_stop(&mut self, id: HostId) {
+    pub(super) fn record_host_stop(&mut self, id: HostId) {
         if let Some(view) = self.views.get_mut(id) {
             view.running_addr = None;
             self.running.insert(view.name.clone(), false);
@@ -182,13 +182,13 @@ impl Checker {
 
     /// Records that a host with this name is running. Call this when two hosts share a name and
     /// only one of them has stopped.
-    pub fn mark_running(&mut self, name: &str) {
+    pub fn mark_host_running(&mut self, name: &str) {
         self.running.insert(name.to_owned(), true);
     }
 
     /// Records that the scenario has forged a message about `name` with this incarnation, so that
     /// the checker does not report the incarnation as invented by a node.
-    pub fn record_forged(&mut self, name: &str, incarnation: u32) {
+    pub fn allow_incarnation(&mut self, name: &str, incarnation: u32) {
         let highest = self
             .highest_incarnations
             .entry(name.to_owned())
@@ -214,7 +214,7 @@ impl Checker {
     }
 
     /// Returns when the host last sent a direct ping for one of its own probes.
-    pub fn last_ping(&self, id: HostId) -> Option<Duration> {
+    pub fn last_direct_ping_time(&self, id: HostId) -> Option<Duration> {
         self.views.get(id)?.pinged.values().max().copied()
     }
 
@@ -222,11 +222,11 @@ impl Checker {
     pub(super) fn begin_step(&mut self, id: HostId, node: &Node) {
         let view = &mut self.views[id];
         view.counters = *node.counters();
-        view.relays = node.relays_len();
-        view.conflicts = node.address_conflicts_len();
+        view.relays = node.relayed_ping_count();
+        view.conflicts = node.address_conflict_count();
         view.transmits = 0;
         view.queued = has_queued_broadcasts(node);
-        view.gossip_at = node.gossip_timer();
+        view.gossip_at = node.next_gossip_round_at();
     }
 
     /// Checks a datagram that a node sends.
@@ -237,7 +237,7 @@ impl Checker {
         transmit: &Transmit,
         now: Duration,
         step: StepTrigger,
-        tally: &mut Tally,
+        tally: &mut SimEventCounts,
     ) {
         let config = node.config();
         let view = &mut self.views[id];
@@ -264,8 +264,8 @@ impl Checker {
             let detail = format!("{} sends to a stranger, {}", view.name, transmit.to);
             return self.record_violation("P15 amplification", now, detail);
         }
-        let relaying = node.relays_len() > view.relays;
-        let relayed = node.relays_len() < view.relays && step != StepTrigger::Timeout;
+        let relaying = node.relayed_ping_count() > view.relays;
+        let relayed = node.relayed_ping_count() < view.relays && step != StepTrigger::Timeout;
         let probing = messages.iter().any(is_probe_message);
         let mut lacks_suspect_message = false;
         tally.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
@@ -352,23 +352,23 @@ impl Checker {
         local_now: Instant,
         now: Duration,
         step: StepTrigger,
-        tally: &mut Tally,
+        tally: &mut SimEventCounts,
     ) {
         if let StepTrigger::Datagram { from } = step {
             self.views[id].contacts.insert(from);
         }
         let problem = self
-            .check_bounds(id, node, step)
+            .check_resource_limits(id, node, step)
             .or_else(|| self.check_timers(id, node))
-            .or_else(|| self.check_gossip(id, node, local_now, step))
-            .or_else(|| self.check_table(id, node, local_now, step, tally));
+            .or_else(|| self.check_gossip_timer(id, node, local_now, step))
+            .or_else(|| self.check_member_table_changes(id, node, local_now, step, tally));
         if let Some((invariant, detail)) = problem {
             let detail = format!("{}: {detail}", self.views[id].name);
             self.record_violation(invariant, now, detail);
         }
     }
 
-    fn check_bounds(
+    fn check_resource_limits(
         &self,
         id: HostId,
         node: &Node,
@@ -376,19 +376,25 @@ impl Checker {
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
         let config = node.config();
-        let (queued, rows) = (node.membership_queue_len(), node.rows_len());
+        let (queued, rows) = (
+            node.queued_membership_message_count(),
+            node.member_table_len(),
+        );
         if queued > rows {
             let detail = format!("{queued} announcements queued for {rows} rows");
             return Some(("P14 bounds", detail));
         }
-        if node.relays_len() > RELAYED_PINGS_MAX {
-            return Some(("P14 bounds", format!("{} relays", node.relays_len())));
+        if node.relayed_ping_count() > RELAYED_PINGS_MAX {
+            return Some((
+                "P14 bounds",
+                format!("{} relays", node.relayed_ping_count()),
+            ));
         }
         let score = node.health_score();
         if score >= config.awareness_max_multiplier {
             return Some(("P18 health", format!("score {score}")));
         }
-        let ended = view.relays.saturating_sub(node.relays_len()) as u64;
+        let ended = view.relays.saturating_sub(node.relayed_ping_count()) as u64;
         let repeated = node.counters().accusations_repeated - view.counters.accusations_repeated;
         let answered =
             node.counters().old_accusations_answered - view.counters.old_accusations_answered;
@@ -449,8 +455,10 @@ impl Checker {
                 let seen = view.rows.get(row.name);
                 let began =
                     seen.filter(|seen| (seen.state, seen.since) == (row.state, row.state_change));
-                let most =
-                    began.map_or_else(|| view.rows_len.max(node.rows_len()), |seen| seen.rows.1);
+                let most = began.map_or_else(
+                    || view.rows_len.max(node.member_table_len()),
+                    |seen| seen.rows.1,
+                );
                 let (_, longest) = suspicion_timeout_range(node.config(), most);
                 if until > row.state_change + longest {
                     return Some(("P4 refutation", format!("{} suspect too long", row.name)));
@@ -466,23 +474,27 @@ impl Checker {
         if let Some(timer) = node.inconsistent_timer() {
             return Some(("P17 timers", format!("a timer is amiss: {timer:?}")));
         }
-        let relays = node.relays_len();
-        if node.relay_timers_len() != relays {
-            let detail = format!("{} timers for {relays} relays", node.relay_timers_len());
+        let relays = node.relayed_ping_count();
+        if node.relay_expiry_timer_count() != relays {
+            let detail = format!(
+                "{} timers for {relays} relays",
+                node.relay_expiry_timer_count()
+            );
             return Some(("P17 timers", detail));
         }
-        let most = GENERAL_TIMERS_MAX
+        let most = NODE_WIDE_TIMERS_MAX
             + REMINDER_TIMERS_MAX
             + armed
             + 2 * relays
-            + node.address_conflicts_len();
-        (node.timers_len() > most).then(|| ("P17 timers", format!("{} armed", node.timers_len())))
+            + node.address_conflict_count();
+        (node.armed_timer_count() > most)
+            .then(|| ("P17 timers", format!("{} armed", node.armed_timer_count())))
     }
 
     /// Checks the gossip timer. While broadcasts are queued and a receiver exists, it must be armed
     /// for at most one gossip interval ahead. Once the queues are empty, it may fire at most once
     /// more.
-    fn check_gossip(
+    fn check_gossip_timer(
         &mut self,
         id: HostId,
         node: &Node,
@@ -490,7 +502,7 @@ impl Checker {
         step: StepTrigger,
     ) -> Option<(&'static str, String)> {
         let view = &mut self.views[id];
-        let (queued, at) = (has_queued_broadcasts(node), node.gossip_timer());
+        let (queued, at) = (has_queued_broadcasts(node), node.next_gossip_round_at());
         let interval = node.config().gossip_interval;
         let gossips = !interval.is_zero() && node.config().gossip_nodes > 0;
         if queued && at.is_none() && gossips && node.has_live_peer() {
@@ -514,20 +526,20 @@ impl Checker {
         })
     }
 
-    fn check_table(
+    fn check_member_table_changes(
         &mut self,
         id: HostId,
         node: &Node,
         local_now: Instant,
         step: StepTrigger,
-        tally: &mut Tally,
+        tally: &mut SimEventCounts,
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
-        if view.version == node.members_version() && view.rows_len == node.rows_len() {
+        if view.version == node.members_version() && view.rows_len == node.member_table_len() {
             return None;
         }
         let keep = node.config().gossip_to_the_dead;
-        let overdue = |seen: &ObservedRow| {
+        let overdue = |seen: &ObservedMemberRow| {
             !is_live(seen.state) && local_now.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
@@ -552,23 +564,30 @@ impl Checker {
             let began = before
                 .as_ref()
                 .filter(|seen| (seen.state, seen.since) == (row.state, row.state_change));
-            let new = ObservedRow {
+            let new = ObservedMemberRow {
                 state: row.state,
                 incarnation: row.incarnation,
                 addr: row.addr,
                 since: row.state_change,
                 rows: began.map_or_else(
-                    || (old_len.min(node.rows_len()), old_len.max(node.rows_len())),
+                    || {
+                        (
+                            old_len.min(node.member_table_len()),
+                            old_len.max(node.member_table_len()),
+                        )
+                    },
                     |seen| seen.rows,
                 ),
             };
             let own = row.name == node.config().name;
             if own {
-                self.record_forged(row.name, row.incarnation);
-                problem = problem.or_else(|| check_own_row(node, before.as_ref(), &new));
+                self.allow_incarnation(row.name, row.incarnation);
+                problem = problem.or_else(|| check_own_row_change(node, before.as_ref(), &new));
             } else {
                 problem = problem
-                    .or_else(|| self.check_row(node, row.name, before.as_ref(), &new, step))
+                    .or_else(|| {
+                        self.check_peer_row_change(node, row.name, before.as_ref(), &new, step)
+                    })
                     .or_else(|| {
                         let before = before.as_ref().filter(|_| is_own_verdict);
                         check_suspicion_duration(
@@ -595,24 +614,24 @@ impl Checker {
         }
         let view = &mut self.views[id];
         view.rows = rows;
-        view.rows_len = node.rows_len();
+        view.rows_len = node.member_table_len();
         view.version = node.members_version();
         problem
     }
 
     /// Whether a host of this name runs at this address.
-    fn runs_at(&self, name: &str, addr: SocketAddr) -> bool {
+    fn is_host_running_at(&self, name: &str, addr: SocketAddr) -> bool {
         let mut views = self.views.iter();
         views.any(|view| view.name == name && view.running_addr == Some(addr))
     }
 
     /// Checks that a node's table row for another member has changed in a permitted way.
-    fn check_row(
+    fn check_peer_row_change(
         &self,
         node: &Node,
         name: &str,
-        before: Option<&ObservedRow>,
-        new: &ObservedRow,
+        before: Option<&ObservedMemberRow>,
+        new: &ObservedMemberRow,
         step: StepTrigger,
     ) -> Option<(&'static str, String)> {
         let was = before.map(|seen| (seen.state, seen.incarnation));
@@ -622,7 +641,7 @@ impl Checker {
         let runs = self.running.get(name) == Some(&true);
         let changed = before.is_none_or(|seen| seen.state != new.state);
         let left_sent_as_dead = new.state == NodeState::Suspect
-            && node.config().profile == Profile::GoSidecar
+            && node.config().profile == MemberlistVariant::GoSidecar
             && self.rules.leaver.as_deref() == Some(name);
         if self.rules.no_suspicion && changed && runs && !left_sent_as_dead {
             let is_suspect_or_dead = matches!(new.state, NodeState::Suspect | NodeState::Dead);
@@ -647,7 +666,9 @@ impl Checker {
         let moved = seen.addr != new.addr;
         let newer = new.incarnation > seen.incarnation;
         match (is_live(seen.state), live) {
-            (true, _) if moved && self.runs_at(name, seen.addr) => Some(("P19 takeover", change())),
+            (true, _) if moved && self.is_host_running_at(name, seen.addr) => {
+                Some(("P19 takeover", change()))
+            }
             // A state exchange must not mark a live member as dead. It may only raise a suspicion.
             (true, false) if step == StepTrigger::Exchange && new.state == NodeState::Dead => {
                 Some(("P4 refutation", change()))
@@ -668,10 +689,10 @@ impl Checker {
 }
 
 /// Checks that a node's table row for itself has changed in a permitted way.
-fn check_own_row(
+fn check_own_row_change(
     node: &Node,
-    before: Option<&ObservedRow>,
-    new: &ObservedRow,
+    before: Option<&ObservedMemberRow>,
+    new: &ObservedMemberRow,
 ) -> Option<(&'static str, String)> {
     let fitting = match new.state {
         NodeState::Alive => true,
@@ -699,8 +720,8 @@ fn check_own_row(
 fn check_suspicion_duration(
     node: &Node,
     name: &str,
-    before: Option<&ObservedRow>,
-    new: &ObservedRow,
+    before: Option<&ObservedMemberRow>,
+    new: &ObservedMemberRow,
     local_now: Instant,
     may_be_silent: bool,
 ) -> Option<(&'static str, String)> {
@@ -734,7 +755,7 @@ pub fn suspicion_timeout_range(config: &Config, rows: usize) -> (Duration, Durat
 }
 
 fn has_queued_broadcasts(node: &Node) -> bool {
-    node.membership_queue_len() + node.user_queue_len() > 0
+    node.queued_membership_message_count() + node.queued_user_broadcast_count() > 0
 }
 
 fn is_live(state: NodeState) -> bool {

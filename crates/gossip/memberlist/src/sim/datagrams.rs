@@ -4,8 +4,8 @@ use rand::RngExt;
 
 use super::HostId;
 use super::application::Application;
-use super::faults::{Faults, Firewall};
-use super::host::Delivery;
+use super::faults::{Firewall, NetworkFaults};
+use super::host::InFlightMessage;
 use super::network::Network;
 use crate::node::Transmit;
 
@@ -13,10 +13,10 @@ use crate::node::Transmit;
 const NAT_PORT_BIT: u16 = 1 << 15;
 
 impl<A: Application> Network<A> {
-    pub(super) fn send(&mut self, id: HostId, transmit: Transmit) {
+    pub(super) fn send_datagram(&mut self, id: HostId, transmit: Transmit) {
         let Transmit { to, bytes } = transmit;
         self.hosts[id].traffic.record_datagram(bytes.len());
-        self.hash_into_trace(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
+        self.mix_into_trace_hash(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
         let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_PORT_BIT).into());
         let Some(peer) = self.host_at(to).or_else(behind_nat) else {
             match self.taps.get_mut(&to) {
@@ -52,16 +52,16 @@ impl<A: Application> Network<A> {
             let mut bytes = bytes.clone();
             if self.rng.random_bool(faults.corruption) {
                 self.tally.damaged += 1;
-                bytes = Faults::corrupt_datagram(&bytes, &mut self.rng);
+                bytes = NetworkFaults::corrupt_datagram(&bytes, &mut self.rng);
             }
-            self.enqueue(delay, peer, Delivery::Datagram { from, bytes });
+            self.schedule_delivery(delay, peer, InFlightMessage::Datagram { from, bytes });
         }
     }
 
     /// Decides whether a datagram gets through the link from `from` to `to`, and counts the cause
     /// if it is dropped.
     fn datagram_passes_link(&mut self, from: HostId, to: HostId, length: usize) -> bool {
-        let link = self.links.link(from, to);
+        let link = self.links.faults_between(from, to);
         let cut =
             !self.links.is_reachable(from, to, self.now) || link.datagrams_cut_until > self.now;
         if cut {
@@ -70,7 +70,8 @@ impl<A: Application> Network<A> {
             self.tally.lost_to_mtu += 1;
         } else if link.burst_until > self.now || self.rng.random_bool(self.faults.burst) {
             if link.burst_until <= self.now {
-                self.links.link_mut(from, to).burst_until = self.now + self.faults.burst_time;
+                self.links.faults_between_mut(from, to).burst_until =
+                    self.now + self.faults.burst_time;
             }
             self.tally.lost_in_burst += 1;
         } else if self.rng.random_bool(self.faults.loss) {

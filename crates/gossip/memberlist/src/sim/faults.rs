@@ -12,7 +12,7 @@ use super::HostId;
 
 /// Latency and faults that apply to the whole network. Each "share" is a probability from 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Faults {
+pub struct NetworkFaults {
     /// Shortest one-way delay.
     pub latency_min: Duration,
     /// Mean one-way delay. The part above the shortest delay is distributed exponentially.
@@ -43,7 +43,7 @@ pub struct Faults {
     pub stream_slow_delay: Duration,
 }
 
-impl Default for Faults {
+impl Default for NetworkFaults {
     /// Returns a local network with low latency and no faults.
     fn default() -> Self {
         Self {
@@ -65,7 +65,7 @@ impl Default for Faults {
     }
 }
 
-impl Faults {
+impl NetworkFaults {
     /// Draws a one-way delay.
     pub(super) fn sample_delay(&self, rng: &mut Pcg64Mcg) -> Duration {
         let above = self.latency_mean.saturating_sub(self.latency_min);
@@ -129,7 +129,7 @@ pub(super) struct LinkFaults {
 
 /// Links with faults, by direction, and the sides of a partition.
 #[derive(Debug, Default)]
-pub(super) struct Links {
+pub(super) struct LinkStates {
     links: BTreeMap<(HostId, HostId), LinkFaults>,
     /// Partition side of each host, by host ID. Hosts without an entry are on side 0.
     sides: Vec<u32>,
@@ -138,12 +138,12 @@ pub(super) struct Links {
     open: Vec<(u32, u32)>,
 }
 
-impl Links {
-    pub(super) fn link_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
+impl LinkStates {
+    pub(super) fn faults_between_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
         self.links.entry((from, to)).or_default()
     }
 
-    pub(super) fn link(&self, from: HostId, to: HostId) -> LinkFaults {
+    pub(super) fn faults_between(&self, from: HostId, to: HostId) -> LinkFaults {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
@@ -154,7 +154,7 @@ impl Links {
     }
 
     /// Ends the partition. Faults of single links remain.
-    pub(super) fn heal(&mut self) {
+    pub(super) fn heal_partition(&mut self) {
         self.partition(Vec::new(), Vec::new());
     }
 
@@ -162,7 +162,7 @@ impl Links {
     pub(super) fn is_reachable(&self, from: HostId, to: HostId, now: Duration) -> bool {
         let side = |host: HostId| self.sides.get(host).copied().unwrap_or(0);
         let (a, b) = (side(from), side(to));
-        (a == b || self.open.contains(&(a, b))) && self.link(from, to).cut_until <= now
+        (a == b || self.open.contains(&(a, b))) && self.faults_between(from, to).cut_until <= now
     }
 
     /// Whether `from` can open a connection to `to`. Traffic must pass in both directions, and no
@@ -170,7 +170,7 @@ impl Links {
     pub(super) fn can_connect(&self, from: HostId, to: HostId, now: Duration) -> bool {
         self.is_reachable(from, to, now)
             && self.is_reachable(to, from, now)
-            && self.link(from, to).firewall.is_none()
+            && self.faults_between(from, to).firewall.is_none()
     }
 
     /// Whether the firewall between two hosts, if any, lets a datagram through. `is_translated`
@@ -183,7 +183,7 @@ impl Links {
         is_translated: bool,
         now: Duration,
     ) -> bool {
-        let link = self.link(from, to);
+        let link = self.faults_between(from, to);
         match link.firewall {
             None => !is_translated,
             Some(Firewall::Stateless) => false,
@@ -215,11 +215,11 @@ mod tests {
 
     #[test]
     fn delays_keep_their_bounds_and_their_mean() {
-        let faults = Faults {
+        let faults = NetworkFaults {
             latency_min: Duration::from_millis(10),
             latency_mean: Duration::from_millis(30),
             latency_max: Duration::from_secs(1),
-            ..Faults::default()
+            ..NetworkFaults::default()
         };
         let mut rng = Pcg64Mcg::seed_from_u64(1);
         let delays: Vec<Duration> = (0..10_000).map(|_| faults.sample_delay(&mut rng)).collect();
@@ -229,7 +229,7 @@ mod tests {
         let expected = Duration::from_millis(29)..Duration::from_millis(31);
         assert!(expected.contains(&mean), "{mean:?}");
 
-        let capped = Faults {
+        let capped = NetworkFaults {
             latency_max: Duration::from_millis(40),
             ..faults
         };
@@ -239,13 +239,13 @@ mod tests {
 
     #[test]
     fn asymmetric_partition_passes_one_way() {
-        let mut links = Links::default();
+        let mut links = LinkStates::default();
         links.partition(vec![0, 1, 1], vec![(0, 1)]);
         let now = Duration::ZERO;
         assert!(links.is_reachable(0, 1, now) && !links.is_reachable(1, 0, now));
         assert!(!links.can_connect(0, 1, now) && links.can_connect(1, 2, now));
-        links.heal();
-        links.link_mut(0, 1).cut_until = Duration::from_secs(1);
+        links.heal_partition();
+        links.faults_between_mut(0, 1).cut_until = Duration::from_secs(1);
         assert!(!links.is_reachable(0, 1, now) && links.is_reachable(1, 0, now));
         assert!(links.is_reachable(0, 1, Duration::from_secs(1)));
     }

@@ -59,7 +59,7 @@ const INDIRECT_PING_FIELDS: FieldSchema = &[
 ];
 /// The optional reply address fields of a ping. They are omitted when empty, and older peers skip
 /// them.
-const SOURCE_FIELDS: FieldSchema = &[
+const REPLY_ADDRESS_FIELDS: FieldSchema = &[
     ("SourceAddr", Address),
     ("SourceNode", Name),
     ("SourcePort", Number(65_535)),
@@ -84,7 +84,7 @@ const COMPRESS_FIELDS: FieldSchema = &[("Algo", Number(0)), ("Buf", Bytes(usize:
 /// Checks a datagram of a simulated node, and returns its messages.
 pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
     let content = check_datagram(datagram, &config.cluster_name)?;
-    let packet = decode_packet(&content, &config.cluster_filter());
+    let packet = decode_packet(&content, &config.cluster_name_filter());
     // The format permits these messages, but no node has a reason to send them.
     let unexpected = packet.messages.iter().find(|message| match message {
         Message::Ping(ping) => ping.node.is_empty() || ping.source.is_some(),
@@ -122,7 +122,7 @@ pub fn check_datagram(mut datagram: &[u8], cluster: &str) -> Result<Vec<u8>> {
                 cluster,
             )?;
         }
-        check_end(parts)?;
+        check_no_trailing_bytes(parts)?;
     } else {
         check_message(&content, cluster)?;
     }
@@ -135,9 +135,9 @@ pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
         return Ok(message.to_vec());
     };
     let compressed = DecodedMap::read(&mut rest, COMPRESS_FIELDS, "")?;
-    check_end(rest)?;
+    check_no_trailing_bytes(rest)?;
     weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8)
-        .decode(compressed.raw_field("Buf").unwrap_or_default())
+        .decode(compressed.string_field("Buf").unwrap_or_default())
         .map_err(|error| format!("LZW: {error}"))
 }
 
@@ -157,10 +157,12 @@ pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
     let structure = DecodedMap::read(&mut rest, fields, cluster)?;
     match (type_id, structure.number_field("Incarnation")) {
         (4, Some(0)) => Err("alive at incarnation 0".to_owned()),
-        (3 | 5, Some(u32::MAX)) if structure.raw_field("From") != structure.raw_field("Node") => {
+        (3 | 5, Some(u32::MAX))
+            if structure.string_field("From") != structure.string_field("Node") =>
+        {
             Err("irrefutable accusation".to_owned())
         }
-        _ => check_end(rest),
+        _ => check_no_trailing_bytes(rest),
     }
 }
 
@@ -183,7 +185,7 @@ impl<'a> DecodedMap<'a> {
         for _ in 0..marker & 0x0f {
             let key = String::from_utf8_lossy(read_raw_string(rest)?);
             let is_next = |(name, _): &&(&str, FieldType)| *name == key && *name > last;
-            let optional = SOURCE_FIELDS.iter().find(is_next);
+            let optional = REPLY_ADDRESS_FIELDS.iter().find(is_next);
             let field = optional.or_else(|| expected.next().filter(is_next));
             let &(name, kind) = field.ok_or_else(|| format!("field {key} after {last}"))?;
             let fits = structure.read_field(rest, name, kind)?;
@@ -191,7 +193,7 @@ impl<'a> DecodedMap<'a> {
             last = name;
         }
         ensure(expected.len() == 0, || format!("missing {expected:?}"))?;
-        match structure.raw_field("ClusterName") {
+        match structure.string_field("ClusterName") {
             Some(name) if name != cluster.as_bytes() => Err("another cluster".to_owned()),
             _ => Ok(structure),
         }
@@ -202,7 +204,7 @@ impl<'a> DecodedMap<'a> {
         Some(self.numbers.iter().find(|(key, _)| *key == name)?.1)
     }
 
-    fn raw_field(&self, name: &str) -> Option<&'a [u8]> {
+    fn string_field(&self, name: &str) -> Option<&'a [u8]> {
         Some(self.raws.iter().find(|(key, _)| *key == name)?.1)
     }
 
@@ -243,7 +245,7 @@ fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<()> {
     if holds { Ok(()) } else { Err(rule()) }
 }
 
-fn check_end(rest: &[u8]) -> Result<()> {
+fn check_no_trailing_bytes(rest: &[u8]) -> Result<()> {
     ensure(rest.is_empty(), || format!("{} bytes too many", rest.len()))
 }
 
@@ -274,13 +276,13 @@ mod tests {
 
     #[test]
     fn accepts_full_compounds_in_every_wrapping() {
-        let config = Config::lan("us", address(1).ip());
+        let config = Config::lan("us", numbered_node_address(1).ip());
         for (compress, crc) in [(false, false), (true, true)] {
             let mut packet = PacketBuilder::new();
             for _ in 0..127 {
                 assert!(packet.push(&encode_message(&ping(7, "b"), "default")));
             }
-            let messages = decode_datagram(&packet.finish(compress, crc), &config);
+            let messages = decode_datagram(&packet.build_datagram(compress, crc), &config);
             assert_eq!(messages, Ok(vec![ping(7, "b"); 127]));
         }
     }
@@ -301,8 +303,8 @@ mod tests {
             b"\x00\x82\xa4Node\xc4\x01b\xa5SeqNo\x07",
             b"\x00\x82\xa5SeqNo\x07\xa4Node\xa1b",
             b"\x04\x81\xa4Addr\xa0",
-            &encode(&dead("n2", u32::MAX, "n3")),
-            &encode_message(&dead("n2", 1, "n3"), "other"),
+            &encode_for_default_cluster(&dead_message("n2", u32::MAX, "n3")),
+            &encode_message(&dead_message("n2", 1, "n3"), "other"),
             &[&valid[..], b"x"].concat(),
             &[0x63, 0x80],
         ] {

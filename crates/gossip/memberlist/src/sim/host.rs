@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::HostId;
 use super::application::Application;
 use super::clock::Clock;
-use crate::node::{Config, Event, Node, SharedRow, StreamRequest, TcpOutcome};
+use crate::node::{Config, Event, Node, SharedMemberRow, StreamRequest, TcpOutcome};
 
 /// Maximum number of queued datagrams that a host with a slow processor handles before it fires its
 /// due timers.
@@ -17,18 +17,18 @@ pub(super) const DATAGRAMS_BEFORE_TIMERS_MAX: usize = 64;
 
 /// The request or reply of a state exchange, while in transit.
 #[derive(Debug, Clone)]
-pub(super) enum ExchangeData {
+pub(super) enum InFlightPushPull {
     /// The encoded stream: complete, truncated or empty.
     Encoded(Bytes),
     /// The unencoded member table rows and the application's state. Used to skip the codec when
     /// measuring large clusters.
-    Rows(Vec<SharedRow>, Bytes),
+    Rows(Vec<SharedMemberRow>, Bytes),
 }
 
-impl ExchangeData {
+impl InFlightPushPull {
     /// Returns what the receiver gets if the connection breaks mid-transfer: the first half of
     /// encoded bytes, or nothing for unencoded rows.
-    pub(super) fn truncated(&self) -> Self {
+    pub(super) fn truncated_in_transit(&self) -> Self {
         match self {
             Self::Encoded(bytes) => Self::Encoded(bytes.slice(..bytes.len() / 2)),
             Self::Rows(..) => Self::default(),
@@ -36,7 +36,7 @@ impl ExchangeData {
     }
 }
 
-impl Default for ExchangeData {
+impl Default for InFlightPushPull {
     fn default() -> Self {
         Self::Encoded(Bytes::new())
     }
@@ -44,7 +44,7 @@ impl Default for ExchangeData {
 
 /// A message in transit to a host.
 #[derive(Debug, Clone)]
-pub(super) enum Delivery {
+pub(super) enum InFlightMessage {
     Datagram {
         from: SocketAddr,
         bytes: Bytes,
@@ -53,7 +53,7 @@ pub(super) enum Delivery {
     Request {
         from: HostId,
         generation: u64,
-        side: ExchangeData,
+        side: InFlightPushPull,
         join: bool,
         /// Whether the connection breaks in the middle of the reply.
         cut_reply: bool,
@@ -62,7 +62,7 @@ pub(super) enum Delivery {
     Reply {
         from: SocketAddr,
         generation: u64,
-        side: ExchangeData,
+        side: InFlightPushPull,
         join: bool,
     },
     TcpPing {
@@ -77,7 +77,7 @@ pub(super) enum Delivery {
 
 /// Traffic sent by a host so far, headers included.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Traffic {
+pub struct SentTraffic {
     /// Number of datagrams sent.
     pub datagrams: u64,
     /// Bytes of datagrams, including 28 of IP and UDP headers each.
@@ -91,7 +91,7 @@ pub struct Traffic {
     pub stream_bytes: u64,
 }
 
-impl Traffic {
+impl SentTraffic {
     /// Counts a sent datagram with `length` bytes of payload.
     pub(super) fn record_datagram(&mut self, length: usize) {
         self.datagrams += 1;
@@ -118,7 +118,7 @@ impl Traffic {
     }
 
     /// Returns the total bytes of datagrams and streams.
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.datagram_bytes + self.stream_bytes
     }
 }
@@ -147,14 +147,14 @@ pub(super) struct Host<A> {
     pub(super) reads_paused_until: Duration,
     /// Simulated time that the host needs to process one datagram.
     pub(super) handling: Duration,
-    pub(super) inbox: VecDeque<Delivery>,
+    pub(super) inbox: VecDeque<InFlightMessage>,
     pub(super) inbox_max: usize,
     pub(super) handled_since_timers: usize,
     /// Fixed application state that the host sends in state exchanges if it has no application.
     pub(super) state: Bytes,
     pub(super) application: Option<A>,
     pub(super) events: Vec<(Duration, Event)>,
-    pub(super) traffic: Traffic,
+    pub(super) traffic: SentTraffic,
 }
 
 impl<A: Application> Host<A> {
@@ -177,7 +177,7 @@ impl<A: Application> Host<A> {
     }
 
     /// The earliest deadline of node and application, on this host's clock.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) fn earliest_deadline(&self) -> Option<Instant> {
         let node = self.node.as_ref()?.poll_timeout();
         let application = self.application.as_ref().and_then(A::poll_timeout);
         [node, application].into_iter().flatten().min()

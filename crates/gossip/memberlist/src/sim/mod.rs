@@ -5,9 +5,9 @@
 //! buffers and deadlines are not modelled. Time jumps to the next event, so a minute of a small
 //! cluster takes milliseconds.
 //!
-//! [`Network`] runs a sequence of events, and its [`Checker`] checks named invariants throughout.
-//! The same seed gives the same run, bit for bit. The scenarios that draw complete runs from a seed
-//! are in `tests/simulation`.
+//! [`Network`] runs a sequence of events, and its [`InvariantChecker`] checks named invariants
+//! throughout. The same seed gives the same run, bit for bit. The scenarios that draw complete runs
+//! from a seed are in `tests/simulation`.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -59,14 +59,15 @@ mod stats;
 mod streams;
 
 pub use self::application::Application;
-pub use self::catalogue::Catalogue;
+pub use self::catalogue::VersionedRecordApp;
 pub use self::checker::{
-    Checker, OptionalInvariants, Violation, is_probe_message, suspicion_timeout_range,
+    InvariantChecker, InvariantViolation, OptionalInvariants, is_probe_message,
+    suspicion_timeout_range,
 };
-pub use self::faults::{Faults, Firewall};
-pub use self::host::Traffic;
+pub use self::faults::{Firewall, NetworkFaults};
+pub use self::host::SentTraffic;
 pub use self::network::Network;
-pub use self::stats::Tally;
+pub use self::stats::SimEventCounts;
 
 /// Number of a host, in the order of [`Network::add_host`].
 pub type HostId = usize;

@@ -11,13 +11,13 @@ use rand_pcg::Pcg64Mcg;
 
 use super::HostId;
 use super::application::Application;
-use super::catalogue::Catalogue;
-use super::checker::{Checker, StepTrigger};
+use super::catalogue::VersionedRecordApp;
+use super::checker::{InvariantChecker, StepTrigger};
 use super::clock::Clock;
-use super::faults::{Faults, Firewall, LinkFaults, Links};
-use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Delivery, Host, Traffic};
-use super::stats::Tally;
-use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest};
+use super::faults::{Firewall, LinkFaults, LinkStates, NetworkFaults};
+use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic};
+use super::stats::SimEventCounts;
+use crate::node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest};
 use crate::wire::message::NodeState;
 
 /// Interval of virtual time at which [`Network::wait_until`] checks its condition.
@@ -27,27 +27,27 @@ const CONDITION_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 const INBOX_DATAGRAMS_MAX: usize = 4096;
 
 /// Virtual network of hosts. `A` is the application on the hosts.
-pub struct Network<A = Catalogue> {
+pub struct Network<A = VersionedRecordApp> {
     pub(super) now: Duration,
     start: Instant,
     pub(super) rng: Pcg64Mcg,
-    pub(super) faults: Faults,
-    pub(super) links: Links,
+    pub(super) faults: NetworkFaults,
+    pub(super) links: LinkStates,
     pub(super) hosts: Vec<Host<A>>,
     by_addr: BTreeMap<SocketAddr, HostId>,
     /// Datagrams received at addresses without a host, for [`Network::capture_datagrams_at`].
     pub(super) taps: BTreeMap<SocketAddr, Vec<(Duration, Bytes)>>,
     /// Messages in transit with their receivers, by arrival time and then by send order.
-    in_flight: BTreeMap<(Duration, u64), (HostId, Delivery)>,
+    in_flight: BTreeMap<(Duration, u64), (HostId, InFlightMessage)>,
     wakeups: BTreeSet<(Duration, HostId)>,
     sent: u64,
-    pub(super) tally: Tally,
+    pub(super) tally: SimEventCounts,
     pub(super) record_events: bool,
     pub(super) skips_table_encoding: bool,
     /// Whether hosts omit their tables from state exchanges while the digests match.
     pub(super) omits_tables: bool,
     trace: u64,
-    pub(super) checker: Option<Box<Checker>>,
+    pub(super) checker: Option<Box<InvariantChecker>>,
 }
 
 impl<A: Application> std::fmt::Debug for Network<A> {
@@ -55,7 +55,7 @@ impl<A: Application> std::fmt::Debug for Network<A> {
         f.debug_struct("Network")
             .field("elapsed", &self.elapsed())
             .field("hosts", &self.hosts.len())
-            .field("tally", &self.tally())
+            .field("tally", &self.event_counts())
             .finish_non_exhaustive()
     }
 }
@@ -81,15 +81,15 @@ impl<A: Application> Network<A> {
             now: Duration::ZERO,
             start,
             rng: Pcg64Mcg::seed_from_u64(seed),
-            faults: Faults::default(),
-            links: Links::default(),
+            faults: NetworkFaults::default(),
+            links: LinkStates::default(),
             hosts: Vec::new(),
             by_addr: BTreeMap::new(),
             taps: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             wakeups: BTreeSet::new(),
             sent: 0,
-            tally: Tally::default(),
+            tally: SimEventCounts::default(),
             record_events: true,
             skips_table_encoding: false,
             omits_tables: false,
@@ -104,7 +104,7 @@ impl<A: Application> Network<A> {
     /// A setting out of range.
     pub fn add_host(&mut self, config: Config) -> Result<HostId, ConfigError> {
         let id = self.hosts.len();
-        let addr = SocketAddr::new(config.advertise, config.port());
+        let addr = SocketAddr::new(config.advertise, config.advertised_port());
         self.by_addr.insert(addr, id);
         self.hosts.push(Host {
             config,
@@ -123,7 +123,7 @@ impl<A: Application> Network<A> {
             handled_since_timers: 0,
             state: Bytes::new(),
             application: None,
-            traffic: Traffic::default(),
+            traffic: SentTraffic::default(),
             events: Vec::new(),
         });
         self.restart(id)?;
@@ -144,13 +144,13 @@ impl<A: Application> Network<A> {
         let now = host.clock.local_time_at(self.now);
         let node = Node::new(config, now)?;
         if let Some(checker) = &mut self.checker {
-            checker.record_start(id, &host.config);
+            checker.record_host_start(id, &host.config);
         }
         host.node = Some(node);
         let former = host.application.as_ref();
-        host.application = former.map(|former| former.restarted(now));
+        host.application = former.map(|former| former.new_after_restart(now));
         self.tally.restarts += u64::from(host.generation > 1);
-        self.step_node(id, StepTrigger::Api, |_, _| ());
+        self.run_checked_node_step(id, StepTrigger::Api, |_, _| ());
         Ok(())
     }
 
@@ -164,7 +164,7 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         self.by_addr.remove(&host.addr);
         host.config.advertise = to;
-        host.addr = SocketAddr::new(to, host.config.port());
+        host.addr = SocketAddr::new(to, host.config.advertised_port());
         self.by_addr.insert(host.addr, id);
         self.tally.moves += 1;
     }
@@ -182,9 +182,9 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         if let Some(node) = host.node.take() {
             self.tally.crashes += 1;
-            self.tally.absorb(&Tally::from(node.counters()));
+            self.tally.absorb(&SimEventCounts::from(node.counters()));
             if let Some(checker) = &mut self.checker {
-                checker.record_stop(id);
+                checker.record_host_stop(id);
             }
         }
         host.inbox.clear();
@@ -194,7 +194,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Freezes a host for a while. Messages that arrive meanwhile wait in its inbox.
-    pub fn pause(&mut self, id: HostId, time: Duration) {
+    pub fn freeze_host(&mut self, id: HostId, time: Duration) {
         let until = self.now + time;
         let host = &mut self.hosts[id];
         host.busy_until = host.busy_until.max(until);
@@ -212,11 +212,11 @@ impl<A: Application> Network<A> {
     }
 
     /// Lets a host that is frozen or busy continue at once.
-    pub fn resume(&mut self, id: HostId) {
+    pub fn unfreeze_host(&mut self, id: HostId) {
         let host = &mut self.hosts[id];
         host.busy_until = host.busy_until.min(self.now);
         host.frozen_until = host.frozen_until.min(self.now);
-        self.step_node(id, StepTrigger::Api, |_, _| ());
+        self.run_checked_node_step(id, StepTrigger::Api, |_, _| ());
     }
 
     /// Sets how long a host takes to process each datagram, and how many datagrams its inbox holds.
@@ -265,29 +265,29 @@ impl<A: Application> Network<A> {
 
     /// Ends the partition.
     pub fn heal_partition(&mut self) {
-        self.links.heal();
+        self.links.heal_partition();
     }
 
     /// Removes all link faults and the partition.
     pub fn clear_link_faults(&mut self) {
-        self.links = Links::default();
+        self.links = LinkStates::default();
     }
 
     /// Blocks datagrams and streams from one host to the other for this time.
     pub fn cut_link(&mut self, from: HostId, to: HostId, time: Duration) {
         let until = self.now + time;
-        self.link_mut(from, to).cut_until = until;
+        self.link_faults_mut(from, to).cut_until = until;
     }
 
     /// Blocks datagrams from one host to the other for this time; streams pass.
     pub fn cut_datagrams(&mut self, from: HostId, to: HostId, time: Duration) {
         let until = self.now + time;
-        self.link_mut(from, to).datagrams_cut_until = until;
+        self.link_faults_mut(from, to).datagrams_cut_until = until;
     }
 
     /// Adds a firewall for traffic from one host to the other.
     pub fn add_firewall(&mut self, from: HostId, to: HostId, firewall: Firewall) {
-        self.link_mut(from, to).firewall = Some(firewall);
+        self.link_faults_mut(from, to).firewall = Some(firewall);
     }
 
     /// Whether one host can connect to the running agent of the other.
@@ -297,16 +297,16 @@ impl<A: Application> Network<A> {
 
     /// Drops datagrams longer than `mtu` from one host to the other.
     pub fn set_link_mtu(&mut self, from: HostId, to: HostId, mtu: usize) {
-        self.link_mut(from, to).mtu = Some(mtu);
+        self.link_faults_mut(from, to).mtu = Some(mtu);
     }
 
-    fn link_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
+    fn link_faults_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
         self.tally.cuts += 1;
-        self.links.link_mut(from, to)
+        self.links.faults_between_mut(from, to)
     }
 
     /// Sets the faults of the whole network.
-    pub fn set_faults(&mut self, faults: Faults) {
+    pub fn set_faults(&mut self, faults: NetworkFaults) {
         self.faults = faults;
     }
 
@@ -334,23 +334,24 @@ impl<A: Application> Network<A> {
     /// Makes host `id` add `seed` to its seeds and join it.
     pub fn join(&mut self, id: HostId, seed: HostId) {
         let to = self.hosts[seed].addr;
-        let joined = self.step_node(id, StepTrigger::Api, |node, now| node.add_seeds(now, &[to]));
+        let joined = self
+            .run_checked_node_step(id, StepTrigger::Api, |node, now| node.add_seeds(now, &[to]));
         if joined.is_some() {
-            self.exchange(id, to, true, true);
+            self.start_state_exchange(id, to, true, true);
         }
     }
 
     /// Adds every running host to the member table of every other, as if they had long been
     /// members. This creates a large cluster at once, for measurements. Applications are not
     /// notified, and no invariant is checked.
-    pub fn prefill_tables(&mut self) {
+    pub fn prefill_member_tables(&mut self) {
         let all: Vec<HostId> = (0..self.hosts.len()).collect();
-        self.prefill_tables_of(&all);
+        self.prefill_member_tables_of(&all);
     }
 
-    /// Like [`Network::prefill_tables`], but fills only the tables of the hosts in `part`. Those
-    /// tables list every host outside `part` as having been dead for an hour.
-    pub fn prefill_tables_of(&mut self, part: &[HostId]) {
+    /// Like [`Network::prefill_member_tables`], but fills only the tables of the hosts in `part`.
+    /// Those tables list every host outside `part` as having been dead for an hour.
+    pub fn prefill_member_tables_of(&mut self, part: &[HostId]) {
         let mut inside = vec![false; self.hosts.len()];
         for &id in part {
             inside[id] = true;
@@ -359,7 +360,7 @@ impl<A: Application> Network<A> {
             let row = node.own_row()?;
             Some(if inside[id] { row } else { row.into_dead() })
         });
-        let rows = SharedTable::new(rows.collect());
+        let rows = SharedMemberTable::new(rows.collect());
         for &id in part {
             let host = &mut self.hosts[id];
             if let Some(node) = &mut host.node {
@@ -402,11 +403,11 @@ impl<A: Application> Network<A> {
         for request in act(application, local, node) {
             self.open_stream(id, request);
         }
-        self.step_node(id, StepTrigger::Api, |_, _| ());
+        self.run_checked_node_step(id, StepTrigger::Api, |_, _| ());
     }
 
     /// Returns the traffic sent by a host so far.
-    pub fn traffic(&self, id: HostId) -> Traffic {
+    pub fn sent_traffic(&self, id: HostId) -> SentTraffic {
         self.hosts[id].traffic
     }
 
@@ -417,11 +418,11 @@ impl<A: Application> Network<A> {
         id: HostId,
         act: impl FnOnce(&mut Node, Instant) -> T,
     ) -> Option<T> {
-        self.step_node(id, StepTrigger::Api, act)
+        self.run_checked_node_step(id, StepTrigger::Api, act)
     }
 
     /// Sets the application state that the host sends in exchanges.
-    pub fn set_state(&mut self, id: HostId, state: impl Into<Bytes>) {
+    pub fn set_fixed_user_state(&mut self, id: HostId, state: impl Into<Bytes>) {
         self.hosts[id].state = state.into();
     }
 
@@ -429,7 +430,7 @@ impl<A: Application> Network<A> {
     pub fn inject_datagram(&mut self, from: SocketAddr, to: HostId, bytes: Bytes) {
         self.tally.forged += 1;
         let delay = self.faults.sample_delay(&mut self.rng);
-        self.enqueue(delay, to, Delivery::Datagram { from, bytes });
+        self.schedule_delivery(delay, to, InFlightMessage::Datagram { from, bytes });
     }
 
     /// Starts recording the datagrams that are sent to `addr`, an address that no host has.
@@ -448,12 +449,12 @@ impl<A: Application> Network<A> {
     }
 
     /// Number of hosts, up or down.
-    pub fn hosts_len(&self) -> usize {
+    pub fn host_count(&self) -> usize {
         self.hosts.len()
     }
 
     /// Returns the address of a host.
-    pub fn addr(&self, id: HostId) -> SocketAddr {
+    pub fn host_addr(&self, id: HostId) -> SocketAddr {
         self.hosts[id].addr
     }
 
@@ -464,33 +465,33 @@ impl<A: Application> Network<A> {
     }
 
     /// Returns the event counters of the run so far.
-    pub fn tally(&self) -> Tally {
+    pub fn event_counts(&self) -> SimEventCounts {
         let mut tally = self.tally;
         for (_, node) in self.running_nodes() {
-            tally.absorb(&Tally::from(node.counters()));
+            tally.absorb(&SimEventCounts::from(node.counters()));
         }
         tally
     }
 
     /// Returns the network's event counters for modification, so that a scenario can count events
     /// that the network cannot see.
-    pub fn tally_mut(&mut self) -> &mut Tally {
+    pub fn event_counts_mut(&mut self) -> &mut SimEventCounts {
         &mut self.tally
     }
 
     /// Installs a checker, which verifies the invariants after every step. Call this before adding
     /// hosts.
-    pub fn set_checker(&mut self, checker: Checker) {
+    pub fn set_checker(&mut self, checker: InvariantChecker) {
         self.checker = Some(Box::new(checker));
     }
 
     /// Returns the checker, if one is set.
-    pub fn checker(&self) -> Option<&Checker> {
+    pub fn checker(&self) -> Option<&InvariantChecker> {
         self.checker.as_deref()
     }
 
     /// Like [`Network::checker`], but mutable.
-    pub fn checker_mut(&mut self) -> Option<&mut Checker> {
+    pub fn checker_mut(&mut self) -> Option<&mut InvariantChecker> {
         self.checker.as_deref_mut()
     }
 
@@ -517,7 +518,7 @@ impl<A: Application> Network<A> {
 
     /// Whether every running host lists exactly the running hosts as members, all alive and at the
     /// same incarnations.
-    pub fn converged(&self) -> bool {
+    pub fn has_membership_converged(&self) -> bool {
         let running: BTreeMap<&str, &Node> = self
             .running_nodes()
             .map(|(_, node)| (node.config().name.as_str(), node))
@@ -580,7 +581,7 @@ impl<A: Application> Network<A> {
             let failed = self
                 .checker
                 .as_ref()
-                .is_some_and(|checker| checker.failed());
+                .is_some_and(|checker| checker.has_violation());
             if next >= until || failed {
                 self.now = until;
                 return false;
@@ -588,33 +589,33 @@ impl<A: Application> Network<A> {
             self.now = self.now.max(next);
             if arrives {
                 if let Some((_, (to, delivery))) = self.in_flight.pop_first() {
-                    self.handle_arrival(to, delivery);
+                    self.receive_into_inbox(to, delivery);
                 }
             } else if let Some((_, id)) = self.wakeups.pop_first() {
                 self.hosts[id].wakeup = None;
-                self.run_host(id);
+                self.process_inbox_and_timers(id);
             }
         }
     }
 
     /// Handles a message that arrives at a host's socket.
-    fn handle_arrival(&mut self, id: HostId, delivery: Delivery) {
+    fn receive_into_inbox(&mut self, id: HostId, delivery: InFlightMessage) {
         let host = &mut self.hosts[id];
         if host.node.is_none() {
             self.tally.blocked += 1;
         } else if host.inbox.len() >= host.inbox_max
-            && matches!(delivery, Delivery::Datagram { .. })
+            && matches!(delivery, InFlightMessage::Datagram { .. })
         {
             self.tally.lost_to_inbox += 1;
         } else {
             host.inbox.push_back(delivery);
-            self.run_host(id);
+            self.process_inbox_and_timers(id);
         }
     }
 
     /// Lets a host handle the messages in its inbox and then its due timers, until it is idle or
     /// its simulated processor is busy.
-    fn run_host(&mut self, id: HostId) {
+    fn process_inbox_and_timers(&mut self, id: HostId) {
         loop {
             let now = self.now;
             let host = &mut self.hosts[id];
@@ -622,18 +623,20 @@ impl<A: Application> Network<A> {
                 break;
             }
             let local = host.clock.local_time_at(now);
-            let due = host.deadline().is_some_and(|deadline| deadline <= local);
+            let due = host
+                .earliest_deadline()
+                .is_some_and(|deadline| deadline <= local);
             let timers_first = due && host.handled_since_timers >= DATAGRAMS_BEFORE_TIMERS_MAX;
             let reads = !timers_first && host.reads_paused_until <= now;
             if reads && let Some(delivery) = host.inbox.pop_front() {
                 host.busy_until = now + host.handling;
                 host.handled_since_timers += usize::from(!host.handling.is_zero());
-                self.deliver(id, delivery);
+                self.handle_inbox_message(id, delivery);
             } else if due {
                 host.handled_since_timers = 0;
-                self.hash_into_trace(&[3, id as u64]);
-                self.step_node(id, StepTrigger::Timeout, Node::handle_timeout);
-                self.run_application(id);
+                self.mix_into_trace_hash(&[3, id as u64]);
+                self.run_checked_node_step(id, StepTrigger::Timeout, Node::handle_timeout);
+                self.fire_application_timers(id);
             } else {
                 break;
             }
@@ -642,7 +645,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Fires the timers of a host's application.
-    fn run_application(&mut self, id: HostId) {
+    fn fire_application_timers(&mut self, id: HostId) {
         let host = &mut self.hosts[id];
         let local = host.clock.local_time_at(self.now);
         let deadline = host.application.as_ref().and_then(A::poll_timeout);
@@ -653,27 +656,27 @@ impl<A: Application> Network<A> {
         }
     }
 
-    fn deliver(&mut self, id: HostId, delivery: Delivery) {
+    fn handle_inbox_message(&mut self, id: HostId, delivery: InFlightMessage) {
         match delivery {
-            Delivery::Datagram { from, bytes } => {
+            InFlightMessage::Datagram { from, bytes } => {
                 self.tally.delivered += 1;
-                self.hash_into_trace(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
+                self.mix_into_trace_hash(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
                 let step = StepTrigger::Datagram { from };
-                let errors = self.step_node(id, step, |node, now| {
+                let errors = self.run_checked_node_step(id, step, |node, now| {
                     node.handle_datagram(now, from, &bytes)
                 });
                 self.tally.unreadable += u64::from(errors.is_some_and(|list| !list.is_empty()));
             }
             stream => {
-                self.hash_into_trace(&[2, id as u64]);
-                self.deliver_stream(id, stream);
+                self.mix_into_trace_hash(&[2, id as u64]);
+                self.handle_stream_message(id, stream);
             }
         }
     }
 
     /// Calls `act` with a host's node and processes the node's outputs, as one step for the
     /// invariant checker. Returns `None` if the host is down.
-    pub(super) fn step_node<T>(
+    pub(super) fn run_checked_node_step<T>(
         &mut self,
         id: HostId,
         step: StepTrigger,
@@ -708,7 +711,7 @@ impl<A: Application> Network<A> {
                 if let Some(checker) = &mut self.checker {
                     checker.check_transmit(id, node, &transmit, self.now, step, &mut self.tally);
                 }
-                self.send(id, transmit);
+                self.send_datagram(id, transmit);
             } else if let Some(request) = node.poll_stream_request() {
                 self.open_stream(id, request);
             } else if let Some(event) = node.poll_event() {
@@ -731,7 +734,7 @@ impl<A: Application> Network<A> {
         let host = &self.hosts[id];
         let at = host.node.as_ref().and_then(|_| {
             let deadline = host
-                .deadline()
+                .earliest_deadline()
                 .map(|local| host.clock.virtual_time_of(local));
             let timers = deadline.map(|at| at.max(host.busy_until));
             let reading = host.busy_until.max(host.reads_paused_until);
@@ -757,7 +760,12 @@ impl<A: Application> Network<A> {
         }
     }
 
-    pub(super) fn enqueue(&mut self, delay: Duration, to: HostId, delivery: Delivery) {
+    pub(super) fn schedule_delivery(
+        &mut self,
+        delay: Duration,
+        to: HostId,
+        delivery: InFlightMessage,
+    ) {
         self.sent += 1;
         let order = (self.now + delay, self.sent);
         self.in_flight.insert(order, (to, delivery));
@@ -769,7 +777,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Mixes `words` and the current time into the hash that [`Network::trace_hash`] returns.
-    pub(super) fn hash_into_trace(&mut self, words: &[u64]) {
+    pub(super) fn mix_into_trace_hash(&mut self, words: &[u64]) {
         let now = self.now.as_nanos() as u64;
         for word in words.iter().chain([&now]) {
             self.trace = (self.trace ^ word)

@@ -11,12 +11,12 @@ macro_rules! tally {
         /// Event counters. All start from zero.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         #[non_exhaustive]
-        pub struct Tally {
+        pub struct SimEventCounts {
             $($(#[$doc])* pub $name: u64,)*
             $($(#[$node_doc])* pub $node_name: u64,)*
         }
 
-        impl Tally {
+        impl SimEventCounts {
             /// Name and value of each counter.
             pub fn rows(&self) -> Vec<(&'static str, u64)> {
                 vec![
@@ -32,7 +32,7 @@ macro_rules! tally {
             }
         }
 
-        impl From<&Counters> for Tally {
+        impl From<&Counters> for SimEventCounts {
             fn from(counters: &Counters) -> Self {
                 Self {
                     $($node_name: counters.$node_name,)*

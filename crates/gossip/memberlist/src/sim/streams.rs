@@ -12,34 +12,40 @@ use super::HostId;
 use super::application::Application;
 use super::checker::StepTrigger;
 use super::digest_exchange::TableComparison;
-use super::host::{Delivery, ExchangeData, Host};
+use super::host::{Host, InFlightMessage, InFlightPushPull};
 use super::network::Network;
-use crate::node::{Event, MergeError, Node, SharedRow, StreamRequest, TcpOutcome};
+use crate::node::{
+    Event, IncompatibleVersionError, Node, SharedMemberRow, StreamRequest, TcpOutcome,
+};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
-use crate::wire::{ClusterFilter, StreamDecoder, StreamProgress, encode_stream};
+use crate::wire::{ClusterNameFilter, StreamDecoder, StreamProgress, encode_stream};
 
 impl<A: Application> Network<A> {
     pub(super) fn open_stream(&mut self, id: HostId, request: StreamRequest) {
         match request {
-            StreamRequest::PushPull { to, join, full } => self.exchange(id, to, join, full),
-            StreamRequest::Ping { to, ping, deadline } => self.ping(id, to, &ping, deadline),
+            StreamRequest::PushPull { to, join, full } => {
+                self.start_state_exchange(id, to, join, full);
+            }
+            StreamRequest::Ping { to, ping, deadline } => {
+                self.send_tcp_ping(id, to, &ping, deadline);
+            }
             StreamRequest::User { to, payload } => {
                 self.hosts[id].traffic.record_stream(payload.len(), true);
-                if let Some(peer) = self.accepting_host(id, to)
+                if let Some(peer) = self.try_connect(id, to)
                     && !self.rejects_stream(peer, id)
                 {
-                    let delay = self.stream_delay();
-                    self.enqueue(delay, peer, Delivery::User { payload });
+                    let delay = self.sample_connection_delay();
+                    self.schedule_delivery(delay, peer, InFlightMessage::User { payload });
                 }
             }
         }
     }
 
-    fn ping(&mut self, id: HostId, to: SocketAddr, ping: &Ping, deadline: Instant) {
+    fn send_tcp_ping(&mut self, id: HostId, to: SocketAddr, ping: &Ping, deadline: Instant) {
         self.hosts[id]
             .traffic
             .record_stream(ping.node.len() + 64, true);
-        let connected = self.stream_delay();
+        let connected = self.sample_connection_delay();
         let answered = connected + self.faults.sample_delay(&mut self.rng);
         let Some(peer) = self
             .host_at(to)
@@ -55,7 +61,7 @@ impl<A: Application> Network<A> {
         // Frozen hosts accept connections but do not answer.
         let host = &self.hosts[peer];
         let responds = host.frozen_until <= self.now + answered && host.config.name == ping.node;
-        if self.accepting_host(id, to).is_some() && responds && !self.rejects_stream(peer, id) {
+        if self.try_connect(id, to).is_some() && responds && !self.rejects_stream(peer, id) {
             self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
         }
     }
@@ -66,7 +72,7 @@ impl<A: Application> Network<A> {
             self.hosts[from].addr.ip(),
         );
         self.node(id)
-            .is_some_and(|node| node.rejects_stream(now, from))
+            .is_some_and(|node| node.drops_streams_from(now, from))
     }
 
     fn report_tcp_ping(
@@ -80,54 +86,64 @@ impl<A: Application> Network<A> {
         let host = &self.hosts[id];
         if host.clock.local_time_at(self.now + after) < deadline {
             let generation = host.generation;
-            let report = Delivery::TcpPing {
+            let report = InFlightMessage::TcpPing {
                 generation,
                 seq_no,
                 outcome,
             };
-            self.enqueue(after, id, report);
+            self.schedule_delivery(after, id, report);
         }
     }
 
-    pub(super) fn exchange(&mut self, id: HostId, to: SocketAddr, join: bool, full: bool) {
+    pub(super) fn start_state_exchange(
+        &mut self,
+        id: HostId,
+        to: SocketAddr,
+        join: bool,
+        full: bool,
+    ) {
         let role = ExchangeRole::Initiator { to, full };
-        let Some(side) = self.encode_own_state(id, role, join) else {
+        let Some(side) = self.build_exchange_message(id, role, join) else {
             return;
         };
         let generation = self.hosts[id].generation;
         let timeout = self.hosts[id].config.tcp_timeout;
-        let Some(peer) = self.accepting_host(id, to) else {
-            let nothing = Delivery::Reply {
+        let Some(peer) = self.try_connect(id, to) else {
+            let nothing = InFlightMessage::Reply {
                 from: to,
                 generation,
-                side: ExchangeData::default(),
+                side: InFlightPushPull::default(),
                 join,
             };
-            return self.enqueue(timeout, id, nothing);
+            return self.schedule_delivery(timeout, id, nothing);
         };
         let cut = self.rng.random_bool(self.faults.stream_cut);
         let cut_request = cut && self.rng.random_bool(0.5);
         self.tally.streams_harmed += u64::from(cut);
-        let side = if cut_request { side.truncated() } else { side };
-        let delay = self.stream_delay();
-        let request = Delivery::Request {
+        let side = if cut_request {
+            side.truncated_in_transit()
+        } else {
+            side
+        };
+        let delay = self.sample_connection_delay();
+        let request = InFlightMessage::Request {
             from: id,
             generation,
             side,
             join,
             cut_reply: cut && !cut_request,
         };
-        self.enqueue(delay, peer, request);
+        self.schedule_delivery(delay, peer, request);
     }
 
     /// Builds the message that a host sends in a state exchange; `None` if the host does not take
     /// part.
-    fn encode_own_state(
+    fn build_exchange_message(
         &mut self,
         id: HostId,
         role: ExchangeRole<'_>,
         join: bool,
-    ) -> Option<ExchangeData> {
+    ) -> Option<InFlightPushPull> {
         let is_detached = self.hosts[id].node.as_ref()?.is_detached();
         // As in the driver, a detached node takes part only in joins, and sends only its table.
         if is_detached && !join {
@@ -138,7 +154,7 @@ impl<A: Application> Network<A> {
         let brief = if join {
             None
         } else {
-            self.state_without_table(id, role)
+            self.user_state_sent_without_table(id, role)
         };
         let host = &mut self.hosts[id];
         let node = host.node.as_ref()?;
@@ -147,7 +163,7 @@ impl<A: Application> Network<A> {
         let user_state = match brief {
             _ if is_detached => Bytes::new(),
             Some(state) => state,
-            None => host.full_state(now, role, join),
+            None => host.user_state_sent_with_table(now, role, join),
         };
         if self.skips_table_encoding {
             let rows = if is_brief {
@@ -155,9 +171,13 @@ impl<A: Application> Network<A> {
             } else {
                 node.shared_rows()
             };
-            let length = rows.iter().map(SharedRow::bytes).sum::<usize>() + user_state.len();
+            let length = rows
+                .iter()
+                .map(SharedMemberRow::estimated_wire_bytes)
+                .sum::<usize>()
+                + user_state.len();
             host.traffic.record_stream(length, opened);
-            return Some(ExchangeData::Rows(rows, user_state));
+            return Some(InFlightPushPull::Rows(rows, user_state));
         }
         let table = if is_brief {
             PushPull {
@@ -170,12 +190,16 @@ impl<A: Application> Network<A> {
             table.user_state = user_state;
             table
         };
-        Some(host.encode_table(table, opened))
+        Some(host.encode_and_count_push_pull(table, opened))
     }
 
     /// Returns the application state that a host sends without its member table, or `None` if the
     /// table must be sent.
-    fn state_without_table(&mut self, id: HostId, role: ExchangeRole<'_>) -> Option<Bytes> {
+    fn user_state_sent_without_table(
+        &mut self,
+        id: HostId,
+        role: ExchangeRole<'_>,
+    ) -> Option<Bytes> {
         let host = &mut self.hosts[id];
         let now = host.clock.local_time_at(self.now);
         let node = host.node.as_mut()?;
@@ -194,7 +218,7 @@ impl<A: Application> Network<A> {
                         let tables = self
                             .omits_tables
                             .then_some(TableComparison::Digest(members))?;
-                        Some(tables.prepend_to(&host.full_state(now, role, false)))
+                        Some(tables.prepend_to(&host.user_state_sent_with_table(now, role, false)))
                     })
             }
             ExchangeRole::Responder { theirs, .. } => {
@@ -216,16 +240,16 @@ impl<A: Application> Network<A> {
                             theirs: &state,
                             brief: true,
                         };
-                        Some(tables.prepend_to(&host.full_state(now, role, false)))
+                        Some(tables.prepend_to(&host.user_state_sent_with_table(now, role, false)))
                     })
             }
         }
     }
 
-    pub(super) fn deliver_stream(&mut self, id: HostId, delivery: Delivery) {
-        let filter = self.hosts[id].config.cluster_filter();
+    pub(super) fn handle_stream_message(&mut self, id: HostId, delivery: InFlightMessage) {
+        let filter = self.hosts[id].config.cluster_name_filter();
         match delivery {
-            Delivery::Request {
+            InFlightMessage::Request {
                 from,
                 generation,
                 side,
@@ -238,29 +262,29 @@ impl<A: Application> Network<A> {
                         id,
                         from,
                         generation,
-                        ExchangeData::default(),
+                        InFlightPushPull::default(),
                         join,
                     );
                 };
-                let join = request.join();
+                let join = request.is_join();
                 if !join && self.node(id).is_some_and(Node::is_detached) {
                     return self.send_exchange_reply(
                         id,
                         from,
                         generation,
-                        ExchangeData::default(),
+                        InFlightPushPull::default(),
                         join,
                     );
                 }
                 if let DecodedExchange::Message(table) = &request
                     && let Some(Err(rejection)) =
-                        self.step_node(id, StepTrigger::Exchange, |node, now| {
-                            node.admit_request(now, table)
+                        self.run_checked_node_step(id, StepTrigger::Exchange, |node, now| {
+                            node.check_request_cluster(now, table)
                         })
                 {
                     let reply = rejection
                         .reply
-                        .map(|table| self.hosts[id].encode_table(table, false));
+                        .map(|table| self.hosts[id].encode_and_count_push_pull(table, false));
                     return self.send_exchange_reply(
                         id,
                         from,
@@ -273,17 +297,23 @@ impl<A: Application> Network<A> {
                     theirs: request.user_state(),
                     brief: request.omits_member_table(),
                 };
-                let reply = self.encode_own_state(id, role, join).unwrap_or_default();
+                let reply = self
+                    .build_exchange_message(id, role, join)
+                    .unwrap_or_default();
                 request.take_table_comparison();
                 // Ignore a failed merge: on a real connection, the peer would not learn of it
                 // either.
-                self.step_node(id, StepTrigger::Exchange, |node, now| {
+                self.run_checked_node_step(id, StepTrigger::Exchange, |node, now| {
                     let _ = request.merge(node, now, join);
                 });
-                let reply = if cut_reply { reply.truncated() } else { reply };
+                let reply = if cut_reply {
+                    reply.truncated_in_transit()
+                } else {
+                    reply
+                };
                 self.send_exchange_reply(id, from, generation, reply, join);
             }
-            Delivery::Reply {
+            InFlightMessage::Reply {
                 from,
                 generation,
                 side,
@@ -293,9 +323,9 @@ impl<A: Application> Network<A> {
                 let tables = reply
                     .as_mut()
                     .and_then(DecodedExchange::take_table_comparison);
-                let merged = self.step_node(id, StepTrigger::Exchange, |node, now| {
+                let merged = self.run_checked_node_step(id, StepTrigger::Exchange, |node, now| {
                     if let Some(DecodedExchange::Message(table)) = &reply
-                        && node.admit_reply(now, from, table).is_err()
+                        && node.check_reply_cluster(now, from, table).is_err()
                     {
                         return false;
                     }
@@ -304,29 +334,31 @@ impl<A: Application> Network<A> {
                 self.tally.exchanges += u64::from(merged == Some(true));
                 if tables == Some(TableComparison::Differ) {
                     self.tally.tables_exchanged += 1;
-                    self.exchange(id, from, join, true);
+                    self.start_state_exchange(id, from, join, true);
                 }
             }
-            Delivery::TcpPing {
+            InFlightMessage::TcpPing {
                 generation,
                 seq_no,
                 outcome,
             } if generation == self.hosts[id].generation => {
-                self.step_node(id, StepTrigger::Exchange, |node, _| {
+                self.run_checked_node_step(id, StepTrigger::Exchange, |node, _| {
                     node.handle_tcp_ping(seq_no, outcome);
                 });
             }
-            Delivery::User { payload } => {
+            InFlightMessage::User { payload } => {
                 let event = Event::Message(payload);
                 let wanted = self.hosts[id].deliver_event(self.now, event, self.record_events);
                 for request in wanted {
                     self.open_stream(id, request);
                 }
-                self.step_node(id, StepTrigger::Exchange, |_, _| ());
+                self.run_checked_node_step(id, StepTrigger::Exchange, |_, _| ());
             }
             // Datagrams are handled elsewhere. Replies and ping results from before the host's last
             // restart are dropped.
-            Delivery::Datagram { .. } | Delivery::Reply { .. } | Delivery::TcpPing { .. } => {}
+            InFlightMessage::Datagram { .. }
+            | InFlightMessage::Reply { .. }
+            | InFlightMessage::TcpPing { .. } => {}
         }
     }
 
@@ -335,29 +367,29 @@ impl<A: Application> Network<A> {
         id: HostId,
         to: HostId,
         generation: u64,
-        side: ExchangeData,
+        side: InFlightPushPull,
         join: bool,
     ) {
         let from = self.hosts[id].addr;
         let timeout = self.hosts[to].config.tcp_timeout;
         // The link may have been cut since the connection was opened.
         let (side, delay) = if self.links.can_connect(to, id, self.now) {
-            (side, self.stream_delay())
+            (side, self.sample_connection_delay())
         } else {
             self.tally.blocked += 1;
-            (ExchangeData::default(), timeout)
+            (InFlightPushPull::default(), timeout)
         };
-        let reply = Delivery::Reply {
+        let reply = InFlightMessage::Reply {
             from,
             generation,
             side,
             join,
         };
-        self.enqueue(delay, to, reply);
+        self.schedule_delivery(delay, to, reply);
     }
 
     /// Returns the host at `to`, if it accepts a connection.
-    fn accepting_host(&mut self, from: HostId, to: SocketAddr) -> Option<HostId> {
+    fn try_connect(&mut self, from: HostId, to: SocketAddr) -> Option<HostId> {
         let peer = self
             .host_at(to)
             .filter(|peer| self.can_connect(from, *peer));
@@ -372,7 +404,7 @@ impl<A: Application> Network<A> {
 
     /// Returns a random delay for the TCP handshake and the first bytes. Each lost segment adds the
     /// time for a retransmission.
-    fn stream_delay(&mut self) -> Duration {
+    fn sample_connection_delay(&mut self) -> Duration {
         let faults = self.faults;
         let mut delay = Duration::ZERO;
         for _ in 0..3 {
@@ -401,23 +433,31 @@ enum ExchangeRole<'a> {
 impl<A: Application> Host<A> {
     /// Encodes this host's message in a state exchange, and adds it to the host's traffic. `opened`
     /// tells whether this host opened the connection.
-    fn encode_table(&mut self, table: PushPull, opened: bool) -> ExchangeData {
+    fn encode_and_count_push_pull(&mut self, table: PushPull, opened: bool) -> InFlightPushPull {
         let message = StreamMessage::PushPull(table);
         let bytes = encode_stream(&message, &self.config.cluster_name, self.config.compression);
         self.traffic.record_stream(bytes.len(), opened);
-        ExchangeData::Encoded(bytes.into())
+        InFlightPushPull::Encoded(bytes.into())
     }
 
     /// Returns the application's state for an exchange that includes the member tables.
-    fn full_state(&self, now: Instant, role: ExchangeRole<'_>, join: bool) -> Bytes {
+    fn user_state_sent_with_table(
+        &self,
+        now: Instant,
+        role: ExchangeRole<'_>,
+        join: bool,
+    ) -> Bytes {
         match (&self.application, role) {
             (None, _) => self.state.clone(),
             (Some(application), ExchangeRole::Initiator { to, .. }) => {
-                let peer = self.node.as_ref().and_then(|node| node.last_member_at(to));
+                let peer = self
+                    .node
+                    .as_ref()
+                    .and_then(|node| node.live_or_former_member_at(to));
                 application.initial_state(now, peer.as_ref(), join)
             }
             (Some(application), ExchangeRole::Responder { theirs, .. }) => {
-                application.reply(now, theirs, join)
+                application.reply_state(now, theirs, join)
             }
         }
     }
@@ -426,11 +466,11 @@ impl<A: Application> Host<A> {
 /// A decoded request or reply of a state exchange.
 enum DecodedExchange {
     Message(PushPull),
-    Rows(Vec<SharedRow>, Bytes, bool),
+    Rows(Vec<SharedMemberRow>, Bytes, bool),
 }
 
 impl DecodedExchange {
-    fn join(&self) -> bool {
+    fn is_join(&self) -> bool {
         match self {
             Self::Message(exchange) => exchange.join,
             Self::Rows(_, _, join) => *join,
@@ -465,9 +505,14 @@ impl DecodedExchange {
         }
     }
 
-    fn merge(self, node: &mut Node, now: Instant, join: bool) -> Result<(), MergeError> {
+    fn merge(
+        self,
+        node: &mut Node,
+        now: Instant,
+        join: bool,
+    ) -> Result<(), IncompatibleVersionError> {
         match self {
-            Self::Message(exchange) => node.merge(now, exchange, join),
+            Self::Message(exchange) => node.merge_push_pull(now, exchange, join),
             Self::Rows(rows, state, _) => {
                 node.merge_shared_rows(now, &rows, state, join);
                 Ok(())
@@ -478,13 +523,15 @@ impl DecodedExchange {
 
 /// Decodes a state exchange. Returns `None` if it is incomplete or for another cluster.
 fn decode_exchange(
-    side: ExchangeData,
+    side: InFlightPushPull,
     join: bool,
-    filter: ClusterFilter,
+    filter: ClusterNameFilter,
 ) -> Option<DecodedExchange> {
     let bytes = match side {
-        ExchangeData::Encoded(bytes) => bytes,
-        ExchangeData::Rows(rows, state) => return Some(DecodedExchange::Rows(rows, state, join)),
+        InFlightPushPull::Encoded(bytes) => bytes,
+        InFlightPushPull::Rows(rows, state) => {
+            return Some(DecodedExchange::Rows(rows, state, join));
+        }
     };
     let mut decoder = StreamDecoder::new(filter);
     let (head, tail) = bytes.split_at(bytes.len() / 3);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::error::{EncryptionProblem, LabelProblem, WireError, quote_for_log};
 use super::keyring::{Key, Keyring, NONCE_BYTES, Nonce, TAG_BYTES};
-use super::limits::{LABEL_BYTES_MAX, SEALED_STREAM_BYTES_MAX};
+use super::limits::{ENCRYPTED_STREAM_BYTES_MAX, LABEL_BYTES_MAX};
 use super::type_id;
 
 /// Number of bytes that encryption adds to a message: the version byte, the nonce and the
@@ -83,7 +83,9 @@ pub enum SealError {
     #[error("the system gives no random numbers")]
     NoNonce,
     /// The encrypted message is larger than peers accept.
-    #[error("encrypted message of {bytes} bytes: peers accept at most {SEALED_STREAM_BYTES_MAX}")]
+    #[error(
+        "encrypted message of {bytes} bytes: peers accept at most {ENCRYPTED_STREAM_BYTES_MAX}"
+    )]
     TooLarge {
         /// Size of the encrypted message, in bytes.
         bytes: usize,
@@ -101,7 +103,7 @@ enum EnvelopeVersion {
 
 impl Envelope {
     /// Returns the bytes that label and encryption add to a datagram.
-    pub fn packet_overhead(&self) -> usize {
+    pub fn packet_overhead_bytes(&self) -> usize {
         let sealed = if self.keyring.is_some() {
             ENVELOPE_OVERHEAD_BYTES
         } else {
@@ -156,7 +158,7 @@ impl Envelope {
         if label.is_none() && self.encryption_key().is_none() {
             return Ok(Cow::Borrowed(message));
         }
-        let mut out = Vec::with_capacity(message.len() + self.packet_overhead());
+        let mut out = Vec::with_capacity(message.len() + self.packet_overhead_bytes());
         out.extend_from_slice(&label.unwrap_or_default());
         match self.encryption_key() {
             None => out.extend_from_slice(message),
@@ -195,14 +197,14 @@ impl Envelope {
         let bytes = ENVELOPE_OVERHEAD_BYTES + message.len();
         let length = u32::try_from(bytes)
             .ok()
-            .filter(|_| bytes <= SEALED_STREAM_BYTES_MAX)
+            .filter(|_| bytes <= ENCRYPTED_STREAM_BYTES_MAX)
             .ok_or(SealError::TooLarge { bytes })?;
         let nonce = nonce().ok_or(SealError::NoNonce)?;
         let mut out = label.unwrap_or_default();
         let header = stream_header(length);
         out.reserve(header.len() + bytes);
         out.extend_from_slice(&header);
-        let aad = self.stream_aad(length);
+        let aad = self.stream_associated_data(length);
         encrypt_envelope(&mut out, key, &nonce, &aad, &message);
         Ok(out)
     }
@@ -235,7 +237,11 @@ impl Envelope {
             return Err(EncryptionProblem::NotConfigured.into());
         };
         let length = u32::try_from(sealed.len()).unwrap_or(u32::MAX);
-        Ok(decrypt_envelope(sealed, keyring, &self.stream_aad(length))?)
+        Ok(decrypt_envelope(
+            sealed,
+            keyring,
+            &self.stream_associated_data(length),
+        )?)
     }
 
     /// Returns the length of the encrypted envelope that starts a stream, after the label. Returns
@@ -250,7 +256,7 @@ impl Envelope {
             ([type_id::ENCRYPT, a, b, c, d, ..], Some(_)) => {
                 let declared = u32::from_be_bytes([*a, *b, *c, *d]);
                 let bytes = usize::try_from(declared).unwrap_or(usize::MAX);
-                if bytes > SEALED_STREAM_BYTES_MAX {
+                if bytes > ENCRYPTED_STREAM_BYTES_MAX {
                     return Err(EncryptionProblem::TooLarge { bytes }.into());
                 }
                 if bytes < ENVELOPE_OVERHEAD_BYTES {
@@ -288,13 +294,13 @@ impl Envelope {
                 .ok_or(LabelProblem::Malformed)?,
             rest => (&[][..], rest),
         };
-        self.expect_label(label)?;
+        self.verify_label(label)?;
         Ok(rest)
     }
 
     /// Checks that a received label equals the configured one. `label` is empty if the input had
     /// none.
-    pub(super) fn expect_label(&self, label: &[u8]) -> Result<(), LabelProblem> {
+    pub(super) fn verify_label(&self, label: &[u8]) -> Result<(), LabelProblem> {
         if label == self.label.as_bytes() {
             Ok(())
         } else if label.is_empty() {
@@ -305,7 +311,7 @@ impl Envelope {
         }
     }
 
-    fn stream_aad(&self, length: u32) -> Vec<u8> {
+    fn stream_associated_data(&self, length: u32) -> Vec<u8> {
         [&stream_header(length), self.label.as_bytes()].concat()
     }
 }
@@ -329,7 +335,7 @@ fn encrypt_envelope(out: &mut Vec<u8>, key: &Key, nonce: &Nonce, aad: &[u8], mes
     out.extend_from_slice(nonce);
     let begin = out.len();
     out.extend_from_slice(message);
-    let tag = key.seal(nonce, aad, &mut out[begin..]);
+    let tag = key.encrypt_in_place(nonce, aad, &mut out[begin..]);
     out.extend_from_slice(&tag);
 }
 
@@ -358,7 +364,7 @@ fn decrypt_envelope(
     let keys = keyring.keys();
     let key = keys
         .iter()
-        .find(|key| key.open(nonce, aad, &mut message, tag));
+        .find(|key| key.decrypt_in_place(nonce, aad, &mut message, tag));
     let Some(key) = key else {
         return Err(EncryptionProblem::NoKey { keys: keys.len() });
     };

@@ -1,16 +1,17 @@
 //! Errors in the bytes of a peer. Each variant has its own counter; its documentation names the
 //! dropped part. No error changes any state, and a retry never helps.
 //!
-//! Text from the peer is escaped and cut to [`QUOTE_CHARS_MAX`] characters.
+//! Text from the peer is escaped and cut to [`QUOTED_INPUT_CHARS_MAX`] characters.
 
 use std::fmt::Write as _;
 
 use super::limits::{
-    CONTAINER_DEPTH_MAX, MESSAGES_PER_PACKET_MAX, MSGPACK_DEPTH_MAX, SEALED_STREAM_BYTES_MAX,
+    ENCRYPTED_STREAM_BYTES_MAX, MESSAGE_NESTING_DEPTH_MAX, MESSAGES_PER_PACKET_MAX,
+    MSGPACK_DEPTH_MAX,
 };
 
 /// Maximum number of characters of a peer's input that an error message quotes.
-pub const QUOTE_CHARS_MAX: usize = 64;
+pub const QUOTED_INPUT_CHARS_MAX: usize = 64;
 
 /// Reason why input from a peer was dropped.
 ///
@@ -60,7 +61,7 @@ pub enum WireError {
     Compression(CompressionProblem),
     /// A container is nested too deeply or compressed twice, and is dropped with all its content.
     #[error(
-        "more than {CONTAINER_DEPTH_MAX} containers or a second compression around one message"
+        "more than {MESSAGE_NESTING_DEPTH_MAX} containers or a second compression around one message"
     )]
     Nesting,
     /// A message or push/pull entry is not valid msgpack for its structure, and is dropped.
@@ -160,7 +161,7 @@ pub enum EncryptionProblem {
         expected: usize,
     },
     /// The envelope is longer than the limit for streams.
-    #[error("encrypted message of {bytes} bytes, expected at most {SEALED_STREAM_BYTES_MAX}")]
+    #[error("encrypted message of {bytes} bytes, expected at most {ENCRYPTED_STREAM_BYTES_MAX}")]
     TooLarge {
         /// Declared size of the envelope, in bytes.
         bytes: usize,
@@ -284,18 +285,18 @@ pub enum StreamProblem {
 }
 
 /// Formats bytes received from a peer for a log line: quoted, escaped, and cut to
-/// [`QUOTE_CHARS_MAX`] characters.
+/// [`QUOTED_INPUT_CHARS_MAX`] characters.
 pub(super) fn quote_for_log(bytes: &[u8]) -> String {
     // A UTF-8 character has at most four bytes, so this prefix contains all characters to be
     // quoted.
-    let head = &bytes[..bytes.len().min(4 * QUOTE_CHARS_MAX)];
+    let head = &bytes[..bytes.len().min(4 * QUOTED_INPUT_CHARS_MAX)];
     let text = String::from_utf8_lossy(head);
     let mut quoted = String::from('"');
-    for character in text.chars().take(QUOTE_CHARS_MAX) {
+    for character in text.chars().take(QUOTED_INPUT_CHARS_MAX) {
         quoted.extend(character.escape_debug());
     }
     quoted.push('"');
-    if bytes.len() > head.len() || text.chars().nth(QUOTE_CHARS_MAX).is_some() {
+    if bytes.len() > head.len() || text.chars().nth(QUOTED_INPUT_CHARS_MAX).is_some() {
         // Writing to a string cannot fail.
         let _ = write!(quoted, "… ({} bytes)", bytes.len());
     }

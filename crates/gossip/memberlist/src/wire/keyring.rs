@@ -12,7 +12,7 @@ use aes_gcm::aes::Aes192;
 use aes_gcm::{AeadInOut, Aes128Gcm, Aes256Gcm, AesGcm, KeyInit};
 use zeroize::Zeroizing;
 
-use super::limits::KEYS_MAX;
+use super::limits::KEYRING_KEYS_MAX;
 
 /// Length of a nonce, in bytes.
 pub const NONCE_BYTES: usize = 12;
@@ -30,10 +30,10 @@ pub enum KeyringError {
     #[error("gossip key of {0} bytes: expected 16, 24 or 32")]
     KeyLength(usize),
     /// A keyring without keys.
-    #[error("no gossip key: expected 1 to {KEYS_MAX}")]
+    #[error("no gossip key: expected 1 to {KEYRING_KEYS_MAX}")]
     NoKeys,
     /// There are more keys than a keyring holds.
-    #[error("more than {KEYS_MAX} gossip keys")]
+    #[error("more than {KEYRING_KEYS_MAX} gossip keys")]
     TooManyKeys,
     /// The member was started without keys, so its datagrams reserve no space for encryption.
     #[error("gossip is not encrypted here: the member was started without a keyring")]
@@ -46,11 +46,11 @@ pub struct Key(Arc<KeyMaterial>);
 
 struct KeyMaterial {
     bytes: Zeroizing<Vec<u8>>,
-    cipher: Cipher,
+    cipher: AesGcmCipher,
 }
 
 /// Precomputed key schedule, wiped when dropped.
-enum Cipher {
+enum AesGcmCipher {
     Aes128(Aes128Gcm),
     Aes192(AesGcm<Aes192, U12>),
     Aes256(Aes256Gcm),
@@ -65,9 +65,9 @@ impl Key {
     pub fn new(bytes: &[u8]) -> Result<Self, KeyringError> {
         let length = |_| KeyringError::KeyLength(bytes.len());
         let cipher = match bytes.len() {
-            16 => Cipher::Aes128(Aes128Gcm::new_from_slice(bytes).map_err(length)?),
-            24 => Cipher::Aes192(AesGcm::new_from_slice(bytes).map_err(length)?),
-            32 => Cipher::Aes256(Aes256Gcm::new_from_slice(bytes).map_err(length)?),
+            16 => AesGcmCipher::Aes128(Aes128Gcm::new_from_slice(bytes).map_err(length)?),
+            24 => AesGcmCipher::Aes192(AesGcm::new_from_slice(bytes).map_err(length)?),
+            32 => AesGcmCipher::Aes256(Aes256Gcm::new_from_slice(bytes).map_err(length)?),
             other => return Err(KeyringError::KeyLength(other)),
         };
         let bytes = Zeroizing::new(bytes.to_vec());
@@ -81,20 +81,25 @@ impl Key {
     }
 
     /// Encrypts `buffer` in place and returns the tag to append to it.
-    pub(super) fn seal(&self, nonce: &Nonce, aad: &[u8], buffer: &mut [u8]) -> [u8; TAG_BYTES] {
+    pub(super) fn encrypt_in_place(
+        &self,
+        nonce: &Nonce,
+        aad: &[u8],
+        buffer: &mut [u8],
+    ) -> [u8; TAG_BYTES] {
         let nonce = &(*nonce).into();
         let buffer = buffer.into();
         let tag = match &self.0.cipher {
-            Cipher::Aes128(cipher) => cipher.encrypt_inout_detached(nonce, aad, buffer),
-            Cipher::Aes192(cipher) => cipher.encrypt_inout_detached(nonce, aad, buffer),
-            Cipher::Aes256(cipher) => cipher.encrypt_inout_detached(nonce, aad, buffer),
+            AesGcmCipher::Aes128(cipher) => cipher.encrypt_inout_detached(nonce, aad, buffer),
+            AesGcmCipher::Aes192(cipher) => cipher.encrypt_inout_detached(nonce, aad, buffer),
+            AesGcmCipher::Aes256(cipher) => cipher.encrypt_inout_detached(nonce, aad, buffer),
         };
         tag.expect("invariant: messages are shorter than 64 GiB")
             .into()
     }
 
     /// Decrypts `buffer` in place if the tag is valid; otherwise the buffer is unchanged.
-    pub(super) fn open(
+    pub(super) fn decrypt_in_place(
         &self,
         nonce: &Nonce,
         aad: &[u8],
@@ -104,9 +109,9 @@ impl Key {
         let (nonce, tag) = (&(*nonce).into(), &(*tag).into());
         let buffer = buffer.into();
         let opened = match &self.0.cipher {
-            Cipher::Aes128(cipher) => cipher.decrypt_inout_detached(nonce, aad, buffer, tag),
-            Cipher::Aes192(cipher) => cipher.decrypt_inout_detached(nonce, aad, buffer, tag),
-            Cipher::Aes256(cipher) => cipher.decrypt_inout_detached(nonce, aad, buffer, tag),
+            AesGcmCipher::Aes128(cipher) => cipher.decrypt_inout_detached(nonce, aad, buffer, tag),
+            AesGcmCipher::Aes192(cipher) => cipher.decrypt_inout_detached(nonce, aad, buffer, tag),
+            AesGcmCipher::Aes256(cipher) => cipher.decrypt_inout_detached(nonce, aad, buffer, tag),
         };
         opened.is_ok()
     }
@@ -155,7 +160,7 @@ impl Keyring {
         }
         match distinct.len() {
             0 => Err(KeyringError::NoKeys),
-            1..=KEYS_MAX => Ok(Self { keys: distinct }),
+            1..=KEYRING_KEYS_MAX => Ok(Self { keys: distinct }),
             _ => Err(KeyringError::TooManyKeys),
         }
     }
@@ -200,7 +205,7 @@ mod tests {
     fn ring_is_bounded_and_never_empty() {
         assert_eq!(Keyring::from_keys([]), Err(KeyringError::NoKeys));
         let sixteen = Keyring::from_keys((0..16).map(key)).unwrap();
-        assert_eq!(sixteen.keys().len(), KEYS_MAX);
+        assert_eq!(sixteen.keys().len(), KEYRING_KEYS_MAX);
         assert_eq!(
             Keyring::from_keys((0..17).map(key)),
             Err(KeyringError::TooManyKeys)

@@ -12,12 +12,12 @@ pub const DECOMPRESSED_PACKET_BYTES_MAX: usize = 128 * 1024;
 pub const MESSAGES_PER_PACKET_MAX: usize = 255;
 
 /// Maximum nesting depth of containers (compound, compress) around a message.
-pub const CONTAINER_DEPTH_MAX: usize = 3;
+pub const MESSAGE_NESTING_DEPTH_MAX: usize = 3;
 
 /// Maximum number of messages plus errors decoded from one datagram: [`MESSAGES_PER_PACKET_MAX`],
 /// one error that reports the excess, and one truncation error per enclosing compound.
 pub const MESSAGES_AND_ERRORS_PER_PACKET_MAX: usize =
-    MESSAGES_PER_PACKET_MAX + 1 + CONTAINER_DEPTH_MAX;
+    MESSAGES_PER_PACKET_MAX + 1 + MESSAGE_NESTING_DEPTH_MAX;
 
 /// Maximum number of parts written into one compound message. The format allows 255. But Go
 /// Sidecar's fork and older HashiCorp versions compute the size of the length table in eight bits,
@@ -31,23 +31,23 @@ pub const COMPOUND_PART_BYTES_MAX: usize = 65_535;
 pub const DECOMPRESSED_STREAM_BYTES_MAX: usize = 40 * 1024 * 1024;
 
 /// Maximum size of an encrypted stream message, from its version byte to its tag.
-pub const SEALED_STREAM_BYTES_MAX: usize = 20 * 1024 * 1024;
+pub const ENCRYPTED_STREAM_BYTES_MAX: usize = 20 * 1024 * 1024;
 
 /// Maximum length of a label, in bytes.
 pub const LABEL_BYTES_MAX: usize = 255;
 
 /// Maximum number of keys in a keyring.
-pub const KEYS_MAX: usize = 16;
+pub const KEYRING_KEYS_MAX: usize = 16;
 
 /// Maximum number of bytes read from one stream.
 pub const STREAM_BYTES_MAX: usize = 40 * 1024 * 1024;
 
 /// Maximum number of entries in a push/pull table. For a compressed message, the declared count is
-/// also limited by how many entries fit into its size; see [`PUSH_NODE_BYTES_MIN`].
-pub const PUSH_NODES_MAX: usize = 65_536;
+/// also limited by how many entries fit into its size; see [`PUSH_PULL_ENTRY_BYTES_MIN`].
+pub const PUSH_PULL_ENTRIES_MAX: usize = 65_536;
 
 /// Minimum size of a valid entry of a push/pull table, in bytes.
-pub const PUSH_NODE_BYTES_MIN: usize = 20;
+pub const PUSH_PULL_ENTRY_BYTES_MIN: usize = 20;
 
 /// Maximum size of the application state in a push/pull, in bytes.
 pub const USER_STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
@@ -71,7 +71,8 @@ pub const ERROR_TEXT_BYTES_MAX: usize = 4096;
 pub const MSGPACK_DEPTH_MAX: usize = 16;
 
 // The complete table and state of a node must fit into the stream that carries them.
-const _: () = assert!(PUSH_NODES_MAX * PUSH_NODE_BYTES_MIN < DECOMPRESSED_STREAM_BYTES_MAX);
+const _: () =
+    assert!(PUSH_PULL_ENTRIES_MAX * PUSH_PULL_ENTRY_BYTES_MIN < DECOMPRESSED_STREAM_BYTES_MAX);
 const _: () = assert!(USER_STATE_BYTES_MAX < DECOMPRESSED_STREAM_BYTES_MAX);
 const _: () = assert!(USER_MESSAGE_BYTES_MAX < USER_STATE_BYTES_MAX);
 const _: () = assert!(COMPOUND_PARTS_MAX < 128 && MESSAGES_PER_PACKET_MAX <= u8::MAX as usize);

@@ -65,9 +65,9 @@ impl From<IpAddr> for RawIp {
 /// then the same three for the application's (delegate) protocol. Go calls them `PMin PMax PCur
 /// DMin DMax DCur`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Versions(pub [u8; 6]);
+pub struct ProtocolVersions(pub [u8; 6]);
 
-impl Versions {
+impl ProtocolVersions {
     /// The versions of this implementation. It understands protocol versions 1 to 5 and speaks
     /// version 2. Its delegate versions are all 0.
     pub const SUPPORTED: Self = Self([1, 5, 2, 0, 0, 0]);
@@ -161,7 +161,7 @@ pub struct Alive<Name = String, Octets = Bytes> {
     /// Opaque metadata, at most 512 bytes.
     pub meta: Octets,
     /// Protocol versions.
-    pub versions: Versions,
+    pub versions: ProtocolVersions,
 }
 
 /// Content of the messages suspect (type 3) and dead (type 5).
@@ -223,7 +223,7 @@ pub enum NodeState {
 
 /// One row of the member table that is sent in a push/pull (state exchange).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PushNode {
+pub struct PushPullEntry {
     /// Name of the node.
     pub name: String,
     /// Advertised address, as the node wrote it.
@@ -237,7 +237,7 @@ pub struct PushNode {
     /// The node's state in the sender's table.
     pub state: NodeState,
     /// Protocol versions.
-    pub versions: Versions,
+    pub versions: ProtocolVersions,
 }
 
 /// The message that one side sends in a push/pull (state exchange): its whole member table and its
@@ -247,7 +247,7 @@ pub struct PushPull {
     /// Whether the exchange is an explicit join. The responder echoes this flag.
     pub join: bool,
     /// Every entry of the sender's table that passed validation.
-    pub nodes: Vec<PushNode>,
+    pub nodes: Vec<PushPullEntry>,
     /// Opaque application state; empty means none.
     pub user_state: Bytes,
 }

@@ -45,7 +45,7 @@ pub use stream::{StreamDecoder, StreamProgress, encode_stream};
 /// into the header of a push/pull. HashiCorp's memberlist does not know the field. Pings, acks and
 /// user messages carry no name and always pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterFilter {
+pub struct ClusterNameFilter {
     /// Name of the local cluster. Names are compared byte for byte; an absent name counts as the
     /// empty one.
     pub name: String,
@@ -54,7 +54,7 @@ pub struct ClusterFilter {
     pub accept_missing: bool,
 }
 
-impl ClusterFilter {
+impl ClusterNameFilter {
     /// Whether a message with this cluster name passes. `name` is `None` if the field is missing.
     fn accepts(&self, name: Option<&[u8]>) -> bool {
         match name {

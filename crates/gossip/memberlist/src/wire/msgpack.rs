@@ -17,7 +17,7 @@ use super::limits::MSGPACK_DEPTH_MAX;
 
 /// Value of a field, limited to the types that the protocol uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Value<'a> {
+pub(super) enum MsgpackValue<'a> {
     Nil,
     Bool(bool),
     Unsigned(u64),
@@ -29,9 +29,9 @@ pub(super) enum Value<'a> {
     Other(&'static str),
 }
 
-impl Value<'_> {
+impl MsgpackValue<'_> {
     /// Formats the value for an error.
-    pub(super) fn describe(self) -> String {
+    pub(super) fn describe_for_error(self) -> String {
         match self {
             Self::Nil => "nil".to_owned(),
             Self::Bool(value) => value.to_string(),
@@ -45,9 +45,9 @@ impl Value<'_> {
 
 /// Passes each key and value of the structure at the start of `input` to `take`. Bytes after the
 /// structure are ignored.
-pub(super) fn read_structure<'a>(
+pub(super) fn visit_map_entries<'a>(
     mut input: &'a [u8],
-    mut take: impl FnMut(&'a [u8], Value<'a>),
+    mut take: impl FnMut(&'a [u8], MsgpackValue<'a>),
 ) -> Result<(), MsgpackProblem> {
     let fields = match rmp::decode::read_map_len(&mut input) {
         Ok(0) => Err(MsgpackProblem::EmptyMap),
@@ -64,13 +64,13 @@ pub(super) fn read_structure<'a>(
             .deserialize_any(ValueVisitor)
             .map_err(classify_error)?
         {
-            Value::Raw(key) => take(
+            MsgpackValue::Raw(key) => take(
                 key,
                 values
                     .deserialize_any(ValueVisitor)
                     .map_err(classify_error)?,
             ),
-            other => return Err(MsgpackProblem::Key(other.describe())),
+            other => return Err(MsgpackProblem::Key(other.describe_for_error())),
         }
     }
     Ok(())
@@ -89,55 +89,58 @@ fn classify_error(error: rmp_serde::decode::Error) -> MsgpackProblem {
 struct ValueVisitor;
 
 impl<'a> Visitor<'a> for ValueVisitor {
-    type Value = Value<'a>;
+    type Value = MsgpackValue<'a>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("any value")
     }
 
-    fn visit_unit<E>(self) -> Result<Value<'a>, E> {
-        Ok(Value::Nil)
+    fn visit_unit<E>(self) -> Result<MsgpackValue<'a>, E> {
+        Ok(MsgpackValue::Nil)
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Value<'a>, E> {
-        Ok(Value::Bool(value))
+    fn visit_bool<E>(self, value: bool) -> Result<MsgpackValue<'a>, E> {
+        Ok(MsgpackValue::Bool(value))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Value<'a>, E> {
-        Ok(Value::Unsigned(value))
+    fn visit_u64<E>(self, value: u64) -> Result<MsgpackValue<'a>, E> {
+        Ok(MsgpackValue::Unsigned(value))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Value<'a>, E> {
-        Ok(u64::try_from(value).map_or(Value::Negative(value), Value::Unsigned))
+    fn visit_i64<E>(self, value: i64) -> Result<MsgpackValue<'a>, E> {
+        Ok(u64::try_from(value).map_or(MsgpackValue::Negative(value), MsgpackValue::Unsigned))
     }
 
-    fn visit_f64<E>(self, _: f64) -> Result<Value<'a>, E> {
-        Ok(Value::Other("a float"))
+    fn visit_f64<E>(self, _: f64) -> Result<MsgpackValue<'a>, E> {
+        Ok(MsgpackValue::Other("a float"))
     }
 
-    fn visit_borrowed_str<E>(self, value: &'a str) -> Result<Value<'a>, E> {
-        Ok(Value::Raw(value.as_bytes()))
+    fn visit_borrowed_str<E>(self, value: &'a str) -> Result<MsgpackValue<'a>, E> {
+        Ok(MsgpackValue::Raw(value.as_bytes()))
     }
 
     /// Handles a byte string. `rmp-serde` also calls this for a text string that is not valid
     /// UTF-8.
-    fn visit_borrowed_bytes<E>(self, value: &'a [u8]) -> Result<Value<'a>, E> {
-        Ok(Value::Raw(value))
+    fn visit_borrowed_bytes<E>(self, value: &'a [u8]) -> Result<MsgpackValue<'a>, E> {
+        Ok(MsgpackValue::Raw(value))
     }
 
-    fn visit_seq<A: SeqAccess<'a>>(self, array: A) -> Result<Value<'a>, A::Error> {
+    fn visit_seq<A: SeqAccess<'a>>(self, array: A) -> Result<MsgpackValue<'a>, A::Error> {
         IgnoredAny.visit_seq(array)?;
-        Ok(Value::Other("an array"))
+        Ok(MsgpackValue::Other("an array"))
     }
 
-    fn visit_map<A: MapAccess<'a>>(self, map: A) -> Result<Value<'a>, A::Error> {
+    fn visit_map<A: MapAccess<'a>>(self, map: A) -> Result<MsgpackValue<'a>, A::Error> {
         IgnoredAny.visit_map(map)?;
-        Ok(Value::Other("a map"))
+        Ok(MsgpackValue::Other("a map"))
     }
 
-    fn visit_newtype_struct<D: Deserializer<'a>>(self, body: D) -> Result<Value<'a>, D::Error> {
+    fn visit_newtype_struct<D: Deserializer<'a>>(
+        self,
+        body: D,
+    ) -> Result<MsgpackValue<'a>, D::Error> {
         IgnoredAny.visit_newtype_struct(body)?;
-        Ok(Value::Other("an extension"))
+        Ok(MsgpackValue::Other("an extension"))
     }
 }
 
@@ -171,8 +174,8 @@ impl MsgpackScanner {
     /// Continues the scan. `input` is all input so far, from its very start.
     pub(super) fn scan(&mut self, input: &[u8]) -> Result<ScanProgress, MsgpackProblem> {
         while let Some(&marker) = input.get(self.at) {
-            let layout = size_layout(marker);
-            if self.open.is_empty() && !matches!(layout, Ok((.., SizeUnit::Pairs))) {
+            let layout = size_encoding_for_marker(marker);
+            if self.open.is_empty() && !matches!(layout, Ok((.., MsgpackSizeUnit::Pairs))) {
                 return Err(MsgpackProblem::NotAMap(marker));
             }
             let (width, implied, unit) = layout?;
@@ -183,10 +186,10 @@ impl MsgpackScanner {
             let declared = declared.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
             let count = declared + u64::from(implied);
             let (bytes, values) = match unit {
-                SizeUnit::Bytes => (count, 0),
+                MsgpackSizeUnit::Bytes => (count, 0),
                 _ if self.open.len() > MSGPACK_DEPTH_MAX => return Err(MsgpackProblem::TooDeep),
-                SizeUnit::Values => (0, count),
-                SizeUnit::Pairs => (0, 2 * count),
+                MsgpackSizeUnit::Values => (0, count),
+                MsgpackSizeUnit::Pairs => (0, 2 * count),
             };
             let end = head_end.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
             if end > input.len() {
@@ -207,7 +210,7 @@ impl MsgpackScanner {
 }
 
 /// What the declared size of a msgpack value counts.
-enum SizeUnit {
+enum MsgpackSizeUnit {
     Bytes,
     Values,
     Pairs,
@@ -216,29 +219,31 @@ enum SizeUnit {
 /// Returns how the size of a msgpack value is encoded: the width of the size field after `marker`,
 /// the size contained in the marker itself, and the unit of their sum. The type byte of an
 /// extension counts as part of its body.
-fn size_layout(marker: u8) -> Result<(usize, u8, SizeUnit), MsgpackProblem> {
+fn size_encoding_for_marker(marker: u8) -> Result<(usize, u8, MsgpackSizeUnit), MsgpackProblem> {
     use Marker::*;
     Ok(match Marker::from_u8(marker) {
         Reserved => return Err(MsgpackProblem::Reserved),
-        Null | False | True | FixPos(_) | FixNeg(_) => (0, 0, SizeUnit::Bytes),
-        U8 | I8 => (0, 1, SizeUnit::Bytes),
-        U16 | I16 => (0, 2, SizeUnit::Bytes),
-        U32 | I32 | F32 => (0, 4, SizeUnit::Bytes),
-        U64 | I64 | F64 => (0, 8, SizeUnit::Bytes),
-        FixStr(bytes) => (0, bytes, SizeUnit::Bytes),
-        Str8 | Bin8 => (1, 0, SizeUnit::Bytes),
-        Str16 | Bin16 => (2, 0, SizeUnit::Bytes),
-        Str32 | Bin32 => (4, 0, SizeUnit::Bytes),
-        FixExt1 | FixExt2 | FixExt4 | FixExt8 | FixExt16 => {
-            (0, 1 + (1 << (marker - FixExt1.to_u8())), SizeUnit::Bytes)
-        }
-        Ext8 | Ext16 | Ext32 => (1 << (marker - Ext8.to_u8()), 1, SizeUnit::Bytes),
-        FixArray(values) => (0, values, SizeUnit::Values),
-        Array16 => (2, 0, SizeUnit::Values),
-        Array32 => (4, 0, SizeUnit::Values),
-        FixMap(pairs) => (0, pairs, SizeUnit::Pairs),
-        Map16 => (2, 0, SizeUnit::Pairs),
-        Map32 => (4, 0, SizeUnit::Pairs),
+        Null | False | True | FixPos(_) | FixNeg(_) => (0, 0, MsgpackSizeUnit::Bytes),
+        U8 | I8 => (0, 1, MsgpackSizeUnit::Bytes),
+        U16 | I16 => (0, 2, MsgpackSizeUnit::Bytes),
+        U32 | I32 | F32 => (0, 4, MsgpackSizeUnit::Bytes),
+        U64 | I64 | F64 => (0, 8, MsgpackSizeUnit::Bytes),
+        FixStr(bytes) => (0, bytes, MsgpackSizeUnit::Bytes),
+        Str8 | Bin8 => (1, 0, MsgpackSizeUnit::Bytes),
+        Str16 | Bin16 => (2, 0, MsgpackSizeUnit::Bytes),
+        Str32 | Bin32 => (4, 0, MsgpackSizeUnit::Bytes),
+        FixExt1 | FixExt2 | FixExt4 | FixExt8 | FixExt16 => (
+            0,
+            1 + (1 << (marker - FixExt1.to_u8())),
+            MsgpackSizeUnit::Bytes,
+        ),
+        Ext8 | Ext16 | Ext32 => (1 << (marker - Ext8.to_u8()), 1, MsgpackSizeUnit::Bytes),
+        FixArray(values) => (0, values, MsgpackSizeUnit::Values),
+        Array16 => (2, 0, MsgpackSizeUnit::Values),
+        Array32 => (4, 0, MsgpackSizeUnit::Values),
+        FixMap(pairs) => (0, pairs, MsgpackSizeUnit::Pairs),
+        Map16 => (2, 0, MsgpackSizeUnit::Pairs),
+        Map32 => (4, 0, MsgpackSizeUnit::Pairs),
     })
 }
 
@@ -259,25 +264,25 @@ impl MsgpackWriter<'_> {
     }
 
     pub(super) fn write_text_field(&mut self, key: &str, value: &str) -> &mut Self {
-        self.write_raw(key.as_bytes());
-        self.write_raw(value.as_bytes());
+        self.write_raw_string(key.as_bytes());
+        self.write_raw_string(value.as_bytes());
         self
     }
 
     /// Writes a field whose value is a byte string. An empty value is written as nil, as Go does
     /// for a nil slice.
     pub(super) fn write_bytes_field(&mut self, key: &str, value: &[u8]) -> &mut Self {
-        self.write_raw(key.as_bytes());
+        self.write_raw_string(key.as_bytes());
         if value.is_empty() {
             self.0.push(0xc0);
         } else {
-            self.write_raw(value);
+            self.write_raw_string(value);
         }
         self
     }
 
     pub(super) fn write_bool_field(&mut self, key: &str, value: bool) -> &mut Self {
-        self.write_raw(key.as_bytes());
+        self.write_raw_string(key.as_bytes());
         self.0.push(if value { 0xc3 } else { 0xc2 });
         self
     }
@@ -285,13 +290,13 @@ impl MsgpackWriter<'_> {
     /// Writes an integer in its shortest form, even for Go's signed fields. Every memberlist
     /// version accepts that.
     pub(super) fn write_uint_field(&mut self, key: &str, value: u64) -> &mut Self {
-        self.write_raw(key.as_bytes());
+        self.write_raw_string(key.as_bytes());
         // Writing to a vector cannot fail.
         let _ = rmp::encode::write_uint(self.0, value);
         self
     }
 
-    fn write_raw(&mut self, value: &[u8]) {
+    fn write_raw_string(&mut self, value: &[u8]) {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
         let bytes = length.to_be_bytes();
         match length {

@@ -10,11 +10,11 @@
 //! decodes the messages; this module does not interpret them.
 
 use super::{
-    ClusterFilter, body,
+    ClusterNameFilter, body,
     error::{FramingProblem, LabelProblem, WireError},
     limits::{
-        COMPOUND_PART_BYTES_MAX, COMPOUND_PARTS_MAX, CONTAINER_DEPTH_MAX,
-        DECOMPRESSED_PACKET_BYTES_MAX, MESSAGES_PER_PACKET_MAX,
+        COMPOUND_PART_BYTES_MAX, COMPOUND_PARTS_MAX, DECOMPRESSED_PACKET_BYTES_MAX,
+        MESSAGE_NESTING_DEPTH_MAX, MESSAGES_PER_PACKET_MAX,
     },
     lzw,
     message::{Message, MessageRef},
@@ -37,7 +37,7 @@ pub struct DecodedPacket {
 ///
 /// An invalid part does not affect the others. This function never panics. It keeps no more in
 /// memory than the datagram and [`DECOMPRESSED_PACKET_BYTES_MAX`] of decompressed data.
-pub fn decode_packet(datagram: &[u8], filter: &ClusterFilter) -> DecodedPacket {
+pub fn decode_packet(datagram: &[u8], filter: &ClusterNameFilter) -> DecodedPacket {
     let mut messages = Vec::new();
     let errors = read_packet(datagram, filter, |message| {
         messages.push(message.into_owned());
@@ -49,7 +49,7 @@ pub fn decode_packet(datagram: &[u8], filter: &ClusterFilter) -> DecodedPacket {
 /// copying. Returns the errors of the dropped messages.
 pub fn read_packet(
     datagram: &[u8],
-    filter: &ClusterFilter,
+    filter: &ClusterNameFilter,
     take: impl FnMut(MessageRef<'_>),
 ) -> Vec<WireError> {
     let mut opener = PacketReader {
@@ -89,7 +89,7 @@ fn strip_checksum(datagram: &[u8]) -> Result<&[u8], WireError> {
 }
 
 struct PacketReader<'a, Take> {
-    filter: &'a ClusterFilter,
+    filter: &'a ClusterNameFilter,
     /// Remaining budget for decompressed data, in bytes. All compressed parts of the datagram share
     /// it.
     inflate_budget: usize,
@@ -113,7 +113,9 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
             return self.record_error(WireError::EmptyMessage);
         };
         let container = matches!(type_id, type_id::COMPOUND | type_id::COMPRESS);
-        if container && depth == CONTAINER_DEPTH_MAX || type_id == type_id::COMPRESS && compressed {
+        if container && depth == MESSAGE_NESTING_DEPTH_MAX
+            || type_id == type_id::COMPRESS && compressed
+        {
             return self.record_error(WireError::Nesting);
         }
         match type_id {
@@ -155,7 +157,7 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
     }
 
     fn inflate(&mut self, content: &[u8]) -> Result<Vec<u8>, WireError> {
-        let data = body::decode_compress(content)?;
+        let data = body::decode_compression_wrapper(content)?;
         lzw::decompress(data, &mut self.inflate_budget).map_err(WireError::Compression)
     }
 
@@ -168,7 +170,7 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
 fn decode_message<'a>(
     type_id: u8,
     content: &'a [u8],
-    filter: &ClusterFilter,
+    filter: &ClusterNameFilter,
 ) -> Result<MessageRef<'a>, WireError> {
     match type_id {
         type_id::PING => body::decode_ping(content).map(Message::Ping),
@@ -241,13 +243,13 @@ fn write_message<Name: AsRef<str>, Octets: AsRef<[u8]>>(
 }
 
 /// Compresses `message` and prepends the type byte.
-pub(super) fn compress(message: &[u8]) -> Vec<u8> {
+pub(super) fn wrap_as_compressed_message(message: &[u8]) -> Vec<u8> {
     debug_assert!(
         !message.is_empty(),
         "the fork crashes on an empty compressed message"
     );
     let mut out = vec![type_id::COMPRESS];
-    body::encode_compress(&mut out, &lzw::compress(message));
+    body::encode_compression_wrapper(&mut out, &lzw::compress(message));
     out
 }
 
@@ -329,7 +331,7 @@ impl PacketBuilder {
     /// If `compress` is set, the datagram is compressed, provided that this makes it shorter. If
     /// `crc` is set, a checksum is added, which only peers of protocol version 5 understand. If no
     /// message was added, the result is empty and must not be sent.
-    pub fn finish(&mut self, compress: bool, crc: bool) -> Vec<u8> {
+    pub fn build_datagram(&mut self, compress: bool, crc: bool) -> Vec<u8> {
         if self.is_empty() {
             return Vec::new();
         }
@@ -348,10 +350,10 @@ impl PacketBuilder {
         let plain = packet.len() - start;
         if compress && plain > INCOMPRESSIBLE_BYTES_MAX {
             let compressed = self.compressor.compress(&packet[start..]);
-            if body::compress_header_bytes(compressed.len()) + compressed.len() < plain {
+            if body::compression_overhead_bytes(compressed.len()) + compressed.len() < plain {
                 packet.truncate(start);
                 packet.push(type_id::COMPRESS);
-                body::encode_compress(&mut packet, compressed);
+                body::encode_compression_wrapper(&mut packet, compressed);
                 packet.shrink_to_fit();
             }
         }

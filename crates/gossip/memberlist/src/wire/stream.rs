@@ -13,11 +13,11 @@
 use bytes::Bytes;
 
 use super::{
-    ClusterFilter, body,
+    ClusterNameFilter, body,
     envelope::{Envelope, EnvelopeLength, STREAM_HEADER_BYTES, StreamEncryption, StreamSide},
     error::{LabelProblem, StreamProblem, WireError},
     keyring::Key,
-    limits::{DECOMPRESSED_STREAM_BYTES_MAX, PUSH_NODE_BYTES_MIN, STREAM_BYTES_MAX},
+    limits::{DECOMPRESSED_STREAM_BYTES_MAX, PUSH_PULL_ENTRY_BYTES_MIN, STREAM_BYTES_MAX},
     lzw,
     message::{PushPull, StreamMessage},
     msgpack::{MsgpackScanner, ScanProgress},
@@ -38,7 +38,7 @@ pub enum StreamProgress {
 /// After a message or an error it accepts no more bytes.
 #[derive(Debug)]
 pub struct StreamDecoder {
-    filter: ClusterFilter,
+    filter: ClusterNameFilter,
     envelope: Envelope,
     buffer: Vec<u8>,
     /// The key that decrypted the stream, once the buffer holds the complete plaintext.
@@ -75,13 +75,13 @@ struct SkippedEntries {
 
 impl StreamDecoder {
     /// Creates a decoder for a stream with neither label nor encryption.
-    pub fn new(filter: ClusterFilter) -> Self {
+    pub fn new(filter: ClusterNameFilter) -> Self {
         Self::with_envelope(filter, Envelope::default(), StreamSide::Dialling)
     }
 
     /// Creates a decoder that removes the label and encryption of `envelope`. `side` is the end of
     /// the connection that wrote the bytes.
-    pub fn with_envelope(filter: ClusterFilter, envelope: Envelope, side: StreamSide) -> Self {
+    pub fn with_envelope(filter: ClusterNameFilter, envelope: Envelope, side: StreamSide) -> Self {
         Self {
             filter,
             envelope,
@@ -106,7 +106,7 @@ impl StreamDecoder {
         if matches!(self.stage, DecodeStage::Ended) {
             return Err(WireError::Stream(StreamProblem::Ended));
         }
-        let progress = self.advance(bytes);
+        let progress = self.buffer_and_decode(bytes);
         if !matches!(progress, Ok(StreamProgress::NeedMore)) {
             self.stage = DecodeStage::Ended;
             self.buffer = Vec::new();
@@ -119,7 +119,7 @@ impl StreamDecoder {
     /// # Errors
     ///
     /// [`StreamProblem::Truncated`] when a message is incomplete.
-    pub fn finish_at_eof(&self) -> Result<(), WireError> {
+    pub fn check_complete_at_eof(&self) -> Result<(), WireError> {
         if self.buffer.is_empty() {
             return Ok(());
         }
@@ -153,16 +153,16 @@ impl StreamDecoder {
 
     /// Returns the number of entries of a push/pull table that were skipped because they were
     /// invalid.
-    pub fn skipped_entries(&self) -> usize {
+    pub fn skipped_entry_count(&self) -> usize {
         self.entries.count
     }
 
     /// Returns the error of the first skipped entry.
-    pub fn first_skipped_entry(&self) -> Option<&WireError> {
+    pub fn first_skipped_entry_error(&self) -> Option<&WireError> {
         self.entries.first.as_ref()
     }
 
-    fn advance(&mut self, bytes: &[u8]) -> Result<StreamProgress, WireError> {
+    fn buffer_and_decode(&mut self, bytes: &[u8]) -> Result<StreamProgress, WireError> {
         if bytes.len() > STREAM_BYTES_MAX - self.buffer.len() {
             return Err(too_large_error());
         }
@@ -215,7 +215,7 @@ impl StreamDecoder {
                     continue;
                 }
                 DecodeStage::Compressed(scanner) => {
-                    match scan(scanner, &self.buffer, "compress")? {
+                    match scan_named_structure(scanner, &self.buffer, "compress")? {
                         ScanProgress::Needs(needed) => needed,
                         ScanProgress::End(end) => return self.decode_compressed(end),
                     }
@@ -244,19 +244,19 @@ impl StreamDecoder {
             [type_id::LABEL] => return Ok(Some(2)),
             [type_id::LABEL, 0, ..] => return Err(LabelProblem::Malformed),
             [type_id::LABEL, length, ..] => 2 + usize::from(length),
-            _ => return self.envelope.expect_label(&[]).map(|()| None),
+            _ => return self.envelope.verify_label(&[]).map(|()| None),
         };
         if self.buffer.len() < end {
             return Ok(Some(end));
         }
-        self.envelope.expect_label(&self.buffer[2..end])?;
+        self.envelope.verify_label(&self.buffer[2..end])?;
         self.buffer.drain(..end);
         Ok(None)
     }
 
     /// Decodes the compressed message that ends at `end`. The buffer must contain all of it.
     fn decode_compressed(&mut self, end: usize) -> Result<StreamProgress, WireError> {
-        let data = body::decode_compress(&self.buffer[1..end])?;
+        let data = body::decode_compression_wrapper(&self.buffer[1..end])?;
         let mut budget = DECOMPRESSED_STREAM_BYTES_MAX;
         let message = lzw::decompress(data, &mut budget).map_err(WireError::Compression)?;
         self.buffer = Vec::new();
@@ -282,7 +282,7 @@ fn too_large_error() -> WireError {
     })
 }
 
-fn scan(
+fn scan_named_structure(
     scanner: &mut MsgpackScanner,
     input: &[u8],
     structure: &'static str,
@@ -347,20 +347,24 @@ impl UncompressedReader {
     fn read(
         &mut self,
         input: &[u8],
-        filter: &ClusterFilter,
+        filter: &ClusterNameFilter,
         skipped: &mut SkippedEntries,
     ) -> Result<ReadProgress, WireError> {
         loop {
             match &mut self.part {
                 MessagePart::Head(type_id) => {
                     let type_id = *type_id;
-                    let end = match scan(&mut self.scanner, input, first_structure_name(type_id))? {
+                    let end = match scan_named_structure(
+                        &mut self.scanner,
+                        input,
+                        first_structure_name(type_id),
+                    )? {
                         ScanProgress::End(end) => end,
                         ScanProgress::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
                     };
                     let head = &input[self.at..end];
                     self.at = end;
-                    if let Some(message) = self.read_head(type_id, head, filter)? {
+                    if let Some(message) = self.read_first_structure(type_id, head, filter)? {
                         return Ok(ReadProgress::Message(message));
                     }
                 }
@@ -375,11 +379,12 @@ impl UncompressedReader {
                     };
                 }
                 MessagePart::Entries { left, table, .. } => {
-                    let end = match scan(&mut self.scanner, input, "pushNodeState")? {
+                    let end = match scan_named_structure(&mut self.scanner, input, "pushNodeState")?
+                    {
                         ScanProgress::End(end) => end,
                         ScanProgress::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
                     };
-                    match body::decode_push_node(&input[self.at..end]) {
+                    match body::decode_push_pull_entry(&input[self.at..end]) {
                         Ok(node) => table.nodes.push(node),
                         Err(error) => {
                             skipped.count += 1;
@@ -409,11 +414,11 @@ impl UncompressedReader {
 
     /// Parses the message's first msgpack map. Returns the message if it consists only of that map.
     /// Otherwise moves on to the next part of the message and returns `None`.
-    fn read_head(
+    fn read_first_structure(
         &mut self,
         type_id: u8,
         head: &[u8],
-        filter: &ClusterFilter,
+        filter: &ClusterNameFilter,
     ) -> Result<Option<StreamMessage>, WireError> {
         self.part = match type_id {
             type_id::PING => {
@@ -423,13 +428,13 @@ impl UncompressedReader {
                 return body::decode_ack(head).map(|m| Some(StreamMessage::Ack(m.into_owned())));
             }
             type_id::USER => MessagePart::Content {
-                bytes: body::decode_user_header(head)?,
+                bytes: body::decode_user_message_header(head)?,
                 table: None,
             },
             type_id::PUSH_PULL => {
                 let header = body::decode_push_pull_header(head, filter)?;
                 if let Some(total) = self.bytes_total {
-                    let max = (total - self.at) / PUSH_NODE_BYTES_MIN;
+                    let max = (total - self.at) / PUSH_PULL_ENTRY_BYTES_MIN;
                     body::check_length("Nodes", header.nodes as i64, max)?;
                 }
                 self.scanner = MsgpackScanner::for_structure_at(self.at);
@@ -489,13 +494,13 @@ pub fn encode_stream(message: &StreamMessage, cluster_name: &str, compress: bool
             out.push(type_id::PUSH_PULL);
             body::encode_push_pull_header(&mut out, cluster_name, &header);
             for node in &table.nodes {
-                body::encode_push_node(&mut out, node);
+                body::encode_push_pull_entry(&mut out, node);
             }
             out.extend_from_slice(&table.user_state);
         }
         StreamMessage::User(content) => {
             out.push(type_id::USER);
-            body::encode_user_header(&mut out, content.len());
+            body::encode_user_message_header(&mut out, content.len());
             out.extend_from_slice(content);
         }
         StreamMessage::Error(reason) => {
@@ -504,7 +509,7 @@ pub fn encode_stream(message: &StreamMessage, cluster_name: &str, compress: bool
         }
     }
     if compress {
-        packet::compress(&out)
+        packet::wrap_as_compressed_message(&out)
     } else {
         out
     }

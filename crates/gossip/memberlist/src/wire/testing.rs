@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use memberlist::wire::{ClusterFilter, encode_message, message::*};
+use memberlist::wire::{ClusterNameFilter, encode_message, message::*};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -21,22 +21,22 @@ pub(crate) fn unhex(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 
-pub(crate) fn filter(name: &str) -> ClusterFilter {
-    ClusterFilter {
+pub(crate) fn cluster_name_filter(name: &str) -> ClusterNameFilter {
+    ClusterNameFilter {
         name: name.to_owned(),
         accept_missing: false,
     }
 }
 
 /// A filter that also accepts messages without a cluster name.
-pub(crate) fn lenient_filter(name: &str) -> ClusterFilter {
-    ClusterFilter {
+pub(crate) fn lenient_cluster_name_filter(name: &str) -> ClusterNameFilter {
+    ClusterNameFilter {
         name: name.to_owned(),
         accept_missing: true,
     }
 }
 
-pub(crate) fn address(last: u8) -> SocketAddr {
+pub(crate) fn numbered_node_address(last: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, last], 7946))
 }
 
@@ -46,8 +46,8 @@ pub(crate) fn ipv4_mapped_address(last: u8) -> RawIp {
 }
 
 /// Returns an alive message for `n{id}` at 10.0.0.`id`.
-pub(crate) fn alive(id: u8, incarnation: u32) -> Alive {
-    alive_at(&format!("n{id}"), address(id), incarnation)
+pub(crate) fn alive_for_numbered_node(id: u8, incarnation: u32) -> Alive {
+    alive_at(&format!("n{id}"), numbered_node_address(id), incarnation)
 }
 
 pub(crate) fn alive_at(name: &str, addr: SocketAddr, incarnation: u32) -> Alive {
@@ -57,7 +57,7 @@ pub(crate) fn alive_at(name: &str, addr: SocketAddr, incarnation: u32) -> Alive 
         addr: addr.ip().into(),
         port: addr.port(),
         meta: Bytes::new(),
-        versions: Versions::SUPPORTED,
+        versions: ProtocolVersions::SUPPORTED,
     }
 }
 
@@ -74,10 +74,10 @@ pub(crate) fn ping(seq_no: u32, node: &str) -> Message {
 }
 
 /// Request to probe `n{id}`.
-pub(crate) fn relay_request(seq_no: u32, id: u8, nack: bool) -> IndirectPing {
+pub(crate) fn indirect_ping_body(seq_no: u32, id: u8, nack: bool) -> IndirectPing {
     IndirectPing {
         seq_no,
-        target: address(id).ip().into(),
+        target: numbered_node_address(id).ip().into(),
         port: 7946,
         node: format!("n{id}"),
         nack,
@@ -86,7 +86,7 @@ pub(crate) fn relay_request(seq_no: u32, id: u8, nack: bool) -> IndirectPing {
 }
 
 pub(crate) fn indirect_ping(seq_no: u32, id: u8, nack: bool) -> Message {
-    Message::IndirectPing(relay_request(seq_no, id, nack))
+    Message::IndirectPing(indirect_ping_body(seq_no, id, nack))
 }
 
 pub(crate) fn reply_address(addr: SocketAddr, node: &str) -> Option<ReplyAddress> {
@@ -108,11 +108,11 @@ pub(crate) fn nack(seq_no: u32) -> Message {
     Message::Nack(Nack { seq_no })
 }
 
-pub(crate) fn suspect(node: &str, incarnation: u32, from: &str) -> Message {
+pub(crate) fn suspect_message(node: &str, incarnation: u32, from: &str) -> Message {
     Message::Suspect(failure_report(node, incarnation, from))
 }
 
-pub(crate) fn dead(node: &str, incarnation: u32, from: &str) -> Message {
+pub(crate) fn dead_message(node: &str, incarnation: u32, from: &str) -> Message {
     Message::Dead(failure_report(node, incarnation, from))
 }
 
@@ -124,13 +124,13 @@ fn failure_report(node: &str, incarnation: u32, from: &str) -> FailureReport {
     }
 }
 
-pub(crate) fn user(content: &[u8]) -> Message {
+pub(crate) fn user_message(content: &[u8]) -> Message {
     Message::User(Bytes::copy_from_slice(content))
 }
 
 /// Table entry with the fields of an announcement.
-pub(crate) fn table_entry(alive: Alive, state: NodeState) -> PushNode {
-    PushNode {
+pub(crate) fn table_entry(alive: Alive, state: NodeState) -> PushPullEntry {
+    PushPullEntry {
         name: alive.node,
         addr: alive.addr,
         port: alive.port,
@@ -141,7 +141,11 @@ pub(crate) fn table_entry(alive: Alive, state: NodeState) -> PushNode {
     }
 }
 
-pub(crate) fn table(join: bool, nodes: Vec<PushNode>, state: impl Into<Bytes>) -> PushPull {
+pub(crate) fn push_pull_message(
+    join: bool,
+    nodes: Vec<PushPullEntry>,
+    state: impl Into<Bytes>,
+) -> PushPull {
     PushPull {
         join,
         nodes,
@@ -151,7 +155,7 @@ pub(crate) fn table(join: bool, nodes: Vec<PushNode>, state: impl Into<Bytes>) -
 
 /// Encodes a message for the cluster "default". Unlike the real encoder, also writes suspect and
 /// dead messages at the maximum incarnation.
-pub(crate) fn encode(message: &Message) -> Vec<u8> {
+pub(crate) fn encode_for_default_cluster(message: &Message) -> Vec<u8> {
     let mut message = message.clone();
     if let Message::Suspect(accusation) | Message::Dead(accusation) = &mut message
         && accusation.incarnation == u32::MAX
@@ -196,9 +200,9 @@ pub(crate) fn message_with_fields(type_id: u8, fields: &[(&str, &[u8])]) -> Vec<
     [vec![type_id], msgpack_map(fields)].concat()
 }
 
-/// Encodes a [`msgpack_map`] that is valid as an announcement and as a table entry, except that `key` has
-/// `value`. It has no cluster name.
-pub(crate) fn node_map_with_field(key: &str, value: &[u8]) -> Vec<u8> {
+/// Encodes a [`msgpack_map`] that is valid as an announcement and as a table entry, except that
+/// `key` has `value`. It has no cluster name.
+pub(crate) fn node_map_overriding_field(key: &str, value: &[u8]) -> Vec<u8> {
     let mut fields: Vec<(&str, &[u8])> = vec![
         ("Addr", b"\xa4\x7f\x00\x00\x01"),
         ("Incarnation", b"\x01"),

@@ -7,7 +7,7 @@ use crate::support::*;
 async fn each_invalid_datagram_has_its_own_counter() {
     let wrap = |inner: &[u8]| compound(&[inner]);
     let deep = message_with_fields(0, &[("x", &[0x91; 17])]);
-    let foreign = encode_message(&Message::Alive(alive(2, 1)), "other");
+    let foreign = encode_message(&Message::Alive(alive_for_numbered_node(2, 1)), "other");
     let unspecified = alive_at("n", ([0, 0, 0, 0], 1).into(), 1);
     let (a, mut events_rx) = start(loopback("a")).await;
     let peer = socket().await;
@@ -31,7 +31,11 @@ async fn each_invalid_datagram_has_its_own_counter() {
         ("R10 not a map", "msgpack", &[0, 0xc0]),
         ("R10 deep", "msgpack", &deep),
         ("R10 truncated", "msgpack", b"\x00\x81\xdb\xff\xff\xff\xffx"),
-        ("R11", "field", &encode(&Message::Alive(unspecified))),
+        (
+            "R11",
+            "field",
+            &encode_for_default_cluster(&Message::Alive(unspecified)),
+        ),
         ("R12", "cluster", &foreign),
     ] {
         let mut expected = a.stats().malformed;
@@ -51,7 +55,7 @@ async fn each_invalid_stream_is_closed_and_counted() {
         message_with_fields(6, &[("ClusterName", b"\xa7default"), (key, value)])
     };
     let mut incompatible = entry("b", 1, 1);
-    incompatible.versions = Versions([1, 5, 2, 2, 5, 5]);
+    incompatible.versions = ProtocolVersions([1, 5, 2, 2, 5, 5]);
     let (a, _events_rx) = start(loopback("a")).await;
     let rows: &[(&str, &str, &[u8])] = &[
         ("R4", "unknown_type", &[3]),

@@ -72,7 +72,7 @@ async fn join_flag_is_taken_from_the_request() {
 #[tokio::test]
 async fn another_cluster_gets_no_reply_and_is_not_merged() {
     let (a, mut events_rx) = start(loopback("a")).await;
-    let foreign = table(true, vec![entry("b", 1, 1)], "foreign");
+    let foreign = push_pull_message(true, vec![entry("b", 1, 1)], "foreign");
     let named = encode_stream(&StreamMessage::PushPull(foreign), "other", true);
     let nameless = push_pull_header(b"\x00", b"\x00");
     for request in [&named, &nameless] {
@@ -92,7 +92,11 @@ async fn another_cluster_gets_no_reply_and_is_not_merged() {
 #[tokio::test]
 async fn message_shorter_than_declared_is_dropped() {
     let (a, _events_rx) = start(loopback("a")).await;
-    let message = StreamMessage::PushPull(table(false, vec![entry("b", 1, 1)], "some state"));
+    let message = StreamMessage::PushPull(push_pull_message(
+        false,
+        vec![entry("b", 1, 1)],
+        "some state",
+    ));
     let whole = encode_stream(&message, "default", false);
     for cut in [whole.len() - 1, whole.len() - 10, 30, 2] {
         assert_eq!(ask_and_close(&a, &whole[..cut]).await, b"", "{cut}");

@@ -18,7 +18,11 @@ async fn compression_bombs_do_not_delay_acks() {
     let bomb = bomb(41 * MIB);
     // Time for one bomb on this machine.
     let begun = Instant::now();
-    assert!(StreamDecoder::new(filter("")).feed(&bomb).is_err());
+    assert!(
+        StreamDecoder::new(cluster_name_filter(""))
+            .feed(&bomb)
+            .is_err()
+    );
     let one = begun.elapsed();
     let (last, head) = bomb.split_last().expect("not empty");
     let mut streams = Vec::new();

@@ -27,7 +27,10 @@ async fn flood_of_datagrams_is_counted_and_other_peers_are_answered() {
     const EACH: u64 = 5000;
     // The member sends nothing by itself.
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
-    let (ours, foreign) = (encode(&ping(9, "a")), encode(&ping(9, "b")));
+    let (ours, foreign) = (
+        encode_for_default_cluster(&ping(9, "a")),
+        encode_for_default_cluster(&ping(9, "b")),
+    );
     flood(&a, &[b"\x63", &ours, b"\x07\x02\x00", &foreign], 4 * EACH).await;
     let pings = 4 * EACH / WINDOW;
     until("all are answered", || {
@@ -48,7 +51,12 @@ async fn flood_causes_no_false_death() {
     let (b, mut b_events_rx) = start(loopback("b")).await;
     join(&b, &a).await;
     wait_for_members(&[&a, &b], &["a", "b"]).await;
-    flood(&a, &[b"\x63", &encode(&ping(9, "a"))], 30_000).await;
+    flood(
+        &a,
+        &[b"\x63", &encode_for_default_cluster(&ping(9, "a"))],
+        30_000,
+    )
+    .await;
     wait_for_probes(&[&a, &b]).await;
     assert_no_member_left(&mut a_events_rx);
     assert_no_member_left(&mut b_events_rx);

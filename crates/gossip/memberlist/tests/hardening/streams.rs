@@ -166,8 +166,14 @@ async fn invalid_entries_of_a_table_are_skipped_and_counted() {
     let (a, _events_rx) = start_a(|config| config.probe_interval = Duration::ZERO).await;
     let head = message_with_fields(6, &[("ClusterName", b"\xa7default"), ("Nodes", b"\x03")]);
     let [unnamed, valid] =
-        [&b""[..], b"valid"].map(|name| node_map_with_field("Name", &msgpack_string(name)));
-    let request = [head, unnamed, valid, node_map_with_field("State", b"\x09")].concat();
+        [&b""[..], b"valid"].map(|name| node_map_overriding_field("Name", &msgpack_string(name)));
+    let request = [
+        head,
+        unnamed,
+        valid,
+        node_map_overriding_field("State", b"\x09"),
+    ]
+    .concat();
     for round in 1..=2 {
         assert_ne!(ask(2, &a, &request).await, b"");
         until("skipped", || a.stats().entries_skipped == 2 * round).await;
@@ -187,7 +193,7 @@ async fn longest_table_fills_only_the_member_limit() {
         config.tcp_timeout = PATIENCE;
     })
     .await;
-    let nodes = (0..PUSH_NODES_MAX).map(|number| entry(&number.to_string(), 1, 1));
+    let nodes = (0..PUSH_PULL_ENTRIES_MAX).map(|number| entry(&number.to_string(), 1, 1));
     let (request, peer) = (exchange(false, nodes.collect(), ""), socket().await);
     let pings = async {
         for seq_no in 0..20 {
@@ -195,7 +201,7 @@ async fn longest_table_fills_only_the_member_limit() {
         }
     };
     assert_ne!(tokio::join!(ask(2, &a, &request), pings).0, b"");
-    let refused = PUSH_NODES_MAX as u64 - 99;
+    let refused = PUSH_PULL_ENTRIES_MAX as u64 - 99;
     until("the merge", || a.stats().node.members_refused == refused).await;
     let stats = a.stats();
     assert_eq!((stats.members, a.members().len()), (100, 100));
@@ -212,7 +218,11 @@ async fn traffic_from_outside_the_allowed_networks_is_dropped() {
     let allowed = vec!["127.0.0.1".parse().unwrap()];
     let (a, mut events_rx) = start_a(|config| config.allow_from = allowed).await;
     let outsider = UdpSocket::bind("127.0.0.2:0").await.unwrap();
-    for datagram in [&b"\x08foreign"[..], b"\x63", &encode(&ping(7, "a"))] {
+    for datagram in [
+        &b"\x08foreign"[..],
+        b"\x63",
+        &encode_for_default_cluster(&ping(7, "a")),
+    ] {
         send(&outsider, &a, datagram).await;
     }
     let table = exchange(false, vec![entry("phantom", 1, 1)], "foreign");
@@ -241,8 +251,8 @@ async fn join_from_outside_the_allowed_networks_is_closed_without_an_answer() {
     // The host closes the connection before or after the first bytes arrive.
     assert!(
         [
-            memberlist::JoinErrorKind::Reset,
-            memberlist::JoinErrorKind::NoResponse
+            memberlist::PeerRequestErrorKind::Reset,
+            memberlist::PeerRequestErrorKind::NoResponse
         ]
         .contains(&error.kind),
         "{error:?}"

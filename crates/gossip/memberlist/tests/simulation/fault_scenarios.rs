@@ -7,9 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist::node::Node;
-use memberlist::sim::{Catalogue, Faults, HostId, OptionalInvariants, suspicion_timeout_range};
+use memberlist::sim::{
+    HostId, NetworkFaults, OptionalInvariants, VersionedRecordApp, suspicion_timeout_range,
+};
 use memberlist::wire::encode_message;
-use memberlist::wire::message::{Alive, FailureReport, Message, NodeState, RawIp, Versions};
+use memberlist::wire::message::{
+    Alive, FailureReport, Message, NodeState, ProtocolVersions, RawIp,
+};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_pcg::Pcg64Mcg;
@@ -171,11 +175,11 @@ impl ScenarioRun {
             // No refutation and no other accuser may interfere.
             self.network.cut_link(other, hearer, 2 * SECOND);
         }
-        self.run_for(3 * Faults::default().latency_max)?;
+        self.run_for(3 * NetworkFaults::default().latency_max)?;
         let mut deadlines = Vec::new();
         for accuser in ["one", "one", "another"] {
             self.forge(hearer, &suspect(accused, incarnation, accuser));
-            self.run_for(3 * Faults::default().latency_max)?;
+            self.run_for(3 * NetworkFaults::default().latency_max)?;
             let node = self.network.node(hearer);
             let row = node.and_then(|node| node.rows().find(|row| row.name == name(accused)));
             deadlines.push(row.and_then(|row| row.suspected_until));
@@ -203,7 +207,7 @@ impl ScenarioRun {
         // An accused member that receives the accusation itself refutes at once.
         let incarnation = self.incarnation(accused);
         self.forge(accused, &dead(accused, incarnation));
-        self.run_for(3 * Faults::default().latency_max)?;
+        self.run_for(3 * NetworkFaults::default().latency_max)?;
         if self.incarnation(accused) == incarnation {
             let detail = format!("{} does not refute its death", name(accused));
             return Err(("P4 refutation", detail));
@@ -211,7 +215,7 @@ impl ScenarioRun {
         self.run_for(5 * SECOND)?;
         let incarnation = self.incarnation(accused);
         self.forge(hearer, &dead(accused, incarnation));
-        self.run_for(3 * Faults::default().latency_max)?;
+        self.run_for(3 * NetworkFaults::default().latency_max)?;
         // Its old announcement does not refute the accusation.
         let alive = self.alive(accused, incarnation);
         self.forge(hearer, &alive);
@@ -311,14 +315,14 @@ impl ScenarioRun {
             ..OptionalInvariants::default()
         });
         self.network.with_node(leaver, Node::leave);
-        self.network.tally_mut().leaves += 1;
+        self.network.event_counts_mut().leaves += 1;
         let bound = 15 * self.options.config.gossip_interval + SECOND;
         let (condition, state) = ("the leave everywhere", Some(NodeState::Left));
         self.await_state("P12 leave", bound, condition, leaver, state)?;
         self.wait("P12 leave", 10 * SECOND, "the leave is sent", |network| {
             network
                 .node(leaver)
-                .is_some_and(|node| !node.leave_pending())
+                .is_some_and(|node| !node.is_leave_message_pending())
         })?;
         self.network.crash(leaver);
         self.set_rules(OptionalInvariants {
@@ -336,9 +340,9 @@ impl ScenarioRun {
         self.forbid_suspicion();
         self.network.cut_link(one, other, time);
         self.network.cut_link(other, one, time);
-        let before = self.network.tally();
+        let before = self.network.event_counts();
         self.run_for(time)?;
-        let after = self.network.tally();
+        let after = self.network.event_counts();
         if after.acks_relayed == before.acks_relayed {
             return Err(("P2 accuracy", "no ack was relayed".to_owned()));
         }
@@ -356,9 +360,9 @@ impl ScenarioRun {
             self.network.cut_datagrams(deaf, other, time);
             self.network.cut_datagrams(other, deaf, time);
         }
-        let before = self.network.tally();
+        let before = self.network.event_counts();
         self.run_for(time)?;
-        let after = self.network.tally();
+        let after = self.network.event_counts();
         if after.probes_answered_by_tcp_only == before.probes_answered_by_tcp_only {
             return Err(("P2 accuracy", "no ping by stream was answered".to_owned()));
         }
@@ -378,7 +382,7 @@ impl ScenarioRun {
         let sleeper = self.pick();
         let time = self.shortest_suspicion().mul_f64(0.4);
         self.forbid_death();
-        self.network.pause(sleeper, time);
+        self.network.freeze_host(sleeper, time);
         self.run_for(time)?;
         let (condition, state) = ("the host is alive again", Some(NodeState::Alive));
         self.await_state("P4 refutation", 15 * SECOND, condition, sleeper, state)
@@ -391,7 +395,7 @@ impl ScenarioRun {
             node.map(|node| node.counters().deaths_declared)
         };
         let before = verdicts(self);
-        self.network.pause(sleeper, 20 * SECOND);
+        self.network.freeze_host(sleeper, 20 * SECOND);
         self.run_for(20 * SECOND)?;
         self.converge("P5 convergence", self.convergence_bound())?;
         if verdicts(self) == before {
@@ -409,7 +413,7 @@ impl ScenarioRun {
         let begin = self.network.elapsed();
         self.wait("P1 completeness", 4 * SECOND, "a ping", |network| {
             let checker = network.checker();
-            checker.and_then(|checker| checker.last_ping(sleeper)) > Some(begin)
+            checker.and_then(|checker| checker.last_direct_ping_time(sleeper)) > Some(begin)
         })?;
         let suspicions = |run: &Self| {
             let node = run.network.node(sleeper);
@@ -420,7 +424,7 @@ impl ScenarioRun {
         for other in self.live() {
             self.network.cut_link(other, sleeper, time);
         }
-        self.network.pause(sleeper, time);
+        self.network.freeze_host(sleeper, time);
         self.run_for(time + 5 * latency)?;
         if suspicions(self) == before {
             return Ok(());
@@ -459,7 +463,7 @@ impl ScenarioRun {
         )?;
         others.shuffle(&mut self.rng);
         for (at, id) in others.iter().enumerate() {
-            *self.network.application_mut(*id) = Some(Catalogue::default());
+            *self.network.application_mut(*id) = Some(VersionedRecordApp::default());
             let started = self.network.restart(*id);
             debug_assert!(started.is_ok(), "settings that were valid once");
             if let Some(earlier) = at.checked_sub(1) {
@@ -550,7 +554,7 @@ impl ScenarioRun {
         let mut live = self.live();
         live.shuffle(&mut self.rng);
         let cut = self.rng.random_range(1..live.len());
-        let mut sides = vec![0; self.network.hosts_len()];
+        let mut sides = vec![0; self.network.host_count()];
         for id in &live[..cut] {
             sides[*id] = 1;
         }
@@ -583,20 +587,20 @@ impl ScenarioRun {
     fn name_conflict(&mut self) -> CheckResult {
         let owner = self.pick();
         let target = self.pick_other(owner);
-        let id = self.network.hosts_len();
+        let id = self.network.host_count();
         let mut config = self.options.config.clone();
         config.name = name(owner);
         config.advertise = address(id, 250);
         self.forbid_suspicion();
-        let before = self.network.tally().conflicts;
+        let before = self.network.event_counts().conflicts;
         let added = self.network.add_host(config);
         debug_assert_eq!(added, Ok(id), "settings that were valid once");
         self.network.join(id, target);
         self.run_for(10 * SECOND)?;
-        let conflicts = self.network.tally().conflicts - before;
+        let conflicts = self.network.event_counts().conflicts - before;
         self.network.crash(id);
         if let Some(checker) = self.network.checker_mut() {
-            checker.mark_running(&name(owner));
+            checker.mark_host_running(&name(owner));
         }
         if conflicts == 0 {
             return Err(("P19 takeover", "no conflict was counted".to_owned()));
@@ -607,7 +611,7 @@ impl ScenarioRun {
     fn irrefutable(&mut self) -> CheckResult {
         let accused = self.pick();
         self.forbid_suspicion();
-        let before = self.network.tally().irrefutable_refused;
+        let before = self.network.event_counts().irrefutable_refused;
         let cluster = self.options.config.cluster_name.clone();
         let mut sent = 0;
         for hearer in self.live() {
@@ -629,7 +633,7 @@ impl ScenarioRun {
             }
         }
         self.run_for(2 * SECOND)?;
-        let refused = self.network.tally().irrefutable_refused - before;
+        let refused = self.network.event_counts().irrefutable_refused - before;
         if refused != sent {
             let detail = format!("{refused} of {sent} irrefutable accusations were refused");
             return Err(("P4 refutation", detail));
@@ -656,11 +660,11 @@ impl ScenarioRun {
 
     /// Gives every message the same delay, on a network without other faults.
     fn set_latency(&mut self, latency: Duration) {
-        self.network.set_faults(Faults {
+        self.network.set_faults(NetworkFaults {
             latency_min: latency,
             latency_mean: latency,
             latency_max: latency,
-            ..Faults::default()
+            ..NetworkFaults::default()
         });
     }
 
@@ -687,10 +691,10 @@ impl ScenarioRun {
         Message::Alive(Alive {
             incarnation,
             node: name(about),
-            addr: RawIp::from(self.network.addr(about).ip()),
-            port: self.network.addr(about).port(),
+            addr: RawIp::from(self.network.host_addr(about).ip()),
+            port: self.network.host_addr(about).port(),
             meta: Bytes::new(),
-            versions: Versions::SUPPORTED,
+            versions: ProtocolVersions::SUPPORTED,
         })
     }
 }

@@ -24,7 +24,7 @@ mod scenario;
 
 use std::{ops::Range, sync::mpsc::sync_channel, thread, time::Instant};
 
-use memberlist::sim::Tally;
+use memberlist::sim::SimEventCounts;
 
 use self::fault_scenarios::FaultScenario;
 use self::scenario::{Report, Scenario};
@@ -78,7 +78,7 @@ fn band() {
     let is_full = std::env::var_os("FULL_SUITE").is_some();
     let seeds = number("SIM_SEEDS").unwrap_or(if is_full { FULL_BAND } else { BAND });
     let begin = Instant::now();
-    let mut total = Tally::default();
+    let mut total = SimEventCounts::default();
     let mut virtual_seconds = 0.0;
     let mut failures = Vec::new();
     let mut reported = 0;

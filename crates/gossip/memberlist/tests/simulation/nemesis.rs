@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist::sim::HostId;
-use memberlist::wire::message::{Alive, FailureReport, Message, RawIp, Versions};
+use memberlist::wire::message::{Alive, FailureReport, Message, ProtocolVersions, RawIp};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
@@ -113,7 +113,7 @@ impl ScenarioRun {
             }
             NemesisAction::Freeze => {
                 let time = seconds(self, 25.0);
-                self.network.pause(id, time);
+                self.network.freeze_host(id, time);
             }
             NemesisAction::SlowDown => {
                 let handling = Duration::from_micros(self.rng.random_range(100..60_000));
@@ -126,7 +126,7 @@ impl ScenarioRun {
             NemesisAction::Move => self.restart_crashed_host(true),
             NemesisAction::Leave => {
                 self.network.with_node(id, memberlist::node::Node::leave);
-                self.network.tally_mut().leaves += 1;
+                self.network.event_counts_mut().leaves += 1;
                 self.left.insert(id, self.network.elapsed());
             }
             NemesisAction::Forge => self.forge_random(id, other),
@@ -137,7 +137,7 @@ impl ScenarioRun {
     /// Starts a partition with two or three sides of any size, sometimes passable in one direction.
     fn begin_partition(&mut self) {
         let sides = self.rng.random_range(2..=3);
-        let hosts = self.network.hosts_len();
+        let hosts = self.network.host_count();
         let side_of = (0..hosts)
             .map(|_| self.rng.random_range(0..sides))
             .collect();
@@ -196,7 +196,7 @@ impl ScenarioRun {
             kind @ 2..=3 => {
                 let elsewhere = address(about, u8::MAX);
                 let at = if kind == 2 {
-                    self.network.addr(about).ip()
+                    self.network.host_addr(about).ip()
                 } else {
                     elsewhere
                 };
@@ -211,7 +211,7 @@ impl ScenarioRun {
                     addr: RawIp::from(at),
                     port: 7946,
                     meta: Bytes::from_static(b"forged"),
-                    versions: Versions::SUPPORTED,
+                    versions: ProtocolVersions::SUPPORTED,
                 })
             }
             _ => {

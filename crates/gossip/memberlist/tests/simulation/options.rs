@@ -5,8 +5,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use memberlist::node::{Config, Profile};
-use memberlist::sim::Faults;
+use memberlist::node::{Config, MemberlistVariant};
+use memberlist::sim::NetworkFaults;
 use rand::RngExt;
 use rand_pcg::Pcg64Mcg;
 
@@ -50,7 +50,7 @@ pub(super) struct Options {
     /// Faults that the nemesis may inject.
     pub(super) fault_kinds: FaultKinds,
     /// Network faults during the chaos phase.
-    pub(super) faults: Faults,
+    pub(super) faults: NetworkFaults,
     /// Largest deviation of a clock, in parts per million.
     pub(super) clock_rate_ppm: i32,
     /// Whether hosts omit their tables from state exchanges while the digests match.
@@ -107,7 +107,7 @@ impl FaultKinds {
     }
 }
 
-fn draw_faults(rng: &mut Pcg64Mcg) -> Faults {
+fn draw_faults(rng: &mut Pcg64Mcg) -> NetworkFaults {
     let millis = |rng: &mut Pcg64Mcg, from, to| Duration::from_millis(rng.random_range(from..=to));
     let share = |rng: &mut Pcg64Mcg, most: f64| {
         let some = rng.random_bool(0.5);
@@ -119,7 +119,7 @@ fn draw_faults(rng: &mut Pcg64Mcg) -> Faults {
     };
     let latency_min = millis(rng, 0, 5);
     let latency_mean = latency_min + millis(rng, 1, 40);
-    Faults {
+    NetworkFaults {
         latency_min,
         latency_mean,
         latency_max: latency_mean * rng.random_range(1..=20),
@@ -145,9 +145,9 @@ fn draw_config(rng: &mut Pcg64Mcg) -> Config {
         return config;
     }
     config.profile = if rng.random_bool(0.5) {
-        Profile::GoSidecar
+        MemberlistVariant::GoSidecar
     } else {
-        Profile::HashiCorp
+        MemberlistVariant::HashiCorp
     };
     config.gossip_interval = millis(rng, 100, 400);
     config.gossip_messages = rng.random_range(1..=15);

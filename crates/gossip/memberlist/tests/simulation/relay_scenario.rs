@@ -30,9 +30,9 @@ impl ScenarioRun {
         if let Message::IndirectPing(request) = &mut stray {
             request.port = 9;
         }
-        let astray = self.network.tally().astray;
+        let astray = self.network.event_counts().astray;
         self.expect_replies(host, &[stray], &[nack(12)])?;
-        if self.network.tally().astray > astray {
+        if self.network.event_counts().astray > astray {
             return Err((
                 NAME,
                 format!("{} pings an address without a member", name(host)),
@@ -43,7 +43,7 @@ impl ScenarioRun {
     }
 
     fn request(&self, seq_no: u32, target: HostId, nack: bool) -> Message {
-        let addr = self.network.addr(target);
+        let addr = self.network.host_addr(target);
         Message::IndirectPing(IndirectPing {
             seq_no,
             target: RawIp::from(addr.ip()),
@@ -67,7 +67,7 @@ impl ScenarioRun {
             packet.push(&encode_message(message, &cluster));
         }
         self.network.capture_datagrams_at(forged_source());
-        self.forge_bytes(to, Bytes::from(packet.finish(false, false)));
+        self.forge_bytes(to, Bytes::from(packet.build_datagram(false, false)));
         // Relays expire after the timeout.
         self.run_for(self.options.config.probe_timeout.mul_f64(1.1))?;
         let mut replies = Vec::new();

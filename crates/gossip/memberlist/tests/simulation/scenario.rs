@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use memberlist::node::Node;
 use memberlist::sim::{
-    Catalogue, Checker, Faults, HostId, Network, OptionalInvariants, Tally, Violation,
-    suspicion_timeout_range,
+    HostId, InvariantChecker, InvariantViolation, Network, NetworkFaults, OptionalInvariants,
+    SimEventCounts, VersionedRecordApp, suspicion_timeout_range,
 };
 use memberlist::wire::encode_message;
 use memberlist::wire::message::{Message, NodeState};
@@ -49,9 +49,9 @@ pub(super) struct Report {
     /// Options drawn from the seed.
     pub(super) options: Options,
     /// The first violated invariant.
-    pub(super) violation: Option<Violation>,
+    pub(super) violation: Option<InvariantViolation>,
     /// Event counters of the run.
-    pub(super) tally: Tally,
+    pub(super) tally: SimEventCounts,
     /// Virtual time at the end.
     pub(super) elapsed: Duration,
     /// Hash of all events in order. See [`Network::trace_hash`].
@@ -79,7 +79,7 @@ impl Scenario {
     /// Runs the scenario to its end, or to the first violation.
     pub(super) fn run(self) -> Report {
         let mut network = Network::new(self.seed, Instant::now());
-        network.set_checker(Checker::new(self.options.damages()));
+        network.set_checker(InvariantChecker::new(self.options.damages()));
         network.set_event_recording(false);
         network.set_omit_tables(self.options.brief);
         let mut run = ScenarioRun {
@@ -103,7 +103,7 @@ impl Scenario {
                 .network
                 .checker()
                 .and_then(|checker| checker.violation.clone()),
-            tally: run.network.tally(),
+            tally: run.network.event_counts(),
             elapsed: run.network.elapsed(),
             trace_hash: run.network.trace_hash(),
             options: run.options,
@@ -170,7 +170,7 @@ impl ScenarioRun {
                 self.network.set_clock(id, offset, rate);
                 self.restart(id);
             } else {
-                *self.network.application_mut(id) = Some(Catalogue::default());
+                *self.network.application_mut(id) = Some(VersionedRecordApp::default());
                 self.join_seeds(id);
             }
             let pause = Duration::from_millis(self.rng.random_range(0..200));
@@ -183,14 +183,14 @@ impl ScenarioRun {
     /// Starts a host without its memory and joins the seeds.
     pub(super) fn restart(&mut self, id: HostId) {
         self.left.remove(&id);
-        *self.network.application_mut(id) = Some(Catalogue::default());
+        *self.network.application_mut(id) = Some(VersionedRecordApp::default());
         let started = self.network.restart(id);
         debug_assert!(started.is_ok(), "settings that were valid once");
         self.join_seeds(id);
     }
 
     pub(super) fn join_seeds(&mut self, id: HostId) {
-        let hosts = self.network.hosts_len();
+        let hosts = self.network.host_count();
         if id >= self.options.hosts {
             // A host of the other cluster joins a seed of each cluster.
             self.network.join(id, self.options.hosts);
@@ -227,11 +227,11 @@ impl ScenarioRun {
     /// Removes all faults. Seeds that are down are restarted, other hosts with a probability of one
     /// half.
     pub(super) fn repair_all(&mut self) {
-        self.network.set_faults(Faults::default());
+        self.network.set_faults(NetworkFaults::default());
         self.network.clear_link_faults();
-        for id in 0..self.network.hosts_len() {
+        for id in 0..self.network.host_count() {
             self.network.reset_processing_limits(id);
-            self.network.resume(id);
+            self.network.unfreeze_host(id);
         }
         for (id, _) in std::mem::take(&mut self.left) {
             self.network.crash(id);
@@ -321,7 +321,8 @@ impl ScenarioRun {
             for id in &live {
                 let node = network.node(*id);
                 if node.is_some_and(|node| {
-                    node.membership_queue_len() == 0 && node.user_queue_len() == 0
+                    node.queued_membership_message_count() == 0
+                        && node.queued_user_broadcast_count() == 0
                 }) {
                     drained.insert(*id);
                 }
@@ -364,7 +365,7 @@ impl ScenarioRun {
 
     /// Checks the conditions that are known only at the end.
     fn check_final_state(&mut self) -> CheckResult {
-        let tally = self.network.tally();
+        let tally = self.network.event_counts();
         if !self.options.damages() && tally.unreadable > tally.forged {
             let detail = format!("{} datagrams were not understood", tally.unreadable);
             return Err(("P20 Go-peer safety", detail));
@@ -396,13 +397,13 @@ impl ScenarioRun {
     /// record's version.
     pub(super) fn write(&mut self, id: HostId, key: &str, padding: usize) -> u64 {
         self.stamp += 1;
-        let record = Catalogue::encode_record(key, self.stamp, padding);
+        let record = VersionedRecordApp::encode_record(key, self.stamp, padding);
         if let Some(catalogue) = self.network.application_mut(id) {
-            catalogue.merge(&record);
+            catalogue.merge_record(&record);
         }
         let version = (id, self.network.start_count(id), self.stamp);
         self.written.insert(key.to_owned(), version);
-        self.network.tally_mut().writes += 1;
+        self.network.event_counts_mut().writes += 1;
         self.network
             .with_node(id, |node, _| node.broadcast(Some(key.to_owned()), record));
         self.stamp
@@ -412,9 +413,9 @@ impl ScenarioRun {
     pub(super) fn forge(&mut self, to: HostId, message: &Message) {
         if let Some(checker) = self.network.checker_mut() {
             match message {
-                Message::Suspect(word) => checker.record_forged(&word.node, word.incarnation),
-                Message::Dead(word) => checker.record_forged(&word.node, word.incarnation),
-                Message::Alive(word) => checker.record_forged(&word.node, word.incarnation),
+                Message::Suspect(word) => checker.allow_incarnation(&word.node, word.incarnation),
+                Message::Dead(word) => checker.allow_incarnation(&word.node, word.incarnation),
+                Message::Alive(word) => checker.allow_incarnation(&word.node, word.incarnation),
                 _ => {}
             }
         }
@@ -525,8 +526,11 @@ fn busy_reason(network: &Network, id: HostId) -> Option<String> {
             node.health_score()
         ));
     }
-    if node.relays_len() > 0 {
-        return Some(format!("{us} has {} relays open", node.relays_len()));
+    if node.relayed_ping_count() > 0 {
+        return Some(format!(
+            "{us} has {} relays open",
+            node.relayed_ping_count()
+        ));
     }
     let row = node.rows().find(|row| row.state != NodeState::Alive)?;
     Some(format!(

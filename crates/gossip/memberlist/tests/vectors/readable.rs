@@ -1,7 +1,9 @@
 //! Conversion of messages to the readable form of the vectors' `decoded`. User payloads are opaque
 //! to the codec; they are decoded here so that every byte of them is compared.
 
-use memberlist::wire::{Message, NodeState, Ping, PushNode, RawIp, ReplyAddress, StreamMessage};
+use memberlist::wire::{
+    Message, NodeState, Ping, PushPullEntry, RawIp, ReplyAddress, StreamMessage,
+};
 use serde_json::{Map, Value, json};
 
 /// Converts a message of a datagram. `cluster` is the name that alive, suspect and dead must have
@@ -107,7 +109,7 @@ fn accusation(incarnation: u32, node: &str, from: &str) -> Value {
     json!({ "From": from, "Incarnation": incarnation, "Node": node })
 }
 
-fn node(node: &PushNode) -> Value {
+fn node(node: &PushPullEntry) -> Value {
     let (state, state_name) = match node.state {
         NodeState::Alive => (0, "alive"),
         NodeState::Suspect => (1, "suspect"),

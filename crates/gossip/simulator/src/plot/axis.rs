@@ -5,7 +5,7 @@
 /// Maximum number of steps on a linear axis.
 const LINEAR_AXIS_STEPS_MAX: u32 = 6;
 /// Maximum value on an axis. Real reports stay far below it.
-const VALUE_MAX: f64 = 1e15;
+const AXIS_VALUE_MAX: f64 = 1e15;
 
 /// An axis from its first tick to its last one.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Axis {
 
     /// Returns the position of `value` along the axis, from 0 to 1. Values outside the axis are
     /// clamped to the nearer end, and NaN is placed at the start.
-    pub(super) fn position(&self, value: f64) -> f64 {
+    pub(super) fn relative_position(&self, value: f64) -> f64 {
         let (low, high) = (self.ticks[0], self.ticks[self.ticks.len() - 1]);
         let [value, low, high] = [value.max(low).min(high), low, high].map(self.scale);
         (value - low) / (high - low)
@@ -54,7 +54,7 @@ impl Axis {
 
 fn clamp_to_axis_range(value: f64) -> f64 {
     if value > 1.0 {
-        value.min(VALUE_MAX)
+        value.min(AXIS_VALUE_MAX)
     } else {
         1.0
     }
@@ -69,7 +69,7 @@ mod tests {
     fn linear_axis_has_round_ticks_and_ends_at_one() {
         let axis = Axis::linear(7_300.0, format_millis);
         assert_eq!(axis.ticks, [0.0, 2_000.0, 4_000.0, 6_000.0, 8_000.0]);
-        let positions = [4_000.0, 1e9, -1.0].map(|value| axis.position(value));
+        let positions = [4_000.0, 1e9, -1.0].map(|value| axis.relative_position(value));
         assert_eq!(positions, [0.5, 1.0, 0.0]);
     }
 
@@ -77,7 +77,7 @@ mod tests {
     fn logarithmic_axis_has_equal_decades() {
         let axis = Axis::logarithmic(25.0, 150.0, format_millis);
         assert_eq!(axis.ticks, [10.0, 100.0, 1_000.0]);
-        let positions = [0.0, 100.0, 1_000.0].map(|value| axis.position(value));
+        let positions = [0.0, 100.0, 1_000.0].map(|value| axis.relative_position(value));
         assert_eq!(positions, [0.0, 0.5, 1.0]);
     }
 
@@ -90,7 +90,7 @@ mod tests {
                 Axis::logarithmic(high, 1.0, format_millis),
             ] {
                 for value in [f64::NAN, 0.0, high, f64::MAX] {
-                    let position = axis.position(value);
+                    let position = axis.relative_position(value);
                     assert!((0.0..=1.0).contains(&position), "{value} on {axis:?}");
                 }
                 assert!((2..20).contains(&axis.ticks.len()), "{axis:?}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::report::{CurvePoint, SpreadRecorder, tests::sample};
+use crate::report::{SpreadCurvePoint, SpreadRecorder, tests::sample};
 
 /// Name and direct text of an element.
 type Element = (String, String);
@@ -167,7 +167,7 @@ fn share_that_is_never_reached_has_no_mark() {
         recorder.record_arrival(0, Duration::from_millis(20));
     }
     let report = Report {
-        spread: recorder.spread(),
+        spread: recorder.spread_stats(),
         ..sample()
     };
     let texts = texts(&report);
@@ -190,7 +190,7 @@ fn empty_panels_show_the_reason() {
 
     let mut recorder = SpreadRecorder::new(3);
     recorder.record_change(Duration::ZERO).unwrap();
-    report.spread = recorder.spread();
+    report.spread = recorder.spread_stats();
     let labels = texts(&report);
     assert!(has(&labels, "no host heard of a change"), "{labels:?}");
 }
@@ -238,14 +238,14 @@ proptest! {
         report.traffic.truncate(2);
         for (sample, numbers) in report.traffic.iter_mut().zip(numbers[1..].chunks(4)) {
             sample.at_s = numbers[0];
-            sample.bytes_per_host_per_s = LoadDistribution {
+            sample.bytes_per_host_per_s = HostLoadDistribution {
                 mean: numbers[1],
                 p99: numbers[2],
                 max: numbers[3],
             };
         }
         if let Some(spread) = &mut report.spread {
-            spread.curve = vec![CurvePoint { ms: numbers[9], share }];
+            spread.curve = vec![SpreadCurvePoint { ms: numbers[9], share }];
         }
         let document = render_svg(&report);
         prop_assert!(parse(&document).is_ok(), "{:?} in {document}", parse(&document));

@@ -6,7 +6,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use super::{CurvePoint, Quantiles, SlowestChange, SpreadStats};
+use super::{Quantiles, SlowestChange, SpreadCurvePoint, SpreadStats};
 
 /// Maximum number of recorded changes, which limits memory to some 40 MB.
 pub(super) const RECORDED_CHANGES_MAX: usize = 4_096;
@@ -15,7 +15,7 @@ pub(super) const RECORDED_CHANGES_MAX: usize = 4_096;
 const LINEAR_BUCKET_WIDTH_NS: u64 = 100_000;
 /// Number of histogram buckets of equal width. They cover delays up to 100 ms. Beyond that, each
 /// bucket's upper edge is 1 % above the previous one.
-const LINEAR_BUCKETS: u64 = 1_000;
+const LINEAR_BUCKET_COUNT: u64 = 1_000;
 /// Upper edge of the finite buckets, in nanoseconds: a day. Longer delays share the last bucket.
 const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
@@ -25,7 +25,7 @@ const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 const CURVE_POINT_TIME_RATIO_MIN: f64 = 1.02;
 /// Shares of hosts, in thousandths, for which the curve always has a point, at the time when that
 /// share is first reached.
-const CURVE_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
+const REQUIRED_CURVE_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
 
 /// Upper edge of each bucket, in nanoseconds.
 static BUCKET_EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(bucket_edges_ns);
@@ -53,8 +53,8 @@ impl SpreadRecorder {
         }
     }
 
-    /// Records a change made at `at` and returns its number; `None` if there are `RECORDED_CHANGES_MAX`
-    /// changes already.
+    /// Records a change made at `at` and returns its number; `None` if there are
+    /// `RECORDED_CHANGES_MAX` changes already.
     pub fn record_change(&mut self, at: Duration) -> Option<usize> {
         let number = self.changes.len();
         (number < RECORDED_CHANGES_MAX).then(|| {
@@ -81,7 +81,7 @@ impl SpreadRecorder {
 
     /// Returns statistics on how fast the recorded changes reached the hosts; `None` if no change
     /// was recorded.
-    pub fn spread(&self) -> Option<SpreadStats> {
+    pub fn spread_stats(&self) -> Option<SpreadStats> {
         let slowest_change = self.slowest_change()?;
         let pairs = self.hosts_to_reach * self.changes.len() as u64;
         let mut everywhere_ns: Vec<u64> = (self.changes.iter())
@@ -100,7 +100,7 @@ impl SpreadRecorder {
                 everywhere_ns.get(rank as usize - 1).copied()
             }),
             slowest_change: Some(slowest_change),
-            curve: self.all.curve(pairs),
+            curve: self.all.cumulative_curve(pairs),
         })
     }
 
@@ -151,12 +151,12 @@ impl DelayHistogram {
 
     /// Returns the cumulative curve of arrivals by delay, as a share of `pairs`, the total number
     /// of (change, host) pairs.
-    fn curve(&self, pairs: u64) -> Vec<CurvePoint> {
-        let point = |ns, arrived: u64| CurvePoint {
+    fn cumulative_curve(&self, pairs: u64) -> Vec<SpreadCurvePoint> {
+        let point = |ns, arrived: u64| SpreadCurvePoint {
             ms: ns_to_ms(ns),
             share: arrived as f64 / pairs as f64,
         };
-        let marks = CURVE_SHARES_PER_MILLE.map(|mark| (mark * pairs).div_ceil(1_000));
+        let marks = REQUIRED_CURVE_SHARES_PER_MILLE.map(|mark| (mark * pairs).div_ceil(1_000));
         let mut points = Vec::new();
         let mut arrived = 0;
         let mut last_is_mark = true;
@@ -186,10 +186,10 @@ impl DelayHistogram {
 
 /// Returns the upper edge of each bucket; the last one is unlimited.
 fn bucket_edges_ns() -> Vec<u64> {
-    let mut edges: Vec<u64> = (1..=LINEAR_BUCKETS)
+    let mut edges: Vec<u64> = (1..=LINEAR_BUCKET_COUNT)
         .map(|n| n * LINEAR_BUCKET_WIDTH_NS)
         .collect();
-    let mut edge = LINEAR_BUCKETS * LINEAR_BUCKET_WIDTH_NS;
+    let mut edge = LINEAR_BUCKET_COUNT * LINEAR_BUCKET_WIDTH_NS;
     while edge < BUCKET_EDGE_MAX_NS {
         edge += edge / 100;
         edges.push(edge);

@@ -24,7 +24,7 @@ pub(crate) fn sample() -> Report {
         let mean = 900.0 + 6_000.0 * (-at_s / 8.0).exp() + 150.0 * (at_s / 5.0).sin();
         TrafficSample {
             at_s,
-            bytes_per_host_per_s: LoadDistribution {
+            bytes_per_host_per_s: HostLoadDistribution {
                 mean,
                 p99: mean * 2.2,
                 max: mean * (3.0 + (at_s * 1.7).sin()),
@@ -41,18 +41,18 @@ pub(crate) fn sample() -> Report {
             virtual_s: 120.0,
         },
         phases: vec![
-            Phase {
+            TimedWait {
                 name: "identical digests after contact",
                 outcome_s: Some(12.4),
                 limit_s: 60.0,
             },
-            Phase {
+            TimedWait {
                 name: "dead host's services gone everywhere",
                 outcome_s: None,
                 limit_s: 30.0,
             },
         ],
-        spread: recorder.spread(),
+        spread: recorder.spread_stats(),
         traffic: traffic.collect(),
         totals: RunTotals {
             datagrams: 1_234_567,
@@ -80,7 +80,7 @@ fn quantiles_on_the_edges_of_buckets_are_exact() {
         let at = MS * 500 + MS * tenths / 10;
         recorder.record_arrival(0, at);
     }
-    let spread = recorder.spread().unwrap();
+    let spread = recorder.spread_stats().unwrap();
     let quantiles = Quantiles {
         p50: 50.0,
         p90: 90.0,
@@ -104,7 +104,7 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
         recorder.record_arrival(0, MS + MS * delay);
     }
     recorder.record_arrival(1, MS + MS * 9);
-    let spread = recorder.spread().unwrap();
+    let spread = recorder.spread_stats().unwrap();
     assert_eq!((spread.changes, spread.heard, spread.missing), (3, 5, 7));
     assert_eq!(spread.changes_everywhere, 1);
     assert_eq!(spread.quantiles_ms.unwrap().p50, 4.0);
@@ -138,19 +138,22 @@ fn slowest_change_is_chosen_by_median() {
         last_ms: Some(6.0),
         missing: 0,
     };
-    assert_eq!(recorder.spread().unwrap().slowest_change, Some(slowest));
+    assert_eq!(
+        recorder.spread_stats().unwrap().slowest_change,
+        Some(slowest)
+    );
 }
 
 #[test]
 fn no_records_give_no_spread() {
-    assert_eq!(SpreadRecorder::new(5).spread(), None);
+    assert_eq!(SpreadRecorder::new(5).spread_stats(), None);
 }
 
 #[test]
 fn change_that_no_host_received_has_no_quantiles() {
     let mut recorder = SpreadRecorder::new(5);
     recorder.record_change(MS).unwrap();
-    let spread = recorder.spread().unwrap();
+    let spread = recorder.spread_stats().unwrap();
     assert_eq!((spread.heard, spread.missing), (0, 5));
     assert_eq!((spread.quantiles_ms, spread.everywhere_ms), (None, None));
     assert_eq!(spread.curve, []);
@@ -189,7 +192,7 @@ fn delay_of_any_length_is_recorded() {
     recorder.record_change(Duration::ZERO).unwrap();
     recorder.record_arrival(0, Duration::ZERO);
     recorder.record_arrival(0, Duration::MAX);
-    let quantiles = recorder.spread().unwrap().quantiles_ms.unwrap();
+    let quantiles = recorder.spread_stats().unwrap().quantiles_ms.unwrap();
     assert_eq!(quantiles.p50, 0.1);
     assert_eq!(quantiles.max, u64::MAX as f64 / 1e6);
 }
@@ -199,7 +202,7 @@ fn sample_has_mean_and_nearest_rank_over_hosts() {
     let mut bytes: Vec<u64> = (1..=200).rev().collect();
     let second = Duration::from_secs(1);
     let sample = TrafficSample::from_window(second * 3, second * 2, &mut bytes).unwrap();
-    let load = LoadDistribution {
+    let load = HostLoadDistribution {
         mean: 50.25,
         p99: 99.0,
         max: 100.0,
@@ -216,7 +219,7 @@ fn sample_has_mean_and_nearest_rank_over_hosts() {
 fn json_has_the_fields_in_order() {
     let mut report = sample();
     report.traffic.truncate(1);
-    report.traffic[0].bytes_per_host_per_s = LoadDistribution {
+    report.traffic[0].bytes_per_host_per_s = HostLoadDistribution {
         mean: 1.0,
         p99: 2.5,
         max: 3.0,
@@ -224,7 +227,7 @@ fn json_has_the_fields_in_order() {
     let mut recorder = SpreadRecorder::new(2);
     recorder.record_change(MS).unwrap();
     recorder.record_arrival(0, MS * 3);
-    report.spread = recorder.spread();
+    report.spread = recorder.spread_stats();
     expect![[r#"
         {
           "settings": {
@@ -318,7 +321,7 @@ proptest! {
         for delay in &delays_ns {
             recorder.record_arrival(0, MS + Duration::from_nanos(*delay));
         }
-        let spread = recorder.spread().unwrap();
+        let spread = recorder.spread_stats().unwrap();
         let mut sorted = delays_ns;
         sorted.sort_unstable();
         let exact = |thousandths: usize| {
@@ -337,7 +340,7 @@ proptest! {
         }
         prop_assert_eq!(spread.missing, u64::from(silent));
 
-        let rises = |pair: &[CurvePoint]| pair[0].ms < pair[1].ms && pair[0].share < pair[1].share;
+        let rises = |pair: &[SpreadCurvePoint]| pair[0].ms < pair[1].ms && pair[0].share < pair[1].share;
         prop_assert!(spread.curve.windows(2).all(rises), "{:?}", spread.curve);
         for point in &spread.curve {
             let arrived = sorted.iter().filter(|delay| **delay as f64 / 1e6 <= point.ms).count();

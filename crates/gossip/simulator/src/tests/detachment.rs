@@ -10,10 +10,11 @@ use std::{
 use cluster_state::{
     attachment_state::Attachment,
     detached::{
-        Action, AttachmentContext, AttachmentMachine, Peer, ProbeCounts, TestPurpose, change_feed,
+        Action, AttachmentContext, AttachmentMachine, GossipProbeCounts, ReachTestPurpose,
+        TesterPeer, change_feed,
         source_selection::{SourceCandidate, SourceCandidates, SourceSelector},
     },
-    reachability::{REPORT_TIMEOUT, ReachReport, ReachTester},
+    reachability::{REACH_REPORT_TIMEOUT, ReachReport, ReachTester},
     sync::anti_entropy::{FeedPosition, MessageHeader},
 };
 use memberlist::{node::StreamRequest, sim::HostId};
@@ -31,7 +32,7 @@ pub(super) struct Tasks {
     id: HostId,
     pub(super) decision: AttachmentMachine,
     /// Results of requests, with the times of their arrival.
-    reports: Vec<(Instant, Peer, TestPurpose, Option<ReachReport>)>,
+    reports: Vec<(Instant, TesterPeer, ReachTestPurpose, Option<ReachReport>)>,
     unreaching: Vec<SocketAddr>,
     choice: SourceSelector,
     source: Option<SourceCandidate>,
@@ -60,7 +61,8 @@ impl Tasks {
     pub(super) fn run(&mut self, machines: &mut Machines, rng: &mut Pcg64Mcg) {
         let now = now(machines);
         for (_, peer, purpose, report) in self.reports.extract_if(.., |(at, ..)| *at <= now) {
-            self.decision.handle_report(peer, purpose, report, now);
+            self.decision
+                .handle_reach_report(peer, purpose, report, now);
         }
         self.execute_actions(machines);
         let attachment = self.decision.attachment();
@@ -88,8 +90,8 @@ impl Tasks {
                     machines
                         .network
                         .with_node(self.id, |node, now| match attachment {
-                            Attachment::Detached => node.detach(now),
-                            _ => node.attach(now),
+                            Attachment::Detached => node.enter_detached_mode(now),
+                            _ => node.exit_detached_mode(now),
                         });
                     self.choice = SourceSelector::default();
                     self.source = None;
@@ -108,9 +110,9 @@ impl Tasks {
         peer.filter(|peer| machines.network.can_connect(self.id, *peer))
     }
 
-    fn ask(&self, machines: &Machines, peer: &Peer) -> (Duration, Option<ReachReport>) {
+    fn ask(&self, machines: &Machines, peer: &TesterPeer) -> (Duration, Option<ReachReport>) {
         let Some(peer) = self.connect(machines, peer.address) else {
-            return (REPORT_TIMEOUT, None);
+            return (REACH_REPORT_TIMEOUT, None);
         };
         let (delay, error) = match machines.network.can_connect(peer, self.id) {
             true => (Duration::ZERO, None),
@@ -118,7 +120,7 @@ impl Tasks {
         };
         let theirs = observe(machines, peer, true);
         let tester = ReachTester::from_catalog(&theirs.catalog, &theirs.members);
-        let address = machines.network.addr(self.id);
+        let address = machines.network.host_addr(self.id);
         (delay, Some(ReachReport::new(address, error, Some(tester))))
     }
 
@@ -156,9 +158,9 @@ impl Tasks {
         let host = network
             .application(source)
             .filter(|host| host.has_joined())?;
-        let catalog = host.snapshot();
+        let catalog = host.catalog_snapshot();
         let position = FeedPosition {
-            root: catalog.digest.root(),
+            root: catalog.digest.root_hash(),
             version: catalog.version,
             members,
             keys: 0,
@@ -168,15 +170,15 @@ impl Tasks {
         }
         let header =
             MessageHeader::from_snapshot(catalog, machines.clock.epoch.plus(network.elapsed()));
-        let news = change_feed::build_update(None, catalog, position).encode(&header);
+        let news = change_feed::build_feed_update(None, catalog, position).encode(&header);
         let table = network.node(source)?.push_pull_for_detached_peer();
         network.with_node(self.id, |node, now| {
-            node.admit_reply(now, address, &table).ok()?;
+            node.check_reply_cluster(now, address, &table).ok()?;
             Some(node.apply_fetched_table(now, table.nodes))
         })??;
         let attachment = self.decision.attachment();
         network.with_application(self.id, |host, now, node| {
-            host.merge_fetched(&news, attachment, now, node)
+            host.merge_fetched_state(&news, attachment, now, node)
         });
         self.position = position;
         Some(())
@@ -192,12 +194,12 @@ fn observe(machines: &Machines, id: HostId, is_current: bool) -> AttachmentConte
     let node = network.node(id).unwrap();
     let counters = node.counters();
     AttachmentContext {
-        address: network.addr(id),
-        catalog: Arc::new(network.application(id).unwrap().snapshot().clone()),
+        address: network.host_addr(id),
+        catalog: Arc::new(network.application(id).unwrap().catalog_snapshot().clone()),
         members: Arc::new(node.members()),
         lost: node.lost_members(now(machines)),
         // The driver also counts incoming connections, which only keep or make a host a member.
-        counts: ProbeCounts {
+        counts: GossipProbeCounts {
             acks: counters.probes_succeeded + counters.probes_answered_by_tcp_only,
             pings: counters.pings_answered,
             refutations: counters.refutations,

@@ -16,7 +16,7 @@ use catalog::LocalHost;
 use memberlist::{Member, sim::HostId};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
-use routes::{Router, View};
+use routes::{Router, RoutingView};
 
 use super::{SECOND, machines::Machines, pick, seeds};
 use crate::simulated_cluster::{host_name, initial_instance};
@@ -37,7 +37,7 @@ type Event = Box<dyn FnOnce(&mut LockSimulation)>;
 /// The in-memory state that a host loses when its agent stops.
 struct Agent {
     router: Router,
-    view: Arc<View>,
+    view: Arc<RoutingView>,
     members: Arc<Vec<Member>>,
     members_version: Option<u64>,
 }
@@ -177,7 +177,7 @@ impl LockSimulation {
         self.machines.start(id, &seeds, 0);
         self.agents[id] = Ok(Agent {
             router: Router::default(),
-            view: Arc::new(View::empty(&host_name(id), "default")),
+            view: Arc::new(RoutingView::empty(&host_name(id), "default")),
             members: Arc::default(),
             members_version: None,
         });
@@ -189,8 +189,8 @@ impl LockSimulation {
         let services = names.enumerate().map(|(number, name)| {
             let mut service = initial_instance(id, number, epoch);
             service.name = name.to_owned();
-            service.tags.set_project("db");
-            service.tags.set_has_data();
+            service.tags.set_project_services("db");
+            service.tags.mark_as_storing_data();
             service
         });
         self.machines
@@ -276,7 +276,7 @@ impl LockSimulation {
         let (network, agent) = (&self.machines.network, self.agents[id].as_mut().unwrap());
         let (node, catalog) = (
             network.node(id).unwrap(),
-            network.application(id).unwrap().snapshot(),
+            network.application(id).unwrap().catalog_snapshot(),
         );
         let (homes, is_routing) = (self.homes[id].table.homes(), self.homes[id].has_compared);
         if agent.members_version == Some(node.members_version())
@@ -293,11 +293,11 @@ impl LockSimulation {
             ..LocalHost::default()
         };
         agent.router.set_host(&host);
-        agent.view = Arc::new(View {
+        agent.view = Arc::new(RoutingView {
             routes: Arc::new(agent.router.apply_snapshot(catalog).clone()),
             host: Arc::new(host),
             is_routing,
-            ..View::from_snapshot(catalog.clone())
+            ..RoutingView::from_snapshot(catalog.clone())
         });
         true
     }
@@ -305,7 +305,7 @@ impl LockSimulation {
     fn step(&mut self) {
         self.machines.network.run_for(STEP);
         if self.is_divided && self.sides.iter().all(|side| *side == self.sides[0]) {
-            self.is_divided = !self.machines.network.converged();
+            self.is_divided = !self.machines.network.has_membership_converged();
         }
         for id in self.hosts() {
             if self.agents[id].is_ok() {

@@ -8,7 +8,7 @@ use cluster_state::{
     member_meta::{self, MemberMeta},
     replica::Replica,
 };
-use memberlist::sim::{Faults, HostId, Network};
+use memberlist::sim::{HostId, Network, NetworkFaults};
 
 use super::SECOND;
 use crate::{
@@ -34,9 +34,9 @@ impl Machines {
         };
         let mut network = Network::with_applications(seed, clock.start);
         network.set_event_recording(false);
-        network.set_faults(Faults {
+        network.set_faults(NetworkFaults {
             loss,
-            ..Faults::default()
+            ..NetworkFaults::default()
         });
         for id in 0..count {
             let mut config = Network::default_host_config(host_name(id), id);
@@ -66,7 +66,10 @@ impl Machines {
     /// Starts or restarts an agent, in the steps of the real one.
     pub(super) fn start(&mut self, id: HostId, seeds: &[HostId], instances: usize) {
         self.stop(id);
-        let seeds: Rc<[SocketAddr]> = seeds.iter().map(|seed| self.network.addr(*seed)).collect();
+        let seeds: Rc<[SocketAddr]> = seeds
+            .iter()
+            .map(|seed| self.network.host_addr(*seed))
+            .collect();
         let setting = seeds.iter().map(|seed| Seed {
             host: seed.ip().to_string(),
             port: seed.port(),
@@ -75,7 +78,7 @@ impl Machines {
             "default",
             &Vec::from_iter(setting),
             &host_name(id),
-            self.network.addr(id).ip(),
+            self.network.host_addr(id).ip(),
         );
         if let Some(previous) = &self.stored[id] {
             members.inherit_from(previous);
@@ -127,7 +130,7 @@ impl Machines {
             .members()
             .into_iter()
             .map(|member| member.name);
-        let services = self.network.application(id)?.snapshot().services();
+        let services = self.network.application(id)?.catalog_snapshot().services();
         let services = services.filter(|service| service.status != Status::Tombstone);
         Some([
             members.collect(),

@@ -158,7 +158,7 @@ impl Site {
                 .network
                 .application(client)
                 .unwrap()
-                .snapshot();
+                .catalog_snapshot();
             let host = catalog.hosts.get(host_name(server).as_str());
             if host.is_none_or(|host| host.live_records().next().is_none()) {
                 let view = self.machines.view(client);

@@ -135,7 +135,7 @@ impl Site {
                     continue;
                 };
                 let foreign = &foreign[self.home[id]];
-                let mut services = host.snapshot().services();
+                let mut services = host.catalog_snapshot().services();
                 if foreign
                     .iter()
                     .filter_map(|name| node.member(name))

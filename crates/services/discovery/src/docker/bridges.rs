@@ -38,7 +38,7 @@ async fn list_bridge_networks(
 ) -> Result<BridgeNetworks, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
     client.negotiate_api_version().await?;
-    let networks = client.networks().await?;
+    let networks = client.list_networks().await?;
     let bridges = networks
         .iter()
         .filter(|network| network.driver == BRIDGE_DRIVER && !network.is_internal);

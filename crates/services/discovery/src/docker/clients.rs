@@ -8,17 +8,17 @@ use serde_json::json;
 use super::{
     bridges::BRIDGE_DRIVER,
     correction::{ContainerCorrection, is_orchestrated},
-    placement::has_override_file,
+    placement::was_created_with_override_file,
     run_command,
 };
-use net::{container_sockets::find_process, resolver::Resolver};
+use net::{container_sockets::find_container_process, resolver::Resolver};
 
 /// Maximum number of containers in a listing. Each needs an inspection.
-const LISTED_CONTAINERS_MAX: usize = 32;
+const LISTED_CLIENT_CONTAINERS_MAX: usize = 32;
 
 /// Whether a container has a network route to the address on which this host's proxy listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RouteToBindAddress {
+pub enum RouteToProxyAddress {
     Present,
     /// The container has no such route. Either it is only on internal networks (on newer Docker
     /// versions), or all its addresses are in a different IP family than the proxy's address.
@@ -53,7 +53,7 @@ pub struct ClientContainer {
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    wanted_route: RouteToBindAddress,
+    wanted_route: RouteToProxyAddress,
     timeout: Duration,
 ) -> Result<Vec<ClientContainer>, EngineError> {
     with_timeout(
@@ -66,37 +66,46 @@ pub async fn client_containers(
 async fn list_client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    wanted_route: RouteToBindAddress,
+    wanted_route: RouteToProxyAddress,
 ) -> Result<Vec<ClientContainer>, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
     client.negotiate_api_version().await?;
     if !client.is_local() {
         return Ok(Vec::new());
     }
-    let networks = client.networks().await?.into_iter();
+    let networks = client.list_networks().await?.into_iter();
     let bridges = networks.filter(|network| network.driver == BRIDGE_DRIVER);
     let bridges: BTreeSet<String> = bridges.map(|network| network.name).collect();
     let is_wanted = |container: &&Container| {
         container.is_running()
             && container.addresses().next().is_some()
-            && container.networks().all(|(name, _)| bridges.contains(name))
-            && container.has_route_to(bind_ip) == (wanted_route == RouteToBindAddress::Present)
+            && container
+                .network_names_and_addresses()
+                .all(|(name, _)| bridges.contains(name))
+            && container.has_route_to(bind_ip) == (wanted_route == RouteToProxyAddress::Present)
     };
     let listed = client.list_containers().await?.containers;
     let mut clients = Vec::new();
-    for container in listed.iter().filter(is_wanted).take(LISTED_CONTAINERS_MAX) {
-        let inspected = client.try_inspect(&container.id).await.unwrap_or_default();
+    for container in listed
+        .iter()
+        .filter(is_wanted)
+        .take(LISTED_CLIENT_CONTAINERS_MAX)
+    {
+        let inspected = client
+            .inspect_container_or_log(&container.id)
+            .await
+            .unwrap_or_default();
         clients.push(ClientContainer {
             id: container.id.clone(),
             name: container.display_name().to_owned(),
             networks: container
-                .networks()
+                .network_names_and_addresses()
                 .map(|(name, _)| name.to_owned())
                 .collect(),
-            process: find_process("/proc", &container.id, inspected.process),
+            process: find_container_process("/proc", &container.id, inspected.process),
             resolv_conf: inspected.resolv_conf,
             is_orchestrated: is_orchestrated(container),
-            is_in_project: has_override_file(container),
+            is_in_project: was_created_with_override_file(container),
         });
     }
     Ok(clients)
@@ -117,9 +126,10 @@ impl ClientContainer {
             return None;
         }
         let client = DockerClient::new(endpoint.clone(), Resolver::default());
-        let (mut old, image) = with_timeout(timeout, client.inspect_raw_with_image(&self.id))
-            .await
-            .ok()?;
+        let (mut old, image) =
+            with_timeout(timeout, client.inspect_container_and_image_json(&self.id))
+                .await
+                .ok()?;
         let settings = old.get_mut("HostConfig")?.as_object_mut()?;
         settings.insert("Dns".to_owned(), json!(servers));
         settings.extend(network.map(|network| ("NetworkMode".to_owned(), json!(network))));

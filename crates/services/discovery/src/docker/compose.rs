@@ -76,7 +76,7 @@ pub(super) fn effective_project_name(container: &Container) -> Option<&str> {
 }
 
 /// Returns the `PROJECT/SERVICE` name of a Compose container.
-pub(super) fn qualified_service(container: &Container) -> Option<String> {
+pub(super) fn project_qualified_service_name(container: &Container) -> Option<String> {
     Some(format!(
         "{}/{}",
         effective_project_name(container)?,
@@ -86,7 +86,7 @@ pub(super) fn qualified_service(container: &Container) -> Option<String> {
 
 /// Returns `PROJECT/SERVICE` for each dependency of the container that has the condition
 /// `service_completed_successfully`.
-pub(super) fn required_jobs(container: &Container) -> impl Iterator<Item = String> {
+pub(super) fn job_dependencies(container: &Container) -> impl Iterator<Item = String> {
     let dependencies = container
         .label(DEPENDS_ON_LABEL)
         .unwrap_or_default()
@@ -100,7 +100,7 @@ pub(super) fn required_jobs(container: &Container) -> impl Iterator<Item = Strin
 /// Returns a warning for each service that has containers in several Compose projects, as when
 /// staging and production run side by side from one file. `containers` holds the service name and
 /// project name of each container.
-pub(super) fn shared_service_warnings<'a>(
+pub(super) fn service_in_many_projects_warnings<'a>(
     containers: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Vec<Problem> {
     let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn only_a_service_of_several_projects_has_a_warning() {
-        let problems = shared_service_warnings([
+        let problems = service_in_many_projects_warnings([
             ("api", "staging"),
             ("api", "production"),
             ("api", "production"),

@@ -12,9 +12,9 @@ use problem::shell_quote;
 
 use super::{
     compose,
-    labels::{self, MappingContext, SWARM_SERVICE_LABEL},
+    labels::{self, ContainerConversionContext, SWARM_SERVICE_LABEL},
 };
-use crate::{ContainerEdit, Diagnostic, EngineHealth};
+use crate::{ContainerEdit, Diagnostic, DockerHealthResult};
 
 /// Maximum number of errors that are fixed per container.
 const FIXES_PER_CONTAINER_MAX: usize = 32;
@@ -50,8 +50,8 @@ impl ContainerCorrection {
     /// result of its Docker health check.
     pub(super) fn for_container(
         container: &Container,
-        context: MappingContext<'_>,
-        health: Option<&EngineHealth>,
+        context: ContainerConversionContext<'_>,
+        health: Option<&DockerHealthResult>,
         initial: Vec<ContainerEdit>,
     ) -> Self {
         let (mut copy, mut edits, mut correction) = (container.clone(), initial, Self::default());
@@ -68,7 +68,7 @@ impl ContainerCorrection {
                     }
                 }
             }
-            let mut mapped = labels::map_container(&copy, context);
+            let mut mapped = labels::convert_container_to_instance(&copy, context);
             if let Some(mut instance) = mapped.instance {
                 instance.engine_health = health.cloned();
                 let rules = context.rules;

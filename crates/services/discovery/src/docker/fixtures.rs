@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use docker::{Container, parse_listing};
 use serde_json::Value;
 
-use super::{LabelValidationRules, ServiceNaming, labels::MappingContext};
+use super::{LabelValidationRules, ServiceNaming, labels::ContainerConversionContext};
 
 /// Parses a listing in which all containers are valid.
 pub(super) fn parse_all(containers: &Value) -> Vec<Container> {
@@ -20,10 +20,10 @@ pub(super) fn parse(container: Value) -> Container {
 }
 
 /// Default settings of the host `node-a` at 10.20.0.11, with a gossip key.
-pub(super) fn context() -> MappingContext<'static> {
+pub(super) fn context() -> ContainerConversionContext<'static> {
     static NAMING: LazyLock<ServiceNaming> = LazyLock::new(ServiceNaming::default);
     static RULES: LazyLock<LabelValidationRules> = LazyLock::new(LabelValidationRules::default);
-    MappingContext {
+    ContainerConversionContext {
         hostname: "node-a",
         advertise_ip: [10, 20, 0, 11].into(),
         naming: &NAMING,

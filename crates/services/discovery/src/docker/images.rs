@@ -33,11 +33,13 @@ pub struct ServiceImage {
 /// # Errors
 /// Fails if the Docker daemon does not respond.
 pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
-    let containers = client.list_labelled(project::SERVICE_NAME_LABEL).await?;
+    let containers = client
+        .list_containers_with_label(project::SERVICE_NAME_LABEL)
+        .await?;
     let mut images = Vec::new();
     for container in newest_per_service(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
-        let image = match client.image(id).await {
+        let image = match client.inspect_image(id).await {
             // The image may no longer exist, because a new build has replaced it.
             Err(EngineError::NotFound { .. }) => None,
             image => Some(image?),

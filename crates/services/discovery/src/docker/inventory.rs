@@ -9,38 +9,40 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     compose,
-    placement::{self, DataService, StoredPlacement},
+    placement::{self, StatefulService, StoredPlacement},
     project,
 };
 use crate::parse_bool;
 
 /// Maximum number of containers, and of volumes, in one host's inventory.
-const INVENTORY_ENTRIES_MAX: usize = 256;
+const DATA_INVENTORY_ENTRIES_MAX: usize = 256;
 
 /// The containers and volumes of one Compose project, on all hosts of the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Inventories {
+#[schemars(rename = "Inventories")]
+pub struct ProjectDataInventories {
     /// The inventory of each host that responded.
-    pub hosts: Vec<Inventory>,
+    pub hosts: Vec<ProjectDataInventory>,
     /// Hosts without an inventory: the host or its Docker daemon is down or did not respond, or its
     /// agent is older than 0.6.0.
     pub unanswered: Vec<String>,
 }
 
-impl Inventories {
+impl ProjectDataInventories {
     /// Returns the inventory of a host.
-    pub fn for_host(&self, host: &str) -> Option<&Inventory> {
+    pub fn for_host(&self, host: &str) -> Option<&ProjectDataInventory> {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
     /// Adds a host's inventory, or records the host as unanswered if `response` is `None`. The
     /// hosts stay sorted by name, so that a command's output does not depend on the order of the
     /// responses.
-    pub fn add_response(&mut self, host: String, response: Option<Inventory>) {
+    pub fn add_response(&mut self, host: String, response: Option<ProjectDataInventory>) {
         match response {
             Some(inventory) => {
                 let place = self.hosts.partition_point(|other| other.host < host);
-                self.hosts.insert(place, Inventory { host, ..inventory });
+                self.hosts
+                    .insert(place, ProjectDataInventory { host, ..inventory });
             }
             None => self.unanswered.push(host),
         }
@@ -50,12 +52,13 @@ impl Inventories {
 /// The services and volumes on one host that may hold data of a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Inventory {
+#[schemars(rename = "Inventory")]
+pub struct ProjectDataInventory {
     /// Name of the host.
     pub host: String,
     /// The services that may have stored data: first those found by their containers, then those
     /// recorded in the host's stored placement.
-    pub services: Vec<DataService>,
+    pub services: Vec<StatefulService>,
     /// Names of the volumes that Compose created for the project. Only set if the host has no
     /// stored placement.
     pub volumes: Vec<String>,
@@ -69,37 +72,41 @@ pub struct Inventory {
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn take_inventory(
+pub async fn take_project_data_inventory(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
     project: &str,
-) -> Result<Inventory, EngineError> {
+) -> Result<ProjectDataInventory, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
     let label = format!("{}={project}", compose::PROJECT_LABEL);
-    let mut inventory = Inventory::default();
-    let mut containers = client.list_labelled(&label).await?;
-    containers.retain(may_have_data);
-    containers.truncate(INVENTORY_ENTRIES_MAX);
+    let mut inventory = ProjectDataInventory::default();
+    let mut containers = client.list_containers_with_label(&label).await?;
+    containers.retain(may_hold_persistent_data);
+    containers.truncate(DATA_INVENTORY_ENTRIES_MAX);
     for container in &containers {
-        let last_run = match client.inspect(&container.id).await {
+        let last_run = match client.inspect_container_details(&container.id).await {
             Err(EngineError::NotFound { .. }) => None,
             inspected => inspected.map(|state| state.running_since.or(state.ended_at))?,
         };
         inventory
             .services
-            .extend(last_run.map(|nanos| to_data_service(container, nanos)));
+            .extend(last_run.map(|nanos| to_stateful_service(container, nanos)));
     }
     let choices = client
-        .volumes(&[Filter::Label(placement::PLACEMENT_LABEL)])
+        .list_volumes(&[Filter::Label(placement::PLACEMENT_LABEL)])
         .await?;
     if let Some(stored) = StoredPlacement::latest_by_project(&choices).remove(project) {
         let body = stored.body.unwrap_or_default();
         inventory.services.extend(body.data);
-        inventory.chosen = body.local.into_iter().take(INVENTORY_ENTRIES_MAX).collect();
+        inventory.chosen = body
+            .local
+            .into_iter()
+            .take(DATA_INVENTORY_ENTRIES_MAX)
+            .collect();
     } else {
-        let volumes = client.volumes(&[Filter::Label(&label)]).await?;
+        let volumes = client.list_volumes(&[Filter::Label(&label)]).await?;
         let names = volumes.into_iter().map(|volume| volume.name);
-        inventory.volumes = names.take(INVENTORY_ENTRIES_MAX).collect();
+        inventory.volumes = names.take(DATA_INVENTORY_ENTRIES_MAX).collect();
     }
     Ok(inventory)
 }
@@ -113,10 +120,10 @@ pub async fn daemon_identity(
     resolver: &Resolver,
 ) -> Result<Vec<String>, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
-    Ok(client.info().await?.into_identity_fields())
+    Ok(client.daemon_info().await?.into_identity_fields())
 }
 
-fn may_have_data(container: &Container) -> bool {
+fn may_hold_persistent_data(container: &Container) -> bool {
     let has_mount = || {
         container.has_data_volume()
             || container
@@ -124,19 +131,21 @@ fn may_have_data(container: &Container) -> bool {
                 .iter()
                 .any(ContainerMount::is_writable_bind)
     };
-    let labelled = container.label(project::DATA_LABEL).and_then(parse_bool);
+    let labelled = container
+        .label(project::STATEFUL_LABEL)
+        .and_then(parse_bool);
     compose::compose_project_name(container).is_some()
         && !compose::is_one_off(container)
         && container.label(project::STAND_IN_LABEL).is_none()
         && labelled.unwrap_or_else(has_mount)
 }
 
-fn to_data_service(container: &Container, last_run: i64) -> DataService {
+fn to_stateful_service(container: &Container, last_run: i64) -> StatefulService {
     let paths = |is_wanted: fn(&ContainerMount) -> bool| {
         let mounts = container.mounts().into_iter().filter(is_wanted);
         mounts.map(|mount| mount.destination).collect()
     };
-    DataService {
+    StatefulService {
         service: container
             .label(compose::SERVICE_LABEL)
             .unwrap_or_default()

@@ -73,22 +73,22 @@ pub(crate) async fn watch_jobs(
 ) {
     let mut client = DockerClient::new(endpoint, resolver);
     loop {
-        let Err(error) = follow_events(&mut client, &jobs_tx).await;
+        let Err(error) = update_jobs_from_events(&mut client, &jobs_tx).await;
         tracing::debug!(%error, "cannot follow the containers of jobs");
         jobs_tx.send_if_modified(|jobs| std::mem::take(&mut jobs.is_current));
         sleep(DOCKER_API_RETRY_DELAY).await;
     }
 }
 
-async fn follow_events(
+async fn update_jobs_from_events(
     client: &mut DockerClient,
     jobs_tx: &watch::Sender<Jobs>,
 ) -> Result<Infallible, EngineError> {
     client.negotiate_api_version().await?;
-    let mut events = client.watch_events_by_label(SERVICE_NAME_LABEL).await?;
+    let mut events = client.watch_lifecycle_by_label(SERVICE_NAME_LABEL).await?;
     let (mut listed, mut action) = (JobContainers::new(), EventAction::Other);
     loop {
-        let listing = client.list_labelled(SERVICE_NAME_LABEL).await;
+        let listing = client.list_containers_with_label(SERVICE_NAME_LABEL).await;
         // If the listing failed, apply the exit event without one. A daemon that is shutting down
         // stops its containers and then fails all listings.
         if let (
@@ -120,7 +120,7 @@ async fn follow_events(
 /// recognised as hidden containers that another container depends on, according to Compose's
 /// labels.
 fn job_containers(containers: &[Container]) -> JobContainers {
-    let required = BTreeSet::from_iter(containers.iter().flat_map(compose::required_jobs));
+    let required = BTreeSet::from_iter(containers.iter().flat_map(compose::job_dependencies));
     let describe = |container: &Container| {
         let (job, label) = (
             project::qualified_name(container)?,

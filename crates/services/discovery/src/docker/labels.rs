@@ -30,8 +30,8 @@ pub(super) use self::ports::{
 };
 use super::{compose, names::ServiceNaming, project};
 use crate::{
-    CheckHeaders, CheckSpec, ContainerNetworkInfo, Diagnostic, EngineHealth, Instance,
-    TroubleshootingHints, balancing, find_forbidden_char, listener_url, parse_bool,
+    CheckHeaders, CheckSpec, ContainerNetworkInfo, Diagnostic, DockerHealthResult, Instance,
+    TroubleshootingHints, balancing, find_forbidden_char, parse_bool, webhook_url,
 };
 
 pub(super) const CHECK_KIND_LABEL: &str = "HealthCheck";
@@ -47,7 +47,7 @@ const PROXY_MODE_LABEL: &str = "ProxyMode";
 const WEIGHT_LABEL: &str = "Weight";
 const LOCALITY_LABEL: &str = "Locality";
 const DISCOVER_LABEL: &str = "SidecarDiscover";
-const LISTENER_LABEL: &str = "SidecarListener";
+const WEBHOOK_PORT_LABEL: &str = "SidecarListener";
 pub(super) const NETWORK_LABEL: &str = "SidecarNetwork";
 
 /// The fixed label names, i.e. all but the service name label and the port labels. `Backup` is left
@@ -63,14 +63,14 @@ const KNOWN_LABELS: [&str; 22] = [
     WEIGHT_LABEL,
     LOCALITY_LABEL,
     DISCOVER_LABEL,
-    LISTENER_LABEL,
+    WEBHOOK_PORT_LABEL,
     NETWORK_LABEL,
     compose::PROJECT_OVERRIDE_LABEL,
     project::SERVICE_NAME_LABEL,
     project::SERVICES_LABEL,
     project::JOB_LABEL,
-    project::DATA_LABEL,
-    project::INGRESS_LABEL,
+    project::STATEFUL_LABEL,
+    project::PUBLISHED_BY_STAND_IN_LABEL,
     project::CALLED_DIRECTLY_LABEL,
     balancing::STICKY_LABEL,
     balancing::BACKUP_LABEL,
@@ -78,7 +78,7 @@ const KNOWN_LABELS: [&str; 22] = [
 ];
 
 /// The health check type that uses the result of Docker's own health check.
-pub(super) const DOCKER_CHECK_KIND: &str = "Docker";
+pub(super) const DOCKER_HEALTH_CHECK_KIND: &str = "Docker";
 /// Label of containers that belong to a swarm service.
 pub(super) const SWARM_SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 /// Docker's network name for host networking.
@@ -116,7 +116,7 @@ impl Default for LabelValidationRules {
 
 /// The host settings and per-container facts needed to convert a container to an instance.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct MappingContext<'a> {
+pub(super) struct ContainerConversionContext<'a> {
     /// This host's name in service records.
     pub(super) hostname: &'a str,
     /// The address to announce for ports that are published on a wildcard address.
@@ -138,7 +138,7 @@ pub(super) struct MappingContext<'a> {
 
 /// The instance that a container was converted to, and the warnings from that conversion.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct MappedContainer {
+pub(super) struct ContainerConversion {
     /// The instance to announce; `None` if the container is hidden or restarting, or if its service
     /// record is rejected.
     pub(super) instance: Option<Instance>,
@@ -179,7 +179,7 @@ fn is_unpublished(container: &Container, port: u16) -> bool {
     let is_published = |listed: &PublishedPort| {
         listed.container_port() == port
             && listed.host_port().is_some()
-            && Protocol::parse(listed.kind()).is_some()
+            && Protocol::parse(listed.protocol_name()).is_some()
     };
     !has_network_label(container) && !container.ports().iter().any(is_published)
 }
@@ -192,7 +192,7 @@ pub(super) fn is_hidden_from_discovery(container: &Container) -> bool {
 }
 
 /// Whether a container has no service name and none of our labels.
-pub(super) fn is_unlabelled(container: &Container, naming: &ServiceNaming) -> bool {
+pub(super) fn lacks_name_and_sidecar_labels(container: &Container, naming: &ServiceNaming) -> bool {
     naming.service_name(container) == container.image()
         && !container
             .labels()
@@ -202,7 +202,7 @@ pub(super) fn is_unlabelled(container: &Container, naming: &ServiceNaming) -> bo
 fn is_sidecar_label(label: &str, naming: &ServiceNaming) -> bool {
     is_label_exposed_by_api(label)
         || label.starts_with(CHECK_HEADER_LABEL_PREFIX)
-        || naming.label() == Some(label)
+        || naming.service_name_label() == Some(label)
 }
 
 /// Whether the user gave the instance a service name or a service port. With neither, it may just
@@ -214,12 +214,15 @@ pub(super) fn has_service_name_or_port(instance: &Instance) -> bool {
 }
 
 /// Converts a container to the instance to announce, with warnings about its configuration.
-pub(super) fn map_container(container: &Container, context: MappingContext<'_>) -> MappedContainer {
+pub(super) fn convert_container_to_instance(
+    container: &Container,
+    context: ContainerConversionContext<'_>,
+) -> ContainerConversion {
     let mut warnings = Vec::new();
     // A restarting container has no ports to map. The Docker watcher announces it as crashed
     // instead.
     if is_hidden_from_discovery(container) || container.is_restarting() {
-        return MappedContainer {
+        return ContainerConversion {
             instance: None,
             warnings,
         };
@@ -232,39 +235,44 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     // Other hosts can only reach a port on a loopback address through a tunnel, and tunnels need a
     // gossip key.
     if context.has_gossip_key {
-        ports.add_tunnels_to_loopback();
+        ports.expose_loopback_ports_via_tunnel();
     }
-    ports.add_private(container, context);
+    ports.add_private_ports(container, context);
     warnings
         .extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_PER_CONTAINER_MAX));
     let mut service = build_service(container, context, ports.announced, &mut warnings);
-    add_label_diagnostics(container, context, &service.name, &mut warnings);
+    warn_about_label_values(container, context, &service.name, &mut warnings);
     let check = parse_check_spec(container, &mut warnings);
     if service.tags.is_in_project() && has_only_docker_healthcheck(container) {
-        service.tags.set_fallback();
+        service.tags.mark_as_last_resort();
     }
     let listener = event_listener_url(container, &service, &mut warnings);
     // A rejected container keeps its other warnings, so that one correction can fix them all.
     let refused = rejection_diagnostic(container, context.naming, &service);
-    let tcp_ports = container.ports().iter().filter(|port| port.kind() == "tcp");
+    let tcp_ports = container
+        .ports()
+        .iter()
+        .filter(|port| port.protocol_name() == "tcp");
     let instance = refused.is_none().then(|| Instance {
         service,
         check,
-        engine_health: container.health().map(|healthy| EngineHealth {
-            healthy,
-            output: String::new(),
-        }),
+        engine_health: container
+            .healthcheck_result()
+            .map(|healthy| DockerHealthResult {
+                healthy,
+                output: String::new(),
+            }),
         listener,
         bindings: ports.bindings,
         container_ports: tcp_ports.map(PublishedPort::container_port).collect(),
         sockets: Vec::new(),
         written_ports: None,
-        own_network: own_network_info(container, context.advertise_ip),
-        is_unlabelled: is_unlabelled(container, context.naming),
+        own_network: network_namespace_info(container, context.advertise_ip),
+        is_unlabelled: lacks_name_and_sidecar_labels(container, context.naming),
         is_leaving: container.is_paused(),
         crash: None,
         project: compose::effective_project_name(container).map(str::to_owned),
-        compose_service: compose::qualified_service(container),
+        compose_service: compose::project_qualified_service_name(container),
         container_name: Some(container.display_name().to_owned()),
         guidance: TroubleshootingHints::default(),
     });
@@ -272,13 +280,13 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     // truncated.
     warnings.splice(0..0, refused);
     warnings.truncate(WARNINGS_PER_CONTAINER_MAX);
-    MappedContainer { instance, warnings }
+    ContainerConversion { instance, warnings }
 }
 
 /// Builds the container's service record with these ports. Status and timestamp are left unset.
 fn build_service(
     container: &Container,
-    context: MappingContext<'_>,
+    context: ContainerConversionContext<'_>,
     ports: Vec<Port>,
     warnings: &mut Vec<Diagnostic>,
 ) -> Service {
@@ -306,27 +314,30 @@ fn build_service(
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
         service.tags.set_any_locality();
     }
-    warnings.extend(balancing::apply_settings(&mut service, |label| {
-        container.label(label)
-    }));
+    warnings.extend(balancing::apply_load_balancing_settings(
+        &mut service,
+        |label| container.label(label),
+    ));
     service
 }
 
 /// Adds warnings for too many project ports, a bad service `name`, and an invalid `SidecarDiscover`
 /// value.
-fn add_label_diagnostics(
+fn warn_about_label_values(
     container: &Container,
-    context: MappingContext<'_>,
+    context: ContainerConversionContext<'_>,
     name: &str,
     warnings: &mut Vec<Diagnostic>,
 ) {
-    if project::all_ports(container, context.observed).len() > project::NAMED_PORTS_MAX {
-        let limit = project::NAMED_PORTS_MAX;
+    if project::exposed_and_observed_ports(container, context.observed).len()
+        > project::STAND_IN_PORTS_MAX
+    {
+        let limit = project::STAND_IN_PORTS_MAX;
         warnings.push(Diagnostic::new(format!(
             "only {limit} of its ports are forwarded: declared ports first, then the lowest"
         )));
     }
-    warnings.extend(name_diagnostic(container, context.naming, name));
+    warnings.extend(diagnose_service_name_label(container, context.naming, name));
     let discover = container.label(DISCOVER_LABEL);
     if let Some(value) = discover.filter(|value| parse_bool(value).is_none()) {
         let reason = "has no effect; the value false hides a container";
@@ -337,7 +348,8 @@ fn add_label_diagnostics(
 /// Whether the container has a Docker health check and none of Sidecar's `HealthCheck*` labels.
 fn has_only_docker_healthcheck(container: &Container) -> bool {
     let mut labels = container.labels();
-    container.health().is_some() && !labels.any(|(label, _)| label.starts_with(CHECK_KIND_LABEL))
+    container.healthcheck_result().is_some()
+        && !labels.any(|(label, _)| label.starts_with(CHECK_KIND_LABEL))
 }
 
 /// Returns a diagnostic if the service record cannot be announced.
@@ -349,20 +361,25 @@ fn rejection_diagnostic(
     let diagnostic = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
     // The suggested fix uses the container's name as the service name. Offer no such fix if the
     // proxy mode is unknown, because a new name would not help.
-    Some(match naming.label().filter(|_| service.mode().is_some()) {
-        Some(label) => diagnostic.set_label(label, container.display_name()),
-        None => diagnostic,
-    })
+    Some(
+        match naming
+            .service_name_label()
+            .filter(|_| service.parsed_proxy_mode().is_some())
+        {
+            Some(label) => diagnostic.set_label(label, container.display_name()),
+            None => diagnostic,
+        },
+    )
 }
 
 /// Returns a diagnostic if the name label is empty or has surrounding whitespace.
-fn name_diagnostic(
+fn diagnose_service_name_label(
     container: &Container,
     naming: &ServiceNaming,
     name: &str,
 ) -> Option<Diagnostic> {
     let label = naming
-        .label()
+        .service_name_label()
         .filter(|_| project::qualified_name(container).is_none())?;
     let value = container.label(label)?;
     if name.is_empty() {
@@ -378,7 +395,10 @@ fn name_diagnostic(
 
 /// Describes the container's own network namespace. `None` if it shares the network of the host or
 /// of a containerised agent.
-fn own_network_info(container: &Container, advertise_ip: IpAddr) -> Option<ContainerNetworkInfo> {
+fn network_namespace_info(
+    container: &Container,
+    advertise_ip: IpAddr,
+) -> Option<ContainerNetworkInfo> {
     let addresses: Vec<IpAddr> = container.addresses().collect();
     let ports = container.ports().iter();
     let mut published: Vec<u16> = ports.filter_map(PublishedPort::host_port).collect();
@@ -471,9 +491,9 @@ fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> Ch
     let labelled =
         read_check_label(container, CHECK_KIND_LABEL, warnings).map(normalise_check_kind);
     let follows_engine =
-        project::qualified_name(container).is_some() && container.health().is_some();
+        project::qualified_name(container).is_some() && container.healthcheck_result().is_some();
     CheckSpec {
-        kind: labelled.or_else(|| follows_engine.then(|| DOCKER_CHECK_KIND.to_owned())),
+        kind: labelled.or_else(|| follows_engine.then(|| DOCKER_HEALTH_CHECK_KIND.to_owned())),
         args: read_check_label(container, CHECK_ARGS_LABEL, warnings),
         headers: CheckHeaders(headers.into_iter().collect()),
         interval: read_check_label(container, CHECK_INTERVAL_LABEL, warnings),
@@ -483,11 +503,11 @@ fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> Ch
     }
 }
 
-/// Normalises the spelling of [`DOCKER_CHECK_KIND`]. The watcher compares against that constant to
-/// decide whether to fetch Docker's health result.
+/// Normalises the spelling of [`DOCKER_HEALTH_CHECK_KIND`]. The watcher compares against that
+/// constant to decide whether to fetch Docker's health result.
 fn normalise_check_kind(kind: String) -> String {
-    if kind.trim().eq_ignore_ascii_case(DOCKER_CHECK_KIND) {
-        DOCKER_CHECK_KIND.to_owned()
+    if kind.trim().eq_ignore_ascii_case(DOCKER_HEALTH_CHECK_KIND) {
+        DOCKER_HEALTH_CHECK_KIND.to_owned()
     } else {
         kind
     }
@@ -532,7 +552,7 @@ fn event_listener_url(
     service: &Service,
     warnings: &mut Vec<Diagnostic>,
 ) -> Option<String> {
-    let value = container.label(LISTENER_LABEL)?;
+    let value = container.label(WEBHOOK_PORT_LABEL)?;
     let mut ports = service.port_list().iter();
     let reason = match value.parse::<u16>() {
         Err(_) => "it is not a port from 1 to 65535",
@@ -540,19 +560,19 @@ fn event_listener_url(
             let served =
                 ports.find(|entry| entry.service_port == port && entry.kind == "tcp" && port != 0);
             if let Some(port) = served {
-                return Some(listener_url(&port.ip, port.port));
+                return Some(webhook_url(&port.ip, port.port));
             }
             "no ServicePort label of this container has this value for a TCP port"
         }
     };
     let reason = format!("has no effect: {reason}");
-    warnings.push(ignored_label_diagnostic(LISTENER_LABEL, value, &reason));
+    warnings.push(ignored_label_diagnostic(WEBHOOK_PORT_LABEL, value, &reason));
     None
 }
 
 fn misspelt_label_diagnostics(
     container: &Container,
-    context: MappingContext<'_>,
+    context: ContainerConversionContext<'_>,
 ) -> impl Iterator<Item = Diagnostic> {
     let open = remedy::unlabelled_ports(container);
     let labels = container.labels().filter(|(label, _)| {
@@ -560,7 +580,12 @@ fn misspelt_label_diagnostics(
             && !label.starts_with(SERVICE_PORT_LABEL_PREFIX)
     });
     labels.filter_map(move |(label, value)| {
-        let meant = typos::suggest_label(label, context.naming.label(), &KNOWN_LABELS, &open)?;
+        let meant = typos::suggest_correct_label_spelling(
+            label,
+            context.naming.service_name_label(),
+            &KNOWN_LABELS,
+            &open,
+        )?;
         let diagnostic = Diagnostic::new(format!(
             "unknown label {label}={}; did you mean {meant}?",
             redacted_excerpt(value)

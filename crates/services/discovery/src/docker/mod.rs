@@ -67,7 +67,7 @@ use tokio_util::sync::CancellationToken;
 use self::watcher::DockerWatcher;
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
-    clients::{ClientContainer, RouteToBindAddress, client_containers},
+    clients::{ClientContainer, RouteToProxyAddress, client_containers},
     diagnose::{ContainerDiagnosis, diagnose_containers},
     labels::LabelValidationRules,
     names::ServiceNaming,
@@ -98,8 +98,8 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
-    fn mapping_context(&self) -> labels::MappingContext<'_> {
-        labels::MappingContext {
+    fn conversion_context(&self) -> labels::ContainerConversionContext<'_> {
+        labels::ContainerConversionContext {
             hostname: &self.hostname,
             advertise_ip: self.advertise_ip,
             naming: &self.naming,

@@ -2,8 +2,8 @@
 //!
 //! No event reports a new port, so the container is polled. A poll reads the container's socket
 //! counters, and only reads the expensive socket tables if the counters changed. The counters stay
-//! equal if one port closes and another opens. Connection tests and [`ForcedSocketReadSchedule`] cover
-//! this case.
+//! equal if one port closes and another opens. Connection tests and [`ForcedSocketReadSchedule`]
+//! cover this case.
 //!
 //! A port that is only observed never displaces a port that the container exposes or publishes.
 
@@ -16,32 +16,32 @@ use catalog::Protocol;
 use net::container_sockets::{BoundSockets, ContainerProcess, SocketCounts};
 use tokio::time::Instant;
 
-use super::project::NAMED_PORTS_MAX;
+use super::project::STAND_IN_PORTS_MAX;
 
 /// How long a new container is polled at the short interval.
-const FAST_POLL_PERIOD: Duration = Duration::from_secs(60);
-/// Polling intervals during and after [`FAST_POLL_PERIOD`]. They are chosen so that a newly opened port
-/// gets traffic within 1 s and 10 s respectively.
-const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`ForcedSocketReadSchedule`]) for new containers and for all others.
-/// One read takes up to 7 ms.
-const FAST_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
-const FORCED_READ_INTERVAL: Duration = Duration::from_secs(30);
+const FAST_POLLING_PHASE_DURATION: Duration = Duration::from_secs(60);
+/// Polling intervals during and after [`FAST_POLLING_PHASE_DURATION`]. They are chosen so that a
+/// newly opened port gets traffic within 1 s and 10 s respectively.
+const FAST_SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const SOCKET_POLL_INTERVAL: Duration = Duration::from_secs(8);
+/// Intervals between forced reads ([`ForcedSocketReadSchedule`]) for new containers and for all
+/// others. One read takes up to 7 ms.
+const FAST_FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_millis(300);
+const FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
 const EXIT_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to search for the processes of a container that the agent cannot see.
-const PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
+const HIDDEN_PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 /// How long a closed port stays announced, so that a process that restarts inside its container
 /// keeps its route.
-const CLOSED_PORT_TTL: Duration = Duration::from_secs(60);
+const CLOSED_PORT_ANNOUNCEMENT_TTL: Duration = Duration::from_secs(60);
 /// The default ephemeral port range of a new network namespace. It is the only way to tell an
 /// unconnected UDP client socket from a server socket.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// The instant from which all polling intervals are counted. Sharing it lets one timer wake-up poll
 /// many containers.
-static POLL_EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+static POLL_ALIGNMENT_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Number and protocol of a port in a container.
 pub(super) type ContainerPort = (u16, Protocol);
@@ -95,10 +95,22 @@ pub(super) struct ForcedSocketReadSchedule {
 impl ForcedSocketReadSchedule {
     /// If a forced read of socket tables is due, schedules it for the container whose tables were
     /// read least recently. New containers and all others have separate schedules.
-    pub(super) fn assign_due_reads(&mut self, observations: &mut [SocketObserver], now: Instant) {
+    pub(super) fn force_due_socket_reads(
+        &mut self,
+        observations: &mut [SocketObserver],
+        now: Instant,
+    ) {
         for (next, interval, is_new) in [
-            (&mut self.next_for_new, FAST_FORCED_READ_INTERVAL, true),
-            (&mut self.next_for_others, FORCED_READ_INTERVAL, false),
+            (
+                &mut self.next_for_new,
+                FAST_FORCED_SOCKET_READ_INTERVAL,
+                true,
+            ),
+            (
+                &mut self.next_for_others,
+                FORCED_SOCKET_READ_INTERVAL,
+                false,
+            ),
         ] {
             let candidates = observations.iter_mut().filter(|one| {
                 one.visibility == ProcessVisibility::Visible && (now < one.starting_until) == is_new
@@ -106,7 +118,7 @@ impl ForcedSocketReadSchedule {
             if next.is_none_or(|at| at <= now)
                 && let Some(oldest) = candidates.min_by_key(|one| one.read_at)
             {
-                oldest.invalidate(now);
+                oldest.force_read_on_next_poll(now);
                 *next = Some(now + interval);
             }
         }
@@ -125,7 +137,11 @@ impl SocketObserver {
             listeners: Vec::new(),
             has_listened: false,
             process: process.map(ContainerProcess),
-            starting_until: if is_new { now + FAST_POLL_PERIOD } else { now },
+            starting_until: if is_new {
+                now + FAST_POLLING_PHASE_DURATION
+            } else {
+                now
+            },
             counts: None,
             ports: Vec::new(),
             unconfirmed: Vec::new(),
@@ -138,7 +154,7 @@ impl SocketObserver {
     }
 
     /// Forces an immediate poll that reads the socket tables.
-    pub(super) fn invalidate(&mut self, now: Instant) {
+    pub(super) fn force_read_on_next_poll(&mut self, now: Instant) {
         if self.visibility == ProcessVisibility::Visible {
             self.counts = None;
             self.due_at = now;
@@ -148,9 +164,9 @@ impl SocketObserver {
     /// Polls the container's sockets. Blocks. If they cannot be read, the known ports are kept.
     pub(super) fn poll(&mut self, now: Instant) {
         let interval = if now < self.starting_until {
-            FAST_POLL_INTERVAL
+            FAST_SOCKET_POLL_INTERVAL
         } else {
-            POLL_INTERVAL
+            SOCKET_POLL_INTERVAL
         };
         self.due_at = next_aligned_tick(interval, now);
         self.expire_closed_ports(now);
@@ -163,15 +179,19 @@ impl SocketObserver {
         // Read the counters first, so that the next poll notices a port that opens while the tables
         // are being read.
         self.counts = self.process.and_then(ContainerProcess::socket_counts);
-        match self.process.and_then(|process| process.sockets(&self.id)) {
+        match self
+            .process
+            .and_then(|process| process.bound_sockets(&self.id))
+        {
             Some(sockets) => self.record_sockets(sockets, now),
             None => self.record_failure(now),
         }
     }
 
     fn expire_closed_ports(&mut self, now: Instant) {
-        self.ports
-            .retain(|(_, closed_at)| closed_at.is_none_or(|at| now < at + CLOSED_PORT_TTL));
+        self.ports.retain(|(_, closed_at)| {
+            closed_at.is_none_or(|at| now < at + CLOSED_PORT_ANNOUNCEMENT_TTL)
+        });
     }
 
     fn record_sockets(&mut self, sockets: BoundSockets, now: Instant) {
@@ -193,12 +213,12 @@ impl SocketObserver {
             // busy DNS resolver always has unconfirmed ports, and would cause constant fast
             // polling.
             if self.unconfirmed.is_empty() {
-                self.due_at = now + FAST_POLL_INTERVAL;
+                self.due_at = now + FAST_SOCKET_POLL_INTERVAL;
             }
         }
         let closed = self.ports.iter().filter(|(port, _)| !open.contains(port));
         let closed = closed.map(|(port, closed_at)| (*port, closed_at.or(Some(now))));
-        let free_slots = NAMED_PORTS_MAX.saturating_sub(open.len());
+        let free_slots = STAND_IN_PORTS_MAX.saturating_sub(open.len());
         self.ports = open
             .iter()
             .map(|port| (*port, None))
@@ -217,14 +237,14 @@ impl SocketObserver {
             ProcessVisibility::Visible => (ProcessVisibility::Lost, now + EXIT_EVENT_TIMEOUT),
             ProcessVisibility::Lost | ProcessVisibility::Hidden => (
                 ProcessVisibility::Hidden,
-                next_aligned_tick(PROCESS_SEARCH_INTERVAL, now),
+                next_aligned_tick(HIDDEN_PROCESS_SEARCH_INTERVAL, now),
             ),
         };
     }
 }
 
 /// Returns the ports that other containers can connect to, lowest first. Returns at most one more
-/// than [`NAMED_PORTS_MAX`], so that callers can tell when that limit is exceeded.
+/// than [`STAND_IN_PORTS_MAX`], so that callers can tell when that limit is exceeded.
 fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     let tcp = sockets.tcp.iter().map(|address| (address, Protocol::Tcp));
     let udp = sockets
@@ -238,11 +258,14 @@ fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     });
     let ports =
         BTreeSet::from_iter(reachable.map(|(address, protocol)| (address.port(), protocol)));
-    ports.into_iter().take(NAMED_PORTS_MAX + 1).collect()
+    ports.into_iter().take(STAND_IN_PORTS_MAX + 1).collect()
 }
 
 fn next_aligned_tick(interval: Duration, now: Instant) -> Instant {
-    let past = now.saturating_duration_since(*POLL_EPOCH).as_nanos() % interval.as_nanos();
+    let past = now
+        .saturating_duration_since(*POLL_ALIGNMENT_ORIGIN)
+        .as_nanos()
+        % interval.as_nanos();
     now + interval - Duration::from_nanos(u64::try_from(past).unwrap_or_default())
 }
 
@@ -273,7 +296,7 @@ mod tests {
         for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
             let mut observations = [observed("", "", start)];
             let now = start + Duration::from_secs(seconds);
-            turns.assign_due_reads(&mut observations, now);
+            turns.force_due_socket_reads(&mut observations, now);
             assert_eq!(observations[0].due_at == now, is_read, "{seconds}");
         }
     }
@@ -295,7 +318,7 @@ mod tests {
         let mut observation = observed("", "", now);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
         assert_eq!(observation.ports(), []);
-        assert_eq!(observation.due_at, now + FAST_POLL_INTERVAL);
+        assert_eq!(observation.due_at, now + FAST_SOCKET_POLL_INTERVAL);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
         assert_eq!(observation.ports(), [(53, Udp)]);
     }
@@ -305,14 +328,14 @@ mod tests {
         let now = Instant::now();
         let mut observation = observed("[::]:80 [::]:81", "", now);
         observation.record_sockets(sockets("[::]:81", ""), now);
-        observation.expire_closed_ports(now + CLOSED_PORT_TTL / 2);
+        observation.expire_closed_ports(now + CLOSED_PORT_ANNOUNCEMENT_TTL / 2);
         assert_eq!(observation.ports(), [(80, Tcp), (81, Tcp)]);
-        observation.expire_closed_ports(now + CLOSED_PORT_TTL);
+        observation.expire_closed_ports(now + CLOSED_PORT_ANNOUNCEMENT_TTL);
         assert_eq!(observation.ports(), [(81, Tcp)]);
         let many = String::from_iter((1000..2000).map(|port| format!("[::]:{port} ")));
         observation.record_sockets(sockets(&many, ""), now);
         assert_eq!(observation.ports()[0], (1000, Tcp));
-        assert_eq!(observation.ports().len(), NAMED_PORTS_MAX + 1);
+        assert_eq!(observation.ports().len(), STAND_IN_PORTS_MAX + 1);
     }
 
     #[test]

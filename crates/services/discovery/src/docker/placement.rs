@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{LocalProjects, PlacementStatus, Tags, Timestamp, UnplacedContainer};
+use catalog::{LocalComposeStatus, PlacementStatus, Tags, Timestamp, UnplacedContainer};
 pub use docker::PLACEMENT_VOLUME_PREFIX as VOLUME_PREFIX;
 use docker::{Container, Volume};
 use schemars::JsonSchema;
@@ -67,11 +67,11 @@ pub struct PlacementBody {
     /// does not interpret them.
     pub decisions: Value,
     /// The services on this host, and the services that they call.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<ComposeNetworkPeer>,
     /// The services whose data is on this host. They are stored here because `docker compose down`
     /// removes the containers that would otherwise show this.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub data: Vec<DataService>,
+    pub data: Vec<StatefulService>,
     /// Local services that `sidecar deploy` accepted although they were not listening on any port.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub portless: BTreeSet<String>,
@@ -84,7 +84,8 @@ pub struct PlacementBody {
 /// A service that may have stored data on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct DataService {
+#[schemars(rename = "DataService")]
+pub struct StatefulService {
     /// The service's name in the Compose file.
     pub service: String,
     /// Whether the service's container is running, paused, or waiting to restart.
@@ -100,7 +101,7 @@ pub struct DataService {
 
 /// A Compose service that calls, or is called by, other services on its networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peer {
+pub struct ComposeNetworkPeer {
     /// The service's name in the Compose file.
     pub service: String,
     /// The service's networks, as named in the Compose file.
@@ -174,14 +175,14 @@ impl ComposeProjects {
         self.known_multi_host
             .retain(|name| existing.contains(&**name));
         self.containers.clear();
-        containers.for_each(|container| self.update(container));
+        containers.for_each(|container| self.record_container(container));
     }
 
-    pub(super) fn update(&mut self, container: &Container) {
+    pub(super) fn record_container(&mut self, container: &Container) {
         let Some(name) = compose::compose_project_name(container) else {
             return;
         };
-        if has_override_file(container) {
+        if was_created_with_override_file(container) {
             self.known_multi_host.insert(name.to_owned());
         }
         if !container.is_stopped() && !compose::is_one_off(container) {
@@ -200,7 +201,7 @@ impl ComposeProjects {
     /// The list comes from a container label, which is not updated when a service is removed from
     /// the project. With the outdated list, a new host would mistake the project for a different
     /// one.
-    pub(super) fn drop_removed_services(&self, container: &Container, tags: &mut Tags) {
+    pub(super) fn drop_removed_services_from_tags(&self, container: &Container, tags: &mut Tags) {
         if let Some(placement) = self.placement_of(container) {
             tags.retain_project_services(|name| placement.has_data.contains_key(name));
         }
@@ -229,13 +230,13 @@ impl ComposeProjects {
         !self.known_multi_host.is_empty()
     }
 
-    pub(super) fn local_projects(&self) -> LocalProjects {
+    pub(super) fn local_projects(&self) -> LocalComposeStatus {
         let mut by_project = BTreeMap::<&str, Vec<&Container>>::new();
         for container in self.containers.values() {
             let name = compose::compose_project_name(container).unwrap_or_default();
             by_project.entry(name).or_default().push(container);
         }
-        let mut facts = LocalProjects::default();
+        let mut facts = LocalComposeStatus::default();
         for (name, containers) in by_project {
             let placement = self.placements.get(name);
             if placement.is_none() && !self.known_multi_host.contains(name) {
@@ -248,17 +249,19 @@ impl ComposeProjects {
                     containers
                         .iter()
                         .copied()
-                        .filter(|one| has_override_file(one)),
+                        .filter(|one| was_created_with_override_file(one)),
                 ),
             };
-            facts.absent_stand_ins.extend(project.absent_stand_ins());
+            facts
+                .absent_stand_ins
+                .extend(project.services_missing_stand_in());
             facts.direct.extend(project.directly_called_services());
             for container in containers {
                 facts
                     .uncovered
-                    .extend(project.check_against_placement(container));
+                    .extend(project.find_placement_mismatch(container));
                 if let Some((service, known)) = project.service_awaited_by_stand_in(container) {
-                    if container.health().is_some() {
+                    if container.healthcheck_result().is_some() {
                         facts.blocking.insert(service.clone());
                     }
                     if !project
@@ -285,7 +288,7 @@ struct MultiHostProject<'a> {
 }
 
 impl MultiHostProject<'_> {
-    fn check_against_placement(
+    fn find_placement_mismatch(
         &self,
         container: &Container,
     ) -> Option<(String, UnplacedContainer)> {
@@ -296,11 +299,12 @@ impl MultiHostProject<'_> {
         let coverage = match self.placement {
             _ if container.label(project::STAND_IN_LABEL).is_some() => return None,
             Some(placement)
-                if has_override_file(container) && placement.tools.contains(service) =>
+                if was_created_with_override_file(container)
+                    && placement.tools.contains(service) =>
             {
                 PlacementStatus::Tool
             }
-            _ if has_override_file(container) => return None,
+            _ if was_created_with_override_file(container) => return None,
             Some(placement) if placement.local.contains(service) => PlacementStatus::PlacedHere,
             _ if in_file.is_some() => PlacementStatus::PlacedElsewhere,
             _ if self.is_from_other_compose_file(container) => return None,
@@ -312,25 +316,30 @@ impl MultiHostProject<'_> {
                 || in_file
                     .unwrap_or_else(|| container.mounts().iter().any(project::is_data_directory))
         };
-        let labelled = container.label(project::DATA_LABEL).and_then(parse_bool);
+        let labelled = container
+            .label(project::STATEFUL_LABEL)
+            .and_then(parse_bool);
         let uncovered = UnplacedContainer {
             container: container.display_name().to_owned(),
             has_data: labelled.unwrap_or_else(has_mount),
-            coverage,
+            placement_status: coverage,
         };
-        Some((compose::qualified_service(container)?, uncovered))
+        Some((
+            compose::project_qualified_service_name(container)?,
+            uncovered,
+        ))
     }
 
     /// Returns the services that lack a stand-in on this host. Either a caller is running but the
     /// service's stand-in is not, or the service is running but the stand-in that publishes its
     /// ports (its ingress) is not.
-    fn absent_stand_ins(&self) -> Vec<String> {
+    fn services_missing_stand_in(&self) -> Vec<String> {
         let is_absent = |service: &String| self.running_containers(service).is_empty();
-        let absent = |callee: &Peer| {
+        let absent = |callee: &ComposeNetworkPeer| {
             callee.stand_in.as_ref().filter(|name| is_absent(name))?;
             self.qualified_name_if_has_callers(callee)
         };
-        let closed = |peer: &Peer| {
+        let closed = |peer: &ComposeNetworkPeer| {
             peer.ingress.as_ref().filter(|name| is_absent(name))?;
             project::qualified_name(self.running_containers(&peer.service).first()?)
                 .map(str::to_owned)
@@ -342,9 +351,9 @@ impl MultiHostProject<'_> {
     }
 
     /// Returns the services that local containers call without a stand-in, each with the short IDs
-    /// of its running containers; see [`LocalProjects::direct`].
+    /// of its running containers; see [`LocalComposeStatus::direct`].
     fn directly_called_services(&self) -> Vec<(String, Vec<String>)> {
-        let with_ids = |peer: &Peer| {
+        let with_ids = |peer: &ComposeNetworkPeer| {
             let running = self.running_containers(&peer.service).into_iter();
             let ids = running.map(|container| docker::short_id(&container.id).to_owned());
             Some((self.qualified_name_if_has_callers(peer)?, ids.collect()))
@@ -355,7 +364,7 @@ impl MultiHostProject<'_> {
 
     /// Returns the `PROJECT/SERVICE` name of `callee` if it has a possible caller: a running
     /// container of another service on one of its networks.
-    fn qualified_name_if_has_callers(&self, callee: &Peer) -> Option<String> {
+    fn qualified_name_if_has_callers(&self, callee: &ComposeNetworkPeer) -> Option<String> {
         let mut callers = self.peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
         });
@@ -365,7 +374,7 @@ impl MultiHostProject<'_> {
         Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
     }
 
-    fn peers(&self) -> &[Peer] {
+    fn peers(&self) -> &[ComposeNetworkPeer] {
         self.placement.map_or(&[], |placement| &placement.peers)
     }
 
@@ -400,7 +409,7 @@ impl MultiHostProject<'_> {
             .placement
             .is_some_and(|placement| placement.has_data.get(service) == Some(&true));
         if !container
-            .health()
+            .healthcheck_result()
             .map_or(has_data, |result| result.is_none())
         {
             return None;
@@ -420,7 +429,7 @@ impl MultiHostProject<'_> {
 
 /// Whether the container was created with the Compose override file that `sidecar compose`
 /// generates.
-pub(super) fn has_override_file(container: &Container) -> bool {
+pub(super) fn was_created_with_override_file(container: &Container) -> bool {
     project::qualified_name(container).is_some()
         || container.label(project::STAND_IN_LABEL).is_some()
 }

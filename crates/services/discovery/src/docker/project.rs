@@ -16,14 +16,14 @@ pub const SERVICE_NAME_LABEL: &str = "SidecarCompose";
 pub const SERVICES_LABEL: &str = "SidecarComposeServices";
 /// Label that says whether the container is stateful. Without it, a container counts as stateful if
 /// it has a writable volume that is not scratch space.
-pub const DATA_LABEL: &str = "SidecarData";
-/// Value of [`DATA_LABEL`] for a stateful container that is allowed to serve alongside copies on
-/// other hosts.
-pub const DATA_LABEL_COPY_VALUE: &str = "copy";
+pub const STATEFUL_LABEL: &str = "SidecarData";
+/// Value of [`STATEFUL_LABEL`] for a stateful container that is allowed to serve alongside copies
+/// on other hosts.
+pub const STATEFUL_LABEL_COPY_VALUE: &str = "copy";
 /// Label of a stand-in (a forwarding container). Its value is the service that it forwards to.
 pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 /// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
-pub const INGRESS_LABEL: &str = "SidecarIngress";
+pub const PUBLISHED_BY_STAND_IN_LABEL: &str = "SidecarIngress";
 /// Label that marks a service that containers on the same host call directly, without a stand-in.
 pub const CALLED_DIRECTLY_LABEL: &str = "SidecarDirect";
 /// Label that marks a job (a service that runs to completion) that holds a lock while it runs. The
@@ -34,10 +34,10 @@ pub const JOB_LABEL: &str = "SidecarComposeJob";
 pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a container that forwards a service's temporary address. The value is the Compose
 /// project and service, as in `shop/web`.
-pub const FORWARDER_LABEL: &str = "SidecarForwarder";
+pub const ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";
 /// Maximum number of a container's named ports (the ports that stand-ins forward to). Each needs a
 /// socket in every stand-in.
-pub const NAMED_PORTS_MAX: usize = 128;
+pub const STAND_IN_PORTS_MAX: usize = 128;
 
 /// Host-specific system directories, in which no application keeps its data.
 const SYSTEM_DIRECTORIES: [&str; 9] = [
@@ -77,16 +77,17 @@ pub(super) fn qualified_name(container: &Container) -> Option<&str> {
 /// containers that take a job's lock have the same label, and are told apart by their command.
 pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
     let service = container.label(STAND_IN_LABEL)?;
-    (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
+    (container.is_running() && container.first_command_argument() == Some("stand-in"))
+        .then_some(service)
 }
 
 /// Whether stand-ins forward to the container's ports. The container must be part of a multi-host
 /// project, and must not use the `host` or `none` network. Docker's DNS does not resolve such
 /// containers either.
-pub(super) fn has_named_ports(container: &Container) -> bool {
+pub(super) fn is_reachable_via_stand_ins(container: &Container) -> bool {
     qualified_name(container).is_some()
         && container
-            .networks()
+            .network_names_and_addresses()
             .all(|(network, _)| !["host", "none"].contains(&network))
 }
 
@@ -96,16 +97,21 @@ fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let ports = container
         .ports()
         .iter()
-        .filter(|_| has_named_ports(container));
+        .filter(|_| is_reachable_via_stand_ins(container));
     ports
-        .filter_map(|port| Some((port.container_port(), Protocol::parse(port.kind())?)))
+        .filter_map(|port| {
+            Some((
+                port.container_port(),
+                Protocol::parse(port.protocol_name())?,
+            ))
+        })
         .collect()
 }
 
 /// Returns the container's exposed ports, followed by the other ports on which it was `observed`
 /// listening. Exposed ports come first so that they are kept when the list is truncated, and are
 /// preferred as the default port for health checks.
-pub(super) fn all_ports(
+pub(super) fn exposed_and_observed_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
 ) -> Vec<(u16, Protocol)> {
@@ -114,14 +120,15 @@ pub(super) fn all_ports(
     exposed.iter().chain(others).copied().collect()
 }
 
-/// Returns the ports that stand-ins forward to: [`all_ports`], capped at [`NAMED_PORTS_MAX`].
-pub(super) fn named_ports(
+/// Returns the ports that stand-ins forward to: [`exposed_and_observed_ports`], capped at
+/// [`STAND_IN_PORTS_MAX`].
+pub(super) fn ports_forwarded_by_stand_ins(
     container: &Container,
     observed: &[(u16, Protocol)],
 ) -> impl Iterator<Item = (u16, Protocol)> {
-    all_ports(container, observed)
+    exposed_and_observed_ports(container, observed)
         .into_iter()
-        .take(NAMED_PORTS_MAX)
+        .take(STAND_IN_PORTS_MAX)
 }
 
 /// Builds the project-related tags of a container's service record. `ports` are the record's ports.
@@ -130,18 +137,18 @@ pub(super) fn service_record_tags(container: &Container, ports: &[Port]) -> Tags
     if qualified_name(container).is_none() {
         return tags;
     }
-    tags.set_project(container.label(SERVICES_LABEL).unwrap_or_default());
+    tags.set_project_services(container.label(SERVICES_LABEL).unwrap_or_default());
     let exposed = exposed_ports(container);
     let named = ports
         .iter()
         .filter(|port| port.is_routed_by_name())
         .filter_map(|port| Some((port.port, port.protocol()?)));
     tags.set_undeclared_port_count(named.filter(|port| !exposed.contains(port)).count());
-    let labelled = container.label(DATA_LABEL).and_then(parse_bool);
-    if container.label(DATA_LABEL) == Some(DATA_LABEL_COPY_VALUE) {
+    let labelled = container.label(STATEFUL_LABEL).and_then(parse_bool);
+    if container.label(STATEFUL_LABEL) == Some(STATEFUL_LABEL_COPY_VALUE) {
         tags.set_allows_separate_data_copies();
     } else if labelled.unwrap_or_else(|| container.has_data_volume()) {
-        tags.set_has_data();
+        tags.mark_as_storing_data();
     }
     tags
 }

@@ -27,7 +27,7 @@ use crate::DiscoveryStatus;
 
 /// If the inspection of a new container takes longer than this, Docker must be starting the
 /// container. The inspection continues, but the container's ServicePorts are marked as pending.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
+const NEW_CONTAINER_INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
 const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -51,7 +51,7 @@ pub(super) async fn watch_published_ports(
         .host_tx
         .send_modify(|host| host.awaits_published_ports = true);
     loop {
-        let Err(error) = ports.follow_events(&mut client).await;
+        let Err(error) = ports.update_ports_from_events(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
         ports.unblock_initial_routes();
         tokio::time::sleep(DOCKER_API_RETRY_DELAY).await;
@@ -72,7 +72,7 @@ struct NetworkSettings {
 }
 
 impl PublishedPorts {
-    async fn follow_events(
+    async fn update_ports_from_events(
         &mut self,
         client: &mut DockerClient,
     ) -> Result<Infallible, EngineError> {
@@ -87,7 +87,7 @@ impl PublishedPorts {
                 self.add_container(client, id).await;
             }
         }
-        self.publish(client.is_local());
+        self.publish_ports_and_network_mode(client.is_local());
         self.unblock_initial_routes();
         loop {
             match events.next().await?.action {
@@ -99,12 +99,12 @@ impl PublishedPorts {
                 }
                 _ => continue,
             }
-            self.publish(client.is_local());
+            self.publish_ports_and_network_mode(client.is_local());
         }
     }
 
     async fn add_container(&mut self, client: &DockerClient, id: String) {
-        if let Some(container) = client.try_inspect(&id).await {
+        if let Some(container) = client.inspect_container_or_log(&id).await {
             let settings = NetworkSettings {
                 bindings: container.port_bindings,
                 has_host_network: container.network_mode == HOST_NETWORK,
@@ -127,7 +127,10 @@ impl PublishedPorts {
     ) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add_container(client, id));
-        if timeout(INSPECT_TIMEOUT, &mut adding).await.is_err() {
+        if timeout(NEW_CONTAINER_INSPECT_TIMEOUT, &mut adding)
+            .await
+            .is_err()
+        {
             host_tx.send_modify(|host| host.pending_service_ports = ports);
             adding.await;
             host_tx.send_modify(|host| host.pending_service_ports.clear());
@@ -139,18 +142,21 @@ impl PublishedPorts {
             .send_if_modified(|host| std::mem::take(&mut host.awaits_published_ports));
     }
 
-    fn publish(&self, is_local: bool) {
+    fn publish_ports_and_network_mode(&self, is_local: bool) {
         self.host_tx.send_if_modified(|host| {
-            let is_at_bind =
-                |binding: &&PortBinding| host.bind.is_none_or(|ip| binding.host.covers(ip));
+            let is_at_bind = |binding: &&PortBinding| {
+                host.bind
+                    .is_none_or(|ip| binding.host.accepts_connections_to(ip))
+            };
             let containers = self.containers.values();
             let bindings = containers
                 .flat_map(|settings| &settings.bindings)
                 .filter(is_at_bind);
-            let published: BTreeSet<(Protocol, u16)> =
-                bindings.flat_map(PortBinding::ports).collect();
-            let differs = host.published != published;
-            host.published = published;
+            let published: BTreeSet<(Protocol, u16)> = bindings
+                .flat_map(PortBinding::candidate_host_ports)
+                .collect();
+            let differs = host.published_ports != published;
+            host.published_ports = published;
             differs
         });
         let mut containers = self.containers.values();

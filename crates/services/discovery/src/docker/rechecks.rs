@@ -9,35 +9,36 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// The times after a container's event at which the container is fetched from Docker again.
-const RECHECK_DELAYS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(2)];
+const REFRESH_DELAYS_AFTER_EVENT: [Duration; 2] =
+    [Duration::from_millis(300), Duration::from_secs(2)];
 
 /// Pending refreshes, by full container ID.
 #[derive(Debug, Default)]
-pub(super) struct Rechecks(BTreeMap<String, Recheck>);
+pub(super) struct ScheduledContainerRefreshes(BTreeMap<String, ScheduledRefresh>);
 
 #[derive(Debug)]
-struct Recheck {
+struct ScheduledRefresh {
     event_at: Instant,
-    /// Index of the next refresh's delay in [`RECHECK_DELAYS`].
+    /// Index of the next refresh's delay in [`REFRESH_DELAYS_AFTER_EVENT`].
     next: usize,
 }
 
-impl Recheck {
+impl ScheduledRefresh {
     fn due_at(&self) -> Instant {
-        self.event_at + RECHECK_DELAYS[self.next]
+        self.event_at + REFRESH_DELAYS_AFTER_EVENT[self.next]
     }
 }
 
-impl Rechecks {
+impl ScheduledContainerRefreshes {
     /// Schedules a container's refreshes after an event, replacing any that are still pending.
     pub(super) fn schedule(&mut self, id: &str, event_at: Instant) {
-        let recheck = Recheck { event_at, next: 0 };
+        let recheck = ScheduledRefresh { event_at, next: 0 };
         self.0.insert(id.to_owned(), recheck);
     }
 
     /// Time of the next refresh.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().map(Recheck::due_at).min()
+    pub(super) fn next_refresh_at(&self) -> Option<Instant> {
+        self.0.values().map(ScheduledRefresh::due_at).min()
     }
 
     /// Takes the containers to refresh now.
@@ -49,7 +50,7 @@ impl Rechecks {
             }
             due.push(id.clone());
             recheck.next += 1;
-            recheck.next < RECHECK_DELAYS.len()
+            recheck.next < REFRESH_DELAYS_AFTER_EVENT.len()
         });
         due
     }
@@ -62,18 +63,33 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn later_event_restarts_the_rechecks() {
         let now = Instant::now();
-        let mut rechecks = Rechecks::default();
-        assert_eq!(rechecks.next_deadline(), None);
+        let mut rechecks = ScheduledContainerRefreshes::default();
+        assert_eq!(rechecks.next_refresh_at(), None);
         rechecks.schedule("a", now);
-        assert_eq!(rechecks.next_deadline(), Some(now + RECHECK_DELAYS[0]));
+        assert_eq!(
+            rechecks.next_refresh_at(),
+            Some(now + REFRESH_DELAYS_AFTER_EVENT[0])
+        );
         assert!(rechecks.take_due(now).is_empty());
-        assert_eq!(rechecks.take_due(now + RECHECK_DELAYS[0]), ["a"]);
-        assert_eq!(rechecks.next_deadline(), Some(now + RECHECK_DELAYS[1]));
+        assert_eq!(
+            rechecks.take_due(now + REFRESH_DELAYS_AFTER_EVENT[0]),
+            ["a"]
+        );
+        assert_eq!(
+            rechecks.next_refresh_at(),
+            Some(now + REFRESH_DELAYS_AFTER_EVENT[1])
+        );
         let later = now + Duration::from_secs(1);
         rechecks.schedule("a", later);
         rechecks.schedule("b", now);
-        assert_eq!(rechecks.take_due(later + RECHECK_DELAYS[0]), ["a", "b"]);
-        assert_eq!(rechecks.take_due(later + RECHECK_DELAYS[1]), ["a", "b"]);
-        assert_eq!(rechecks.next_deadline(), None);
+        assert_eq!(
+            rechecks.take_due(later + REFRESH_DELAYS_AFTER_EVENT[0]),
+            ["a", "b"]
+        );
+        assert_eq!(
+            rechecks.take_due(later + REFRESH_DELAYS_AFTER_EVENT[1]),
+            ["a", "b"]
+        );
+        assert_eq!(rechecks.next_refresh_at(), None);
     }
 }

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     fixtures::{context, parse},
-    labels::map_container,
+    labels::convert_container_to_instance,
 };
 
 /// Describes the instance that the agent derives from a container with these labels, ignoring
@@ -18,7 +18,7 @@ fn describe_instance_for_labels(labels: &[&str]) -> String {
         "Ports": [{ "IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp" }],
         "NetworkSettings": { "Networks": { "lan": { "IPAddress": "172.18.0.2" } } },
     }));
-    let instance = map_container(&container, context()).instance;
+    let instance = convert_container_to_instance(&container, context()).instance;
     format!("{instance:?}")
 }
 

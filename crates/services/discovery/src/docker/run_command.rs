@@ -13,7 +13,7 @@ use sys::text::invisible;
 use super::{correction::ContainerCorrection, labels};
 
 /// Maximum length of the command line, in bytes.
-const COMMAND_BYTES_MAX: usize = 8 * 1024;
+const RUN_COMMAND_BYTES_MAX: usize = 8 * 1024;
 /// Maps the JSON pointer of a setting to its `docker run` option. `{}` stands for the value, or for
 /// each element of a list.
 const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
@@ -56,7 +56,7 @@ const SEPARATELY_HANDLED_SETTINGS: &str = "Image Labels Env Cmd Entrypoint Expos
 const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
     IpcMode=private IpcMode=shareable CgroupnsMode=private CgroupnsMode=host";
 /// Substrings that mark a label or option as secret, whatever its value looks like.
-const SECRET_MARKERS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
+const SECRET_INDICATING_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
 
 /// Builds the shell command that replaces a container with a corrected one. `old` and `image` are
 /// the `docker inspect` output of the container and of its image. `name_label` is the label that
@@ -82,14 +82,14 @@ pub(super) fn recreate_command(
     line.add_labels(correction, name_label)?;
     let input = line.add_environment()?;
     line.add_volumes()?;
-    line.add_command();
+    line.add_entrypoint_image_and_args();
     let name = shell_quote(str_or_empty(&old["Name"]).trim_start_matches('/'));
     let run = format!(
         "{input}docker run -d --name {name} {}",
         line.words.join(" ")
     );
     let id = line.id;
-    if run.len() > COMMAND_BYTES_MAX || run.contains(char::is_control) {
+    if run.len() > RUN_COMMAND_BYTES_MAX || run.contains(char::is_control) {
         return Err("Labels".to_owned());
     } else if !line.needs_old {
         return Ok(format!("docker rm -f {name} && {run}"));
@@ -158,8 +158,11 @@ impl<'a> RunCommand<'a> {
             let word = |value| option.replace("{}", &shell_quote(&json_to_plain_text(value)));
             self.words.extend(values.iter().map(word));
         } else if key == "Test" && value[0] == "CMD-SHELL" {
-            let check =
-                self.shell_argument(".Config.Healthcheck.Test 1", "", str_or_empty(&value[1]));
+            let check = self.quote_argument_hiding_secrets(
+                ".Config.Healthcheck.Test 1",
+                "",
+                str_or_empty(&value[1]),
+            );
             self.words.push(format!("--health-cmd {check}"));
         } else {
             // Only descend into maps that group known settings. In other maps the keys are data,
@@ -272,14 +275,14 @@ impl<'a> RunCommand<'a> {
         Ok(())
     }
 
-    fn add_command(&mut self) {
+    fn add_entrypoint_image_and_args(&mut self) {
         let (config, defaults) = (&self.old["Config"], &self.image["Config"]);
         let has_entrypoint = config["Entrypoint"] != defaults["Entrypoint"];
         let has_arguments = has_entrypoint || config["Cmd"] != defaults["Cmd"];
         let (mut arguments, mut before) = (Vec::new(), "");
         for (key, is_own) in [("Entrypoint", has_entrypoint), ("Cmd", has_arguments)] {
             for (number, word) in array_elements(&config[key]).enumerate().filter(|_| is_own) {
-                arguments.push(self.shell_argument(
+                arguments.push(self.quote_argument_hiding_secrets(
                     &format!(".Config.{key} {number}"),
                     before,
                     str_or_empty(word),
@@ -322,7 +325,7 @@ impl<'a> RunCommand<'a> {
     /// Returns `value`, an argument of the container's command, as a shell word. If `value` may be
     /// a secret, the word does not contain it, but reads it from `place` in the old container with
     /// `docker inspect`. `before` is the preceding argument, which helps to recognise a secret.
-    fn shell_argument(&mut self, place: &str, before: &str, value: &str) -> String {
+    fn quote_argument_hiding_secrets(&mut self, place: &str, before: &str, value: &str) -> String {
         if is_certainly_not_secret(before, value) {
             shell_quote(value)
         } else {
@@ -350,7 +353,9 @@ fn is_certainly_not_secret(name: &str, value: &str) -> bool {
     let is_number = value
         .split(['.', ':'])
         .all(|part| part.parse::<u16>().is_ok());
-    let is_secret = SECRET_MARKERS.iter().any(|word| context.contains(word));
+    let is_secret = SECRET_INDICATING_WORDS
+        .iter()
+        .any(|word| context.contains(word));
     (is_word || is_number) && !is_secret && !name.starts_with(labels::CHECK_HEADER_LABEL_PREFIX)
 }
 

@@ -99,10 +99,10 @@ mod tests {
             {"Id": "b", "Labels": {"ServicePort_9090": "10090"}, "Ports": [port(9090, 1), port(8080, 2)],
              "NetworkSettings": {"Networks": {"web": {"IPAddress": "172.18.0.2"}}}},
         ]));
-        let joined = listed[0].in_network_of(&listed[1]);
+        let joined = listed[0].with_network_of(&listed[1]);
         let ports: Vec<_> = joined.ports().iter().map(|port| port.host_port()).collect();
         assert_eq!(ports, [Some(2)]);
-        let networks: Vec<_> = joined.networks().collect();
+        let networks: Vec<_> = joined.network_names_and_addresses().collect();
         assert_eq!(networks, [("web", Some("172.18.0.2"))]);
         assert_eq!(joined.id, "a");
     }

@@ -15,7 +15,7 @@ use std::{convert::Infallible, time::Duration};
 
 use catalog::LocalHost;
 use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction, short_id};
-use net::{container_sockets::command_lines, resolver::Resolver};
+use net::{container_sockets::command_lines_of_program, resolver::Resolver};
 use tokio::{sync::watch, time::sleep};
 
 use super::project::STAND_IN_LABEL;
@@ -55,12 +55,12 @@ impl StandInCallers {
     }
 
     /// Whether a stand-in of a service has to keep serving after its stop signal.
-    pub async fn must_keep_serving(&self, service: &str) -> bool {
+    pub async fn must_serve_after_stop_signal(&self, service: &str) -> bool {
         let running = self.running_tx.borrow().clone();
         if !has_callers(&running, service) {
             return false;
         }
-        let commands = sys::task::run_blocking_work(|| command_lines("docker")).await;
+        let commands = sys::task::run_blocking_work(|| command_lines_of_program("docker")).await;
         has_callers(&containers_stopped_by(&commands, &running), service)
             || self.client().ping(PING_TIMEOUT).await.is_err()
     }
@@ -69,17 +69,17 @@ impl StandInCallers {
     pub async fn track_running_containers(self, mut host_rx: watch::Receiver<LocalHost>) {
         let has_stand_ins = |host: &LocalHost| !host.projects.stand_ins.is_empty();
         while host_rx.wait_for(has_stand_ins).await.is_ok() {
-            let Err(error) = self.follow_events().await;
+            let Err(error) = self.update_containers_from_events().await;
             tracing::debug!(%error, "cannot follow the callers of stand-ins");
             self.running_tx.send_replace(Vec::new());
             sleep(DOCKER_API_RETRY_DELAY).await;
         }
     }
 
-    async fn follow_events(&self) -> Result<Infallible, EngineError> {
+    async fn update_containers_from_events(&self) -> Result<Infallible, EngineError> {
         let mut client = self.client();
         client.negotiate_api_version().await?;
-        let mut events = client.events(None).await?;
+        let mut events = client.watch_discovery_events(None).await?;
         self.add_containers(&client.list_containers().await?.containers);
         loop {
             match events.next().await?.action {
@@ -108,7 +108,9 @@ impl StandInCallers {
                 .filter(|one| one.is_running() || one.is_paused())
             {
                 all.retain(|one| one.id != container.id);
-                let networks = container.networks().map(|(name, _)| name.to_owned());
+                let networks = container
+                    .network_names_and_addresses()
+                    .map(|(name, _)| name.to_owned());
                 all.push(RunningContainer {
                     id: container.id.clone(),
                     name: container.display_name().to_owned(),

@@ -13,10 +13,10 @@ use crate::Instance;
 /// are only counted.
 const CONTAINERS_IN_SUMMARY_MAX: usize = 6;
 /// Maximum length of a container's name in the summary, in characters.
-const NAME_CHARS_MAX: usize = 40;
+const SHOWN_CONTAINER_NAME_CHARS_MAX: usize = 40;
 
 /// Builds the one-line summary. `announced` holds the containers' instances, by short ID.
-pub(super) fn describe_containers(
+pub(super) fn summarize_reachable_containers(
     containers: &[Container],
     announced: &BTreeMap<String, Instance>,
 ) -> String {
@@ -24,7 +24,10 @@ pub(super) fn describe_containers(
         .iter()
         .filter_map(|container| {
             let why = unreachable_reason(container, announced.get(short_id(&container.id)))?;
-            let name = container.display_name().chars().take(NAME_CHARS_MAX);
+            let name = container
+                .display_name()
+                .chars()
+                .take(SHOWN_CONTAINER_NAME_CHARS_MAX);
             Some(format!("{}: {why}", name.collect::<String>()))
         })
         .collect();
@@ -75,15 +78,15 @@ mod tests {
     use super::*;
     use crate::docker::{
         fixtures::{context, parse_all},
-        labels::map_container,
+        labels::convert_container_to_instance,
     };
 
     fn summarize(containers: &Value) -> String {
         let containers = parse_all(containers);
-        let instance = |container| map_container(container, context()).instance;
+        let instance = |container| convert_container_to_instance(container, context()).instance;
         let by_id = |instance: Instance| (instance.service.id.clone(), instance);
         let announced = containers.iter().filter_map(instance).map(by_id).collect();
-        describe_containers(&containers, &announced)
+        summarize_reachable_containers(&containers, &announced)
     }
 
     fn container(name: &str, labels: &Value, published: Option<u16>) -> Value {

@@ -30,30 +30,32 @@ use net::resolver::Resolver;
 use problem::Reporter;
 use sys::{
     backoff::{Backoff, jittered},
-    task::sleep_until_some,
+    task::sleep_until_or_forever,
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{
     callers::ListingScope,
-    crash::set_crash,
+    crash::mark_as_crashed,
     instance::has_docker_check,
     isolation::ReachabilityTests,
     placements::PlacementsReadState,
     restart::DaemonRestartState,
-    tracked::{KnownHealth, ListedState, ListingContradiction, TrackedContainers},
+    tracked::{
+        LastKnownDockerHealth, ListedContainerState, ListingContradiction, TrackedContainers,
+    },
 };
 use super::{
     DockerConfig, observation::ForcedSocketReadSchedule, placement::ComposeProjects,
-    rechecks::Rechecks, stop, summary,
+    rechecks::ScheduledContainerRefreshes, stop, summary,
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
 /// Interval between full container listings, and thus the longest that a lost event goes unnoticed.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+const CONTAINER_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before the full listing that an undecodable event triggers, so that one listing covers a
 /// burst of such events.
-const RESYNC_DELAY: Duration = Duration::from_secs(1);
+const RESYNC_DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// Delay before listing the containers again when a listing contradicts an earlier event.
 const STALE_LISTING_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// Idle time after which the Docker daemon is pinged.
@@ -71,7 +73,7 @@ const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The reconnect backoff starts again from its minimum if the connection to the daemon had lasted
 /// at least this long.
-const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
+const SESSION_UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Why a session with the Docker daemon ended.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +104,7 @@ pub(super) struct DockerWatcher {
     announced: BTreeMap<String, Instance>,
     tracked: TrackedContainers,
     /// Containers to fetch again shortly, because Docker's API may lag behind their events.
-    rechecks: Rechecks,
+    rechecks: ScheduledContainerRefreshes,
     reachability_tests: ReachabilityTests,
     /// When the containers' listening sockets are polled next.
     poll_at: Option<Instant>,
@@ -144,7 +146,7 @@ impl DockerWatcher {
             events_tx,
             announced: BTreeMap::new(),
             tracked: TrackedContainers::default(),
-            rechecks: Rechecks::default(),
+            rechecks: ScheduledContainerRefreshes::default(),
             reachability_tests: ReachabilityTests::default(),
             poll_at: None,
             forced_reads: ForcedSocketReadSchedule::default(),
@@ -185,10 +187,10 @@ impl DockerWatcher {
         backoff: &mut Backoff,
     ) -> Result<Duration, SessionEnd> {
         self.handle_possible_daemon_exit(error).await?;
-        self.withdraw_exited().await?;
+        self.withdraw_exited_containers().await?;
         let now = Instant::now();
         let listed_at = self.listed_at.take();
-        if listed_at.is_some_and(|at| at.elapsed() >= BACKOFF_RESET_AFTER) {
+        if listed_at.is_some_and(|at| at.elapsed() >= SESSION_UPTIME_TO_RESET_BACKOFF) {
             backoff.reset();
         }
         let lost_at = *self.lost_at.get_or_insert(now);
@@ -205,10 +207,10 @@ impl DockerWatcher {
             let left = hold.map(|hold| hold.saturating_sub(now - lost_at));
             let problem = error.to_problem(&self.config.endpoint);
             self.report
-                .mark_lost("unreachable", problem, self.announced.len(), left);
+                .mark_source_unavailable("unreachable", problem, self.announced.len(), left);
         }
         if hold.is_some_and(|hold| now - lost_at >= hold) {
-            self.expire_instances().await?;
+            self.withdraw_instances_after_outage().await?;
         }
         let running_hold = hold.filter(|_| !self.is_expired);
         let left = running_hold.map(|hold| hold.saturating_sub(lost_at.elapsed()));
@@ -223,7 +225,7 @@ impl DockerWatcher {
     }
 
     /// Removes the instances of a Docker daemon that was unreachable for too long.
-    async fn expire_instances(&mut self) -> Result<(), SessionEnd> {
+    async fn withdraw_instances_after_outage(&mut self) -> Result<(), SessionEnd> {
         if self.is_expired {
             return Ok(());
         }
@@ -232,7 +234,7 @@ impl DockerWatcher {
         self.compose_projects = ComposeProjects::default();
         self.report
             .report_instances_expired(instances, "SIDECAR_DOCKER_HOLD");
-        self.publish_derived_state();
+        self.publish_status_and_host_state();
         // Sending an empty listing also withdraws the previous agent's instances, which the cluster
         // still holds.
         self.send(SourceEvent::Init).await?;
@@ -248,7 +250,7 @@ impl DockerWatcher {
         // Subscribe to events before listing the containers, so that no change falls between the
         // two requests. `since` makes Docker replay the events that were missed while disconnected.
         let since = self.latest_event.map(|at| at.saturating_add(1));
-        let mut stream = self.client.events(since).await?;
+        let mut stream = self.client.watch_discovery_events(since).await?;
         self.resync().await?;
         self.lost_at = None;
         self.is_expired = false;
@@ -262,16 +264,16 @@ impl DockerWatcher {
             tokio::select! {
                 event = stream.next() => self.handle_event(event?).await?,
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
-                () = sleep_until_some(self.rechecks.next_deadline()) => self.run_rechecks().await?,
+                () = sleep_until_or_forever(self.rechecks.next_refresh_at()) => self.run_due_container_refreshes().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
                 // Socket polls and connection tests do not show that the daemon is alive, so they
                 // do not postpone the ping.
-                () = sleep_until_some(self.poll_at) => {
+                () = sleep_until_or_forever(self.poll_at) => {
                     self.poll_sockets().await?;
                     continue;
                 }
-                step = self.reachability_tests.next_step() => {
-                    self.handle_reachability_step(step);
+                step = self.reachability_tests.next_event() => {
+                    self.handle_reachability_test_event(step);
                     continue;
                 }
             }
@@ -282,13 +284,13 @@ impl DockerWatcher {
     /// Returns when to list all containers next. That is after the regular interval, or earlier if
     /// a listing is needed to confirm the state that an event reported.
     fn next_resync_at(&self) -> Instant {
-        let wanted = self.tracked.next_deadline();
-        let soon = wanted.map(|at| at.max(self.latest_listing + RESYNC_DELAY));
+        let wanted = self.tracked.next_override_expiry();
+        let soon = wanted.map(|at| at.max(self.latest_listing + RESYNC_DEBOUNCE_DELAY));
         soon.map_or(self.resync_at, |soon| soon.min(self.resync_at))
     }
 
     fn schedule_resync(&mut self) {
-        self.resync_at = self.resync_at.min(Instant::now() + RESYNC_DELAY);
+        self.resync_at = self.resync_at.min(Instant::now() + RESYNC_DEBOUNCE_DELAY);
     }
 
     async fn handle_event(&mut self, event: EngineEvent) -> Result<(), SessionEnd> {
@@ -296,16 +298,16 @@ impl DockerWatcher {
         self.record_ip_lease_times(&event);
         let now = Instant::now();
         match event.action {
-            // Call `detect_policy_restart` first: it reads how the previous run exited, which
-            // `on_start` resets.
+            // Call `record_restart_by_restart_policy` first: it reads how the previous run exited,
+            // which `on_start` resets.
             EventAction::Started(id) => {
-                self.detect_policy_restart(&id).await;
+                self.record_restart_by_restart_policy(&id).await;
                 self.tracked.entry(&id).on_start();
                 self.refresh_container(&id).await?;
-                self.refresh_network_users(&id).await?;
-                self.withdraw_outdated_crashes().await?;
+                self.refresh_containers_sharing_network(&id).await?;
+                self.withdraw_outdated_crashed_instances().await?;
             }
-            EventAction::Removed(id) if self.is_crash_kept_after_removal(short_id(&id)) => {}
+            EventAction::Removed(id) if self.is_auto_removed_crashed_instance(short_id(&id)) => {}
             EventAction::Exited(id) | EventAction::Removed(id) => {
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_exit(&id, None, event.at).await?;
@@ -315,7 +317,7 @@ impl DockerWatcher {
                 exit_code,
                 name,
             } => {
-                let is_stop = self.was_stopped_without_event(&id, exit_code).await;
+                let is_stop = self.was_stopped_by_unreported_signal(&id, exit_code).await;
                 let tracked = self.tracked.entry(&id);
                 tracked.is_stopped |= is_stop;
                 tracked.exit_code = exit_code;
@@ -343,11 +345,11 @@ impl DockerWatcher {
                 self.refresh_container(&id).await?;
                 self.schedule_resync();
             }
-            EventAction::Health(id) => {
+            EventAction::HealthChanged(id) => {
                 // Clients that waited for the container to be healthy need all its ports right
                 // away.
                 self.reread_sockets(&id).await;
-                self.tracked.entry(&id).health = KnownHealth::Unknown;
+                self.tracked.entry(&id).health = LastKnownDockerHealth::Unknown;
                 self.refresh_container(&id).await?;
                 let announced = self.announced.get(short_id(&id));
                 if announced.is_some_and(has_docker_check) {
@@ -356,18 +358,18 @@ impl DockerWatcher {
             }
             // Skip unknown containers: Docker connects a container to its networks before starting
             // it.
-            EventAction::Network(id)
+            EventAction::NetworkChanged(id)
                 if self.is_announced_or_network_owner(&id) || self.is_in_caller_index(&id) =>
             {
                 self.refresh_container(&id).await?;
-                self.refresh_network_users(&id).await?;
+                self.refresh_containers_sharing_network(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
             EventAction::OutOfMemory(id) => self.handle_oom_event(&id).await?,
             // Resync immediately: a deploy is waiting for its new placement to take effect.
             EventAction::PlacementChanged => self.resync_at = now,
             EventAction::Reloaded => self.client.refresh_daemon_settings().await?,
-            EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
+            EventAction::NetworkChanged(_) | EventAction::Created { .. } | EventAction::Other => {}
             EventAction::Unreadable(reason) => {
                 tracing::debug!(%reason, "unreadable docker event");
                 self.schedule_resync();
@@ -392,7 +394,7 @@ impl DockerWatcher {
         if let Some(crash) = crash
             && let Some(instance) = self.announced.get_mut(short)
         {
-            set_crash(instance, crash);
+            mark_as_crashed(instance, crash);
             let instance = instance.clone();
             self.send(SourceEvent::Apply(instance)).await?;
         } else {
@@ -400,14 +402,14 @@ impl DockerWatcher {
         }
         // Keep the diagnostics of a container that is in a restart loop, so that they are not
         // logged again at each restart.
-        if !self.is_still_restarting(id).await {
+        if !self.is_still_in_restart_loop(id).await {
             self.tracked.entry(id).restart = None;
             if self.announced_crashed_instance(short).is_none() {
                 self.report.retain_diagnostics(|other| other != short);
             }
         }
-        self.publish_derived_state();
-        self.refresh_network_users(id).await
+        self.publish_status_and_host_state();
+        self.refresh_containers_sharing_network(id).await
     }
 
     fn may_be_replaying_events(&self) -> bool {
@@ -453,11 +455,11 @@ impl DockerWatcher {
                 .entry(id)
                 .set_killed(now + stop::default_grace_period());
             self.delete_instance(short).await?;
-            return self.refresh_network_users(id).await;
+            return self.refresh_containers_sharing_network(id).await;
         }
         // The container may have a custom stop signal and grace period, which only an inspection
         // shows. An inspection is slow, so the common signals were handled above without one.
-        let Some(container) = self.client.try_inspect(id).await else {
+        let Some(container) = self.client.inspect_container_or_log(id).await else {
             return Ok(());
         };
         if !is_stop_signal(signal) && container.stop_signal != Some(signal) {
@@ -469,19 +471,19 @@ impl DockerWatcher {
         self.announce_stopping_or_paused(short).await?;
         // Refresh the container, so that its diagnostics show that it is stopping.
         self.refresh_container(id).await?;
-        self.refresh_network_users(id).await
+        self.refresh_containers_sharing_network(id).await
     }
 
     /// Whether a container is announced, or its network is used by others.
     fn is_announced_or_network_owner(&self, id: &str) -> bool {
-        self.announced.contains_key(short_id(id)) || self.has_network_users(id)
+        self.announced.contains_key(short_id(id)) || self.is_network_shared_by_others(id)
     }
 
-    async fn run_rechecks(&mut self) -> Result<(), SessionEnd> {
+    async fn run_due_container_refreshes(&mut self) -> Result<(), SessionEnd> {
         for id in self.rechecks.take_due(Instant::now()) {
-            self.tracked.entry(&id).health = KnownHealth::Unknown;
+            self.tracked.entry(&id).health = LastKnownDockerHealth::Unknown;
             self.refresh_container(&id).await?;
-            self.refresh_network_users(&id).await?;
+            self.refresh_containers_sharing_network(&id).await?;
         }
         Ok(())
     }
@@ -489,7 +491,7 @@ impl DockerWatcher {
     /// Announces a complete listing. Sends nothing before the whole listing has arrived.
     async fn resync(&mut self) -> Result<(), SessionEnd> {
         // Reset the deadline first, so that a resync requested during this listing is not lost.
-        self.resync_at = Instant::now() + RESYNC_INTERVAL;
+        self.resync_at = Instant::now() + CONTAINER_RESYNC_INTERVAL;
         let ContainerListing {
             containers,
             unreadable,
@@ -503,12 +505,12 @@ impl DockerWatcher {
         self.compose_projects
             .apply_listing(containers.iter().chain(&stopped));
         self.placements_state = PlacementsReadState::Due;
-        self.read_placements().await;
+        self.load_placements_if_due().await;
         self.inspect_deadline = self.latest_listing + LISTING_INSPECTION_TIME_LIMIT;
         self.networks.clear();
         let mut instances = Vec::new();
         for container in &containers {
-            instances.extend(self.map_container(container, &containers).await);
+            instances.extend(self.container_to_instance(container, &containers).await);
         }
         for container in &stopped {
             instances.extend(self.find_crashed_instance(container).await);
@@ -526,11 +528,11 @@ impl DockerWatcher {
         if !self.is_summary_logged {
             self.is_summary_logged = true;
             let software = self.client.daemon_name_and_version();
-            let summary = summary::describe_containers(&containers, &instances);
+            let summary = summary::summarize_reachable_containers(&containers, &instances);
             tracing::info!(endpoint = %self.config.endpoint, "{software} runs {summary}");
         }
         self.announced = instances;
-        self.publish_derived_state();
+        self.publish_status_and_host_state();
         self.send(SourceEvent::Init).await?;
         for instance in self.announced.values() {
             self.send(SourceEvent::InitApply(instance.clone())).await?;
@@ -548,20 +550,26 @@ impl DockerWatcher {
     ) {
         let mut listing = BTreeMap::new();
         for container in running {
-            let has_health = container.health().is_some();
-            listing.insert(short_id(&container.id), ListedState::Running { has_health });
+            let has_health = container.healthcheck_result().is_some();
+            listing.insert(
+                short_id(&container.id),
+                ListedContainerState::Running { has_health },
+            );
         }
         for id in unreadable
             .iter()
             .filter_map(|skipped| skipped.id.as_deref())
         {
             // A container that cannot be decoded keeps its last known state.
-            listing.insert(short_id(id), ListedState::Running { has_health: true });
+            listing.insert(
+                short_id(id),
+                ListedContainerState::Running { has_health: true },
+            );
         }
         self.report
             .retain_diagnostics(|id| listing.contains_key(id));
         for container in stopped {
-            listing.insert(short_id(&container.id), ListedState::Stopped);
+            listing.insert(short_id(&container.id), ListedContainerState::Stopped);
         }
         for (id, contradiction) in self.tracked.apply_listing(&listing, self.latest_listing) {
             match contradiction {
@@ -612,7 +620,7 @@ impl DockerWatcher {
         }
         self.inspect_deadline = Instant::now() + LISTING_INSPECTION_TIME_LIMIT;
         let instance = match container {
-            Some(container) => self.map_container(container, &[]).await,
+            Some(container) => self.container_to_instance(container, &[]).await,
             None => None,
         };
         let Some(instance) = instance else {
@@ -633,7 +641,7 @@ impl DockerWatcher {
             .insert(instance.service.id.clone(), instance.clone());
         // Publish before the early return: the owner of the IP address may have changed even if the
         // instance has not.
-        self.publish_derived_state();
+        self.publish_status_and_host_state();
         if before.as_ref() == Some(&instance) {
             return Ok(());
         }
@@ -657,14 +665,14 @@ impl DockerWatcher {
         if self.announced.remove(id).is_none() {
             return Ok(());
         }
-        self.publish_derived_state();
+        self.publish_status_and_host_state();
         self.send(SourceEvent::Delete { id: id.to_owned() }).await
     }
 
     /// Publishes all state derived from the announced instances. Call this before sending their
     /// events, so that routing knows which container owns an IP address before it has a route to
     /// that address.
-    fn publish_derived_state(&mut self) {
+    fn publish_status_and_host_state(&mut self) {
         self.report.set_instance_count(self.announced.len());
         self.report.record_container_names(self.announced.values());
         self.publish_exit_problems();

@@ -19,8 +19,10 @@ use tokio::{sync::Mutex, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    credentials::{ClusterCredentials, FILE_BYTES_MAX, bearer_header, build_tls_settings},
-    exec_auth::PluginRunner,
+    credentials::{
+        CREDENTIAL_FILE_BYTES_MAX, ClusterCredentials, bearer_header, build_tls_settings,
+    },
+    exec_auth::CredentialPluginRunner,
     kubeconfig,
 };
 use net::{connector::Address, pem, trusted_certs};
@@ -66,12 +68,12 @@ pub(super) struct CredentialCache {
 struct CachedCredentials {
     /// The credentials, and the time at which they were read.
     current: Option<(Instant, Arc<ClusterCredentials>)>,
-    plugins: PluginRunner,
+    plugins: CredentialPluginRunner,
 }
 
 impl CredentialCache {
     pub(super) fn new(access: ApiAccess) -> Self {
-        let plugins = PluginRunner::default();
+        let plugins = CredentialPluginRunner::default();
         let reaper = sys::task::spawn(plugins.orphans.clone().run(CancellationToken::new()));
         Self {
             access,
@@ -116,7 +118,11 @@ impl CredentialCache {
 
     /// Discards credentials that led to an error, so that the files are reread before the next
     /// request. If `is_rejected`, the credential plug-in is also run again.
-    pub(super) async fn discard(&self, credentials: &Arc<ClusterCredentials>, is_rejected: bool) {
+    pub(super) async fn discard_failed_credentials(
+        &self,
+        credentials: &Arc<ClusterCredentials>,
+        is_rejected: bool,
+    ) {
         let mut cached = self.cached.lock().await;
         // Another client may already have replaced the credentials.
         let is_current = |entry: &mut (_, Arc<_>)| Arc::ptr_eq(&entry.1, credentials);
@@ -174,7 +180,7 @@ async fn service_account_credentials(
 fn load_trusted_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = trusted_certs::load_system_roots().unwrap_or_default();
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());
-    match user_file::read_pem(authority, FILE_BYTES_MAX) {
+    match user_file::read_pem(authority, CREDENTIAL_FILE_BYTES_MAX) {
         Ok(text) => {
             let parsed = pem::parse_ca_bundle(text.as_bytes());
             certificates.extend(parsed.map_err(|error| fail(&error))?);

@@ -12,11 +12,11 @@ use zeroize::Zeroizing;
 use net::{
     client_cert,
     connector::Address,
-    trusted_certs::{self, NameCheck},
+    trusted_certs::{self, ServerNameCheck},
 };
 
 /// Maximum size of a kubeconfig or a certificate file, in bytes.
-pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
+pub(super) const CREDENTIAL_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The connection settings and credentials for a cluster, as last read from the files.
 pub(super) struct ClusterCredentials {
@@ -49,15 +49,15 @@ pub(super) fn bearer_header(source: &dyn fmt::Display, token: &str) -> Result<He
 }
 
 /// A client's certificates and key.
-pub(super) type ClientCertificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+pub(super) type ClientCertificateAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// TLS settings for a server with this name.
 pub(super) fn build_tls_settings(
     trusted: Vec<CertificateDer<'static>>,
-    identity: Option<ClientCertificate>,
+    identity: Option<ClientCertificateAndKey>,
     name: &str,
 ) -> Result<TlsSettings, String> {
-    let config = trusted_certs::client_config(trusted, NameCheck::Alternative);
+    let config = trusted_certs::client_config(trusted, ServerNameCheck::Alternative);
     let config = config.map_err(|error| format!("certificate authority: {error}"))?;
     let config = match identity {
         None => config.with_no_client_auth(),

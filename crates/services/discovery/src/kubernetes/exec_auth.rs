@@ -21,29 +21,29 @@ use sys::subprocess::{command::ProcessGroup, reaper::ProcessReaper};
 /// Timeout of a plug-in. Generous, because some query a remote server.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes read from a plug-in's output.
-const OUTPUT_BYTES_MAX: u64 = 64 << 10;
+const PLUGIN_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Time before its expiry at which a credential is replaced.
-const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(60);
+const CREDENTIAL_RENEWAL_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Plugin {
+pub(super) struct CredentialPlugin {
     api_version: Option<String>,
     command: String,
     args: Option<Vec<String>>,
-    env: Option<Vec<Variable>>,
+    env: Option<Vec<PluginEnvVariable>>,
     provide_cluster_info: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, Eq, Deserialize)]
-struct Variable {
+struct PluginEnvVariable {
     name: String,
     value: String,
 }
 
 /// An `ExecCredential`, reduced to its status.
 #[derive(Deserialize)]
-struct Output {
+struct CredentialPluginOutput {
     status: Credential,
 }
 
@@ -63,20 +63,20 @@ impl Credential {
         let Some(end) = text.and_then(|time| time.parse::<jiff::Timestamp>().ok()) else {
             return true;
         };
-        SystemTime::now() + RENEW_BEFORE_EXPIRY < SystemTime::from(end)
+        SystemTime::now() + CREDENTIAL_RENEWAL_MARGIN < SystemTime::from(end)
     }
 }
 
 /// Runs plug-ins, and keeps the last credential until it expires or the server rejects it.
 #[derive(Default)]
-pub(super) struct PluginRunner {
+pub(super) struct CredentialPluginRunner {
     /// Reaps the plug-ins' orphaned child processes.
     pub(super) orphans: ProcessReaper,
     /// The last plug-in that ran, its input, and the credential that it returned.
-    cached: Option<(Plugin, String, Credential)>,
+    cached: Option<(CredentialPlugin, String, Credential)>,
 }
 
-impl PluginRunner {
+impl CredentialPluginRunner {
     /// Discards the cached credential, so that the plug-in runs again.
     pub(super) fn discard_credential(&mut self) {
         self.cached = None;
@@ -89,11 +89,11 @@ impl PluginRunner {
     /// The error includes the plug-in's stderr, but never its stdout, which contains tokens.
     pub(super) async fn credential(
         &mut self,
-        plugin: &Plugin,
+        plugin: &CredentialPlugin,
         directory: &Path,
         cluster: &Value,
     ) -> Result<Credential, String> {
-        let info = plugin.exec_info(cluster);
+        let info = plugin.exec_info_json(cluster);
         if let Some((cached, input, credential)) = &self.cached
             && (cached, input) == (plugin, &info)
             && credential.is_valid()
@@ -107,9 +107,9 @@ impl PluginRunner {
     }
 }
 
-impl Plugin {
+impl CredentialPlugin {
     /// Builds the plug-in's input, the value of `KUBERNETES_EXEC_INFO`.
-    fn exec_info(&self, cluster: &Value) -> String {
+    fn exec_info_json(&self, cluster: &Value) -> String {
         let wants_cluster = self.provide_cluster_info == Some(true);
         let info = json!({
             "apiVersion": self.api_version,
@@ -160,19 +160,19 @@ impl Plugin {
             let errors = String::from_utf8_lossy(&errors);
             return Err(format!("failed with {status}: {}", errors.trim()));
         }
-        let output: Output =
+        let output: CredentialPluginOutput =
             parse(&output).map_err(|error| format!("printed no valid ExecCredential: {error}"))?;
         Ok(output.status)
     }
 }
 
-/// Reads up to [`OUTPUT_BYTES_MAX`] from a pipe, and discards the rest.
+/// Reads up to [`PLUGIN_OUTPUT_BYTES_MAX`] from a pipe, and discards the rest.
 async fn read_limited(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut text = Vec::new();
     if let Some(mut pipe) = pipe {
         // After a read error the text is incomplete, which the parser detects.
         let _ = (&mut pipe)
-            .take(OUTPUT_BYTES_MAX)
+            .take(PLUGIN_OUTPUT_BYTES_MAX)
             .read_to_end(&mut text)
             .await;
         let _ = copy(&mut pipe, &mut sink()).await;

@@ -15,9 +15,10 @@ use zeroize::Zeroizing;
 
 use super::{
     credentials::{
-        ClientCertificate, ClusterCredentials, FILE_BYTES_MAX, bearer_header, build_tls_settings,
+        CREDENTIAL_FILE_BYTES_MAX, ClientCertificateAndKey, ClusterCredentials, bearer_header,
+        build_tls_settings,
     },
-    exec_auth::{Plugin, PluginRunner},
+    exec_auth::{CredentialPlugin, CredentialPluginRunner},
     yaml::parse,
 };
 use net::{connector::Address, pem, trusted_certs};
@@ -25,15 +26,15 @@ use sys::{files::user_file, text::invisible};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct File {
+struct KubeconfigFile {
     current_context: Option<String>,
-    contexts: Option<Vec<Named<Context>>>,
-    clusters: Option<Vec<Named<Cluster>>>,
-    users: Option<Vec<Named<User>>>,
+    contexts: Option<Vec<NamedEntry<Context>>>,
+    clusters: Option<Vec<NamedEntry<Cluster>>>,
+    users: Option<Vec<NamedEntry<User>>>,
 }
 
 #[derive(Deserialize)]
-struct Named<T> {
+struct NamedEntry<T> {
     name: String,
     #[serde(alias = "context", alias = "cluster", alias = "user")]
     what: Option<T>,
@@ -54,11 +55,11 @@ struct Cluster {
     tls_server_name: Option<String>,
     insecure_skip_tls_verify: Option<bool>,
     proxy_url: Option<String>,
-    extensions: Option<Vec<Extension>>,
+    extensions: Option<Vec<ClusterExtension>>,
 }
 
 #[derive(Deserialize)]
-struct Extension {
+struct ClusterExtension {
     name: String,
     extension: Value,
 }
@@ -75,7 +76,7 @@ struct User {
     token_file: Option<String>,
     username: Option<String>,
     password: Option<String>,
-    exec: Option<Plugin>,
+    exec: Option<CredentialPlugin>,
     auth_provider: Option<IgnoredAny>,
     /// User to impersonate.
     #[serde(rename = "as")]
@@ -91,22 +92,23 @@ struct User {
 /// Returns the name of the file, and the problem in it.
 pub(super) async fn read_credentials(
     path: &Path,
-    plugins: &mut PluginRunner,
+    plugins: &mut CredentialPluginRunner,
 ) -> Result<ClusterCredentials, String> {
-    let credentials = load_credentials(path, plugins).await;
+    let credentials = parse_kubeconfig_file(path, plugins).await;
     credentials.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-async fn load_credentials(
+async fn parse_kubeconfig_file(
     path: &Path,
-    plugins: &mut PluginRunner,
+    plugins: &mut CredentialPluginRunner,
 ) -> Result<ClusterCredentials, String> {
-    let text = user_file::read_async(path, FILE_BYTES_MAX).await;
+    let text = user_file::read_async(path, CREDENTIAL_FILE_BYTES_MAX).await;
     let text = text.map_err(|error| error.to_string())?;
     // Reject invisible characters: YAML would treat them as part of a key, which would then be
     // silently ignored.
-    invisible::check_lines(&text).map_err(|(line, found)| format!("line {line}: {found}"))?;
-    let file: File = parse(text.as_bytes())?;
+    invisible::reject_outside_comments(&text)
+        .map_err(|(line, found)| format!("line {line}: {found}"))?;
+    let file: KubeconfigFile = parse(text.as_bytes())?;
     let context = non_empty(&file.current_context).ok_or("current-context: it is not set")?;
     let context = find_named(&file.contexts, context)
         .flatten()
@@ -122,7 +124,7 @@ async fn load_credentials(
     };
     let nobody = User::default();
     let user = user.unwrap_or(&nobody);
-    reject_unsupported(cluster, user)?;
+    reject_unsupported_settings(cluster, user)?;
 
     let directory = path.parent().unwrap_or(path);
     let (data, file) = (
@@ -130,7 +132,7 @@ async fn load_credentials(
         &cluster.certificate_authority,
     );
     let authority = read_data_or_file(directory, "certificate-authority", data, file).await?;
-    let exec_cluster_info = cluster.exec_cluster_info(authority.as_deref());
+    let exec_cluster_info = cluster.cluster_info_for_plugin(authority.as_deref());
     let (headers, certified) =
         client_credentials(directory, user, &exec_cluster_info, plugins).await?;
 
@@ -180,7 +182,7 @@ fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static
         .ok_or("server: it is not an https or http URL")
 }
 
-fn reject_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
+fn reject_unsupported_settings(cluster: &Cluster, user: &User) -> Result<(), &'static str> {
     if cluster.insecure_skip_tls_verify == Some(true) {
         return Err(
             "insecure-skip-tls-verify is not supported; set the cluster's certificate-authority",
@@ -204,8 +206,8 @@ async fn client_credentials(
     directory: &Path,
     user: &User,
     cluster: &Value,
-    plugins: &mut PluginRunner,
-) -> Result<(HeaderMap, Option<ClientCertificate>), String> {
+    plugins: &mut CredentialPluginRunner,
+) -> Result<(HeaderMap, Option<ClientCertificateAndKey>), String> {
     let (data, file) = (&user.client_certificate_data, &user.client_certificate);
     let mut certificate = read_data_or_file(directory, "client-certificate", data, file).await?;
     let (data, file) = (&user.client_key_data, &user.client_key);
@@ -262,7 +264,7 @@ async fn client_credentials(
 
 impl Cluster {
     /// Description of the cluster for credential plug-ins.
-    fn exec_cluster_info(&self, authority: Option<&Vec<u8>>) -> Value {
+    fn cluster_info_for_plugin(&self, authority: Option<&Vec<u8>>) -> Value {
         let mut extensions = self.extensions.iter().flatten();
         let config = extensions.find(|entry| entry.name == "client.authentication.k8s.io/exec");
         json!({
@@ -274,7 +276,10 @@ impl Cluster {
     }
 }
 
-fn parse_client_certificate(certificate: &[u8], key: &[u8]) -> Result<ClientCertificate, String> {
+fn parse_client_certificate(
+    certificate: &[u8],
+    key: &[u8],
+) -> Result<ClientCertificateAndKey, String> {
     let chain = pem::parse_certificates(certificate);
     let chain = chain.map_err(|error| format!("client-certificate: {error}"))?;
     let key = pem::parse_private_key(key).map_err(|error| format!("client-key: {error}"))?;
@@ -290,7 +295,7 @@ fn parse_header_value(key: &str, text: &str) -> Result<HeaderValue, String> {
 
 /// Finds the list entry with this name. Returns `None` if there is no such entry, and `Some(None)`
 /// if the entry has no value.
-fn find_named<'a, T>(list: &'a Option<Vec<Named<T>>>, name: &str) -> Option<Option<&'a T>> {
+fn find_named<'a, T>(list: &'a Option<Vec<NamedEntry<T>>>, name: &str) -> Option<Option<&'a T>> {
     let mut list = list.iter().flatten();
     Some(list.find(|entry| entry.name == name)?.what.as_ref())
 }
@@ -318,7 +323,8 @@ async fn read_data_or_file(
         return Ok(None);
     };
     let path = directory.join(file);
-    let reading = sys::task::spawn_blocking(move || user_file::read_pem(&path, FILE_BYTES_MAX));
+    let reading =
+        sys::task::spawn_blocking(move || user_file::read_pem(&path, CREDENTIAL_FILE_BYTES_MAX));
     let content = reading.await.map_err(|error| error.to_string())?;
     // Leave the path out of the error: the user may have put the secret itself there.
     let content = content.map_err(|error| format!("{key}: {error}"))?;

@@ -54,7 +54,7 @@ use self::{
 };
 use super::{DiscoveryStatus, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 use net::{connector::Dialer, resolver::Resolver};
-use sys::task::sleep_until_some;
+use sys::task::sleep_until_or_forever;
 
 pub use self::access::ApiAccess;
 
@@ -101,7 +101,7 @@ pub async fn run(
 ///
 /// # Errors
 /// Returns the problem that prevents the listing.
-pub async fn preview(
+pub async fn preview_discovery(
     config: KubernetesConfig,
     node: &str,
     resolver: Resolver,
@@ -204,7 +204,7 @@ impl KubernetesSource {
                 event = reflectors.nodes.next() => {
                     self.handle_reflector_event(event, KubernetesStore::apply_node).await
                 }
-                () = sleep_until_some(self.instances_expire_at()) => self.expire_instances().await,
+                () = sleep_until_or_forever(self.instances_expire_at()) => self.withdraw_instances_after_outage().await,
             };
             if let Err(ReceiverClosed) = taken {
                 return;
@@ -227,26 +227,31 @@ impl KubernetesSource {
             ReflectorEvent::Lost(problem) => {
                 let left = self.lost_at.get_or_insert_with(Instant::now).elapsed();
                 let left = self.hold.map(|hold| hold.saturating_sub(left));
-                self.unwatched.insert(T::PLURAL, Some(problem));
+                self.unwatched
+                    .insert(T::PLURAL_RESOURCE_NAME, Some(problem));
                 // One outage makes several watches fail. Always report the first one's problem, so
                 // that the message does not change with each retry.
                 if let Some(first) = self.unwatched.values().flatten().next().cloned() {
-                    self.report
-                        .mark_lost("unreachable", first, self.store.instance_count(), left);
+                    self.report.mark_source_unavailable(
+                        "unreachable",
+                        first,
+                        self.store.instance_count(),
+                        left,
+                    );
                 }
             }
             ReflectorEvent::Listing => {
-                self.unwatched.entry(T::PLURAL).or_default();
+                self.unwatched.entry(T::PLURAL_RESOURCE_NAME).or_default();
                 if self.lost_at.is_none() {
                     self.report.set_state("listing");
                 }
             }
             ReflectorEvent::Watching => {
-                self.unwatched.remove(T::PLURAL);
+                self.unwatched.remove(T::PLURAL_RESOURCE_NAME);
                 if self.unwatched.is_empty() && self.store.is_synced() {
                     self.lost_at = None;
                     if std::mem::take(&mut self.is_expired) {
-                        let update = self.store.relist();
+                        let update = self.store.rebuild_all_instances();
                         self.send_update(update).await?;
                     }
                     let instances = self.store.instance_count();
@@ -304,7 +309,7 @@ impl KubernetesSource {
             .checked_add(self.hold?)
     }
 
-    async fn expire_instances(&mut self) -> Result<(), ReceiverClosed> {
+    async fn withdraw_instances_after_outage(&mut self) -> Result<(), ReceiverClosed> {
         self.is_expired = true;
         self.report
             .report_instances_expired(self.store.instance_count(), "SIDECAR_KUBERNETES_HOLD");

@@ -24,10 +24,10 @@ pub(super) trait KubernetesObject:
     fmt::Debug + Clone + PartialEq + Send + Sync + 'static
 {
     /// The resource name in API paths, such as `pods`.
-    const PLURAL: &'static str;
+    const PLURAL_RESOURCE_NAME: &'static str;
 
     /// Extracts an object's key and the fields that we use from its JSON.
-    fn read(object: &Value) -> (String, Self);
+    fn key_and_fields_from_json(object: &Value) -> (String, Self);
 }
 
 /// A Kubernetes object, together with its key.
@@ -40,15 +40,15 @@ pub(super) struct KeyedObject<T> {
 }
 
 impl<T: KubernetesObject> KeyedObject<T> {
-    pub(super) fn read(object: &Value) -> Self {
-        let (key, value) = T::read(object);
+    pub(super) fn from_json(object: &Value) -> Self {
+        let (key, value) = T::key_and_fields_from_json(object);
         Self { key, value }
     }
 }
 
 impl<'de, T: KubernetesObject> Deserialize<'de> for KeyedObject<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Value::deserialize(deserializer).map(|json| Self::read(&json))
+        Value::deserialize(deserializer).map(|json| Self::from_json(&json))
     }
 }
 
@@ -85,9 +85,9 @@ pub(super) enum PodState {
 }
 
 impl KubernetesObject for Pod {
-    const PLURAL: &'static str = "pods";
+    const PLURAL_RESOURCE_NAME: &'static str = "pods";
 
-    fn read(object: &Value) -> (String, Self) {
+    fn key_and_fields_from_json(object: &Value) -> (String, Self) {
         let (meta, spec) = (&object["metadata"], &object["spec"]);
         let main = &meta["annotations"][DEFAULT_CONTAINER_ANNOTATION];
         let mut containers = spec["containers"].as_array().into_iter().flatten();
@@ -167,9 +167,9 @@ pub(super) struct NodePort {
 }
 
 impl KubernetesObject for KubeService {
-    const PLURAL: &'static str = "services";
+    const PLURAL_RESOURCE_NAME: &'static str = "services";
 
-    fn read(object: &Value) -> (String, Self) {
+    fn key_and_fields_from_json(object: &Value) -> (String, Self) {
         let (meta, spec) = (&object["metadata"], &object["spec"]);
         let families = spec["ipFamilies"].as_array().into_iter().flatten();
         let ports = spec["ports"].as_array().into_iter().flatten();
@@ -207,9 +207,9 @@ pub(super) struct Node {
 }
 
 impl KubernetesObject for Node {
-    const PLURAL: &'static str = "nodes";
+    const PLURAL_RESOURCE_NAME: &'static str = "nodes";
 
-    fn read(object: &Value) -> (String, Self) {
+    fn key_and_fields_from_json(object: &Value) -> (String, Self) {
         let listed = object["status"]["addresses"].as_array();
         let addresses = ["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| {
             let listed = listed.into_iter().flatten();

@@ -21,9 +21,9 @@ use sys::backoff::{Backoff, jittered};
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 /// The retry backoff starts again from its minimum if the failed watch had been open for at least
 /// this long.
-const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
+const WATCH_UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(1);
 /// Transient failures are only reported once they have lasted this long.
-const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const TRANSIENT_ERROR_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// When a watch ends, relist if the listing is older than this. A watch does not reveal that the
 /// cluster was restored from a backup: the server just waits until its resource version reaches the
 /// requested one.
@@ -133,7 +133,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
 
     async fn next(mut self) -> (ReflectorEvent<T>, Self) {
         loop {
-            let event = match self.step().await {
+            let event = match self.poll_api_once().await {
                 Ok(event) => event,
                 Err(error) => self.handle_error(&error),
             };
@@ -146,7 +146,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
     /// Schedules the next attempt. Returns an event if the error is to be reported.
     fn handle_error(&mut self, error: &ReflectorError) -> Option<ReflectorEvent<T>> {
         let now = Instant::now();
-        let kind = T::PLURAL;
+        let kind = T::PLURAL_RESOURCE_NAME;
         tracing::debug!(kind, error = %describe_error(error), "a request to the Kubernetes API failed");
         self.watch = None;
         let opened_at = self.opened_at.take();
@@ -156,7 +156,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             self.next_at = now;
             return Some(ReflectorEvent::Listing);
         }
-        if opened_at.is_some_and(|at| now - at >= BACKOFF_RESET_AFTER) {
+        if opened_at.is_some_and(|at| now - at >= WATCH_UPTIME_TO_RESET_BACKOFF) {
             self.backoff.reset();
         }
         let retry_after = self.retry_after.take().unwrap_or_default();
@@ -177,13 +177,13 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     ..
                 })
             );
-        if is_brief && now + retry_after < failing_since + FAILURE_GRACE_PERIOD {
+        if is_brief && now + retry_after < failing_since + TRANSIENT_ERROR_REPORT_DELAY {
             return None;
         }
         if matches!(error, ReflectorError::Api(_)) {
             // List all objects again after the outage: the cluster may come back with different
             // data, for example from a backup.
-            self.list_watch.relist();
+            self.list_watch.restart_with_full_listing();
         }
         Some(ReflectorEvent::Lost(self.outage_problem(error)))
     }
@@ -202,7 +202,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                 let namespace = self.list_watch.selection.namespace.as_deref();
                 let problem = problem
                     .fix("grant the permission, using the manifests in the sidecar repository");
-                problem.with_command(rbac_grant_command(T::PLURAL, namespace))
+                problem.with_command(rbac_grant_command(T::PLURAL_RESOURCE_NAME, namespace))
             }
             _ => problem.fix("read the log of the API server"),
         }
@@ -210,7 +210,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
 
     /// Makes one request or reads one chunk of the watch, unless an event is already queued.
     /// Returns an event if one is ready.
-    async fn step(&mut self) -> Result<Option<ReflectorEvent<T>>, ReflectorError> {
+    async fn poll_api_once(&mut self) -> Result<Option<ReflectorEvent<T>>, ReflectorError> {
         if let Some(event) = self.list_watch.pop_event() {
             return Ok(Some(ReflectorEvent::Event(event)));
         }
@@ -223,7 +223,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     // ends watches early when it stops, or when its data store was replaced.
                     let lasted = self.opened_at.map(|at| at.elapsed().as_secs());
                     if lasted.is_some_and(|seconds| seconds + 1 < WATCH_TIMEOUT_SECONDS) {
-                        self.list_watch.relist();
+                        self.list_watch.restart_with_full_listing();
                     }
                 }
             }
@@ -232,7 +232,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         sleep_until(self.next_at).await;
         if self.relist_at <= Instant::now() {
             self.relist_at = Instant::now() + jittered(RELIST_INTERVAL);
-            self.list_watch.relist();
+            self.list_watch.restart_with_full_listing();
         }
         let api_request = self.list_watch.next_request();
         let response = self.transport.send_request(&api_request).await?;
@@ -249,7 +249,10 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         }
         let body = response.read_body().await?;
         if !status.is_success() {
-            return Err(self.list_watch.receive_error(status.as_u16(), &body).into());
+            return Err(self
+                .list_watch
+                .handle_error_response(status.as_u16(), &body)
+                .into());
         }
         self.list_watch.receive_page(&body)?;
         Ok(None)
@@ -320,7 +323,7 @@ mod tests {
             advance(Duration::from_secs(1)).await;
         }
         assert!(task.handle_error(&refused(403)).is_none());
-        advance(FAILURE_GRACE_PERIOD).await;
+        advance(TRANSIENT_ERROR_REPORT_DELAY).await;
         assert!(task.handle_error(&refused(403)).is_some());
     }
 

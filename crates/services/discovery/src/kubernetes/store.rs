@@ -15,7 +15,9 @@ use super::{
     },
     watch::ObjectEvent,
 };
-use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_bool};
+use crate::{
+    CheckSpec, DockerHealthResult, Instance, SourceEvent, find_forbidden_char, parse_bool,
+};
 
 /// Maximum number of cached pods, Services or nodes, counted per kind. This is twice as many as the
 /// largest clusters have.
@@ -79,7 +81,7 @@ impl KubernetesStore {
             ObjectChange::Nothing => StoreUpdate::default(),
             _ if !self.is_synced() => StoreUpdate::default(),
             ObjectChange::One(before, key) => self.update_pod(before, &key),
-            ObjectChange::All => self.relist(),
+            ObjectChange::All => self.rebuild_all_instances(),
         }
     }
 
@@ -88,7 +90,7 @@ impl KubernetesStore {
     pub(super) fn apply_service(&mut self, event: ObjectEvent<KubeService>) -> StoreUpdate {
         match self.services.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
-            ObjectChange::One(..) | ObjectChange::All => self.relist(),
+            ObjectChange::One(..) | ObjectChange::All => self.rebuild_all_instances(),
         }
     }
 
@@ -97,12 +99,12 @@ impl KubernetesStore {
     pub(super) fn apply_node(&mut self, event: ObjectEvent<Node>) -> StoreUpdate {
         match self.nodes.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
-            ObjectChange::One(..) | ObjectChange::All => self.relist(),
+            ObjectChange::One(..) | ObjectChange::All => self.rebuild_all_instances(),
         }
     }
 
     /// Derives all instances again, and returns them as a complete listing.
-    pub(super) fn relist(&mut self) -> StoreUpdate {
+    pub(super) fn rebuild_all_instances(&mut self) -> StoreUpdate {
         if !self.is_synced() {
             return StoreUpdate::default();
         }
@@ -113,7 +115,7 @@ impl KubernetesStore {
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for service in self.services.current.values() {
             services
-                .entry(service.service_key())
+                .entry(service.namespace_and_service_name())
                 .or_default()
                 .push(service);
         }
@@ -121,9 +123,9 @@ impl KubernetesStore {
         update.events.push(SourceEvent::Init);
         for (key, pod) in &self.pods.current {
             let services = services
-                .get(&pod.service_key())
+                .get(&pod.namespace_and_service_name())
                 .map_or(&[][..], Vec::as_slice);
-            let (instance, diagnostics) = self.map_pod(key, pod, services);
+            let (instance, diagnostics) = self.pod_to_instance(key, pod, services);
             if let Some(instance) = instance {
                 announced.insert(key.clone());
                 update.events.push(SourceEvent::InitApply(instance));
@@ -154,7 +156,7 @@ impl KubernetesStore {
         update
     }
 
-    /// Withdraws all instances, until the next [`KubernetesStore::relist`].
+    /// Withdraws all instances, until the next [`KubernetesStore::rebuild_all_instances`].
     pub(super) fn withdraw_all(&mut self) -> StoreUpdate {
         self.announced.clear();
         StoreUpdate {
@@ -169,9 +171,11 @@ impl KubernetesStore {
         let (instance, diagnostics) = pod.map_or_else(Default::default, |pod| {
             let services = self.services.current.values();
             let services: Vec<_> = services
-                .filter(|service| service.service_key() == pod.service_key())
+                .filter(|service| {
+                    service.namespace_and_service_name() == pod.namespace_and_service_name()
+                })
                 .collect();
-            self.map_pod(key, pod, &services)
+            self.pod_to_instance(key, pod, &services)
         });
         if let Some(subject) = pod.or(before.as_ref()).map(Pod::qualified_name) {
             update.diagnostics.push((subject, diagnostics));
@@ -190,7 +194,7 @@ impl KubernetesStore {
     /// Converts a pod to an instance. Returns the instance (`None` if the pod is not to be
     /// announced) and the pod's diagnostics. `services` are the Kubernetes Services that have the
     /// pod's namespace and `ServiceName` label, sorted by name.
-    fn map_pod(
+    fn pod_to_instance(
         &self,
         key: &str,
         pod: &Pod,
@@ -234,9 +238,10 @@ impl KubernetesStore {
             locality: None,
             tags: catalog::Tags::default(),
         };
-        let setting_errors = crate::balancing::apply_settings(&mut service, |name| {
-            pod.settings.get(name).map(String::as_str)
-        });
+        let setting_errors =
+            crate::balancing::apply_load_balancing_settings(&mut service, |name| {
+                pod.settings.get(name).map(String::as_str)
+            });
         diagnostics.extend(
             setting_errors
                 .iter()
@@ -265,7 +270,7 @@ impl KubernetesStore {
         };
         let mut instance = Instance::new(service, check);
         let healthy = Some(healthy);
-        instance.engine_health = Some(EngineHealth { healthy, output });
+        instance.engine_health = Some(DockerHealthResult { healthy, output });
         let (namespace, name) = (shell_quote(&pod.namespace), shell_quote(&pod.name));
         instance.guidance.inspect_command = format!("kubectl describe pod -n {namespace} {name}");
         (Some(instance), diagnostics)
@@ -279,13 +284,13 @@ impl Pod {
     }
 
     /// The namespace and service name, by which pods are matched to Services.
-    fn service_key(&self) -> (&str, &str) {
+    fn namespace_and_service_name(&self) -> (&str, &str) {
         (&self.namespace, self.label(NAME_LABEL))
     }
 }
 
 impl KubeService {
-    fn service_key(&self) -> (&str, &str) {
+    fn namespace_and_service_name(&self) -> (&str, &str) {
         (&self.namespace, &self.service)
     }
 }

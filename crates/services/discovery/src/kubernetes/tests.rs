@@ -91,7 +91,7 @@ pub(super) async fn count_instances(access: ApiAccess) -> Result<usize, String> 
         timeout: Duration::from_secs(10),
         hold: None,
     };
-    preview(config, "node-a", Resolver::default())
+    preview_discovery(config, "node-a", Resolver::default())
         .await
         .map(|(instances, _)| instances)
         .map_err(|problem| problem.cause)

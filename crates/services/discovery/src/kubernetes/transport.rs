@@ -27,10 +27,10 @@ use net::{
 };
 
 /// Maximum size of one page of a list response, in bytes.
-const PAGE_BYTES_MAX: usize = 64 << 20;
+const LIST_PAGE_BYTES_MAX: usize = 64 << 20;
 /// Minimum time between the starts of two watches. It prevents a busy loop if the server ends every
 /// watch immediately.
-const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const WATCH_RESTART_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// How long a watch may deliver no data before it is abandoned. This exceeds the server's own
 /// timeout, so it only expires if the server ended the watch without this host noticing.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 5);
@@ -53,7 +53,7 @@ pub(super) enum ApiError {
     TimedOut(Duration),
     #[error("the connection broke: {0}")]
     Http(#[from] hyper::Error),
-    #[error("its answer has more than {} bytes at once", PAGE_BYTES_MAX)]
+    #[error("its answer has more than {} bytes at once", LIST_PAGE_BYTES_MAX)]
     TooLong,
 }
 
@@ -91,7 +91,7 @@ impl Transport {
     ) -> Result<ApiResponse, ApiError> {
         if api_request.is_watch {
             sleep_until(self.next_watch).await;
-            self.next_watch = Instant::now() + WATCH_INTERVAL_MIN;
+            self.next_watch = Instant::now() + WATCH_RESTART_INTERVAL_MIN;
         }
         let credential_cache = self.connector.credential_cache.clone();
         let mut is_first = true;
@@ -100,12 +100,14 @@ impl Transport {
                 .current()
                 .await
                 .map_err(ApiError::Credentials)?;
-            let response = self.exchange(api_request, &credentials).await;
+            let response = self.send_request_once(api_request, &credentials).await;
             let is_unknown =
                 matches!(&response, Ok(response) if response.status == StatusCode::UNAUTHORIZED);
             let is_rejected = is_unknown && is_first;
             if is_rejected || response.is_err() {
-                credential_cache.discard(&credentials, is_rejected).await;
+                credential_cache
+                    .discard_failed_credentials(&credentials, is_rejected)
+                    .await;
             }
             if !is_rejected {
                 return response;
@@ -114,7 +116,7 @@ impl Transport {
         }
     }
 
-    async fn exchange(
+    async fn send_request_once(
         &mut self,
         api_request: &ApiRequest,
         credentials: &Arc<ClusterCredentials>,
@@ -122,7 +124,11 @@ impl Transport {
         let limit = self.connector.timeout;
         let request =
             build_http_request(api_request, credentials).map_err(ApiError::Credentials)?;
-        let sent = timeout(limit, self.send(request, credentials)).await;
+        let sent = timeout(
+            limit,
+            self.send_reusing_idle_connection(request, credentials),
+        )
+        .await;
         let (head, body, connection) = sent.map_err(|_| ApiError::TimedOut(limit))??;
         let status = head.status;
         let is_stream = api_request.is_watch && status.is_success();
@@ -138,7 +144,7 @@ impl Transport {
     }
 
     /// Sends a request over the idle connection, or over a new one.
-    async fn send(
+    async fn send_reusing_idle_connection(
         &mut self,
         request: Request<Full<Bytes>>,
         credentials: &Arc<ClusterCredentials>,
@@ -217,7 +223,7 @@ pub(super) struct ApiResponse {
 impl ApiResponse {
     /// Returns the next chunk of the body, or `None` at the end.
     pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
-        let piece = timeout(self.read_timeout, self.body.next()).await;
+        let piece = timeout(self.read_timeout, self.body.next_chunk()).await;
         Ok(piece.map_err(|_| ApiError::TimedOut(self.read_timeout))??)
     }
 
@@ -225,7 +231,7 @@ impl ApiResponse {
     pub(super) async fn read_body(self) -> Result<Bytes, ApiError> {
         let whole = self
             .body
-            .read_to_end(PAGE_BYTES_MAX, Some(self.read_timeout))
+            .read_to_end(LIST_PAGE_BYTES_MAX, Some(self.read_timeout))
             .await;
         whole.map_err(|error| match error {
             BodyError::Http(error) => error.into(),

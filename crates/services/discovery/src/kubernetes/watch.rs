@@ -18,12 +18,12 @@ use net::lines::{Line, LineBuffer};
 use net::percent_encoded;
 
 /// Maximum number of objects to request per page of a listing. A full page is a few megabytes.
-const PAGE_OBJECTS_MAX: u32 = 250;
+const OBJECTS_PER_LIST_PAGE_MAX: u32 = 250;
 /// Time for which the server keeps a watch open, in seconds.
 pub(super) const WATCH_TIMEOUT_SECONDS: u64 = 290;
 /// Maximum size of one object in a watch response, in bytes. etcd stores no object larger than 3
 /// MiB.
-const OBJECT_BYTES_MAX: usize = 4 << 20;
+const WATCHED_OBJECT_BYTES_MAX: usize = 4 << 20;
 /// The status code for a resource version that is too old to watch from.
 const HTTP_GONE: u16 = 410;
 
@@ -74,7 +74,7 @@ pub(super) enum WatchError {
     Expired,
     #[error("malformed response of the Kubernetes API: {0}")]
     Unreadable(#[from] serde_json::Error),
-    #[error("it sent an object of more than {} bytes", OBJECT_BYTES_MAX)]
+    #[error("it sent an object of more than {} bytes", WATCHED_OBJECT_BYTES_MAX)]
     TooLong,
     #[error("its listing has no resourceVersion")]
     NoVersion,
@@ -82,7 +82,7 @@ pub(super) enum WatchError {
 
 /// The stage of the list-and-watch protocol, which determines the next request to the API server.
 #[derive(Debug, PartialEq, Eq)]
-enum ListPosition {
+enum ListWatchPosition {
     /// The next request is the first listing. The server may answer it from its cache, which may be
     /// out of date.
     Cached,
@@ -100,7 +100,7 @@ enum ListPosition {
 /// Watch state for the objects of one kind.
 pub(super) struct ListWatch<T> {
     pub(super) selection: ObjectSelection,
-    position: ListPosition,
+    position: ListWatchPosition,
     /// Splits the current watch's response into lines.
     lines: LineBuffer,
     events: VecDeque<ObjectEvent<T>>,
@@ -110,11 +110,11 @@ impl<T: KubernetesObject> ListWatch<T> {
     pub(super) fn new(selection: ObjectSelection) -> Self {
         Self {
             position: match selection.from_cache {
-                true => ListPosition::Cached,
-                false => ListPosition::Start,
+                true => ListWatchPosition::Cached,
+                false => ListWatchPosition::Start,
             },
             selection,
-            lines: LineBuffer::new(OBJECT_BYTES_MAX),
+            lines: LineBuffer::new(WATCHED_OBJECT_BYTES_MAX),
             events: VecDeque::new(),
         }
     }
@@ -125,25 +125,28 @@ impl<T: KubernetesObject> ListWatch<T> {
     }
 
     /// Lists all objects again instead of continuing the watch.
-    pub(super) fn relist(&mut self) {
-        if matches!(self.position, ListPosition::After(_) | ListPosition::Whole) {
-            self.position = ListPosition::Start;
+    pub(super) fn restart_with_full_listing(&mut self) {
+        if matches!(
+            self.position,
+            ListWatchPosition::After(_) | ListWatchPosition::Whole
+        ) {
+            self.position = ListWatchPosition::Start;
         }
     }
 
     /// Builds the next list or watch request.
     pub(super) fn next_request(&self) -> ApiRequest {
         let query = match &self.position {
-            ListPosition::Cached => "resourceVersion=0".to_owned(),
-            ListPosition::Start if !self.selection.from_cache => {
-                format!("limit={PAGE_OBJECTS_MAX}")
+            ListWatchPosition::Cached => "resourceVersion=0".to_owned(),
+            ListWatchPosition::Start if !self.selection.from_cache => {
+                format!("limit={OBJECTS_PER_LIST_PAGE_MAX}")
             }
-            ListPosition::Start | ListPosition::Whole => "limit=0".to_owned(),
-            ListPosition::Page(token) => format!(
-                "limit={PAGE_OBJECTS_MAX}&continue={}",
+            ListWatchPosition::Start | ListWatchPosition::Whole => "limit=0".to_owned(),
+            ListWatchPosition::Page(token) => format!(
+                "limit={OBJECTS_PER_LIST_PAGE_MAX}&continue={}",
                 percent_encoded(token)
             ),
-            ListPosition::After(version) => format!(
+            ListWatchPosition::After(version) => format!(
                 "watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_TIMEOUT_SECONDS}&resourceVersion={}",
                 percent_encoded(version)
             ),
@@ -156,8 +159,11 @@ impl<T: KubernetesObject> ListWatch<T> {
         let labels = part("&labelSelector=", &self.selection.labels, "");
         let fields = part("&fieldSelector=", &self.selection.fields, "");
         ApiRequest {
-            path: format!("/api/v1/{namespace}{}?{query}{labels}{fields}", T::PLURAL),
-            is_watch: matches!(self.position, ListPosition::After(_)),
+            path: format!(
+                "/api/v1/{namespace}{}?{query}{labels}{fields}",
+                T::PLURAL_RESOURCE_NAME
+            ),
+            is_watch: matches!(self.position, ListWatchPosition::After(_)),
         }
     }
 
@@ -166,9 +172,9 @@ impl<T: KubernetesObject> ListWatch<T> {
     /// # Errors
     /// Fails if the page is invalid. The listing then starts over.
     pub(super) fn receive_page(&mut self, body: &[u8]) -> Result<(), WatchError> {
-        let position = std::mem::replace(&mut self.position, ListPosition::Start);
-        let Page { metadata, items } = serde_json::from_slice(body)?;
-        if !matches!(position, ListPosition::Page(_)) {
+        let position = std::mem::replace(&mut self.position, ListWatchPosition::Start);
+        let ObjectListPage { metadata, items } = serde_json::from_slice(body)?;
+        if !matches!(position, ListWatchPosition::Page(_)) {
             self.events.push_back(ObjectEvent::Init);
         }
         let items = items.into_iter().flatten();
@@ -176,10 +182,10 @@ impl<T: KubernetesObject> ListWatch<T> {
         let token = metadata.token.filter(|token| !token.is_empty());
         let version = metadata.version.filter(|version| !version.is_empty());
         self.position = match (token, version) {
-            (Some(token), _) => ListPosition::Page(token),
+            (Some(token), _) => ListWatchPosition::Page(token),
             (None, Some(version)) => {
                 self.events.push_back(ObjectEvent::InitDone);
-                ListPosition::After(version)
+                ListWatchPosition::After(version)
             }
             (None, None) => return Err(WatchError::NoVersion),
         };
@@ -189,7 +195,7 @@ impl<T: KubernetesObject> ListWatch<T> {
     /// Prepares for a new watch. Drops any incomplete line from the previous watch, since the
     /// server will send that event again.
     pub(super) fn start_watch(&mut self) {
-        self.lines = LineBuffer::new(OBJECT_BYTES_MAX);
+        self.lines = LineBuffer::new(WATCHED_OBJECT_BYTES_MAX);
     }
 
     /// Processes the next bytes of a watch.
@@ -201,28 +207,29 @@ impl<T: KubernetesObject> ListWatch<T> {
         while let Some(line) = self.lines.pop() {
             // Reset the position first, so that a line that cannot be parsed leads to a new
             // listing. Resuming the watch would only deliver the same line again.
-            let position = std::mem::replace(&mut self.position, ListPosition::Start);
+            let position = std::mem::replace(&mut self.position, ListWatchPosition::Start);
             let Line::Whole(line) = line else {
                 return Err(WatchError::TooLong);
             };
             let WatchLine { kind, object } = serde_json::from_slice(&line)?;
             let version = object["metadata"]["resourceVersion"].as_str();
             let version = version.filter(|version| !version.is_empty());
-            self.position =
-                version.map_or(position, |version| ListPosition::After(version.to_owned()));
+            self.position = version.map_or(position, |version| {
+                ListWatchPosition::After(version.to_owned())
+            });
             match &*kind {
                 "ADDED" | "MODIFIED" => self
                     .events
-                    .push_back(ObjectEvent::Apply(KeyedObject::read(&object))),
+                    .push_back(ObjectEvent::Apply(KeyedObject::from_json(&object))),
                 "DELETED" => self
                     .events
-                    .push_back(ObjectEvent::Delete(KeyedObject::read(&object))),
+                    .push_back(ObjectEvent::Delete(KeyedObject::from_json(&object))),
                 "ERROR" => {
                     let code = object["code"]
                         .as_u64()
                         .and_then(|code| u16::try_from(code).ok());
                     let message = object["message"].as_str().unwrap_or_default();
-                    return Err(self.handle_error(code.unwrap_or_default(), message));
+                    return Err(self.rewind_position_after_error(code.unwrap_or_default(), message));
                 }
                 // Ignore other events, such as `BOOKMARK`, which only carries the resource version
                 // stored above.
@@ -233,23 +240,27 @@ impl<T: KubernetesObject> ListWatch<T> {
     }
 
     /// Interprets an error response with this status and body.
-    pub(super) fn receive_error(&mut self, code: u16, body: &[u8]) -> WatchError {
+    pub(super) fn handle_error_response(&mut self, code: u16, body: &[u8]) -> WatchError {
         let status: Value = serde_json::from_slice(body).unwrap_or_default();
         match status["message"].as_str() {
-            Some(message) => self.handle_error(code, message),
-            None => self.handle_error(code, String::from_utf8_lossy(body).trim()),
+            Some(message) => self.rewind_position_after_error(code, message),
+            None => self.rewind_position_after_error(code, String::from_utf8_lossy(body).trim()),
         }
     }
 
-    fn handle_error(&mut self, code: u16, message: &str) -> WatchError {
+    fn rewind_position_after_error(&mut self, code: u16, message: &str) -> WatchError {
         match self.position {
-            ListPosition::After(_) if code == HTTP_GONE => {
-                self.position = ListPosition::Start;
+            ListWatchPosition::After(_) if code == HTTP_GONE => {
+                self.position = ListWatchPosition::Start;
                 return WatchError::Expired;
             }
-            ListPosition::Page(_) if code == HTTP_GONE => self.position = ListPosition::Whole,
-            ListPosition::Page(_) | ListPosition::Whole => self.position = ListPosition::Start,
-            ListPosition::Cached | ListPosition::Start | ListPosition::After(_) => {}
+            ListWatchPosition::Page(_) if code == HTTP_GONE => {
+                self.position = ListWatchPosition::Whole;
+            }
+            ListWatchPosition::Page(_) | ListWatchPosition::Whole => {
+                self.position = ListWatchPosition::Start;
+            }
+            ListWatchPosition::Cached | ListWatchPosition::Start | ListWatchPosition::After(_) => {}
         }
         WatchError::Refused {
             code,
@@ -261,13 +272,13 @@ impl<T: KubernetesObject> ListWatch<T> {
 /// A page of a listing.
 #[derive(Deserialize)]
 #[serde(bound = "T: KubernetesObject")]
-struct Page<T> {
-    metadata: PageMeta,
+struct ObjectListPage<T> {
+    metadata: ObjectListPageMetadata,
     items: Option<Vec<KeyedObject<T>>>,
 }
 
 #[derive(Deserialize)]
-struct PageMeta {
+struct ObjectListPageMetadata {
     #[serde(rename = "resourceVersion")]
     version: Option<String>,
     /// Token of the next page.

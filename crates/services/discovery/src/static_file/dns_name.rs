@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    failover::{AddressHealth, CheckSummary, DnsNameOutage},
+    failover::{AddressHealth, CombinedCheckResult, DnsNameOutage},
     former_addresses::FormerAddresses,
     own_hostname::ListenScope,
     port_tests::{PortKey, PortTests},
@@ -62,8 +62,8 @@ impl DnsName {
             return;
         }
         let was_rotating = self.former.is_rotating();
-        self.former.record_switch(old, address);
-        self.former.count_change(now);
+        self.former.record_former_address(old, address);
+        self.former.count_dns_address_change(now);
         if self.former.is_rotating() && !was_rotating {
             info!(
                 name,
@@ -134,9 +134,9 @@ impl DnsName {
             results.sum()
         };
         let checks = self.instances.iter().map(|id| match failing.get(id) {
-            None => CheckSummary::Passing,
-            Some(addresses) if addresses.contains(&old) => CheckSummary::Failed,
-            Some(_) => CheckSummary::Pending,
+            None => CombinedCheckResult::Passing,
+            Some(addresses) if addresses.contains(&old) => CombinedCheckResult::Failed,
+            Some(_) => CombinedCheckResult::Pending,
         });
         let current = AddressHealth {
             address: old,
@@ -155,7 +155,7 @@ impl DnsName {
         );
         let outage = self.outage.get_or_insert_with(|| DnsNameOutage::new(now));
         let new = outage.next_address(current, &tested, now)?;
-        self.former.record_switch(old, new);
+        self.former.record_former_address(old, new);
         self.address = Some(new);
         Some(new)
     }

@@ -16,32 +16,32 @@ use std::{
 use catalog::{LocalHost, LocalityPolicy, Port};
 use net::{
     interfaces::source_address_for,
-    resolver::{NameTracker, Resolver},
+    resolver::{DnsNameTracker, Resolver},
 };
 use problem::Problem;
-use sys::task::sleep_until_some;
+use sys::task::sleep_until_or_forever;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tracing::info;
 
 use super::{
     StaticConfig,
     dns_name::DnsName,
-    own_hostname::{ListenScope, is_own_name},
+    own_hostname::{ListenScope, is_own_hostname_on_loopback},
     port_tests::{PortKey, PortTests},
 };
 use crate::Instance;
 
 /// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers
 /// most lookups.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
+const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of former IP addresses that one service record lists. The limit exists because a
 /// record has to fit into one gossip datagram.
-const FORMER_ADDRESSES_MAX: usize = 8;
+const FORMER_ADDRESSES_PER_RECORD_MAX: usize = 8;
 
 /// The DNS names of a static file, and their addresses.
 #[derive(Debug)]
 pub struct DnsNames {
-    tracker: NameTracker,
+    tracker: DnsNameTracker,
     /// The state of each DNS name, by lower-case name.
     names: BTreeMap<String, DnsName>,
     /// Services of the file with `OnUnhealthy=close`.
@@ -66,13 +66,13 @@ impl DnsNames {
     ) -> Self {
         // Prefer the IP family of the advertised address. Other hosts connect to the resolved
         // address too, and are known to support that family.
-        let mut tracker =
-            NameTracker::new(resolver, RESOLVE_INTERVAL).preferring_family_of(config.advertise_ip);
+        let mut tracker = DnsNameTracker::new(resolver, DNS_LOOKUP_INTERVAL)
+            .preferring_family_of(config.advertise_ip);
         // Start from the previous agent's addresses, so that a failover during the agent's restart
         // is detected.
         let mut names = BTreeMap::new();
         for (name, address) in &host_tx.borrow().static_addresses {
-            tracker.insert(name, Some(*address));
+            tracker.start_tracking(name, Some(*address));
             names.insert(name.clone(), DnsName::with_address(*address));
         }
         Self {
@@ -90,7 +90,7 @@ impl DnsNames {
     /// Starts tracking the DNS names that `instances` use, and waits up to `timeout` for new names
     /// to resolve.
     pub async fn track_names(&mut self, instances: &[Instance], timeout: Duration) {
-        self.set_instances(instances);
+        self.rebuild_names_from_instances(instances);
         self.tracker.wait_for_first_results(timeout).await;
         self.apply_lookups();
         // Test the host's own name first, so that its ports are never announced at the wrong
@@ -100,7 +100,7 @@ impl DnsNames {
         self.publish_addresses();
     }
 
-    fn set_instances(&mut self, instances: &[Instance]) {
+    fn rebuild_names_from_instances(&mut self, instances: &[Instance]) {
         for name in self.names.values_mut() {
             name.instances.clear();
             name.ports.clear();
@@ -132,9 +132,9 @@ impl DnsNames {
                     self.apply_lookups();
                     true
                 }
-                () = sleep_until_some(self.tests_due) => {
+                () = sleep_until_or_forever(self.tests_due) => {
                     let ports = self.ports_to_test(|_| true);
-                    sys::task::spawn_in(&mut self.tests, PortTests::run(ports));
+                    sys::task::spawn_in_join_set(&mut self.tests, PortTests::run(ports));
                     self.tests_due = None;
                     false
                 }
@@ -148,7 +148,7 @@ impl DnsNames {
 
     /// Applies the results of the DNS lookups.
     fn apply_lookups(&mut self) {
-        for (text, address) in self.tracker.addresses() {
+        for (text, address) in self.tracker.selected_addresses() {
             let Some(name) = self.names.get_mut(&text) else {
                 continue;
             };
@@ -160,8 +160,8 @@ impl DnsNames {
             );
             // If the advertised address is a loopback address, all hosts are on this machine, so
             // the host's own name needs no special handling.
-            let is_own =
-                is_own_name(&text, address, &self.hostnames) && !self.advertise_ip.is_loopback();
+            let is_own = is_own_hostname_on_loopback(&text, address, &self.hostnames)
+                && !self.advertise_ip.is_loopback();
             name.own_ports = is_own.then(|| name.own_ports.take().unwrap_or_default());
         }
     }
@@ -198,12 +198,12 @@ impl DnsNames {
                 has_changed = true;
             }
         }
-        self.tests_due = (!self.names.is_empty()).then(|| now + RESOLVE_INTERVAL);
+        self.tests_due = (!self.names.is_empty()).then(|| now + DNS_LOOKUP_INTERVAL);
         has_changed
     }
 
     fn publish_addresses(&self) {
-        let addresses = BTreeMap::from_iter(self.tracker.addresses());
+        let addresses = BTreeMap::from_iter(self.tracker.selected_addresses());
         let (mut own_names, mut loopback_ports) = (BTreeSet::new(), BTreeMap::new());
         for (text, name) in self
             .names
@@ -219,10 +219,10 @@ impl DnsNames {
         }
         self.host_tx.send_if_modified(|host| {
             let differs = host.static_addresses != addresses
-                || host.own_names != own_names
+                || host.own_dns_names != own_names
                 || host.loopback_ports != loopback_ports;
             host.static_addresses = addresses;
-            host.own_names = own_names;
+            host.own_dns_names = own_names;
             host.loopback_ports = loopback_ports;
             differs
         });
@@ -230,7 +230,7 @@ impl DnsNames {
 
     /// Writes the current and the former addresses into the record of `instance`. Returns whether
     /// that has changed.
-    pub fn apply_addresses(&self, instance: &mut Instance) -> bool {
+    pub fn write_resolved_addresses(&self, instance: &mut Instance) -> bool {
         let service = &mut instance.service;
         let written = instance
             .written_ports
@@ -266,7 +266,7 @@ impl DnsNames {
         // Only set this tag where it is needed: Go Sidecar drops an instance if only some instances
         // of its service have tags.
         if self.closing_services.contains(&service.name) {
-            let former = former.into_iter().take(FORMER_ADDRESSES_MAX);
+            let former = former.into_iter().take(FORMER_ADDRESSES_PER_RECORD_MAX);
             tags.set_former_addresses(&Vec::from_iter(former));
         }
         if ports == service.port_list() && tags == service.tags && locality == service.locality {
@@ -290,7 +290,7 @@ impl DnsNames {
                 .because(reason)
                 .fix("check the name in the static file, and the name servers in /etc/resolv.conf")
         };
-        self.tracker.errors().map(problem).collect()
+        self.tracker.failed_lookups().map(problem).collect()
     }
 }
 

@@ -19,7 +19,7 @@ const FAILOVER_ROUND_BACKOFF: Backoff =
 
 /// Combined health check result of all instances that use the DNS name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum CheckSummary {
+pub(super) enum CombinedCheckResult {
     /// At least one instance is healthy, or not known to be failing.
     Passing,
     /// All instances are failing, but the failures are from an earlier address: not all have been
@@ -32,7 +32,7 @@ pub(super) enum CheckSummary {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AddressHealth {
     pub(super) address: IpAddr,
-    pub(super) checks: CheckSummary,
+    pub(super) checks: CombinedCheckResult,
     /// Number of the name's TCP ports.
     pub(super) ports: usize,
     /// Number of TCP ports that accept connections.
@@ -57,7 +57,7 @@ impl AddressHealth {
     }
 
     pub(super) fn is_working(self) -> bool {
-        self.checks == CheckSummary::Passing && !self.are_all_ports_closed()
+        self.checks == CombinedCheckResult::Passing && !self.are_all_ports_closed()
     }
 }
 
@@ -97,10 +97,11 @@ impl DnsNameOutage {
 
         let is_due = match self.closed_since {
             Some(since) => {
-                current.checks == CheckSummary::Failed || now - since >= CLOSED_PORTS_FAILOVER_DELAY
+                current.checks == CombinedCheckResult::Failed
+                    || now - since >= CLOSED_PORTS_FAILOVER_DELAY
             }
             None => {
-                current.checks == CheckSummary::Failed
+                current.checks == CombinedCheckResult::Failed
                     && (first.is_some() || now >= self.next_trial)
             }
         };
@@ -121,7 +122,7 @@ mod tests {
 
     /// Simulates three minutes with one server per entry of `open_ports` (out of two ports). A
     /// check takes 1 s. Returns the second of each switch, and the server switched to.
-    fn switches(checks: CheckSummary, open_ports: &[usize]) -> Vec<(u64, u8)> {
+    fn switches(checks: CombinedCheckResult, open_ports: &[usize]) -> Vec<(u64, u8)> {
         let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
         let servers = u8::try_from(open_ports.len()).unwrap();
         let mut outage = DnsNameOutage::new(start);
@@ -131,7 +132,7 @@ mod tests {
             let current = AddressHealth {
                 address: address(server),
                 checks: if is_new {
-                    checks.min(CheckSummary::Pending)
+                    checks.min(CombinedCheckResult::Pending)
                 } else {
                     checks
                 },
@@ -156,23 +157,23 @@ mod tests {
 
     #[test]
     fn closed_address_is_left_when_its_checks_fail_or_after_ten_seconds() {
-        assert_eq!(switches(CheckSummary::Failed, &[0, 0, 2]), [(0, 2)]);
-        assert_eq!(switches(CheckSummary::Passing, &[0, 2]), [(10, 1)]);
+        assert_eq!(switches(CombinedCheckResult::Failed, &[0, 0, 2]), [(0, 2)]);
+        assert_eq!(switches(CombinedCheckResult::Passing, &[0, 2]), [(10, 1)]);
     }
 
     #[test]
     fn first_address_is_used_between_trials_that_become_rarer() {
         let trial = |at| [(at, 1), (at + 2, 2), (at + 4, 0)];
         let expected = [0, 14, 38, 82, 146].map(trial).concat();
-        assert_eq!(switches(CheckSummary::Failed, &[2, 2, 2]), expected);
+        assert_eq!(switches(CombinedCheckResult::Failed, &[2, 2, 2]), expected);
     }
 
     #[test]
     fn address_stays_if_it_works_or_the_others_have_fewer_open_ports() {
         for (checks, open_ports) in [
-            (CheckSummary::Passing, [1, 2]),
-            (CheckSummary::Failed, [0, 0]),
-            (CheckSummary::Failed, [2, 1]),
+            (CombinedCheckResult::Passing, [1, 2]),
+            (CombinedCheckResult::Failed, [0, 0]),
+            (CombinedCheckResult::Failed, [2, 1]),
         ] {
             assert_eq!(switches(checks, &open_ports), []);
         }

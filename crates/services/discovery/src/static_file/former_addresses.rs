@@ -10,20 +10,20 @@ use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 /// Address changes that are at least this far apart count as unrelated.
-const CHANGE_SERIES_GAP_MAX: Duration = Duration::from_secs(300);
+const RELATED_ADDRESS_CHANGES_GAP_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of closely spaced address changes that still count as failovers: one failover,
 /// and the switch back. A DNS name with more changes counts as round-robin.
-const FAILOVERS_PER_SERIES_MAX: u32 = 2;
+const ADDRESS_CHANGES_AS_FAILOVER_MAX: u32 = 2;
 /// A DNS name stops counting as round-robin once its address has been stable for this multiple of
 /// the longest gap between its changes.
-const ROTATION_END_GAP_FACTOR: u32 = 3;
+const ROTATION_QUIET_TIME_GAP_MULTIPLE: u32 = 3;
 /// Minimum time for which a DNS name's address must be stable before the name stops counting as
 /// round-robin. After a failover, name servers with inconsistent caches briefly make a name look
 /// like a round-robin one.
 const ROTATION_QUIET_TIME_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of former addresses to remember per DNS name. They are gossiped, and a name may
 /// keep resolving to new ones indefinitely.
-const REMEMBERED_ADDRESSES_MAX: usize = 4;
+const FORMER_ADDRESSES_PER_NAME_MAX: usize = 4;
 
 /// The recent addresses of one name.
 #[derive(Debug, Default)]
@@ -36,7 +36,8 @@ pub(super) struct FormerAddresses {
     rotates_until: Option<Instant>,
 }
 
-/// A series of address changes, each less than [`CHANGE_SERIES_GAP_MAX`] after the previous one.
+/// A series of address changes, each less than [`RELATED_ADDRESS_CHANGES_GAP_MAX`] after the
+/// previous one.
 #[derive(Debug, Clone, Copy)]
 struct AddressChangeSeries {
     changes: u32,
@@ -46,19 +47,19 @@ struct AddressChangeSeries {
 
 impl FormerAddresses {
     /// Records that the address in use has changed from `old` to `new`, for whatever reason.
-    pub(super) fn record_switch(&mut self, old: IpAddr, new: IpAddr) {
+    pub(super) fn record_former_address(&mut self, old: IpAddr, new: IpAddr) {
         self.addresses
             .retain(|address| ![old, new].contains(address));
         self.addresses.push(old);
-        if self.addresses.len() > REMEMBERED_ADDRESSES_MAX {
+        if self.addresses.len() > FORMER_ADDRESSES_PER_NAME_MAX {
             self.addresses.remove(0);
         }
     }
 
     /// Records that DNS has stopped listing the address in use.
-    pub(super) fn count_change(&mut self, now: Instant) {
+    pub(super) fn count_dns_address_change(&mut self, now: Instant) {
         let series = match self.series {
-            Some(series) if now - series.last_change < CHANGE_SERIES_GAP_MAX => {
+            Some(series) if now - series.last_change < RELATED_ADDRESS_CHANGES_GAP_MAX => {
                 AddressChangeSeries {
                     changes: series.changes.saturating_add(1),
                     last_change: now,
@@ -71,9 +72,10 @@ impl FormerAddresses {
                 longest_gap: Duration::ZERO,
             },
         };
-        let quiet_time = (series.longest_gap * ROTATION_END_GAP_FACTOR)
-            .clamp(ROTATION_QUIET_TIME_MIN, CHANGE_SERIES_GAP_MAX);
-        self.rotates_until = (series.changes > FAILOVERS_PER_SERIES_MAX).then(|| now + quiet_time);
+        let quiet_time = (series.longest_gap * ROTATION_QUIET_TIME_GAP_MULTIPLE)
+            .clamp(ROTATION_QUIET_TIME_MIN, RELATED_ADDRESS_CHANGES_GAP_MAX);
+        self.rotates_until =
+            (series.changes > ADDRESS_CHANGES_AS_FAILOVER_MAX).then(|| now + quiet_time);
         self.series = Some(series);
     }
 
@@ -113,13 +115,13 @@ mod tests {
             let now = start + Duration::from_secs(second);
             if changes_at(second) {
                 let next = (current + 1) % servers;
-                former.record_switch(address(current), address(next));
-                former.count_change(now);
+                former.record_former_address(address(current), address(next));
+                former.count_dns_address_change(now);
                 current = next;
             }
             former.end_rotation_if_overdue(now);
             assert!(!former.abandoned_addresses().contains(&address(current)));
-            assert!(former.addresses.len() <= REMEMBERED_ADDRESSES_MAX);
+            assert!(former.addresses.len() <= FORMER_ADDRESSES_PER_NAME_MAX);
             if former.abandoned_addresses().contains(&address(connected)) {
                 connected = current;
                 disconnects.push(second);

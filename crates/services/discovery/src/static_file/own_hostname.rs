@@ -9,7 +9,11 @@ const DEBIAN_HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 /// Returns whether `name` is one of this host's `hostnames`, and resolves to the loopback `address`
 /// only for that reason. Other names with a loopback address, such as `localhost`, are deliberately
 /// local, and return false.
-pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> bool {
+pub(super) fn is_own_hostname_on_loopback(
+    name: &str,
+    address: IpAddr,
+    hostnames: &[String],
+) -> bool {
     let first_label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
     let is_hostname = |hostname: &String| first_label(hostname) == first_label(name);
     address.is_loopback()
@@ -61,7 +65,11 @@ mod tests {
             ("web-01.localhost", "127.0.0.1", false),
         ] {
             let address = address.parse().unwrap();
-            assert_eq!(is_own_name(name, address, &hostnames), expected, "{name}");
+            assert_eq!(
+                is_own_hostname_on_loopback(name, address, &hostnames),
+                expected,
+                "{name}"
+            );
         }
     }
 }

@@ -16,13 +16,13 @@ use sys::text::invisible::{self, is_invisible};
 use sys::text::values::parse_duration;
 
 /// Maximum number of targets in a file.
-const TARGETS_MAX: usize = 10_000;
+const STATIC_FILE_ENTRIES_MAX: usize = 10_000;
 /// Maximum length of a check's argument, a URL or a command line, in bytes.
 const CHECK_ARGS_BYTES_MAX: usize = 16 << 10;
 
 /// One entry of the static file: a service, its health check, and its event listener port.
 #[derive(Default)]
-pub(super) struct StaticTarget {
+pub(super) struct StaticFileEntry {
     pub(super) service: RawService,
     pub(super) check: RawCheck,
     /// The port on this host at which the service receives cluster events; 0 if it has none.
@@ -41,7 +41,7 @@ pub(super) struct RawService {
     backup: BalancingValue,
     plain_backup: LenientBalancingValue,
     on_unhealthy: BalancingValue,
-    pub(super) ports: Option<List<RawPort>>,
+    pub(super) ports: Option<ListWithIndexedErrors<RawPort>>,
 }
 
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ macro_rules! object {
                             })+
                             map.next_value::<IgnoredAny>()?;
                         }
-                        object.check().map_err(A::Error::custom)?;
+                        object.validate().map_err(A::Error::custom)?;
                         Ok(object)
                     }
                 }
@@ -107,8 +107,8 @@ macro_rules! object {
     };
 }
 
-impl StaticTarget {
-    fn check(&self) -> Result<(), String> {
+impl StaticFileEntry {
+    fn validate(&self) -> Result<(), String> {
         if invisible::trim(&self.service.name).is_empty() {
             return Err(".Service.Name: it is empty, expected the name of the service".to_owned());
         }
@@ -121,12 +121,12 @@ impl RawService {
     pub(super) fn to_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
         let mut record = self.record_without_balancing(hostname, ip, created);
         // Ignore the diagnostics: `check` has already validated these settings.
-        self.add_balancing(&mut record);
+        self.apply_load_balancing_settings(&mut record);
         record
     }
 
-    fn add_balancing(&self, record: &mut Service) -> Vec<Diagnostic> {
-        balancing::apply_settings(record, |name| match name {
+    fn apply_load_balancing_settings(&self, record: &mut Service) -> Vec<Diagnostic> {
+        balancing::apply_load_balancing_settings(record, |name| match name {
             balancing::STICKY_LABEL => Some(&self.sticky.0),
             balancing::BACKUP_LABEL => Some(&self.backup.0),
             balancing::LEGACY_BACKUP_LABEL => Some(&self.plain_backup.0),
@@ -174,11 +174,11 @@ impl RawService {
         }
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let mut record =
             self.record_without_balancing("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
         record.id.push_str("any");
-        if let Some(diagnostic) = self.add_balancing(&mut record).pop() {
+        if let Some(diagnostic) = self.apply_load_balancing_settings(&mut record).pop() {
             return Err(diagnostic.text);
         }
         record.validate().map_err(|error| error.to_string())?;
@@ -196,7 +196,7 @@ impl RawService {
 }
 
 impl RawPort {
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         if self.port.0 == 0 {
             return Err(".Port: it is 0 or absent, expected the real port, 1 to 65535".to_owned());
         }
@@ -205,7 +205,7 @@ impl RawPort {
 }
 
 impl RawCheck {
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let fields = self.headers.0.iter();
         let fields = fields.map(|(name, value)| name.len() + value.len()).sum();
         for (key, length) in [("Args", self.args.len()), ("Headers", fields)] {
@@ -219,7 +219,7 @@ impl RawCheck {
     }
 }
 
-object!(StaticTarget, "a target such as {\"Service\": {…}, \"Check\": {…}}", {
+object!(StaticFileEntry, "a target such as {\"Service\": {…}, \"Check\": {…}}", {
     "Service" => service,
     "Check" => check,
     "ListenPort" => listen_port,
@@ -388,20 +388,23 @@ fn prefix_error_path<E: Error>(place: impl fmt::Display, error: E) -> E {
 
 /// An array whose errors include the zero-based index of the failing item.
 #[derive(Debug)]
-pub(super) struct List<T>(pub(super) Vec<T>);
+pub(super) struct ListWithIndexedErrors<T>(pub(super) Vec<T>);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for ListWithIndexedErrors<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Items<T>(std::marker::PhantomData<T>);
 
         impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
-            type Value = List<T>;
+            type Value = ListWithIndexedErrors<T>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an array")
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<List<T>, A::Error> {
+            fn visit_seq<A: SeqAccess<'de>>(
+                self,
+                mut seq: A,
+            ) -> Result<ListWithIndexedErrors<T>, A::Error> {
                 let mut items = Vec::new();
                 loop {
                     let index = items.len();
@@ -409,9 +412,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
                     match item
                         .map_err(|error| prefix_error_path(format_args!("[{index}]"), error))?
                     {
-                        None => return Ok(List(items)),
-                        Some(_) if index == TARGETS_MAX => {
-                            let most = format_args!("more than {TARGETS_MAX} items");
+                        None => return Ok(ListWithIndexedErrors(items)),
+                        Some(_) if index == STATIC_FILE_ENTRIES_MAX => {
+                            let most = format_args!("more than {STATIC_FILE_ENTRIES_MAX} items");
                             return Err(A::Error::custom(most));
                         }
                         Some(item) => items.push(item),

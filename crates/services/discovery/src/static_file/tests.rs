@@ -565,11 +565,11 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     );
     watcher
         .reporter
-        .mark_lost(error.source_state(), problem, 0, None);
+        .mark_source_unavailable(error.source_state(), problem, 0, None);
     assert_eq!(watcher.reporter.outage.problems().len(), 1);
     std::fs::write(&path, "[]").unwrap();
     let instances = read(&watcher.config).await.unwrap();
-    watcher.announce(instances).await.unwrap();
+    watcher.announce_instances(instances).await.unwrap();
     assert_eq!(watcher.reporter.outage.problems(), []);
 }
 
@@ -620,16 +620,19 @@ async fn routed_name_has_its_stored_address_until_the_first_answer() {
     });
     let mut instance = written[0].clone();
     let ips = |instance: &Instance| [0, 1].map(|at| instance.service.port_list()[at].ip.clone());
-    names.track_names(&written, FIRST_LOOKUP_TIMEOUT).await;
-    assert!(names.apply_addresses(&mut instance));
+    names.track_names(&written, FIRST_DNS_LOOKUP_TIMEOUT).await;
+    assert!(names.write_resolved_addresses(&mut instance));
     assert_eq!(ips(&instance), ["10.0.0.7", "DB.localhost"]);
 
     names.changed().await;
-    assert!(names.apply_addresses(&mut instance));
+    assert!(names.write_resolved_addresses(&mut instance));
     assert_eq!(ips(&instance), ["127.0.0.1", "DB.localhost"]);
-    assert!(!names.apply_addresses(&mut instance));
+    assert!(!names.write_resolved_addresses(&mut instance));
     assert_eq!(instance.with_unresolved_names().as_ref(), written.first());
-    assert_eq!(instance.container_names()[0], "DB.localhost:1");
+    assert_eq!(
+        instance.names_kept_across_replacement()[0],
+        "DB.localhost:1"
+    );
 }
 
 #[tokio::test]
@@ -646,7 +649,7 @@ async fn address_of_the_previous_agent_is_a_former_one_even_if_dns_answers_befor
         ..LocalHost::default()
     });
     names.changed().await;
-    names.track_names(&written, FIRST_LOOKUP_TIMEOUT).await;
-    names.apply_addresses(&mut written[0]);
+    names.track_names(&written, FIRST_DNS_LOOKUP_TIMEOUT).await;
+    names.write_resolved_addresses(&mut written[0]);
     assert!(written[0].service.tags.former_addresses().eq([previous]));
 }

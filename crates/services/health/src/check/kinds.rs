@@ -5,7 +5,8 @@ use discovery::{Diagnostic, Instance};
 use net::{
     connector::Address,
     http_client::{
-        HeaderMap, HeaderName, HeaderValue, check_url, redact_reason, without_credentials,
+        HeaderMap, HeaderName, HeaderValue, redact_reason_if_url_has_secret, validate_url,
+        without_credentials,
     },
 };
 use sys::subprocess::shell_words;
@@ -17,7 +18,7 @@ pub(super) fn http_get_check(url: String, headers: HeaderMap) -> Result<Check, S
     if url.trim().is_empty() {
         return Err("HttpGet needs a URL as its argument (HealthCheckArgs)".to_owned());
     }
-    match check_url(&url) {
+    match validate_url(&url) {
         Ok(()) => Ok(Check::HttpGet { url, headers }),
         Err(error) => Err(error.to_string()),
     }
@@ -25,14 +26,14 @@ pub(super) fn http_get_check(url: String, headers: HeaderMap) -> Result<Check, S
 
 /// HTTP headers that describe the connection or the request body. The HTTP client sets them, so
 /// users cannot.
-const FRAMING_HEADERS: [&str; 4] = [
+const HEADERS_SET_BY_HTTP_CLIENT: [&str; 4] = [
     "connection",
     "content-length",
     "transfer-encoding",
     "upgrade",
 ];
 /// Maximum number of configured header fields.
-const HEADERS_MAX: usize = 64;
+const CONFIGURED_HTTP_HEADERS_MAX: usize = 64;
 
 /// Header fields of an HTTP check. Invalid ones are left out, with a notice.
 pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {
@@ -40,10 +41,10 @@ pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) 
     for (name, value) in &instance.check.headers.0 {
         let field = (name.parse::<HeaderName>(), value.parse::<HeaderValue>());
         let reason = match field {
-            (Ok(name), _) if FRAMING_HEADERS.contains(&name.as_str()) => {
+            (Ok(name), _) if HEADERS_SET_BY_HTTP_CLIENT.contains(&name.as_str()) => {
                 "the agent sets this field"
             }
-            _ if headers.len() == HEADERS_MAX => "there are more than 64",
+            _ if headers.len() == CONFIGURED_HTTP_HEADERS_MAX => "there are more than 64",
             (Ok(name), Ok(mut value)) => {
                 value.set_sensitive(true);
                 headers.insert(name, value);
@@ -76,7 +77,7 @@ pub(super) fn external_check(line: &str) -> Result<Check, String> {
 pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String> {
     let authority = text.strip_prefix("tcp://").unwrap_or(text);
     let address = Address::parse(authority).map_err(|error| {
-        let error = redact_reason(text, error);
+        let error = redact_reason_if_url_has_secret(text, error);
         let text = without_credentials(text);
         format!("Tcp needs host:port as its argument, not {text:?}: {error}")
     })?;
@@ -111,7 +112,7 @@ pub(super) fn any_open_port_check(instance: &Instance) -> Option<Check> {
 /// `grpcs` or `https` for TLS.
 pub(super) fn grpc_check(text: &str) -> Result<Check, String> {
     let fail = |error: String| {
-        let error = redact_reason(text, error);
+        let error = redact_reason_if_url_has_secret(text, error);
         let text = without_credentials(text);
         format!("Grpc needs host:port or host:port/service as its argument, not {text:?}: {error}")
     };

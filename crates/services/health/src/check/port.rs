@@ -31,7 +31,7 @@ const NON_HTTP_PORTS: [u16; 34] = [
 
 /// Returns `host:port` for the instance's [`default_port`]. A port without an address is checked at
 /// `advertise_ip`. If none of a container's published ports is announced, its own address is used.
-pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Option<String> {
+pub(super) fn default_check_host_port(instance: &Instance, advertise_ip: IpAddr) -> Option<String> {
     let port = default_port(instance);
     let mut endpoints = instance
         .bindings
@@ -96,7 +96,7 @@ pub(super) fn container_port_of(instance: &Instance, port: &Port) -> u16 {
 }
 
 fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a PublishedTcpPort> {
-    let address = Service::address_of(port).filter(|_| !port.is_private())?;
+    let address = Service::port_ip_address(port).filter(|_| !port.is_private())?;
     let mut bindings = instance.bindings.iter();
     bindings.find(|binding| binding.accepts(address, port.port))
 }
@@ -164,7 +164,10 @@ fn bracket_if_ipv6(address: IpAddr) -> String {
 }
 
 /// Notice for a template call that found no port, with a suggested call.
-pub(super) fn missing_port_notice(call: TemplatePortCall, instance: &Instance) -> Diagnostic {
+pub(super) fn unmatched_template_port_notice(
+    call: TemplatePortCall,
+    instance: &Instance,
+) -> Diagnostic {
     let TemplatePortCall { protocol, number } = call;
     let ports = suggest_service_ports(instance, number, protocol);
     let calls = ports.iter().map(|port| TemplatePortCall {
@@ -173,7 +176,7 @@ pub(super) fn missing_port_notice(call: TemplatePortCall, instance: &Instance) -
     });
     let mut remedy: Vec<String> = calls.map(|call| call.to_string()).collect();
     if remedy.is_empty() {
-        remedy.push(suggest_service_port(call, instance));
+        remedy.push(suggest_adding_service_port(call, instance));
     }
     let remedy = remedy.join(" or ");
     let diagnostic = Diagnostic::new(format!(
@@ -190,7 +193,7 @@ pub(super) fn missing_port_notice(call: TemplatePortCall, instance: &Instance) -
 }
 
 /// Suggests an example template call, and the ServicePort to add so that it works.
-fn suggest_service_port(call: TemplatePortCall, instance: &Instance) -> String {
+fn suggest_adding_service_port(call: TemplatePortCall, instance: &Instance) -> String {
     let number = SERVICE_PORT_EXAMPLE.into();
     let example = TemplatePortCall { number, ..call };
     let inside = instance

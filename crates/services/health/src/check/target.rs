@@ -25,7 +25,7 @@ const SERVICE_DNS_ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
 
 /// A check whose address is not that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum WrongTarget {
+pub(super) enum WrongCheckAddress {
     /// The address is certainly wrong, so the check's result says nothing about the instance, even
     /// if it passes.
     Certain(Diagnostic),
@@ -36,22 +36,22 @@ pub(super) enum WrongTarget {
 
 /// Returns a diagnostic if the address in a check's arguments does not seem to lead to its
 /// instance.
-pub(super) fn diagnose_wrong_target(
+pub(super) fn diagnose_wrong_check_address(
     kind: CheckKind,
     instance: &Instance,
     defaults: &CheckDefaults,
-) -> Option<WrongTarget> {
+) -> Option<WrongCheckAddress> {
     let args = instance.check.args.as_deref()?;
-    let (span, default_port) = find_authority(kind, args)?;
+    let (span, default_port) = find_host_port_range(kind, args)?;
     let written = &args[span.clone()];
     let evaluated =
         arguments::evaluate_template(written, &instance.service, defaults.advertise_ip).ok()?;
     let address = Address::parse(&evaluated.text)
         .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
         .ok()?;
-    let error = find_target_error(&address, kind, instance, defaults)?;
+    let error = find_check_address_error(&address, kind, instance, defaults)?;
     let text = format!("the health check connects to {written}, {}", error.reason);
-    let diagnostic = match corrected_authority(&error, address.port, instance, defaults) {
+    let diagnostic = match suggest_host_port_template(&error, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
             Diagnostic::new(format!("{text}; write {right}")).set_label(ARGS_LABEL, corrected)
@@ -68,12 +68,12 @@ pub(super) fn diagnose_wrong_target(
         }
     };
     Some(match error.is_certain {
-        true => WrongTarget::Certain(diagnostic),
-        false => WrongTarget::Possible(diagnostic),
+        true => WrongCheckAddress::Certain(diagnostic),
+        false => WrongCheckAddress::Possible(diagnostic),
     })
 }
 
-struct TargetError<'a> {
+struct CheckAddressError<'a> {
     /// Explains what is wrong with the address. Completes "the health check connects to ADDRESS,
     /// …".
     reason: &'static str,
@@ -82,12 +82,12 @@ struct TargetError<'a> {
     is_certain: bool,
 }
 
-fn find_target_error<'a>(
+fn find_check_address_error<'a>(
     address: &Address,
     kind: CheckKind,
     instance: &'a Instance,
     defaults: &CheckDefaults,
-) -> Option<TargetError<'a>> {
+) -> Option<CheckAddressError<'a>> {
     let (name, number) = (address.host.to_ascii_lowercase(), address.port);
     let ip = name.parse::<IpAddr>().ok();
     let is_loopback = ["", "localhost"].contains(&&*name)
@@ -105,7 +105,7 @@ fn find_target_error<'a>(
         // networking and has this port itself. The instance may then listen on all addresses, and
         // answer the check directly.
         let may_respond_directly = instance.own_network.is_none() && by_real_port.is_some();
-        return (by_service_port.is_some() && !may_respond_directly).then_some(TargetError {
+        return (by_service_port.is_some() && !may_respond_directly).then_some(CheckAddressError {
             reason: "the port of its own service, which is routed to any \
                      healthy instance rather than this one",
             meant: by_service_port,
@@ -129,14 +129,14 @@ fn find_target_error<'a>(
         // check is certainly wrong if its port is only a ServicePort, since the container has no
         // such port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
-        return Some(TargetError {
+        return Some(CheckAddressError {
             reason: "but the check runs on the host, and only containers know that name",
             meant,
             is_certain: is_plain && is_service_port,
         });
     }
     let is_suspect = is_own_port || (is_loopback && kind != CheckKind::External);
-    (is_host && is_suspect && !network.published.contains(&number)).then_some(TargetError {
+    (is_host && is_suspect && !network.published.contains(&number)).then_some(CheckAddressError {
         reason: "which is a port of this host and not of the container",
         meant,
         is_certain: is_plain && is_own_port,
@@ -145,8 +145,8 @@ fn find_target_error<'a>(
 
 /// Returns the correct `host:port` template for the instance, if there is one. `number` is the port
 /// that the check currently uses.
-fn corrected_authority(
-    error: &TargetError<'_>,
+fn suggest_host_port_template(
+    error: &CheckAddressError<'_>,
     number: u16,
     instance: &Instance,
     defaults: &CheckDefaults,
@@ -176,7 +176,7 @@ fn corrected_authority(
 }
 
 /// Locates `host:port` in the arguments. Returns its byte range and the scheme's default port.
-fn find_authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
+fn find_host_port_range(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
     let (before, rest) = args
         .split_once("://")
         .unwrap_or_else(|| ("", args.trim_start()));
@@ -265,10 +265,10 @@ mod tests {
         let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
         let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);
         let kind = CheckKind::parse(instance.check.kind.as_deref().unwrap()).unwrap();
-        let (word, diagnostic) = match diagnose_wrong_target(kind, instance, &defaults) {
+        let (word, diagnostic) = match diagnose_wrong_check_address(kind, instance, &defaults) {
             None => return String::new(),
-            Some(WrongTarget::Certain(diagnostic)) => ("certain", diagnostic),
-            Some(WrongTarget::Possible(diagnostic)) => ("possible", diagnostic),
+            Some(WrongCheckAddress::Certain(diagnostic)) => ("certain", diagnostic),
+            Some(WrongCheckAddress::Possible(diagnostic)) => ("possible", diagnostic),
         };
         assert!(!diagnostic.text.contains("s3cret"), "{diagnostic}");
         let ContainerEdit::Label(_, Some(value)) = &diagnostic.edits[0] else {

@@ -263,7 +263,7 @@ fn grpc_takes_a_server_and_optional_service() {
 
 #[test]
 fn docker_check_needs_a_healthcheck() {
-    let health = EngineHealth {
+    let health = DockerHealthResult {
         healthy: Some(true),
         output: "fine".to_owned(),
     };
@@ -284,7 +284,7 @@ fn docker_check_needs_a_healthcheck() {
 #[test]
 fn unused_settings_have_notices() {
     let mut instance = instance("Docker", "/bin/true");
-    instance.engine_health = Some(EngineHealth::default());
+    instance.engine_health = Some(DockerHealthResult::default());
     instance.check.interval = Some("5s".to_owned());
     instance.check.fall = Some("3".to_owned());
     let (_, notices) = planned(&instance);
@@ -388,11 +388,11 @@ fn instance_with_an_unreachable_port_is_checked_at_another_or_fails() {
     let mut standalone = tests::instance("a", None, None);
     standalone.guidance.is_unreachable = true;
     let mut member = standalone.clone();
-    member.service.tags.set_project("web");
+    member.service.tags.set_project_services("web");
     assert!(matches!(planned(&member).0, Check::Tcp { .. }));
     for mut instance in [standalone, member] {
         instance.service.ports = None;
-        assert_eq!(planned(&instance).0, Check::for_unreachable_ports());
+        assert_eq!(planned(&instance).0, Check::failing_as_unreachable());
         instance.guidance.is_unreachable = false;
         assert_eq!(planned(&instance).0, Check::AlwaysSuccessful);
     }

@@ -9,33 +9,33 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    CheckFindings, HealthChecker, MonitoredInstance,
+    CheckResultDetails, HealthChecker, MonitoredInstance,
     task::{CheckOutcome, CheckTask},
 };
 use crate::{
-    LocalUpdate,
+    LocalInstanceUpdate,
     check::CheckPlan,
     flap_damping::CheckState,
-    listening::{self, ListenFault},
-    named_ports::NamedPortTests,
+    listening::{self, ConnectionRefusalCause},
+    named_ports::StandInPortTests,
     probe::{Probe, ProbeFailure},
     status::CheckResultReport,
 };
 
 /// How long a new container may fail its health checks before the failure is logged.
-pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
+pub(super) const STARTUP_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The parts of a [`MonitoredInstance`], besides the check state, that are carried over when the
 /// instance changes.
 #[derive(Default)]
 struct CarriedOverMonitorState {
     last: Option<CheckResultReport>,
-    findings: CheckFindings,
+    findings: CheckResultDetails,
     /// Carried over because a new reporter would log each ongoing problem as resolved, and then as
     /// new.
     reporter: Reporter,
     starting_until: Option<Instant>,
-    fault: Option<ListenFault>,
+    fault: Option<ConnectionRefusalCause>,
     refusing: Option<Vec<u16>>,
 }
 
@@ -47,11 +47,11 @@ impl<P: Probe> HealthChecker<P> {
         &mut self,
         mut instance: Instance,
         predecessor: Option<&str>,
-    ) -> Option<LocalUpdate> {
+    ) -> Option<LocalInstanceUpdate> {
         instance.is_leaving |= self.config.withdrawal.is_cancelled();
         let (id, name) = (&instance.service.id, &instance.service.name);
-        let url = self.nat.local_listener_url(&instance);
-        self.update_listener(id, url.map(|url| (format!("Service({name}-{id})"), url)));
+        let url = self.nat.local_webhook_url(&instance);
+        self.publish_webhook_url(id, url.map(|url| (format!("Service({name}-{id})"), url)));
         let mut previous = self.monitored.remove(id);
         let plan = self.plan_check(&instance, previous.as_ref());
 
@@ -60,7 +60,7 @@ impl<P: Probe> HealthChecker<P> {
         let unaffected = previous
             .take_if(|previous| previous.plan == plan && previous.service == instance.service);
         if let Some(mut monitored) = unaffected {
-            let update = monitored.apply_metadata(instance);
+            let update = monitored.update_without_restarting_check(instance);
             self.monitored
                 .insert(monitored.service.id.clone(), monitored);
             return update;
@@ -77,12 +77,12 @@ impl<P: Probe> HealthChecker<P> {
                 starting_until: instance
                     .guidance
                     .is_new
-                    .then(|| Instant::now() + START_PERIOD),
+                    .then(|| Instant::now() + STARTUP_FAILURE_GRACE_PERIOD),
                 ..CarriedOverMonitorState::default()
             },
         };
-        let monitored = self.start_tasks(instance, plan, state, kept);
-        Some(self.store_and_publish(monitored))
+        let monitored = self.spawn_monitoring_tasks(instance, plan, state, kept);
+        Some(self.store_instance_and_publish_status(monitored))
     }
 
     fn plan_check(&self, instance: &Instance, previous: Option<&MonitoredInstance>) -> CheckPlan {
@@ -117,13 +117,13 @@ impl<P: Probe> HealthChecker<P> {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
             tracing::debug!(service = %name, %instance, kind, %check, "checking instance");
-            state.reset_streak();
+            state.reset_consecutive_results();
         }
         state
     }
 
     /// Starts an instance's check task and, if needed, the examination of its listening sockets.
-    fn start_tasks(
+    fn spawn_monitoring_tasks(
         &mut self,
         instance: Instance,
         plan: CheckPlan,
@@ -133,7 +133,7 @@ impl<P: Probe> HealthChecker<P> {
         // Outcomes of the previous task may still be queued. The new generation makes
         // `handle_outcome` drop them.
         self.generation += 1;
-        let container = listening::ExaminedContainer::from_instance(&instance)
+        let container = listening::ListenDiagnosisTarget::from_instance(&instance)
             .filter(|_| plan.crash().is_none());
         let (fault, examination) = match container {
             // Discovery already knows on which sockets a project container listens, so they need
@@ -143,7 +143,8 @@ impl<P: Probe> HealthChecker<P> {
             }
             // Keep the known fault until the container's sockets have been examined again.
             Some(container) => {
-                let watch = container.examine_until_open(self.generation, self.examined_tx.clone());
+                let watch =
+                    container.diagnose_until_ports_open(self.generation, self.examined_tx.clone());
                 let examination = AbortOnDropHandle::new(sys::task::spawn(watch));
                 (kept.fault, Some(examination))
             }
@@ -151,7 +152,7 @@ impl<P: Probe> HealthChecker<P> {
         };
         MonitoredInstance {
             task: self.spawn_check(&instance.service, &plan),
-            container_names: instance.container_names(),
+            container_names: instance.names_kept_across_replacement(),
             has_dns_names: instance.written_ports.is_some(),
             service: instance.service,
             is_leaving: instance.is_leaving,
@@ -173,7 +174,10 @@ impl<P: Probe> HealthChecker<P> {
 
     /// Stores an instance whose check has started, and publishes its status and problems. Returns
     /// the update for the catalog.
-    fn store_and_publish(&mut self, mut monitored: MonitoredInstance) -> LocalUpdate {
+    fn store_instance_and_publish_status(
+        &mut self,
+        mut monitored: MonitoredInstance,
+    ) -> LocalInstanceUpdate {
         monitored.report_problems();
         let update = monitored.to_local_update();
         let id = monitored.service.id.clone();
@@ -185,7 +189,9 @@ impl<P: Probe> HealthChecker<P> {
             has_fallen_back: false,
         });
         self.config.status_tx.send_modify(|checks| {
-            checks.by_instance.insert(id.clone(), monitored.status());
+            checks
+                .by_instance
+                .insert(id.clone(), monitored.build_check_status());
         });
         self.monitored.insert(id, monitored);
         // A crash is known without a check, and takes effect at once.
@@ -200,7 +206,7 @@ impl<P: Probe> HealthChecker<P> {
         let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
         // Reset the predecessor's flap penalty, since the replacement may have fixed the cause of
         // the flapping.
-        state.clear_penalty();
+        state.clear_flap_penalty();
         state
     }
 
@@ -212,7 +218,7 @@ impl<P: Probe> HealthChecker<P> {
             id: service.id.clone(),
             generation: self.generation,
             probe: self.probe.clone(),
-            ports: NamedPortTests::from_service(service),
+            ports: StandInPortTests::from_service(service),
             reports_tx: self.reports_tx.clone(),
         };
         let run = task.run(plan.check.clone(), plan.trial.clone(), plan.policy);
@@ -223,8 +229,11 @@ impl<P: Probe> HealthChecker<P> {
 impl MonitoredInstance {
     /// Applies changes to an instance that do not affect its check. Returns an update if the
     /// catalog needs one.
-    fn apply_metadata(&mut self, instance: Instance) -> Option<LocalUpdate> {
-        let container_names = instance.container_names();
+    fn update_without_restarting_check(
+        &mut self,
+        instance: Instance,
+    ) -> Option<LocalInstanceUpdate> {
+        let container_names = instance.names_kept_across_replacement();
         let differs =
             self.is_leaving != instance.is_leaving || self.container_names != container_names;
         self.is_leaving = instance.is_leaving;
@@ -242,7 +251,7 @@ impl MonitoredInstance {
             last: self.last,
             findings: match self.plan.check == next.check {
                 true => self.findings,
-                false => CheckFindings::default(),
+                false => CheckResultDetails::default(),
             },
             reporter: self.reporter,
             starting_until: self.starting_until,

@@ -16,7 +16,7 @@ impl MonitoredInstance {
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
         let is_explained = self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port;
         if is_explained || self.is_unlabelled {
-            self.start_reporter.set_unlogged(None);
+            self.start_reporter.set_without_logging(None);
             return self.reporter.set(None);
         }
         // Keep reporting the last failure until the instance has passed enough checks to be alive.
@@ -34,7 +34,7 @@ impl MonitoredInstance {
             true => (failure, None),
             false => (None, failure),
         };
-        self.start_reporter.set_unlogged(starting);
+        self.start_reporter.set_without_logging(starting);
         self.reporter
             .set(self.config_problem().into_iter().chain(after_startup));
     }
@@ -51,7 +51,7 @@ impl MonitoredInstance {
     fn connection_refused_problem(&self) -> Option<Problem> {
         let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
         let problem = self
-            .base_warning(" cannot be reached")
+            .warning_with_instance_name(" cannot be reached")
             .because(&fault.cause);
         Some(problem.fix(&fault.remedy))
     }
@@ -67,7 +67,7 @@ impl MonitoredInstance {
         if texts.is_empty() {
             return None;
         }
-        let mut problem = self.base_warning(" has an invalid health check");
+        let mut problem = self.warning_with_instance_name(" has an invalid health check");
         problem.what = format!("{}: {}", self.display_name(), texts.join("; "));
         // Add the discovery source's fix if a notice suggests edits. Also add it for an unusable
         // check, which may be caused by a wrong port label.
@@ -91,7 +91,7 @@ impl MonitoredInstance {
             true => " has just started and does not pass its check yet",
             false => " is unhealthy",
         };
-        let (plan, problem) = (&self.plan, self.base_warning(state));
+        let (plan, problem) = (&self.plan, self.warning_with_instance_name(state));
         if self.state.damped_until().is_some() {
             let cause = format!(
                 "the instance works again, but is held back because it keeps failing: {DAMPING_RULE_TEXT}"
@@ -170,10 +170,10 @@ impl MonitoredInstance {
 
     /// Creates a warning whose headline is the instance's name followed by `fault`. The headline is
     /// public; details added later are visible only to operators.
-    fn base_warning(&self, fault: &'static str) -> Problem {
+    fn warning_with_instance_name(&self, fault: &'static str) -> Problem {
         let what = self.display_name() + fault;
         let problem = Problem::warning("check", &what).about(&self.service.id);
-        problem.with_redacted_headline(&what)
+        problem.mark_confidential(&what)
     }
 
     /// Adds the remedy and fix command that the discovery source suggests.

@@ -10,12 +10,12 @@ use tokio::{
 };
 
 use crate::{
-    check::{Check, HttpTrial},
-    named_ports::NamedPortTests,
+    check::{Check, HttpProtocolDetection},
+    named_ports::StandInPortTests,
     policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
-    trial::TrialVerdict,
+    trial::HttpDetectionVerdict,
 };
 
 /// Initial and maximum delay between tests of the ports that stand-ins forward to, while some of
@@ -48,7 +48,7 @@ pub(super) struct CheckTask<P> {
     pub(super) id: String,
     pub(super) generation: u64,
     pub(super) probe: P,
-    pub(super) ports: NamedPortTests,
+    pub(super) ports: StandInPortTests,
     pub(super) reports_tx: mpsc::Sender<TaskReport>,
 }
 
@@ -56,7 +56,7 @@ impl<P: Probe> CheckTask<P> {
     pub(super) async fn run(
         mut self,
         mut check: Check,
-        mut trial: Option<HttpTrial>,
+        mut trial: Option<HttpProtocolDetection>,
         policy: CheckPolicy,
     ) {
         let mut schedule = Schedule::new(policy.interval, &self.id);
@@ -71,7 +71,8 @@ impl<P: Probe> CheckTask<P> {
             if check_at.is_some_and(|at| at <= started) {
                 // Box the future, so that its memory is freed between checks. There may be a
                 // thousand of these tasks.
-                let checked = Box::pin(self.check(&mut check, &mut trial, policy.timeout)).await;
+                let checked =
+                    Box::pin(self.run_check_once(&mut check, &mut trial, policy.timeout)).await;
                 let due = schedule.next_check_at(started, Instant::now(), checked.result.is_ok());
                 check_at = (!check.has_constant_result()).then_some(due);
                 outcome = Some(TaskReport::Checked(Box::new(checked)));
@@ -89,7 +90,8 @@ impl<P: Probe> CheckTask<P> {
                     return;
                 }
             }
-            let test_at = (!self.ports.are_open()).then(|| Instant::now() + pauses.next_delay());
+            let test_at =
+                (!self.ports.are_all_ports_open()).then(|| Instant::now() + pauses.next_delay());
             let Some(next) = check_at.into_iter().chain(test_at).min() else {
                 return;
             };
@@ -97,19 +99,22 @@ impl<P: Probe> CheckTask<P> {
         }
     }
 
-    async fn check(
+    async fn run_check_once(
         &mut self,
         check: &mut Check,
-        trial: &mut Option<HttpTrial>,
+        trial: &mut Option<HttpProtocolDetection>,
         limit: Duration,
     ) -> CheckOutcome {
         let started = Instant::now();
         let (verdict, result) = match trial {
             Some(trial) => Box::pin(trial.run(&mut self.probe, check, limit)).await,
-            None => (TrialVerdict::Undecided, self.probe.run(check, limit).await),
+            None => (
+                HttpDetectionVerdict::Undecided,
+                self.probe.run(check, limit).await,
+            ),
         };
-        let has_fallen_back = verdict == TrialVerdict::Fallback;
-        let decided = trial.take_if(|_| verdict != TrialVerdict::Undecided);
+        let has_fallen_back = verdict == HttpDetectionVerdict::Fallback;
+        let decided = trial.take_if(|_| verdict != HttpDetectionVerdict::Undecided);
         if has_fallen_back && let Some(trial) = decided {
             *check = trial.fallback;
         }

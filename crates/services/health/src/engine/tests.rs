@@ -20,7 +20,7 @@ use super::*;
 use crate::status::CheckStatuses;
 use sys::subprocess::test_observer::{ProcessObserver, wait_for_exit};
 
-use discovery::{Crash, EngineHealth};
+use discovery::{Crash, DockerHealthResult};
 use net::{
     connector::{Address, DialError, Dialer},
     resolver::Resolver,
@@ -77,7 +77,7 @@ impl Probe for ManualProbe {
 /// An engine and the ends of its channels.
 struct Engine {
     sources_tx: mpsc::Sender<(SourceName, SourceEvent)>,
-    updates_rx: mpsc::Receiver<LocalUpdate>,
+    updates_rx: mpsc::Receiver<LocalInstanceUpdate>,
     calls_rx: mpsc::UnboundedReceiver<RecordedCheck>,
     checks_tx: watch::Sender<CheckStatuses>,
     advertise_tx: watch::Sender<IpAddr>,
@@ -184,9 +184,9 @@ impl Engine {
     }
 }
 
-fn print(update: LocalUpdate) -> String {
+fn print(update: LocalInstanceUpdate) -> String {
     match update {
-        LocalUpdate::Present {
+        LocalInstanceUpdate::Present {
             service,
             checked,
             can_serve,
@@ -197,9 +197,9 @@ fn print(update: LocalUpdate) -> String {
             let serves = if can_serve { " can serve" } else { "" };
             format!("{} {} {checked} {port}{serves}", service.id, service.status)
         }
-        LocalUpdate::Crashed { service, .. } => format!("{} crashed", service.id),
-        LocalUpdate::Gone { id } => format!("{id} gone"),
-        LocalUpdate::Listed(source) => format!("{source:?} listed"),
+        LocalInstanceUpdate::Crashed { service, .. } => format!("{} crashed", service.id),
+        LocalInstanceUpdate::Gone { id } => format!("{id} gone"),
+        LocalInstanceUpdate::Listed(source) => format!("{source:?} listed"),
     }
 }
 
@@ -598,7 +598,7 @@ async fn pod_follows_readiness_without_damping() {
     let start = Instant::now();
     let mut pod = instance("a", "Kubernetes", "");
     for healthy in [true, false].repeat(8) {
-        pod.engine_health = Some(EngineHealth {
+        pod.engine_health = Some(DockerHealthResult {
             healthy: Some(healthy),
             output: String::new(),
         });
@@ -644,7 +644,7 @@ async fn docker_health_does_not_affect_other_check_kinds() {
     engine.alive("a").await;
     let call = engine.call().await;
     let mut instance = http("a");
-    instance.engine_health = Some(EngineHealth {
+    instance.engine_health = Some(DockerHealthResult {
         healthy: Some(false),
         output: String::new(),
     });
@@ -656,7 +656,7 @@ async fn docker_health_does_not_affect_other_check_kinds() {
 /// An instance with a HEALTHCHECK that has this result.
 fn docker(healthy: Option<bool>) -> Instance {
     let mut instance = instance("a", "Docker", "");
-    instance.engine_health = Some(EngineHealth {
+    instance.engine_health = Some(DockerHealthResult {
         healthy,
         output: "check output".to_owned(),
     });

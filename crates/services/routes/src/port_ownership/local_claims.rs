@@ -43,7 +43,7 @@ use super::{
     waiting_claims::{ClaimWait, WaitingClaims},
     workload_identity::Workload,
 };
-use crate::instance_address::{is_host_only, is_loopback, target_from_record};
+use crate::instance_address::{is_loopback, is_reachable_only_from_own_host, target_from_record};
 
 /// The state of one of this host's claims on a ServicePort. Its serialised form is part of a state
 /// file.
@@ -119,7 +119,7 @@ pub struct LocalClaims {
     untried: BTreeSet<PortClaim>,
     waits: WaitingClaims,
     reservations: Reservations,
-    /// Claims whose local state has changed since [`LocalClaims::take_changed`].
+    /// Claims whose local state has changed since [`LocalClaims::take_changed_claims`].
     changed: BTreeSet<PortClaim>,
     swept_at: Option<Instant>,
 }
@@ -130,8 +130,8 @@ struct ClaimEntry {
     /// Whether the running agent has decided the state; false for a state loaded from the previous
     /// agent's file.
     is_decided: bool,
-    /// Whether no instance was making this claim when [`LocalClaims::sweep_expired`] last looked
-    /// for unused claims.
+    /// Whether no instance was making this claim when
+    /// [`LocalClaims::prune_unused_claims_and_reservations`] last looked for unused claims.
     is_unused: bool,
 }
 
@@ -197,7 +197,7 @@ impl LocalClaims {
 
     /// Returns the claims whose local state has changed since the last call, with `None` for those
     /// that are forgotten.
-    pub fn take_changed(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
+    pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         let changed = changed.map(|claim| (self.local_state(&claim), claim));
         changed.map(|(state, claim)| (claim, state)).collect()
@@ -212,9 +212,13 @@ impl LocalClaims {
 
     /// Whether a claim is waiting, or its port is reserved for another service. Such a claim
     /// depends on other instances even if no live record conflicts with it.
-    pub fn is_contested(&self, claim: &PortClaim, now: Instant) -> bool {
+    pub fn is_waiting_or_reserved_by_other(&self, claim: &PortClaim, now: Instant) -> bool {
         self.local_state(claim) == Some(LocalClaimState::Waiting)
-            || self.reservations.conflicting(claim, now).next().is_some()
+            || self
+                .reservations
+                .held_by_other_services(claim, now)
+                .next()
+                .is_some()
     }
 
     /// Whether `record` has a claim that conflicts with `claim`, ignoring ports that only another
@@ -227,7 +231,12 @@ impl LocalClaims {
     /// Records that an instance is going away and gives up its claims. This lets its `workload` be
     /// recognised if it returns under another service name. Call this before the affected claims
     /// are decided again.
-    pub fn record_instance_end(&mut self, record: &Service, workload: Workload<'_>, now: Instant) {
+    pub fn record_claims_released(
+        &mut self,
+        record: &Service,
+        workload: Workload<'_>,
+        now: Instant,
+    ) {
         for (claim, _) in Self::claims_of(record) {
             for identity in workload.identities(record, &claim) {
                 self.reservations.record_release(&claim, identity, now);
@@ -246,10 +255,10 @@ impl LocalClaims {
         now: Now,
     ) -> Vec<PortClaim> {
         let record = &*change.service;
-        let mut due = self.waits.waiting_for(record);
+        let mut due = self.waits.claims_waiting_for_holder(record);
         for claim in &due {
             self.waits.update_wait(claim, |wait| {
-                wait.apply_holder_change(claim, change, now.monotonic);
+                wait.extend_if_holder_lost_port(claim, change, now.monotonic);
             });
         }
         for (claim, claim_state) in Vec::from_iter(self.routable_claims(record)) {
@@ -299,8 +308,9 @@ impl LocalClaims {
         due
     }
 
-    /// Returns when the next wait ends, so that [`LocalClaims::take_claims_with_expired_wait`] has a claim to return.
-    pub fn next_deadline(&self) -> Option<Instant> {
+    /// Returns when the next wait ends, so that [`LocalClaims::take_claims_with_expired_wait`] has
+    /// a claim to return.
+    pub fn next_wait_expiry(&self) -> Option<Instant> {
         self.waits.deadlines().next().map(|(until, _)| *until)
     }
 
@@ -348,7 +358,7 @@ impl LocalClaims {
             // An established claim waits only if the holder outranks it. A new claim must not win
             // by its instance's age, or an old container that starts again would take the port.
             Some((_, holder)) => {
-                !may_contend(holder) || related.holder_outranks(wanted, contenders)
+                !may_contend(holder) || related.holder_outranks_all_claimants(wanted, contenders)
             }
             // Rule 2: without a holder, only another service's reservation blocks a new claim.
             None => !is_established && reserved.conflicting.is_some(),
@@ -361,7 +371,7 @@ impl LocalClaims {
         match decided {
             LocalClaimState::Holding => self
                 .reservations
-                .transfer_from_former_names(claim, &reserved.former_claims),
+                .transfer_to_renamed_service(claim, &reserved.former_claims),
             LocalClaimState::Waiting => {
                 let holder = related.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
@@ -371,7 +381,7 @@ impl LocalClaims {
                     self.reservations.remove(claim);
                 }
                 self.waits
-                    .insert(claim, wait.waiting_on(holder, reserved.conflicting));
+                    .insert(claim, wait.with_blocker(holder, reserved.conflicting));
             }
             LocalClaimState::Untried | LocalClaimState::Acting => {}
         }
@@ -387,7 +397,11 @@ impl LocalClaims {
     ///
     /// A claim survives the first sweep so that it keeps its state while its container is replaced,
     /// and while the host shuts down or starts its containers.
-    pub fn sweep_expired(&mut self, in_use: impl FnOnce() -> BTreeSet<PortClaim>, now: Instant) {
+    pub fn prune_unused_claims_and_reservations(
+        &mut self,
+        in_use: impl FnOnce() -> BTreeSet<PortClaim>,
+        now: Instant,
+    ) {
         if now < *self.swept_at.get_or_insert(now) + RESERVATION_TTL {
             return;
         }
@@ -490,7 +504,7 @@ impl LocalClaims {
         contenders: &[LocalClaimant<'_>],
         now: Instant,
     ) -> ClaimReservations {
-        let conflicting = self.reservations.conflicting(claim, now);
+        let conflicting = self.reservations.held_by_other_services(claim, now);
         let (of_former_names, of_others): (Vec<_>, Vec<_>) = conflicting
             .partition(|(other, _)| self.is_claim_from_before_rename(other, contenders, now));
         let former_claims = of_former_names.into_iter().map(|(claim, _)| claim.clone());
@@ -520,8 +534,9 @@ impl LocalClaims {
             .protocol()
             .and_then(|protocol| target_from_record(record, port, protocol).ok());
         port.access == PortAccess::Local
-            || target
-                .is_some_and(|target| is_host_only(port, target, &self.host, is_loopback_shared))
+            || target.is_some_and(|target| {
+                is_reachable_only_from_own_host(port, target, &self.host, is_loopback_shared)
+            })
     }
 
     /// Whether `claim` was recently made by the same workload as one of the `contenders`, before
@@ -534,7 +549,10 @@ impl LocalClaims {
     ) -> bool {
         let contenders = contenders.iter();
         let mut identities = contenders.flat_map(|own| own.workload.identities(own.service, claim));
-        identities.any(|identity| self.reservations.was_released(claim, identity, now))
+        identities.any(|identity| {
+            self.reservations
+                .was_recently_released_by(claim, identity, now)
+        })
     }
 
     fn set_claim_state(&mut self, claim: &PortClaim, state: LocalClaimState) {
@@ -566,7 +584,7 @@ fn state_if_unblocked(
 ) -> LocalClaimState {
     use LocalClaimState::{Acting, Holding, Untried, Waiting};
     let is_renamed = !reserved.former_claims.is_empty();
-    let is_free = related.holder.is_none() && (is_renamed || wait.is_over(now));
+    let is_free = related.holder.is_none() && (is_renamed || wait.has_expired(now));
     match (current, related.proven.or(reserved.own), check) {
         // A claim that holds the port keeps it even if its check fails. Otherwise its clients would
         // reach another service.
@@ -580,7 +598,7 @@ fn state_if_unblocked(
         (Untried, None, ClaimCheckResult::Failed) if related.has_conflict => Waiting,
         // Rule 3 in the module documentation: only a healthy instance takes a free port. Otherwise
         // two failing claims would pass the port back and forth under rule 4.
-        (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.state_after_wait(),
+        (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.claim_state_on_taking_port(),
         (Untried | Waiting, None, _) => current,
     }
 }
@@ -588,7 +606,11 @@ fn state_if_unblocked(
 impl RelatedClaims<'_> {
     /// Whether the port's current holder outranks every instance that makes this claim. The local
     /// instances, `contenders`, are ranked as if their claim were in `state`.
-    fn holder_outranks(&self, state: LocalClaimState, contenders: &[LocalClaimant<'_>]) -> bool {
+    fn holder_outranks_all_claimants(
+        &self,
+        state: LocalClaimState,
+        contenders: &[LocalClaimant<'_>],
+    ) -> bool {
         let own = contenders.iter().map(|own| ClaimRank {
             created: own.created,
             ..ClaimRank::new(state.claim_state(), own.service)
@@ -614,14 +636,14 @@ impl ClaimWait {
         holder.is_some_and(|(host, id)| *host == record.hostname && *id == record.id)
     }
 
-    fn is_over(&self, now: Instant) -> bool {
+    fn has_expired(&self, now: Instant) -> bool {
         !self.is_holder_portless && self.until.is_none_or(|until| until <= now)
     }
 
     /// Extends the wait if the holder's record no longer has the contested port, as for a container
     /// in a restart loop (rule 6 in the module documentation). A reservation would not cover this
     /// case, since a tombstone only reserves the ports that it still lists.
-    fn apply_holder_change(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
+    fn extend_if_holder_lost_port(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
         let record = &*change.service;
         let claims = Vec::from_iter(LocalClaims::claims_of(record).map(|(claim, _)| claim));
         let has_port = claims.iter().any(|other| other.has_same_port(claim));
@@ -634,7 +656,7 @@ impl ClaimWait {
     }
 
     /// Returns the local state of a claim that takes the port after this wait.
-    fn state_after_wait(&self) -> LocalClaimState {
+    fn claim_state_on_taking_port(&self) -> LocalClaimState {
         match self.is_holder_lost {
             true => LocalClaimState::Acting,
             false => LocalClaimState::Holding,
@@ -643,7 +665,7 @@ impl ClaimWait {
 
     /// Returns this wait updated to wait for `holder` or, if there is none, for the end of
     /// `reservation`. With neither, the wait keeps its deadline.
-    fn waiting_on(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
+    fn with_blocker(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),

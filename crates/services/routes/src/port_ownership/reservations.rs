@@ -91,12 +91,12 @@ impl Reservations {
     }
 
     /// Returns the reservations of the claim's port for other services.
-    pub(super) fn conflicting(
+    pub(super) fn held_by_other_services(
         &self,
         claim: &PortClaim,
         now: Instant,
     ) -> impl Iterator<Item = (&PortClaim, &Reservation)> {
-        let of_port = self.by_claim.range(claim.lower_bound_for_port()..);
+        let of_port = self.by_claim.range(claim.lowest_claim_for_same_port()..);
         let of_port = of_port.take_while(|(other, _)| other.has_same_port(claim));
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
         current.filter(
@@ -111,7 +111,7 @@ impl Reservations {
     ///
     /// Dropping the reservations instead would leave a gap: this host may decide its waiting claims
     /// before the renamed service's record shows that the service holds the port.
-    pub(super) fn transfer_from_former_names(
+    pub(super) fn transfer_to_renamed_service(
         &mut self,
         claim: &PortClaim,
         former_claims: &[PortClaim],
@@ -142,7 +142,7 @@ impl Reservations {
     }
 
     /// Whether this workload recently gave up the claim.
-    pub(super) fn was_released(
+    pub(super) fn was_recently_released_by(
         &self,
         claim: &PortClaim,
         identity: WorkloadIdentity,

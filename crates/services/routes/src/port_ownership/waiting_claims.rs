@@ -78,7 +78,7 @@ impl WaitingClaims {
     }
 
     /// Returns the claims that wait for this instance.
-    pub(super) fn waiting_for(&self, record: &Service) -> Vec<PortClaim> {
+    pub(super) fn claims_waiting_for_holder(&self, record: &Service) -> Vec<PortClaim> {
         let claims = self
             .by_holder
             .get(&(record.hostname.clone(), record.id.clone()));

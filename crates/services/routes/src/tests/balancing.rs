@@ -23,7 +23,7 @@ fn ids(endpoints: &[Endpoint]) -> Vec<&str> {
 fn oldest_backup_serves_only_without_a_healthy_primary() {
     let primary = || labelled("primary", 3, Tags::set_closes_connections_on_failure);
     let host = LocalHost {
-        unreachable: ["primary".to_owned()].into(),
+        unreachable_members: ["primary".to_owned()].into(),
         ..LocalHost::default()
     };
     for (primary, serving, lasting) in [
@@ -70,8 +70,8 @@ fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_o
     ] {
         let services = [
             with_status(Status::Draining, labelled("plain", 1, |_| {})),
-            labelled("older", 2, |traits| traits.set_sticky(&older)),
-            labelled("newer", 3, |traits| traits.set_sticky(&newer)),
+            labelled("older", 2, |traits| traits.set_sticky_mode(&older)),
+            labelled("newer", 3, |traits| traits.set_sticky_mode(&newer)),
         ];
         let route = &routes_here(&services, &LocalHost::default()).by_port[&9000];
         assert_eq!(route.balancing.as_ref().unwrap().sticky, Some(older));
@@ -86,7 +86,7 @@ fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_o
 fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
     let near = ["here", "there"].map(|id| Service {
         locality: Some(LocalityPolicy::Host),
-        ..labelled(id, 1, |traits| traits.set_sticky(&StickyMode::Client))
+        ..labelled(id, 1, |traits| traits.set_sticky_mode(&StickyMode::Client))
     });
     for has_other_proxy in [false, true] {
         let route = &routes_here(
@@ -99,7 +99,7 @@ fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
         .by_port[&9000];
         assert_eq!(ids(&route.endpoints), ["here", "there"]);
         assert_eq!(
-            (route.needs_builtin(), route.is_private),
+            (route.needs_builtin_proxy(), route.is_private),
             (has_other_proxy, false)
         );
     }

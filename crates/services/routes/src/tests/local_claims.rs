@@ -150,11 +150,11 @@ impl Agent {
     fn sweep(&mut self, in_use: &[Service]) {
         let now = self.now();
         self.local_claims
-            .sweep_expired(|| in_use.iter().map(claim).collect(), now);
+            .prune_unused_claims_and_reservations(|| in_use.iter().map(claim).collect(), now);
     }
 
     /// Returns the second at which the next wait ends.
     fn deadline(&self) -> Option<u64> {
-        Some((self.local_claims.next_deadline()? - self.start).as_secs())
+        Some((self.local_claims.next_wait_expiry()? - self.start).as_secs())
     }
 }

@@ -14,7 +14,7 @@ fn member(host: &str, name: &str) -> Service {
         PortAccess::Tunnel,
         instance(host, name, name, 1, &[(0, PORT.1)]),
     );
-    service.tags.set_project("db");
+    service.tags.set_project_services("db");
     service
 }
 
@@ -118,8 +118,8 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
     let [mut first, mut second] = ["there", "here"].map(|host| member(host, "shop/db"));
     second.created = seconds(2);
     let mut accepted = second.clone();
-    first.tags.set_has_data();
-    second.tags.set_has_data();
+    first.tags.mark_as_storing_data();
+    second.tags.mark_as_storing_data();
     accepted.tags.set_allows_separate_data_copies();
     assert_eq!(
         hosts(&routes_here(&[first.clone(), accepted]), "shop/db"),
@@ -159,8 +159,8 @@ fn with_home(host: &str) -> LocalHost {
 fn recorded_home_outranks_age_and_holds_without_an_instance() {
     let [mut older, mut newer] = ["here", "there"].map(|host| member(host, "shop/db"));
     newer.created = seconds(2);
-    older.tags.set_has_data();
-    newer.tags.set_has_data();
+    older.tags.mark_as_storing_data();
+    newer.tags.mark_as_storing_data();
     let mut state = state("here", [&older, &newer]);
     let there = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
@@ -216,17 +216,20 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
         instance
     };
     let other = |status, mark| marked("there", status, mark);
-    let mut refusing = other(Status::Unknown, Tags::set_fallback);
+    let mut refusing = other(Status::Unknown, Tags::mark_as_last_resort);
     refusing.tags.set_non_listening_ports(&[PORT.1]);
     for (other, expected) in [
         (
-            other(Status::Unknown, Tags::set_fallback),
+            other(Status::Unknown, Tags::mark_as_last_resort),
             &["here", "there"][..],
         ),
-        (other(Status::Draining, Tags::set_fallback), &["here"]),
+        (
+            other(Status::Draining, Tags::mark_as_last_resort),
+            &["here"],
+        ),
         (refusing, &["here"]),
-        (other(Status::Unhealthy, Tags::clear_fallback), &["here"]),
-        (other(Status::Alive, Tags::clear_fallback), &["there"]),
+        (other(Status::Unhealthy, Tags::clear_last_resort), &["here"]),
+        (other(Status::Alive, Tags::clear_last_resort), &["there"]),
         (other(Status::Unhealthy, Tags::set_backup), &[]),
         (
             other(Status::Unhealthy, Tags::set_closes_connections_on_failure),
@@ -234,7 +237,7 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
         ),
     ] {
         let routes = routes_here(&[
-            marked("here", Status::Unhealthy, Tags::set_fallback),
+            marked("here", Status::Unhealthy, Tags::mark_as_last_resort),
             other.clone(),
         ]);
         assert_eq!(hosts(&routes, "shop/db"), expected, "{other:?}");

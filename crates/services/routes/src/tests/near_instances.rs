@@ -29,7 +29,8 @@ impl Cluster {
     }
 
     fn place(&mut self, host: &str, zone: &str, region: &str) {
-        self.state.member_up(host, ExpiryPolicy::Membership, now());
+        self.state
+            .mark_member_up(host, ExpiryPolicy::Membership, now());
         let locality = Locality {
             zone: zone.to_owned(),
             region: region.to_owned(),
@@ -58,7 +59,7 @@ impl Cluster {
     fn deadline_at(&self, second: u64) -> Option<u64> {
         let deadline = self
             .router
-            .next_deadline(self.start + Duration::from_secs(second))?;
+            .next_ramp_up_step_at(self.start + Duration::from_secs(second))?;
         Some((deadline - self.start).as_secs())
     }
 }
@@ -263,7 +264,7 @@ fn return_at_a_udp_port_leaves_the_tcp_port_of_its_number_alone() {
 fn end_of_a_return_has_the_instances_of_unreachable_hosts_in_reserve() {
     let mut cluster = returning(|service| service);
     cluster.router.set_host(&LocalHost {
-        unreachable: ["d1".to_owned()].into(),
+        unreachable_members: ["d1".to_owned()].into(),
         ..LocalHost::default()
     });
     let routes = cluster.routes_at(0).with_ramp_up_completed();

@@ -1,18 +1,18 @@
 //! Problems of the Compose projects of this host.
 
-use catalog::{LocalProjects, PlacementStatus, UnplacedContainer};
+use catalog::{LocalComposeStatus, PlacementStatus, UnplacedContainer};
 use problem::{Problem, Severity};
 
 use super::*;
 
 fn database(name: &str, services: &str) -> Service {
     let mut service = instance("there", "a", name, 1, &[]);
-    service.tags.set_project(services);
-    service.tags.set_has_data();
+    service.tags.set_project_services(services);
+    service.tags.mark_as_storing_data();
     service
 }
 
-fn problems(local: &LocalProjects, services: &[Service]) -> Vec<Problem> {
+fn problems(local: &LocalComposeStatus, services: &[Service]) -> Vec<Problem> {
     let host = LocalHost {
         projects: local.clone(),
         ..LocalHost::default()
@@ -38,11 +38,11 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
         let container = UnplacedContainer {
             container: "shop-db-1".into(),
             has_data,
-            coverage,
+            placement_status: coverage,
         };
-        let local = LocalProjects {
+        let local = LocalComposeStatus {
             uncovered: [("shop/db".into(), container)].into(),
-            ..LocalProjects::default()
+            ..LocalComposeStatus::default()
         };
         let services = Vec::from_iter(is_elsewhere.then(|| database("shop/db", "db")));
         let problem = problems(&local, &services).pop();
@@ -88,10 +88,10 @@ fn called_service_without_a_record_names_its_departed_home() {
 
 #[test]
 fn awaited_service_names_a_project_with_the_same_services() {
-    let local = LocalProjects {
+    let local = LocalComposeStatus {
         stand_ins: ["blog-main/db".into()].into(),
         pending: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
-        ..LocalProjects::default()
+        ..LocalComposeStatus::default()
     };
     let found = problems(&local, &[database("blog/db", "db,site")]);
     assert_eq!(
@@ -115,7 +115,7 @@ fn awaited_service_names_a_project_with_the_same_services() {
 
 #[test]
 fn service_is_missing_only_while_containers_wait_for_it() {
-    let mut local = LocalProjects::default();
+    let mut local = LocalComposeStatus::default();
     local.stand_ins.insert("shop/db".into());
     assert_eq!(problems(&local, &[]), []);
     local.blocking.insert("shop/db".into());

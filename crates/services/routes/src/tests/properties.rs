@@ -79,7 +79,7 @@ proptest! {
             for (number, mut service) in services.by_ref().take(step) {
                 // Each record is newer than the one that it replaces.
                 service.updated = seconds(900 + number as i128);
-                state.apply(service, RecordAuthor::Own, now).unwrap();
+                state.merge_record(service, RecordAuthor::Own, now).unwrap();
             }
             prop_assert_eq!(router.apply_snapshot(state.snapshot()), &Routes::from_snapshot(state.snapshot()));
         }
@@ -115,7 +115,7 @@ proptest! {
         let udp = routes.udp.iter().map(|entry| (Protocol::Udp, entry));
         for (protocol, (service_port, route)) in tcp.chain(udp) {
             prop_assert!(*service_port != 0);
-            prop_assert!(!route.is_vacant() || route.mode != ProxyMode::Tcp);
+            prop_assert!(!route.has_no_endpoints() || route.mode != ProxyMode::Tcp);
             prop_assert!(route.endpoints.is_sorted());
             for pair in route.endpoints.windows(2) {
                 prop_assert!(pair[0] != pair[1], "doubled {:?}", pair[0]);
@@ -125,13 +125,13 @@ proptest! {
                 prop_assert!(service.is_alive());
                 prop_assert_eq!(&service.name, &route.service);
                 if protocol == Protocol::Tcp {
-                    prop_assert_eq!(service.mode(), Some(route.mode));
+                    prop_assert_eq!(service.parsed_proxy_mode(), Some(route.mode));
                 }
                 let offered = service.port_list().iter().any(|port| {
                     port.service_port == *service_port
                         && port.protocol() == Some(protocol)
                         && port.port == endpoint.address.port()
-                        && Service::address_of(port) == Some(endpoint.address.ip())
+                        && Service::port_ip_address(port) == Some(endpoint.address.ip())
                 });
                 prop_assert!(offered, "{endpoint:?} is not among {service:?}");
             }

@@ -1,6 +1,6 @@
 //! Scrape targets of the service `shop/api`.
 
-use catalog::{DepartedHost, Departure, TunnelHost, TunnelKey};
+use catalog::{DepartedHost, DepartureKind, TunnelHost, TunnelKey};
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn replica(host: &str, id: &str, last: u8, status: Status) -> Service {
         instance(host, id, "shop/api", 1, &[(0, 8000)]),
     );
     let mut service = at_ip(&format!("172.18.0.{last}"), with_status(status, service));
-    service.tags.set_project("api");
+    service.tags.set_project_services("api");
     service
 }
 
@@ -66,21 +66,21 @@ fn instance_of_a_dead_host_has_no_way_and_stays_while_the_host_is_listed() {
         name: "there".into(),
         address: ([10, 0, 0, 2], 7946).into(),
         kind: None,
-        departure: Departure::Dead,
+        departure: DepartureKind::Dead,
         since: now().wall,
         last_heard: None,
         instances: vec![Arc::new(replica("there", "a", 1, Status::Alive))],
     };
-    state.merge_departed(dead, now());
+    state.merge_departed_host(dead, now());
     let routes = follow(&mut router, &state);
     assert_eq!(destinations(&routes), [("a", false)]);
     assert!(routes.named.is_empty());
-    state.clear_departed();
+    state.clear_departed_hosts();
     assert!(follow(&mut router, &state).scrapes.is_empty());
 }
 
 #[test]
 fn service_keeps_the_ports_that_it_uses() {
-    assert_eq!(scrape_port(&|port| port == 8000), 27777);
-    assert_eq!(scrape_port(&|port| port == 27777), 27778);
+    assert_eq!(choose_prometheus_targets_port(&|port| port == 8000), 27777);
+    assert_eq!(choose_prometheus_targets_port(&|port| port == 27777), 27778);
 }

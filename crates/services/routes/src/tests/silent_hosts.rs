@@ -13,7 +13,7 @@ fn on(host: &str, label: impl FnOnce(&mut Tags)) -> Service {
 fn end_stage(state: &mut CatalogState) {
     let monotonic = state.next_expiry().unwrap();
     assert!(monotonic <= Instant::now() + SILENT_HOST_GRACE_PERIOD);
-    state.expire(Now { monotonic, ..now() });
+    state.process_expired_deadlines(Now { monotonic, ..now() });
 }
 
 struct Outage {
@@ -39,7 +39,7 @@ impl Outage {
         };
         let before = derive(&mut router, &state, &host);
         state.mark_host_silent("away", address, now());
-        state.member_down("away", now());
+        state.mark_member_down("away", now());
         Self {
             state,
             router,
@@ -65,7 +65,7 @@ impl Outage {
 
 #[test]
 fn silent_instance_stays_only_where_no_other_serves_as_well() {
-    let sticky = |kind| on("here", |traits| traits.set_sticky(&kind));
+    let sticky = |kind| on("here", |traits| traits.set_sticky_mode(&kind));
     let plain = on("here", |_| ());
     for (other, used, is_kept) in [
         (plain.clone(), "here", false),
@@ -81,7 +81,7 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
         assert_eq!(outage.seen(), (vec![used], kept, is_kept));
         outage
             .state
-            .member_up("away", ExpiryPolicy::Membership, now());
+            .mark_member_up("away", ExpiryPolicy::Membership, now());
         assert_eq!(outage.routes().clone(), outage.before);
     }
 }

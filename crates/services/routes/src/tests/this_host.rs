@@ -14,7 +14,7 @@ fn instances_on_unreachable_hosts_are_the_reserve_unless_there_are_no_others() {
         ("", "a b", ""),
     ] {
         let host = LocalHost {
-            unreachable: unreachable.split_whitespace().map(String::from).collect(),
+            unreachable_members: unreachable.split_whitespace().map(String::from).collect(),
             ..LocalHost::default()
         };
         let routes = derive(&mut router, &state, &host);
@@ -32,7 +32,7 @@ fn port_is_steered_while_the_host_allows_it() {
     let mut router = Router::default();
     for can_steer in [false, true, false] {
         let host = LocalHost {
-            can_steer,
+            can_steer_connections: can_steer,
             ..LocalHost::default()
         };
         let routes = derive(&mut router, &state, &host);
@@ -44,7 +44,7 @@ fn port_is_steered_while_the_host_allows_it() {
 #[test]
 fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
     let host = LocalHost {
-        can_redirect: true,
+        can_redirect_ports: true,
         ..LocalHost::default()
     };
     let private = with_access(
@@ -65,7 +65,7 @@ fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
         let routes = derive(&mut Router::default(), &state("here", [&service]), &host);
         let placement = routes.by_port[&80].placement;
         assert_eq!(
-            placement.fallback_interception(),
+            placement.interception_mode_without_bpf(),
             Some(expected),
             "{service:?}"
         );

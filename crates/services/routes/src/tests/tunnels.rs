@@ -90,7 +90,7 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
         [CONTAINER, TUNNELED, "172.17.0.2:80 via 10.0.0.3:7946"]
     );
     assert_eq!(destinations(&routes.without_tunnels()), [CONTAINER]);
-    assert!(routes.by_port[&9500].needs_builtin());
+    assert!(routes.by_port[&9500].needs_builtin_proxy());
 }
 
 /// An instance that is published only at 127.0.0.1, on a host with a key.
@@ -142,7 +142,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
             0,
         ),
         (
-            own(|own| own.tags.set_sticky(&StickyMode::Client)),
+            own(|own| own.tags.set_sticky_mode(&StickyMode::Client)),
             &there,
             both,
             0,
@@ -285,7 +285,7 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
     );
     let routes = routes.without_tunnels();
     assert!(routes.by_port.keys().eq([&2]) && routes.udp.is_empty());
-    assert!(routes.by_port[&2].is_vacant());
+    assert!(routes.by_port[&2].has_no_endpoints());
 }
 
 #[test]

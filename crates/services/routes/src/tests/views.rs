@@ -82,12 +82,12 @@ fn return_of_a_near_instance_sets_a_deadline() {
         ..instance(host, "1", "web", 1, &[(80, 8080)])
     };
     let (mut deriver, mut state) = (deriver(), state("here", [&web("there")]));
-    state.member_up("there", ExpiryPolicy::Membership, now());
+    state.mark_member_up("there", ExpiryPolicy::Membership, now());
     deriver.derive(state.snapshot(), &LocalHost::default());
-    assert_eq!(deriver.next_deadline(), None);
+    assert_eq!(deriver.next_ramp_up_step_at(), None);
     announce(&mut state, web("here"));
     deriver.derive(state.snapshot(), &LocalHost::default());
-    assert!(deriver.next_deadline().unwrap() <= Instant::now() + Duration::from_secs(2));
+    assert!(deriver.next_ramp_up_step_at().unwrap() <= Instant::now() + Duration::from_secs(2));
 }
 
 #[test]
@@ -95,11 +95,11 @@ fn readers_wait_until_routing_begins_or_the_writer_ends() {
     let routes = routes([&instance("a", "1", "web", 1, &[(80, 8080)])]);
     let mut context = Context::from_waker(Waker::noop());
     for has_routes in [true, false] {
-        let (views_tx, mut views_rx) = watch::channel(Arc::new(View::empty("here", "test")));
+        let (views_tx, mut views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "test")));
         let mut beginning = pin!(wait_for_routing(&mut views_rx));
         assert!(beginning.as_mut().poll(&mut context).is_pending());
         if has_routes {
-            views_tx.send_replace(View::from_routes(routes.clone()));
+            views_tx.send_replace(RoutingView::from_routes(routes.clone()));
             assert_eq!(*views_tx.borrow().routes, routes);
         }
         drop(views_tx);

@@ -3,18 +3,18 @@ use crate::http::tests::head;
 
 const TOKEN: &str = "0123456789abcdef0123";
 
-fn client(peer: &str, local: &str) -> Option<ClientAddresses> {
-    Some(ClientAddresses {
+fn client(peer: &str, local: &str) -> Option<ConnectionAddresses> {
+    Some(ConnectionAddresses {
         peer: peer.parse().unwrap(),
         local: local.parse().unwrap(),
     })
 }
 
-fn loopback() -> Option<ClientAddresses> {
+fn loopback() -> Option<ConnectionAddresses> {
     client("127.0.0.1:50000", "127.0.0.1:7777")
 }
 
-fn elsewhere() -> Option<ClientAddresses> {
+fn elsewhere() -> Option<ConnectionAddresses> {
     client("10.0.0.2:50000", "10.0.0.1:7777")
 }
 
@@ -187,9 +187,9 @@ fn rejections_name_the_remedy() {
     check(WrongToken, &["SIDECAR_API_TOKEN_FILE"]);
 }
 
-const THIS_HOST: Option<ClientAddresses> = {
+const THIS_HOST: Option<ConnectionAddresses> = {
     let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7777);
-    Some(ClientAddresses {
+    Some(ConnectionAddresses {
         peer: address,
         local: address,
     })
@@ -222,7 +222,7 @@ fn forwarded_request_needs_a_token_for_homes_and_locks_only() {
 fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
     let (access, start) = (AccessPolicy::new(None, false, Vec::new()), Instant::now());
     let has_problem_after = |client, header, now| {
-        access.warn_if_forwarded(client, &command_with("/", header).headers, now);
+        access.update_reverse_proxy_warning(client, &command_with("/", header).headers, now);
         sys::lock(&access.forwarded).is_some()
     };
     assert!(!has_problem_after(None, "Forwarded", start));
@@ -230,11 +230,11 @@ fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
     assert!(has_problem_after(
         THIS_HOST,
         "X-Other",
-        start + FORWARDED_WARNING_TTL
+        start + REVERSE_PROXY_WARNING_TTL
     ));
     assert!(!has_problem_after(
         THIS_HOST,
         "X-Other",
-        start + 2 * FORWARDED_WARNING_TTL
+        start + 2 * REVERSE_PROXY_WARNING_TTL
     ));
 }

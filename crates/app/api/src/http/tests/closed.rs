@@ -19,13 +19,13 @@ fn host(token: Option<&str>, is_closed: bool) -> (Arc<RequestHandler>, Agent) {
     (Arc::new(handler), agent)
 }
 
-fn client(peer: &str, local: &str) -> ClientAddresses {
+fn client(peer: &str, local: &str) -> ConnectionAddresses {
     let [peer, local] =
         [peer, local].map(|ip| std::net::SocketAddr::new(ip.parse().unwrap(), 7777));
-    ClientAddresses { peer, local }
+    ConnectionAddresses { peer, local }
 }
 
-fn request(client: ClientAddresses, path: &str, headers: &[(&str, &str)]) -> Parts {
+fn request(client: ConnectionAddresses, path: &str, headers: &[(&str, &str)]) -> Parts {
     let mut head = head("GET", path, headers);
     head.extensions.insert(client);
     head

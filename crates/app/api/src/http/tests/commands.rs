@@ -2,7 +2,7 @@
 
 use cluster_state::{
     replica::DrainResult,
-    route_ack::{AckResult, Confirmation},
+    route_ack::{Confirmation, RouteAckResult},
 };
 use tokio::sync::oneshot;
 
@@ -13,7 +13,7 @@ pub(super) fn done(
     name: &str,
     status: Status,
     until: Option<&str>,
-    applied_rx: Option<oneshot::Receiver<AckResult>>,
+    applied_rx: Option<oneshot::Receiver<RouteAckResult>>,
 ) -> DrainOutcome {
     let done = DrainResult {
         name: name.to_owned(),
@@ -29,9 +29,9 @@ pub(super) fn done(
     }
 }
 
-fn saved(revision: u64) -> WriteStatus {
+fn saved(revision: u64) -> DrainsWriteResult {
     let is_saved = true;
-    WriteStatus { revision, is_saved }
+    DrainsWriteResult { revision, is_saved }
 }
 
 /// Sends a command, and acts as the agent.
@@ -58,7 +58,7 @@ async fn drain_returns_its_end_and_the_confirmations() {
             host: host.to_owned(),
             after: Duration::from_millis(3),
         });
-        let outcome = AckResult {
+        let outcome = RouteAckResult {
             confirmed: confirmed.into(),
             unconfirmed: vec!["web-03".to_owned()],
             not_asked: vec!["go".to_owned()],
@@ -112,7 +112,7 @@ async fn rejected_commands_do_not_reach_the_writer() {
     let drain = |headers| head("POST", "/api/v2/instances/1/drain", headers);
     let invalid = head("POST", "/api/v2/instances/1/drain?timeout=soon", &[]);
     let mut remote = drain(&[]);
-    remote.extensions.insert(ClientAddresses {
+    remote.extensions.insert(ConnectionAddresses {
         peer: ([10, 0, 0, 2], 50000).into(),
         local: ([10, 0, 0, 1], 7777).into(),
     });

@@ -9,12 +9,12 @@ use keys::rotation::KeyChange;
 use super::{v2::cluster, *};
 use crate::http::{
     commands::{ApiVersion, DrainCommand},
-    router::{ApiCommand, ApiEndpoint, RouteError, resolve},
+    router::{ApiCommand, ApiEndpoint, RouteError, endpoint_for_request},
     v2::{OPENAPI_JSON, V2Endpoint},
 };
 
 static DESCRIPTION: LazyLock<Value> =
-    LazyLock::new(|| serde_json::from_str(OPENAPI_JSON.text()).unwrap());
+    LazyLock::new(|| serde_json::from_str(OPENAPI_JSON.decompressed_text()).unwrap());
 
 /// Defines the path of every target, and the list of all paths. A new target does not compile
 /// without a path, and the test fails if the description lacks it.
@@ -107,7 +107,7 @@ fn openapi_document_lists_exactly_the_existing_paths() {
         let path = template.replace(['{', '}'], "");
         for (method, operation) in methods.as_object().unwrap() {
             let method: Method = method.to_uppercase().parse().unwrap();
-            let target = resolve(&method, &path);
+            let target = endpoint_for_request(&method, &path);
             let target = target.unwrap_or_else(|refusal| panic!("{method} {path}: {refusal:?}"));
             if operation["deprecated"] == true {
                 deprecated.push(template.as_str());
@@ -121,7 +121,7 @@ fn openapi_document_lists_exactly_the_existing_paths() {
             // For GET, this is the path of an instance with the same name as the command.
             let is_other = method == Method::GET && template.starts_with("/api/v2/instances/{id}/");
             if methods.get(&name).is_none() && !is_other {
-                let refusal = resolve(&method, &path).unwrap_err();
+                let refusal = endpoint_for_request(&method, &path).unwrap_err();
                 assert_eq!(refusal, RouteError::MethodNotAllowed, "{method} {path}");
             }
         }

@@ -179,11 +179,11 @@ async fn traffic_events_need_a_subscription() {
         connections_total: 7,
         ..Default::default()
     };
-    let mut plane = PlaneStatus::default();
+    let mut plane = BuiltinProxyStatus::default();
     plane.ports.insert(8080, Arc::new(port));
     agent.reports.publish(
         "proxy",
-        Report::from_detail(PlaneDetail::Builtin(plane.into())),
+        PlaneReport::from_detail(PlaneSpecificStatus::Builtin(plane.into())),
     );
     let second = stream.expect("traffic").await;
     assert_eq!(second.data["ports"][0]["connections_total"], 7);
@@ -280,7 +280,7 @@ async fn changes_are_listed_from_the_requested_position() {
 #[tokio::test]
 async fn derived_change_has_no_latency() {
     let (handler, agent) = handler(empty());
-    let change = cluster().member_down("web-02", v2::at(9)).remove(0);
+    let change = cluster().mark_member_down("web-02", v2::at(9)).remove(0);
     agent.changes.send_modify(|journal| journal.push(change));
     agent.recorded().await;
     let change = &handler.document("/api/v2/changes").await["changes"][0];

@@ -2,7 +2,7 @@
 
 use cluster_state::{
     drains::{HostDrain, drains_file::StoredDrains},
-    route_ack::{AckResult, Confirmation},
+    route_ack::{Confirmation, RouteAckResult},
 };
 
 use super::*;
@@ -53,7 +53,7 @@ impl Agent {
     async fn confirm_routing(&mut self, is_confirmed: bool) -> usize {
         let request = self.routing_rx.recv().await.unwrap();
         let (host, after) = ("web-02".to_owned(), Duration::ZERO);
-        let mut applied = AckResult::default();
+        let mut applied = RouteAckResult::default();
         match is_confirmed {
             true => applied.confirmed.push(Confirmation { host, after }),
             false => applied.unconfirmed.push(host),

@@ -2,10 +2,10 @@
 
 use std::{io::Read as _, net::SocketAddr};
 
-use catalog::{DepartedHost, Departure};
+use catalog::{DepartedHost, DepartureKind};
 use cluster_state::member_meta;
 use flate2::read::GzDecoder;
-use memberlist::{NodeState, Versions};
+use memberlist::{NodeState, ProtocolVersions};
 use routes::{ExclusionReason, RouteExclusion};
 
 use super::*;
@@ -17,7 +17,7 @@ pub(super) fn member(name: &str, last: u8, state: NodeState, meta: &str) -> Memb
         meta: meta.as_bytes().to_vec().into(),
         incarnation: 1,
         state,
-        versions: Versions::SUPPORTED,
+        versions: ProtocolVersions::SUPPORTED,
         silent_since: None,
     }
 }
@@ -34,7 +34,7 @@ pub(super) fn at(second: u64) -> Now {
 pub(super) fn cluster() -> CatalogState {
     let mut state = CatalogState::new("web-01", "lab");
     for name in ["web-01", "web-02", "web-03", "web-04"] {
-        state.member_up(name, ExpiryPolicy::Membership, at(0));
+        state.mark_member_up(name, ExpiryPolicy::Membership, at(0));
     }
     for (host, status) in [
         ("web-01", Status::Alive),
@@ -44,20 +44,22 @@ pub(super) fn cluster() -> CatalogState {
         ("partner", Status::Alive),
     ] {
         let record = instance(host, "0f", status, 1);
-        state.apply(record, RecordAuthor::Peer, at(2)).unwrap();
+        state
+            .merge_record(record, RecordAuthor::Peer, at(2))
+            .unwrap();
     }
     let dead = DepartedHost {
         name: "web-03".to_owned(),
         address: ([10, 0, 0, 3], 7946).into(),
         kind: Some(member_meta::Kind::Ours),
-        departure: Departure::Dead,
+        departure: DepartureKind::Dead,
         since: at(3).wall,
         last_heard: Some(at(2).wall),
-        instances: state.records_of("web-03").cloned().collect(),
+        instances: state.stored_records_of_host("web-03").cloned().collect(),
     };
-    state.member_down("web-03", at(3));
-    state.merge_departed(dead, at(3));
-    state.member_down("web-04", at(3));
+    state.mark_member_down("web-03", at(3));
+    state.merge_departed_host(dead, at(3));
+    state.mark_member_down("web-04", at(3));
     state
 }
 
@@ -239,7 +241,7 @@ async fn dead_host_and_its_instances_outlast_their_records() {
         monotonic: Instant::now() + catalog::TOMBSTONE_LIFESPAN,
         ..at(4)
     };
-    state.expire(hours_later);
+    state.process_expired_deadlines(hours_later);
     assert!(state.snapshot().service("web-03", "0f").is_none());
     let (handler, _agent) = handler(state.snapshot().clone());
     let hosts = handler.document("/api/v2/hosts").await;
@@ -288,7 +290,9 @@ async fn unchanged_documents_are_answered_with_304() {
         // A refresh: a new timestamp, and therefore a different document.
         let mut record = instance("web-01", "0f", Status::Alive, 1);
         record.updated = at(9).wall;
-        state.apply(record, RecordAuthor::Own, at(9)).unwrap();
+        state
+            .merge_record(record, RecordAuthor::Own, at(9))
+            .unwrap();
         agent.publish(|snapshot| *snapshot = state.snapshot().clone());
         assert_eq!(conditional(tag).await.status, after_refresh, "{path}");
     }

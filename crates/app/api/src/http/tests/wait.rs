@@ -1,6 +1,6 @@
 //! Tests for `/api/v2/wait`.
 
-use cluster_state::route_ack::{AckResult, Confirmation};
+use cluster_state::route_ack::{Confirmation, RouteAckResult};
 
 use super::*;
 
@@ -12,9 +12,9 @@ fn wait(instances: &[Service], query: &str) -> (Agent, JoinHandle<Value>) {
     (agent, document)
 }
 
-fn confirmed() -> AckResult {
+fn confirmed() -> RouteAckResult {
     let (host, after) = ("web-01".to_owned(), Duration::from_micros(2500));
-    let mut applied = AckResult::default();
+    let mut applied = RouteAckResult::default();
     applied.confirmed.push(Confirmation { host, after });
     applied
 }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use catalog::{Fingerprint, Timestamp};
 use history::{Event, EventKind, RosterAction};
 
-use keys::roster::{self, ActionRecord};
+use keys::roster::{self, ActorAndTime};
 
 use crate::{
     http::Api,
@@ -29,7 +29,7 @@ pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
     }
 }
 
-pub(super) fn build(api: &Api) -> Admissions {
+pub(super) fn admissions_response(api: &Api) -> Admissions {
     let Some(keys) = api
         .agent_command_channels()
         .ok()
@@ -93,7 +93,7 @@ pub(in crate::http) fn to_api_invitation(invitation: &roster::Invitation) -> Inv
         roster::InvitationState::Expired => InvitationState::Expired,
         roster::InvitationState::Cancelled => InvitationState::Cancelled,
     };
-    let admitted = |act: &ActionRecord| AdmittedHost {
+    let admitted = |act: &ActorAndTime| AdmittedHost {
         name: act.host.clone(),
         fingerprint: act.fingerprint.to_string(),
         at: act.at,

@@ -27,14 +27,14 @@ use tokio::{
 
 use crate::{
     http::streaming::ChunkSource,
-    schema::{self, Changes, ResetEvent, encode},
+    schema::{self, InstanceChanges, ResetEvent, encode},
 };
 
 /// Maximum number of instance changes that the event log keeps for clients that resume or lag
 /// behind.
 pub const RETAINED_CHANGES_MAX: usize = 4096;
 /// Maximum number of changes that a client takes from the journal at a time.
-const BATCH_CHANGES_MAX: usize = 16;
+const CHANGES_PER_CLIENT_READ_MAX: usize = 16;
 /// How long the event log sleeps per client after it has woken a group of clients.
 ///
 /// The sleep limits the CPU time spent on clients. Waking a client and writing to it takes less
@@ -116,7 +116,7 @@ impl EventLog {
     }
 
     /// Records changes and wakes clients until the catalog writer drops its journal.
-    pub async fn run(self: Arc<Self>, changes: Cursor<Change>) {
+    pub async fn record_changes_and_wake_clients(self: Arc<Self>, changes: Cursor<Change>) {
         tokio::select! {
             () = self.record_changes(changes) => {}
             () = self.wake_clients() => {}
@@ -188,7 +188,7 @@ impl EventLog {
     ///
     /// Returns all retained changes instead in two cases: the ID is unknown, or some of the changes
     /// after it have already been dropped.
-    pub(in crate::http) fn changes_since(&self, since: Option<&str>) -> String {
+    pub(in crate::http) fn changes_since_as_json(&self, since: Option<&str>) -> String {
         let journals = self.journals_tx.borrow();
         let (journal, since) = (
             &journals[CHANGES_TOPIC_INDEX],
@@ -206,7 +206,7 @@ impl EventLog {
             let (_, data) = str::from_utf8(event).ok()?.split_once("\ndata: ")?;
             sys::json::decode(data).ok()
         });
-        encode(&Changes::<&RawValue> {
+        encode(&InstanceChanges::<&RawValue> {
             first: (kept > 0).then(|| self.change_id(last + 1 - kept as u64)),
             last: self.change_id(last),
             complete,
@@ -258,7 +258,7 @@ impl EventLog {
     fn append_change(&self, change: &Change, at: Timestamp) {
         let number = self.journals_tx.borrow()[CHANGES_TOPIC_INDEX].last_entry_number() + 1;
         let latency = at.since(change.service.updated);
-        let data = encode(&schema::Change {
+        let data = encode(&schema::InstanceChange {
             id: self.change_id(number),
             at: at.to_string(),
             latency_ms: (!change.derived).then(|| super::to_millis(latency)),
@@ -304,7 +304,7 @@ impl Subscriber {
         for (topic, cursor, _) in &mut self.cursors {
             let journal = &journals[*topic as usize];
             if let Some(events) = journal.entries_after(*cursor) {
-                let events = events.take(BATCH_CHANGES_MAX);
+                let events = events.take(CHANGES_PER_CLIENT_READ_MAX);
                 *cursor += events.len() as u64;
                 self.pending.extend(events.cloned());
                 continue;

@@ -18,7 +18,7 @@ use crate::{
 const SSE_CONTENT_TYPE: &str = "text/event-stream";
 
 impl RequestHandler {
-    pub(super) fn handle_events(&self, head: &Parts) -> HandlerResult {
+    pub(super) fn handle_event_stream(&self, head: &Parts) -> HandlerResult {
         let query = QueryParameters::parse(head, &["topics", "last_event_id"])?;
         let mut topics = BTreeSet::from([EventTopic::Heartbeat]);
         for name in query.get("topics").unwrap_or("changes,hosts").split(',') {
@@ -53,7 +53,7 @@ impl RequestHandler {
             })
         };
         let response = match head.method {
-            Method::HEAD => response::body(StatusCode::OK, SSE_CONTENT_TYPE, ()),
+            Method::HEAD => response::response_with_body(StatusCode::OK, SSE_CONTENT_TYPE, ()),
             _ => self.streaming_response(SSE_CONTENT_TYPE, || {
                 log.add_subscriber(topics, resume, hello)
             })?,
@@ -66,7 +66,9 @@ impl RequestHandler {
         let expected = "the id of a change, such as 62fb1a04d8f2e-17";
         match query.get("since") {
             Some(id) if !is_change_id(id) => Err(invalid_parameter("since", id, expected)),
-            since => Ok(uncached_json(self.api.event_log.changes_since(since))),
+            since => Ok(uncached_json(
+                self.api.event_log.changes_since_as_json(since),
+            )),
         }
     }
 }

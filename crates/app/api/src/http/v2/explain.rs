@@ -11,7 +11,7 @@ use crate::{
     explain::{ExplainContext, explain},
     http::{
         Api,
-        access::ClientAddresses,
+        access::ConnectionAddresses,
         proxy_response,
         request_handler::RequestHandler,
         response::{HandlerResult, reject},
@@ -23,19 +23,19 @@ use crate::{
 
 /// How long a request for an explanation may queue while the maximum number of explanations is
 /// already running.
-const EXPLAIN_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXPLAIN_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RequestHandler {
     /// Handles a request for an explanation. Like `/api/v2/local`, it is not open to pages of other
     /// origins.
-    pub(super) async fn explain(&self, subject: String, head: &Parts) -> HandlerResult {
+    pub(super) async fn handle_explain(&self, subject: String, head: &Parts) -> HandlerResult {
         let acquire = self.explain_permits.clone().acquire_owned();
-        let Ok(Ok(permit)) = tokio::time::timeout(EXPLAIN_PERMIT_TIMEOUT, acquire).await else {
+        let Ok(Ok(permit)) = tokio::time::timeout(EXPLAIN_QUEUE_TIMEOUT, acquire).await else {
             let message = "too many explanations at once; try again later";
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let (api, bodies) = (self.api.clone(), self.response_cache.latest());
-        let client = head.extensions.get::<ClientAddresses>().copied();
+        let client = head.extensions.get::<ConnectionAddresses>().copied();
         let api_port = client.map_or(0, |client| client.local.port());
         let audience = api.access.audience_of(head);
         // A separate task keeps the permit until the work is done, even if the client disconnects.
@@ -46,7 +46,9 @@ impl RequestHandler {
             })
             .await;
             let snapshot = &bodies.snapshot;
-            let elsewhere = context.select_remote_instances(&subject).into_iter();
+            let elsewhere = context
+                .remote_instances_matching_subject(&subject)
+                .into_iter();
             let elsewhere =
                 elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
@@ -85,9 +87,9 @@ fn build_context(
         ),
         hosts: api.hosts.current().list.hosts.clone(),
         homes: crate::http::homes::current_homes(api),
-        routes: routes_response::build(&routes),
+        routes: routes_response::to_api_routes(&routes),
         local: api.local.to_response(audience),
-        proxy: proxy_response::build(&api.local.proxy_status()),
+        proxy: proxy_response::builtin_proxy_stats(&api.local.proxy_status()),
         api_port,
         is_tls: api.tls.is_some(),
         ..ExplainContext::default()

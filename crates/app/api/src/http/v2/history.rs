@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use catalog::Timestamp;
 use history::{
     EVENT_RETENTION, EventKind,
-    collect::{EVENTS_MAX, HistoryQuery},
+    collect::{EVENTS_PER_RESPONSE_MAX, HistoryQuery},
     merge::merge,
 };
 
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Handles a request for the history of the cluster or of a service.
-pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_history(api: &Api, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["service", "since"])?;
     let within = query.duration("since", EVENT_RETENTION, "a duration such as 2h, up to 24h")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -36,12 +36,12 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
     let mut collected = api.history.collect(&snapshot, &history_query).await;
     let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
     if let Some(own) = collected.reports.first_mut() {
-        let events = admissions::history_events(&admissions::build(api), since);
+        let events = admissions::history_events(&admissions::admissions_response(api), since);
         own.events.extend(events.into_iter().map(Arc::new));
     }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.sort_unstable();
-    let mut events = merge(&collected.reports, service, EVENTS_MAX);
+    let mut events = merge(&collected.reports, service, EVENTS_PER_RESPONSE_MAX);
     if api.access.audience_of(head) == Audience::Anonymous {
         for merged in &mut events {
             if let EventKind::Instance {

@@ -13,19 +13,19 @@ use std::{
     time::SystemTime,
 };
 
-use catalog::{Departure, HostRecords, Snapshot, Timestamp};
+use catalog::{DepartureKind, HostRecords, Snapshot, Timestamp};
 use memberlist::{Member, NodeState};
 use sys::version::Version;
 use tokio::sync::watch;
 
 use crate::schema::{self, Host, HostCounts, HostKind, HostState, InstanceCounts};
 use cluster_state::member_meta::{Kind, MemberMeta};
-use routes::View;
+use routes::RoutingView;
 
 /// Builds and caches the list of all hosts that this agent knows.
 #[derive(Debug)]
 pub struct HostListCache {
-    views_rx: watch::Receiver<Arc<View>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
     latest: Mutex<Option<Arc<HostListSnapshot>>>,
 }
@@ -95,7 +95,7 @@ impl HostListSnapshot {
 impl HostListCache {
     /// Creates the cache. Its list combines the gossip members with the hosts in the catalog.
     pub fn new(
-        views_rx: watch::Receiver<Arc<View>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         members_rx: watch::Receiver<Arc<Vec<Member>>>,
     ) -> Self {
         Self {
@@ -185,8 +185,8 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
         }
         (None, Some(host)) => {
             let state = match host.departure {
-                Departure::Dead => HostState::Dead,
-                Departure::Left => HostState::Left,
+                DepartureKind::Dead => HostState::Dead,
+                DepartureKind::Left => HostState::Left,
             };
             (state, Some(host.address), host.kind, host.last_heard)
         }

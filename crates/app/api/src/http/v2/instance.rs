@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Protocol, Service};
-use proxy::builtin::PlaneStatus;
-use routes::{Endpoint, RouteExclusion, Routes, View};
+use proxy::builtin::BuiltinProxyStatus;
+use routes::{Endpoint, RouteExclusion, Routes, RoutingView};
 
 use super::uncached_json;
 use crate::{
@@ -19,7 +19,12 @@ use crate::{
 
 /// Handles a request for an instance. The response has no entity tag: the result of a health check
 /// differs each time.
-pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_instance_detail(
+    api: &Api,
+    hostname: &str,
+    id: &str,
+    head: &Parts,
+) -> HandlerResult {
     let view = api.views_rx.borrow().clone();
     let dead = view.catalog.departed.get(hostname);
     let of_dead_host = || dead?.instances.iter().find(|instance| instance.id == id);
@@ -57,7 +62,11 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
     })))
 }
 
-fn ports_reached_by_proxy(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet<u16> {
+fn ports_reached_by_proxy(
+    service: &Service,
+    view: &RoutingView,
+    proxy: &BuiltinProxyStatus,
+) -> BTreeSet<u16> {
     // Return no ports for a remote or removed instance, because its address may belong to a
     // different container on this host.
     if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
@@ -66,7 +75,7 @@ fn ports_reached_by_proxy(service: &Service, view: &View, proxy: &PlaneStatus) -
     let ports = service.port_list().iter();
     let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
     let addresses =
-        ports.filter_map(|port| Some(SocketAddr::new(Service::address_of(port)?, port.port)));
+        ports.filter_map(|port| Some(SocketAddr::new(Service::port_ip_address(port)?, port.port)));
     let called = addresses.filter(|address| {
         proxy.has_instance_been_called(
             &service.name,

@@ -40,7 +40,7 @@ use catalog::{Service, Status};
 pub use self::{
     event_log::{EventLog, RETAINED_CHANGES_MAX},
     hosts::HostListCache,
-    poller::run as poll_status,
+    poller::publish_state_events as poll_status,
 };
 use super::{
     embedded::{EmbeddedFile, embed},
@@ -51,7 +51,7 @@ use super::{
     response_cache::{CatalogBodyKind, ServiceBodyKind, SnapshotBodyCache},
     routes_response, service_responses,
 };
-use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
+use crate::schema::{Permissions, ServedRoutes, encode, to_pretty_json};
 
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -115,7 +115,7 @@ pub(super) enum V2Endpoint {
 
 /// Parses the path segments after `/api/v2/` of a read request; `None` for an unknown path. The
 /// segments are percent-encoded as received; `decoded` decodes one.
-pub(super) fn resolve(
+pub(super) fn endpoint_for_path(
     segments: &[&str],
     decoded: impl Fn(&str) -> Option<String>,
 ) -> Option<V2Endpoint> {
@@ -154,19 +154,21 @@ impl RequestHandler {
     /// Handles a read request below `/api/v2/`.
     pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> HandlerResult {
         match v2_endpoint {
-            V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI_JSON.text(), head)),
+            V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI_JSON.decompressed_text(), head)),
             V2Endpoint::Overview => Ok(self.overview_response()),
             V2Endpoint::Services => self.services_response(head).await,
             V2Endpoint::Service(name) => self.service_response(&name, head),
             V2Endpoint::Instances => self.instances_response(head).await,
-            V2Endpoint::Instance(host, id) => instance::handle(&self.api, &host, &id, head).await,
+            V2Endpoint::Instance(host, id) => {
+                instance::handle_instance_detail(&self.api, &host, &id, head).await
+            }
             V2Endpoint::Hosts => {
                 let hosts = encode(&self.api.hosts.current().list);
                 Ok(json_with_etag(hosts, head))
             }
             V2Endpoint::Homes => homes::handle_list_homes(&self.api, head).await,
             V2Endpoint::Inventories(project) => Ok(uncached_json(encode(
-                &inventories::collect_inventories(&self.api, &project).await,
+                &inventories::collect_project_inventories(&self.api, &project).await,
             ))),
             V2Endpoint::DeployStatus(project) => Ok(uncached_json(encode(
                 &problems::deploy_status(&self.api, &project, head).await?,
@@ -179,7 +181,7 @@ impl RequestHandler {
                 // compatibility.
                 let document = match head.uri.query() {
                     Some("lists=false") => admissions::admissions_without_lists(&self.api),
-                    _ => admissions::build(&self.api),
+                    _ => admissions::admissions_response(&self.api),
                 };
                 Ok(uncached_json(encode(&document)))
             }
@@ -190,30 +192,34 @@ impl RequestHandler {
                 // Unlike most v2 endpoints, this one ignores unknown query parameters, for backward
                 // compatibility.
                 if head.uri.query() == Some("probe=true") {
-                    self.api.local.calls.probe_data_planes().await;
+                    self.api.local.calls.sample_data_planes_now().await;
                 }
                 let audience = self.api.access.audience_of(head);
-                Ok(json(encode_indented(&self.api.local.to_response(audience))))
+                Ok(json(to_pretty_json(&self.api.local.to_response(audience))))
             }
             // No CORS header: the settings contain paths and addresses, which web pages of other
             // origins must not read.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
-            V2Endpoint::Problems => Ok(uncached_json(problems::response_body(&self.api).await)),
+            V2Endpoint::Problems => Ok(uncached_json(
+                problems::cluster_problems_json(&self.api).await,
+            )),
             V2Endpoint::Access => {
                 let commands = self.api.access.command_access(head);
                 Ok(response::no_cache(json(encode(&Permissions { commands }))))
             }
             V2Endpoint::Proxy => {
-                let document = proxy_response::build(&self.api.local.proxy_status());
-                Ok(response::allow_any_origin(json(encode_indented(&document))))
+                let document = proxy_response::builtin_proxy_stats(&self.api.local.proxy_status());
+                Ok(response::with_cors_for_any_origin(json(to_pretty_json(
+                    &document,
+                ))))
             }
             V2Endpoint::Changes => self.handle_changes(head),
-            V2Endpoint::History => history::handle(&self.api, head).await,
+            V2Endpoint::History => history::handle_history(&self.api, head).await,
             V2Endpoint::Traffic => self.handle_traffic(head).await,
-            V2Endpoint::Wait(subject) => wait::handle(&self.api, subject, head).await,
-            V2Endpoint::Explain(subject) => self.explain(subject, head).await,
+            V2Endpoint::Wait(subject) => wait::handle_wait(&self.api, subject, head).await,
+            V2Endpoint::Explain(subject) => self.handle_explain(subject, head).await,
             V2Endpoint::Named(name) => self.look_up_name(&name).await,
-            V2Endpoint::Events => self.handle_events(head),
+            V2Endpoint::Events => self.handle_event_stream(head),
         }
     }
 
@@ -221,9 +227,9 @@ impl RequestHandler {
     ///
     /// The tag is based on the snapshot's version, not on its count of changes. Refreshing a record
     /// alters timestamps in the response, but does not count as a change.
-    fn etag(&self, bodies: &SnapshotBodyCache) -> String {
+    fn snapshot_etag(&self, bodies: &SnapshotBodyCache) -> String {
         let epoch = &self.api.event_log.epoch;
-        let (catalog, routes) = bodies.version();
+        let (catalog, routes) = bodies.catalog_and_routes_version();
         format!("\"{epoch}-{catalog}-{routes}\"")
     }
 
@@ -240,13 +246,16 @@ impl RequestHandler {
 
     /// Responds with a cached body that covers the whole catalog, or with `304 Not Modified`.
     async fn cached_response(&self, kind: CatalogBodyKind, head: &Parts) -> Response {
-        let tag = self.etag(&self.response_cache.latest());
+        let tag = self.snapshot_etag(&self.response_cache.latest());
         if response::has_matching_etag(head, &tag) {
             return response::not_modified(&tag);
         }
         let accepts_gzip = response::accepts_gzip(head);
-        let (bodies, content) = self.response_cache.get(kind, accepts_gzip).await;
-        response::encoded_json(content, Some(&self.etag(&bodies)))
+        let (bodies, content) = self
+            .response_cache
+            .get_or_encode_latest(kind, accepts_gzip)
+            .await;
+        response::encoded_json(content, Some(&self.snapshot_etag(&bodies)))
     }
 
     fn service_response(&self, name: &str, head: &Parts) -> HandlerResult {
@@ -256,7 +265,7 @@ impl RequestHandler {
             let message = format!("no instances of {name} found");
             return reject(StatusCode::NOT_FOUND, message);
         };
-        let tag = self.etag(&bodies);
+        let tag = self.snapshot_etag(&bodies);
         Ok(response::conditional_response(head, &tag, || json(content)))
     }
 
@@ -275,7 +284,7 @@ impl RequestHandler {
         };
         Ok(response::conditional_response(
             head,
-            &self.etag(&bodies),
+            &self.snapshot_etag(&bodies),
             || {
                 let services = bodies
                     .snapshot
@@ -298,9 +307,9 @@ impl RequestHandler {
         let document = ServedRoutes {
             version,
             bind_ip: self.api.proxy.bind_ip,
-            routes: routes_response::build(&routes),
+            routes: routes_response::to_api_routes(&routes),
         };
-        response::allow_any_origin(json_with_etag(encode_indented(&document), head))
+        response::with_cors_for_any_origin(json_with_etag(to_pretty_json(&document), head))
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::uncached_json;
 use crate::{
     http::{request_handler::RequestHandler, response::HandlerResult},
-    schema::{Container, NameLookupResponse, encode},
+    schema::{AgentHostContainer, NameLookupResponse, encode},
 };
 
 /// Timeout for listing the Docker daemon's containers.
@@ -33,13 +33,13 @@ impl RequestHandler {
             0 => CONTAINER_LIST_TIMEOUT,
             _ => SHORT_CONTAINER_LIST_TIMEOUT,
         };
-        let listing = self.list_containers(within).await;
+        let listing = self.list_local_containers(within).await;
         let mut containers = listing.iter().flatten();
         // Ignore a leading slash, because `docker inspect` prints container names with one.
         let container = containers.find(|container| container.name == name.trim_start_matches('/'));
         let container = container.map(|container| {
             let record = catalog.service(&catalog.hostname, &container.id);
-            Container {
+            AgentHostContainer {
                 id: container.id.clone(),
                 service: container.service.clone(),
                 status: record.map(|record| record.status.into()),
@@ -49,7 +49,7 @@ impl RequestHandler {
         let last = sources.last_container_id(name.trim_start_matches('/'));
         let record = last.and_then(|id| catalog.service(&catalog.hostname, id));
         let record = record.filter(|_| listing.is_ok() && container.is_none());
-        let removed = record.map(|record| Container {
+        let removed = record.map(|record| AgentHostContainer {
             id: record.id.clone(),
             service: record.name.clone(),
             status: Some(record.status.into()),
@@ -69,7 +69,7 @@ impl RequestHandler {
         id: &str,
     ) -> Option<ContainerDiagnosis> {
         let mut containers = self
-            .list_containers(CONTAINER_LIST_TIMEOUT)
+            .list_local_containers(CONTAINER_LIST_TIMEOUT)
             .await
             .ok()?
             .into_iter();
@@ -77,7 +77,10 @@ impl RequestHandler {
     }
 
     /// Lists the containers of this host; none if Docker is not a discovery source.
-    async fn list_containers(&self, within: Duration) -> Result<Vec<ContainerDiagnosis>, String> {
+    async fn list_local_containers(
+        &self,
+        within: Duration,
+    ) -> Result<Vec<ContainerDiagnosis>, String> {
         let has_source = self
             .api
             .local

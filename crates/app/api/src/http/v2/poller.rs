@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{event_log::EventTopic, overview};
 use crate::{
     http::Api,
-    schema::{AgentEvent, ServicePortTraffic, TrafficEvent, encode},
+    schema::{AgentStatusEvent, ServicePortTraffic, TrafficEvent, encode},
 };
 
 /// Interval between the SSE comment lines by which clients can detect a dead connection.
@@ -28,14 +28,14 @@ const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Minimum ratio of the interval between `traffic` events to the time that it takes to collect one
 /// event's statistics. It limits the load on a large data plane, where collecting is slow.
-const TRAFFIC_INTERVAL_PER_COLLECT_TIME: u32 = 10;
+const TRAFFIC_INTERVAL_TO_FETCH_RATIO: u32 = 10;
 /// Limit on the average data rate of `traffic` events, in bytes per second. An event has about 300
 /// bytes per endpoint, so hosts with many endpoints send events less often.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
 /// Publishes the events about hosts, the agent's status and traffic, and the heartbeats. Never
 /// returns.
-pub async fn run(api: Api) {
+pub async fn publish_state_events(api: Api) {
     let api = &api;
     tokio::join!(
         publish_heartbeats(api),
@@ -91,7 +91,7 @@ async fn publish_status_events(api: &Api) {
         );
         if published.as_ref() != Some(&current) || repeat_at <= Instant::now() {
             let (now, status) = (SystemTime::now().into(), current.1.clone());
-            let data = encode(&AgentEvent { now, status });
+            let data = encode(&AgentStatusEvent { now, status });
             let event = format!("event: agent\ndata: {data}\n\n");
             api.event_log.publish(EventTopic::Agent, event);
             (published, repeat_at) = (Some(current), Instant::now() + STATUS_REPEAT_INTERVAL);
@@ -126,7 +126,7 @@ async fn publish_traffic_events(api: &Api) {
         let event = format!("event: traffic\ndata: {data}\n\n");
         api.event_log.publish(EventTopic::Traffic, event);
         let transfer = Duration::from_secs_f64(data.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
-        let interval = transfer.max(took * TRAFFIC_INTERVAL_PER_COLLECT_TIME);
+        let interval = transfer.max(took * TRAFFIC_INTERVAL_TO_FETCH_RATIO);
         sleep_until(began + interval.max(TRAFFIC_EVENT_INTERVAL_MIN)).await;
     }
 }

@@ -35,7 +35,11 @@ impl RequestHandler {
             Some(cached) if Instant::now() < cached.expires_at => cached.clone(),
             _ => {
                 let view = self.api.views_rx.borrow().clone();
-                let mut summary = self.api.traffic.summary(&view.catalog, traffic_query).await;
+                let mut summary = self
+                    .api
+                    .traffic
+                    .collect_summary(&view.catalog, traffic_query)
+                    .await;
                 mark_down_services(&view.catalog, &view.host.homes, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = CachedEncodings::default();

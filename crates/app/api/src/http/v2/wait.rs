@@ -10,11 +10,11 @@ use api_types::selection::matches_id_prefix;
 use axum::http::request::Parts;
 use catalog::{Service, Snapshot};
 use cluster_state::{
-    route_ack::AckResult,
+    route_ack::RouteAckResult,
     writer::{ConfirmRoutingRequest, InstanceKey},
 };
 
-use routes::{RouteExclusion, Routes, View};
+use routes::{RouteExclusion, Routes, RoutingView};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -69,7 +69,7 @@ impl WaitCondition {
             let count = count.filter(|count| (1..=INSTANCES_PER_WAIT_MAX).contains(count));
             count.ok_or_else(|| invalid_parameter("count", text, "a number from 1 to 256"))
         };
-        let is_gone = query.flag("gone")?;
+        let is_gone = query.parse_bool("gone")?;
         let condition = Self {
             subject,
             version: query.get("version").map(str::to_owned),
@@ -84,7 +84,7 @@ impl WaitCondition {
     /// Returns the instances to which the condition applies, including those that are gone.
     fn matching_instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<Service>> {
         let is_version = |record: &&Arc<Service>| {
-            (self.version.as_ref()).is_none_or(|version| record.version() == version)
+            (self.version.as_ref()).is_none_or(|version| record.image_version() == version)
         };
         let all = || snapshot.services().filter(is_version);
         let named: Vec<_> = all().filter(|record| record.name == self.subject).collect();
@@ -94,7 +94,7 @@ impl WaitCondition {
         Vec::from_iter(all().filter(|record| matches_id_prefix(&self.subject, &record.id)))
     }
 
-    fn evaluate(&self, view: &View) -> WaitProgress {
+    fn evaluate(&self, view: &RoutingView) -> WaitProgress {
         let mut expected = self.matching_instances(&view.catalog);
         if self.is_gone {
             if expected.is_empty() {
@@ -123,7 +123,7 @@ impl WaitCondition {
 
     /// Returns whether the condition has stopped holding in `view`. `met` are the instances that
     /// satisfied it earlier.
-    fn is_no_longer_met(&self, view: &View, met: &[InstanceKey]) -> bool {
+    fn is_no_longer_met(&self, view: &RoutingView, met: &[InstanceKey]) -> bool {
         if self.is_gone {
             return self.evaluate(view) == WaitProgress::Pending;
         }
@@ -159,20 +159,24 @@ fn standby_instances(routes: &Routes) -> Vec<(&String, &String)> {
 }
 
 /// Handles a wait request.
-pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_wait(api: &Api, subject: String, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["version", "count", "gone", "timeout"])?;
     let (condition, within) = WaitCondition::parse(subject, &query)?;
     let until = Instant::now() + within;
-    let applied = wait(api, &condition, until).await;
+    let applied = await_condition_confirmed(api, &condition, until).await;
     let view = api.views_rx.borrow().clone();
     let audience = api.access.audience_of(head);
-    let document = response_body(api, &condition, &view, applied, audience).await;
+    let document = encode_wait_response(api, &condition, &view, applied, audience).await;
     Ok(uncached_json(document))
 }
 
 /// Waits until the condition is met and all hosts have responded, or until the deadline passes.
 /// Returns the hosts' confirmations; `None` if the condition was not met.
-async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<AckResult> {
+async fn await_condition_confirmed(
+    api: &Api,
+    condition: &WaitCondition,
+    until: Instant,
+) -> Option<RouteAckResult> {
     let mut views_rx = api.views_rx.clone();
     loop {
         let view = views_rx.borrow_and_update().clone();
@@ -189,7 +193,8 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
                 };
                 // Sending fails only if the agent is stopping.
                 api.routing_tx.send(request).await.ok()?;
-                let is_outdated = |view: &Arc<View>| condition.is_no_longer_met(view, &instances);
+                let is_outdated =
+                    |view: &Arc<RoutingView>| condition.is_no_longer_met(view, &instances);
                 tokio::select! {
                     applied = &mut applied_rx => return applied.ok(),
                     outdated = views_rx.wait_for(is_outdated) => Ok(outdated.map(drop)),
@@ -201,11 +206,11 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
     }
 }
 
-async fn response_body(
+async fn encode_wait_response(
     api: &Api,
     condition: &WaitCondition,
-    view: &View,
-    applied: Option<AckResult>,
+    view: &RoutingView,
+    applied: Option<RouteAckResult>,
     audience: Audience,
 ) -> String {
     let mut instances = condition.matching_instances(&view.catalog);
@@ -214,7 +219,7 @@ async fn response_body(
     }
     instances.truncate(INSTANCES_PER_WAIT_MAX);
     let is_complete =
-        |applied: &AckResult| applied.unconfirmed.is_empty() && applied.not_asked.is_empty();
+        |applied: &RouteAckResult| applied.unconfirmed.is_empty() && applied.not_asked.is_empty();
     let are_alive = instances.iter().all(|record| record.is_alive());
     let are_routed = instances
         .iter()

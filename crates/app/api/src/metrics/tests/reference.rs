@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
-use deploy_state::{Difference, ServiceStatus};
+use deploy_state::{ServiceStatus, StateDifference};
 use drivers::{
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
@@ -11,9 +11,10 @@ use drivers::{
 use health::{CheckStatuses, CheckTotals};
 use proxy::{
     builtin::{
-        BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
+        BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, PortStatus,
+        RequestStatus, TunnelStatus,
     },
-    plane::{PlaneDetail, Report, Reports},
+    plane::{PlaneReport, PlaneReports, PlaneSpecificStatus},
 };
 use sys::release_fixtures;
 
@@ -54,22 +55,22 @@ fn status() -> LocalStatus {
         ports: Arc::new([(5432, port)].into()),
         ..KernelStatus::default()
     };
-    let planes = Reports::default();
+    let planes = PlaneReports::default();
     planes.publish(
         "proxy",
-        Report::from_detail(PlaneDetail::Builtin(plane().into())),
+        PlaneReport::from_detail(PlaneSpecificStatus::Builtin(plane().into())),
     );
     planes.publish(
         "haproxy",
-        Report::from_detail(PlaneDetail::Haproxy(haproxy.into())),
+        PlaneReport::from_detail(PlaneSpecificStatus::Haproxy(haproxy.into())),
     );
     planes.publish(
         "kernel",
-        Report::from_detail(PlaneDetail::Kernel(kernel.into())),
+        PlaneReport::from_detail(PlaneSpecificStatus::Kernel(kernel.into())),
     );
     planes.publish(
         "envoy",
-        Report::from_detail(PlaneDetail::Envoy(Arc::default())),
+        PlaneReport::from_detail(PlaneSpecificStatus::Envoy(Arc::default())),
     );
     LocalStatus {
         problems: || vec![Problem::failed("docker", "down")],
@@ -78,14 +79,14 @@ fn status() -> LocalStatus {
         listeners_rx: watch::channel(listeners).1,
         planes,
         dns: Some(Arc::default()),
-        ..LocalStatus::idle()
+        ..LocalStatus::with_no_running_components()
     }
 }
 
 /// A data plane with one endpoint that has received a request.
-fn plane() -> PlaneStatus {
+fn plane() -> BuiltinProxyStatus {
     let requests = RequestStatus {
-        buckets: [1; BUCKET_BOUNDS_MICROS.len() + 1],
+        buckets: [1; LATENCY_BUCKET_BOUNDS_MICROS.len() + 1],
         ..RequestStatus::default()
     };
     let endpoint = EndpointStatus {
@@ -106,10 +107,10 @@ fn plane() -> PlaneStatus {
         endpoints: vec![endpoint],
         ..PortStatus::default()
     };
-    PlaneStatus {
+    BuiltinProxyStatus {
         ports: [(8080, Arc::new(port))].into(),
         tunnels: Some(TunnelStatus::default()),
-        ..PlaneStatus::default()
+        ..BuiltinProxyStatus::default()
     }
 }
 
@@ -157,7 +158,7 @@ fn table(text: &str) -> String {
 async fn full_scrape() -> String {
     let (mut metrics, _events_rx) = metrics(status()).await;
     // The families of calls have a sample for each route.
-    let mut view = View::clone(&metrics.views_rx.borrow());
+    let mut view = RoutingView::clone(&metrics.views_rx.borrow());
     Arc::make_mut(&mut view.routes)
         .by_port
         .insert(80, Arc::default());
@@ -168,10 +169,10 @@ async fn full_scrape() -> String {
     datagrams.send_to(b"\xff", address).await.unwrap();
     scraped(&metrics, "sidecar_gossip_malformed_total{").await;
     let differing = ServiceStatus {
-        difference: Some(Difference::default()),
+        difference: Some(StateDifference::default()),
         ..ServiceStatus::default()
     };
-    metrics.render() + &deploys::render(&[differing])
+    metrics.render() + &deploys::deploy_difference_metrics(&[differing])
 }
 
 /// Splits `name{label,label}` into the name and the labels.

@@ -43,7 +43,7 @@ pub struct PartialCommandLine {
 }
 
 pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    output.write(match options.shell {
+    output.write_unwrapped(match options.shell {
         Shell::Bash => include_str!("sidecar.bash"),
         Shell::Zsh => include_str!("sidecar.zsh"),
         Shell::Fish => include_str!("sidecar.fish"),
@@ -54,7 +54,7 @@ pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exi
 /// Prints one completion candidate per line, with its description after a tab. Returns [`Exit::No`]
 /// to tell the shell script that it should complete a file name instead. `program` is the clap
 /// definition of the whole command line.
-pub(super) async fn complete(
+pub(super) async fn print_completion_candidates(
     line: &PartialCommandLine,
     mut program: Command,
     output: &mut Output,
@@ -70,13 +70,13 @@ pub(super) async fn complete(
         None => (position.argument_being_completed(word), String::new()),
     };
     let candidates = match argument {
-        Some(argument) if is_path(argument) => return Ok(Exit::No),
+        Some(argument) if takes_path_value(argument) => return Ok(Exit::No),
         Some(argument) => position.value_candidates(argument).await,
         None if attached.is_some() => Vec::new(),
         None => position.subcommands_or_flags(word),
     };
     let lines = candidates.iter().map(|line| format!("{prefix}{line}\n"));
-    output.write(&String::from_iter(
+    output.write_unwrapped(&String::from_iter(
         lines.filter(|line| line.starts_with(word)),
     ))?;
     Ok(Exit::Ok)
@@ -95,7 +95,7 @@ struct CompletionContext<'a> {
 
 impl<'a> CompletionContext<'a> {
     fn from_preceding_words(program: &'a Command, words: &'a [String]) -> Self {
-        let connection = connection_flags();
+        let connection = connection_flags_parser();
         let mut position = Self {
             command: program,
             open_flag: None,
@@ -161,7 +161,11 @@ impl<'a> CompletionContext<'a> {
         }
         // Treat any failure as "no names": an error message would appear in the middle of the
         // command that the user is typing.
-        let names = tokio::time::timeout(NAME_FETCH_TIMEOUT, self.fetch_names(argument)).await;
+        let names = tokio::time::timeout(
+            NAME_FETCH_TIMEOUT,
+            self.fetch_host_or_service_names(argument),
+        )
+        .await;
         let names = names.ok().flatten().unwrap_or_default();
         // Offer only names without shell metacharacters. The names come from the network, and the
         // shell inserts them into the command without quotes.
@@ -175,13 +179,13 @@ impl<'a> CompletionContext<'a> {
     /// Fetches the host or service names that can complete `argument`. They come from the agent
     /// that the typed command line selects. Returns `None` if the typed command does not use an
     /// agent.
-    async fn fetch_names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
+    async fn fetch_host_or_service_names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
         find_flag(self.command, "--addr")?;
         let mut words = &self.connection[..];
         if self.open_flag.is_some() && argument.get_id() == "addr" {
             words = &words[..words.len() - 1];
         }
-        let matches = connection_flags().try_get_matches_from(words).ok()?;
+        let matches = connection_flags_parser().try_get_matches_from(words).ok()?;
         let agent =
             AgentClient::from_connection(&ConnectionFlags::from_arg_matches(&matches).ok()?)
                 .ok()?;
@@ -189,18 +193,18 @@ impl<'a> CompletionContext<'a> {
         let mut kinds = value_name.split(['|', '[']);
         match kinds.find(|kind| ["HOST", "NAME", "SERVICE"].contains(kind))? {
             "HOST" => {
-                let hosts = agent.hosts().await.ok()?;
+                let hosts = agent.fetch_hosts().await.ok()?;
                 Some(hosts.hosts.into_iter().map(|host| host.name).collect())
             }
             // These commands apply to the instances of the agent's own host.
             _ if ["drain", "undrain"].contains(&self.command.get_name()) => {
-                let overview = agent.overview().await.ok()?;
+                let overview = agent.fetch_overview().await.ok()?;
                 let filter = InstanceFilter {
                     host: Some(&overview.hostname),
                     ..InstanceFilter::default()
                 };
                 let own = agent
-                    .filtered_instances(filter)
+                    .fetch_filtered_instances(filter)
                     .await
                     .ok()?
                     .deserialize()
@@ -210,7 +214,7 @@ impl<'a> CompletionContext<'a> {
                 Some(own.map(|instance| instance.name).collect())
             }
             _ => {
-                let Services { services, .. } = agent.services().await.ok()?;
+                let Services { services, .. } = agent.fetch_services().await.ok()?;
                 Some(services.into_iter().map(|service| service.name).collect())
             }
         }
@@ -218,7 +222,7 @@ impl<'a> CompletionContext<'a> {
 }
 
 /// Returns a clap command that parses only the flags that select an agent.
-fn connection_flags() -> Command {
+fn connection_flags_parser() -> Command {
     ConnectionFlags::augment_args(Command::new("connection").no_binary_name(true))
 }
 
@@ -231,7 +235,7 @@ fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
     })
 }
 
-fn is_path(argument: &Arg) -> bool {
+fn takes_path_value(argument: &Arg) -> bool {
     argument.get_value_hint() == ValueHint::AnyPath
 }
 
@@ -248,10 +252,11 @@ mod tests {
     /// Returns the candidates without their descriptions; `None` for file names.
     async fn candidates(line: &str) -> Option<String> {
         let words = line.split(' ').map(str::to_owned).collect();
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         let program = ClientCommand::augment_subcommands(Command::new("sidecar"));
-        let exit = complete(&PartialCommandLine { words }, program, &mut output).await;
-        let text = output.text();
+        let exit =
+            print_completion_candidates(&PartialCommandLine { words }, program, &mut output).await;
+        let text = output.buffered_text();
         let names = Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next()));
         (exit.unwrap() == Exit::Ok).then(|| names.join(" "))
     }
@@ -271,7 +276,7 @@ mod tests {
             .with_v2_response("instances", own);
         let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
         let (failing, _heads_rx) =
-            scripted::start_mock_agent(ResponseScript::status(500, "")).await;
+            scripted::start_mock_agent(ResponseScript::always_status(500, "")).await;
         for (line, expected) in [
             ("services --addr AGENT ", "db web"),
             ("explain --addr=AGENT --json w", "web"),

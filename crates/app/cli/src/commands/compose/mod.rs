@@ -10,7 +10,7 @@ pub(super) mod report;
 
 use clap::Args;
 use compose::{
-    compose_cli::FileSelection,
+    compose_cli::ComposeFileSelection,
     engine::{PlacementStore, image},
     files::DeployPhase,
     image_check, notes,
@@ -32,7 +32,8 @@ use crate::terminal::Output;
 pub struct Options {
     #[command(flatten)]
     project: ProjectOptions,
-    /// Remove the override file and the stored service list, so that Compose runs all services on this host.
+    /// Remove the override file and the stored service list, so that Compose runs all services on
+    /// this host.
     #[arg(long, conflicts_with_all = ["services", "none", "http"])]
     off: bool,
 }
@@ -58,11 +59,18 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         ..
     } = &inputs.source;
     let mut plan = inputs.plan(invocation)?;
-    image_check::enforce_data_paths(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
+    image_check::require_images_keep_data_paths(
+        docker,
+        &plan,
+        |_| true,
+        &invocation.options,
+        CONSOLE,
+    )
+    .await?;
     let provide_image = async { image::ensure_stand_in_image(docker).await };
     let ((draft, meant), ()) =
         tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
-    let moved = inputs.commit(&plan, draft, connection).await?;
+    let moved = inputs.commit_plan(&plan, draft, connection).await?;
     // Tell the agent to stop comparing this project with its last deploy: from now on, the user
     // starts and stops the containers with plain Compose.
     connection
@@ -71,14 +79,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // Put the files that `sidecar up` sent to this host in place. The labels in the override file
     // refer to them, and plain Compose would not install them.
     if let Some(mut sent) = inputs.source.sent.clone() {
-        sent.apply_phase(DeployPhase::Start, None)?;
+        sent.update_mounted_files_for_phase(DeployPhase::Start, None)?;
     }
-    let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, plan.containers);
+    let is_passed =
+        unmanaged::user_passes_override_file(target, files, &plan.previous, plan.containers);
     // Read the project as the user's next `docker compose up` would, to find out whether Compose
     // picks up the override file. If Compose fails, assume that it does not.
     let seen = compose
         .read_project(if invocation.files.is_empty() {
-            files.explicit_files()
+            files.files_needing_file_flag()
         } else {
             &invocation.files
         })
@@ -86,21 +95,31 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .ok();
     let seen = seen.as_ref().unwrap_or(project);
     let displacement = files.shadowed_override_warning(target);
-    let is_read = displacement.is_none() && unmanaged::is_override_read(seen, &meant);
+    let is_read = displacement.is_none() && unmanaged::compose_reads_override_file(seen, &meant);
     CONSOLE.warn(displacement.clone());
     CONSOLE.warn(unmanaged::unplaced_profile_services_warning(&plan));
     if compose.hashes_dependencies {
         plan_dependent_recreations(&mut plan, &meant);
     }
 
-    output.table(&report::placement_table(&plan))?;
-    output.lines(&notes::plan_notes(&plan, &inputs.source.command_line()))?;
+    output.write_table(&report::placement_table(&plan))?;
+    output.write_lines(&notes::plan_notes(
+        &plan,
+        &inputs.source.compose_command_prefix(),
+    ))?;
     for change in &moved {
-        output.lines(&home::home_change_lines(change, &inputs.cluster.instances))?;
+        output.write_lines(&home::home_change_lines(change, &inputs.cluster.instances))?;
     }
-    output.lines(&report::next_steps(&plan, &inputs.source, is_read))?;
+    output.write_lines(&report::apply_override_instructions(
+        &plan,
+        &inputs.source,
+        is_read,
+    ))?;
     let mut services = project.services.keys();
-    if displacement.is_some() && !is_passed && services.any(|name| plan.data_host(name).is_some()) {
+    if displacement.is_some()
+        && !is_passed
+        && services.any(|name| plan.remote_host_with_data(name).is_some())
+    {
         return Err(Error::msg(
             "`docker compose up` would use the override file of another project; see the warning \
              above",
@@ -117,7 +136,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // If the Compose files were given with `-f`, report a warning instead of an error. A script
     // that uses `-f` here also passes its files to Compose, and this command cannot see whether the
     // override file is among them.
-    if files.selection == FileSelection::Flags {
+    if files.selection == ComposeFileSelection::Flags {
         CONSOLE.warn([Problem::warning("compose", risk)
             .fix(format!("add `-f {path}` to every `docker compose` command"))]);
         return Ok(Exit::Ok);
@@ -136,7 +155,7 @@ async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
     CONSOLE.warn_if_failed(async { store?.clear().await }.await);
     let Some(placement) = &target.previous else {
-        output.lines([match was_stored {
+        output.write_lines([match was_stored {
             true => {
                 "Removed the stored list of this host's services. The project has no override \
                  file from `sidecar compose`."
@@ -157,6 +176,6 @@ async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<
                     .fix("to run it on this host, copy its data first")]);
         }
     }
-    output.lines(&report::next_steps_after_removal(source))?;
+    output.write_lines(&report::instructions_after_removal(source))?;
     Ok(Exit::Ok)
 }

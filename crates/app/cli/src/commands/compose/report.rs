@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use api::schema::InstanceStatus;
-use compose::{compose_cli::FileSelection, plan::Plan, preparation::ProjectSource};
+use compose::{compose_cli::ComposeFileSelection, plan::Plan, preparation::ProjectSource};
 use sys::text::format_list;
 
 use crate::terminal::table::Table;
@@ -16,7 +16,7 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
             plan.local.contains(name.as_str()),
             plan.placement.stand_ins.get(name),
         ) {
-            (true, _) if !plan.is_active(name) => "on demand",
+            (true, _) if !plan.is_part_of_running_project(name) => "on demand",
             (true, _) if plan.project.is_job(name) => "job",
             (true, _) => "runs",
             (false, Some(stand_in)) if stand_in.is_active => "stand-in",
@@ -38,13 +38,17 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
 
 /// Returns the lines that tell the user how to apply the override file. `is_read` says whether
 /// Compose picks up that file by itself.
-pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool) -> Vec<String> {
+pub(super) fn apply_override_instructions(
+    plan: &Plan<'_>,
+    source: &ProjectSource,
+    is_read: bool,
+) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let path = target.path.display();
     let mut lines = Vec::new();
     let mut flagged = Vec::new();
     if is_read && !files.has_default_override() {
-        if files.selection == FileSelection::Flags {
+        if files.selection == ComposeFileSelection::Flags {
             flagged = files.user_files_followed_by(&target.path);
         }
         lines.push(format!("Wrote {path}. Apply it:"));
@@ -60,7 +64,7 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool)
             "or name the files in each command:".to_owned(),
         ]);
     }
-    let command = source.compose.command_line(&flagged);
+    let command = source.compose.command_prefix_for_display(&flagged);
     let mut earlier = plan
         .previous
         .services
@@ -74,13 +78,15 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool)
     lines
 }
 
-pub(super) fn next_steps_after_removal(source: &ProjectSource) -> Vec<String> {
+pub(super) fn instructions_after_removal(source: &ProjectSource) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let mut lines = vec![format!("Removed {}.", target.path.display())];
     if files.is_in_compose_file_variable(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
-    let command = source.compose.command_line(files.explicit_files());
+    let command = source
+        .compose
+        .command_prefix_for_display(files.files_needing_file_flag());
     lines.extend([
         "To take the project off this host, and keep its volumes:".to_owned(),
         format!("  {command} down --remove-orphans"),

@@ -16,7 +16,7 @@ use problem::{Error, Exit};
 pub(super) use self::stage::{StageOptions, run_stage};
 use self::{
     progress::ProgressPrinter,
-    signals::{InterruptState, run_interruptible},
+    signals::{InterruptState, run_deploy_with_signal_handling},
 };
 use super::{compose::ProjectOptions, release_options::ReleaseOptions};
 use crate::terminal::Output;
@@ -42,5 +42,5 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &progress,
         &interruption,
     ));
-    run_interruptible(deploy, &progress, &interruption).await
+    run_deploy_with_signal_handling(deploy, &progress, &interruption).await
 }

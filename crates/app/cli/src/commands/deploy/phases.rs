@@ -8,8 +8,8 @@ use std::{
 
 use compose::{
     deploy::{
-        Changes, DockerEngine, Release, Rollout, Step,
-        effects::{ActionOutcome, Progress as _, SINGLE_TASK_NUMBER},
+        DeployChanges, DeployStep, DockerEngine, Release, Rollout,
+        effects::{ActionOutcome, DEFAULT_PROGRESS_TASK, ProgressReporter as _},
         images, inspect, lock, snapshots,
     },
     engine::{self, image},
@@ -18,7 +18,7 @@ use compose::{
     invocation::Invocation,
     notes,
     options::DeployOptions,
-    output::StopFirst,
+    output::StopFirstNotice,
     preparation::{PlanInputs, ProjectSource},
 };
 use deploy_state::{DesiredDeployState, ProjectRevision};
@@ -42,10 +42,10 @@ pub(super) async fn deploy(
     interruption: &InterruptState,
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
-    let (source, _lock) = lock_project(invocation, progress).await?;
+    let (source, _lock) = lock_and_read_project(invocation, progress).await?;
     let inputs = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
     let (source, stage) = (&inputs.source, invocation.stage());
-    inputs.require_deploy_support()?;
+    inputs.require_agent_supports_deploys()?;
     // Do not look up the Git commit if `sidecar up` sent the files: they do not come from this
     // host's checkout.
     let commit = source
@@ -76,7 +76,14 @@ pub(super) async fn deploy(
     if stage.is_none() {
         validate_service_selection(&release, options)?;
         images::build_and_pull(&engine, &release, options, progress, CONSOLE).await?;
-        image_check::enforce_data_paths(&source.docker, &plan, |_| true, options, CONSOLE).await?;
+        image_check::require_images_keep_data_paths(
+            &source.docker,
+            &plan,
+            |_| true,
+            options,
+            CONSOLE,
+        )
+        .await?;
     }
     let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     changes
@@ -94,11 +101,13 @@ pub(super) async fn deploy(
         return Ok(Exit::Ok);
     }
     if stage.is_none() {
-        for (_, text) in StopFirst::summarize_by_reason(&release.stop_first_services(&steps)) {
+        for (_, text) in
+            StopFirstNotice::summarize_by_reason(&release.services_stopped_before_start(&steps))
+        {
             progress.note(&text);
         }
     }
-    for change in inputs.commit(&plan, draft, connection).await? {
+    for change in inputs.commit_plan(&plan, draft, connection).await? {
         // Print nothing for a service whose data `sidecar up` is moving: that command has already
         // reported the new host.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
@@ -107,11 +116,11 @@ pub(super) async fn deploy(
         }
     }
     if source.target.previous.is_none() && source.files.needs_file_flag(&source.target) {
-        progress.print_lines(&[report::override_not_loaded_notice(&source.target)]);
+        progress.print_lines(&[report::override_file_ignored_notice(&source.target)]);
     }
 
     let project = &source.project.name;
-    let _mark = lock::mark_rollout(project);
+    let _mark = lock::mark_rollout_in_progress(project);
     let is_tracked = match stage {
         Some(stage) => stage.is_tracked,
         None if inputs.cluster.is_guest => false,
@@ -154,30 +163,33 @@ pub(super) async fn deploy(
 
 fn print_plan(
     release: &Release<'_>,
-    changes: &Changes,
+    changes: &DeployChanges,
     source: &ProjectSource,
     invocation: &Invocation,
     progress: &ProgressPrinter<'_>,
 ) {
     CONSOLE.warn(notes::deploy_warnings(release, changes));
-    CONSOLE.warn(report::unplaced_services_warning(
+    CONSOLE.warn(report::services_without_host_warning(
         release,
         &source
             .compose
-            .sidecar_command_line("deploy", source.files.explicit_files()),
+            .sidecar_command_for_display("deploy", source.files.files_needing_file_flag()),
     ));
     if invocation.options.dry_run || !invocation.repeats_previous_placement() {
         progress.print_table(&compose_report::placement_table(release.plan));
-        progress.print_lines(&notes::plan_notes(release.plan, &source.command_line()));
+        progress.print_lines(&notes::plan_notes(
+            release.plan,
+            &source.compose_command_prefix(),
+        ));
     } else {
-        progress.print_lines(&notes::recurring_notes(release.plan));
+        progress.print_lines(&notes::placement_independent_notes(release.plan));
     }
 }
 
 /// Runs the steps of the deploy, and prints their outcome.
 async fn roll_out(
     rollout: &Rollout<'_, DockerEngine, RolloutAgent<'_>>,
-    steps: &[Step<'_>],
+    steps: &[DeployStep<'_>],
     inputs: &PlanInputs,
     progress: &ProgressPrinter<'_>,
 ) -> Result<Exit, Error> {
@@ -206,15 +218,18 @@ async fn roll_out(
             Exit::Ok
         });
     };
-    if let Ok(containers) = engine::containers(docker, &release.project.name).await {
-        CONSOLE.warn(report::unmanaged_containers_warning(release, &containers));
+    if let Ok(containers) = engine::list_project_containers(docker, &release.project.name).await {
+        CONSOLE.warn(report::plain_compose_containers_warning(
+            release,
+            &containers,
+        ));
         // Skip the table if this deploy is one stage of `sidecar up`. A stage does not know what
         // earlier stages have replaced, so `sidecar up` prints the table itself.
         if is_whole {
             let instances = rollout
                 .agent
                 .api
-                .instances()
+                .fetch_instances()
                 .await
                 .map(|all| all.instances)
                 .unwrap_or_default();
@@ -236,7 +251,7 @@ async fn roll_out(
 /// Rejects two mistakes in the selection of services: removing a service's last instance without
 /// `--remove-orphans`, and recreating a service that this host does not run.
 fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
-    let abandoned = release.abandoned_services();
+    let abandoned = release.services_losing_last_host();
     if !abandoned.is_empty() && !options.remove_orphans {
         return Err(Error::new(
             Exit::No,
@@ -255,7 +270,7 @@ fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) ->
 
 /// Acquires the lock that allows one deploy of the project at a time on this host, waiting if
 /// necessary. Returns the project's source and the lock. A dry run takes no lock.
-async fn lock_project(
+async fn lock_and_read_project(
     invocation: &Invocation,
     progress: &ProgressPrinter<'_>,
 ) -> Result<(ProjectSource, Option<UnixDatagram>), Error> {
@@ -267,22 +282,22 @@ async fn lock_project(
     if let Ok(lock) = lock::try_lock(&name) {
         return Ok((source, lock));
     }
-    progress.begin(
-        SINGLE_TASK_NUMBER,
+    progress.begin_action(
+        DEFAULT_PROGRESS_TASK,
         &source.project.name,
         "wait for another deploy on this host",
     );
-    progress.show_detail(
-        SINGLE_TASK_NUMBER,
+    progress.show_waiting_reason(
+        DEFAULT_PROGRESS_TASK,
         &format!("to find its process, run `ss -xp | grep {name}`"),
     );
     let lock = loop {
-        sleep(lock::RETRY_INTERVAL).await;
+        sleep(lock::LOCK_RETRY_INTERVAL).await;
         if let Ok(lock) = lock::try_lock(&name) {
             break lock;
         }
     };
-    progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Done);
+    progress.end_action(DEFAULT_PROGRESS_TASK, ActionOutcome::Done);
     // Read the project again: the deploy that held the lock has rewritten the override file.
     Ok((ProjectSource::find(invocation).await?, lock))
 }

@@ -6,7 +6,7 @@
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
 use compose::{
-    deploy::effects::{ActionOutcome, Progress},
+    deploy::effects::{ActionOutcome, ProgressReporter},
     output::{self, StepStatus, WARNING_PREFIX},
 };
 use tokio::time::{Instant, sleep};
@@ -16,7 +16,7 @@ use crate::{
     terminal::{
         output::Output,
         table::Table,
-        text::{printable_log, printable_message},
+        text::{escape_log_line_for_terminal, printable_message},
     },
 };
 
@@ -29,7 +29,7 @@ pub(crate) struct ProgressPrinter<'a> {
     output: RefCell<&'a mut Output>,
     /// The log that displays the steps; `None` if `sidecar up` reads the lines and displays them
     /// itself.
-    log: Option<step_log::LogGuard>,
+    log: Option<step_log::StepLogGuard>,
     is_live: bool,
     /// The running actions, oldest first.
     actions: RefCell<Vec<RunningAction>>,
@@ -46,9 +46,9 @@ struct RunningAction {
     reminder: (String, Instant),
 }
 
-impl Progress for ProgressPrinter<'_> {
-    fn begin(&self, task: usize, subject: &str, action: &str) {
-        self.end(task, ActionOutcome::Done);
+impl ProgressReporter for ProgressPrinter<'_> {
+    fn begin_action(&self, task: usize, subject: &str, action: &str) {
+        self.end_action(task, ActionOutcome::Done);
         self.actions.borrow_mut().push(RunningAction {
             task,
             text: format!("{subject}: {action}"),
@@ -58,18 +58,18 @@ impl Progress for ProgressPrinter<'_> {
         });
     }
 
-    fn shows_details_live(&self) -> bool {
+    fn shows_waiting_reasons_live(&self) -> bool {
         self.is_live
     }
 
-    fn show_detail(&self, task: usize, detail: &str) {
+    fn show_waiting_reason(&self, task: usize, detail: &str) {
         let mut actions = self.actions.borrow_mut();
         if let Some(action) = actions.iter_mut().find(|action| action.task == task) {
-            action.detail = printable_log(detail.trim());
+            action.detail = escape_log_line_for_terminal(detail.trim());
         }
     }
 
-    fn end(&self, task: usize, ending: ActionOutcome<'_>) {
+    fn end_action(&self, task: usize, ending: ActionOutcome<'_>) {
         let Some(action) = self
             .actions
             .borrow_mut()
@@ -86,20 +86,23 @@ impl Progress for ProgressPrinter<'_> {
                 format!("{}: {reason}", action.text),
             ),
         };
-        self.print(&output::format_step(sign, action.began.elapsed(), &text));
+        self.print_line(&output::format_step(sign, action.began.elapsed(), &text));
     }
 
     fn warn(&self, text: &str) {
-        self.print(&format!("{WARNING_PREFIX}{text}"));
+        self.print_line(&format!("{WARNING_PREFIX}{text}"));
     }
 
     fn note(&self, text: &str) {
-        self.print(&output::format_note(text));
+        self.print_line(&output::format_note(text));
     }
 
     fn show_log(&self, container: &str, lines: &[String]) {
         for line in lines {
-            self.print(&format!("  {container} | {}", printable_log(line)));
+            self.print_line(&format!(
+                "  {container} | {}",
+                escape_log_line_for_terminal(line)
+            ));
         }
     }
 }
@@ -108,7 +111,7 @@ impl<'a> ProgressPrinter<'a> {
     pub(super) fn new(output: &'a mut Output) -> Self {
         let is_live = output.can_redraw();
         Self {
-            log: Some(step_log::open()),
+            log: Some(step_log::open_step_log()),
             ..Self::for_sidecar_up(output, is_live)
         }
     }
@@ -127,28 +130,28 @@ impl<'a> ProgressPrinter<'a> {
     pub(super) fn finish(&self, outcome: DeployOutcome) {
         let tasks = Vec::from_iter(self.actions.borrow().iter().map(|action| action.task));
         for task in tasks {
-            self.end(task, ActionOutcome::Failed);
+            self.end_action(task, ActionOutcome::Failed);
         }
         if let Some(log) = &self.log {
             log.close(outcome);
         }
     }
 
-    fn print(&self, line: &str) {
+    fn print_line(&self, line: &str) {
         let line = printable_message(line);
         match self.log {
-            Some(_) => step_log::print("", &line),
+            Some(_) => step_log::print_deploy_line("", &line),
             None => self.print_lines(&[line]),
         }
     }
 
     /// Prints lines unchanged. The caller must have escaped their control characters.
     pub(super) fn print_lines(&self, lines: &[String]) {
-        let _ = self.output.borrow_mut().lines(lines);
+        let _ = self.output.borrow_mut().write_lines(lines);
     }
 
     pub(super) fn print_table(&self, table: &Table) {
-        let _ = self.output.borrow_mut().table(table);
+        let _ = self.output.borrow_mut().write_table(table);
     }
 
     /// Periodically prints progress lines for the running actions. Never returns.
@@ -163,7 +166,7 @@ impl<'a> ProgressPrinter<'a> {
             for action in self.actions.borrow_mut().iter_mut() {
                 let text = action.text_with_detail();
                 if action.reminder.0 != text && action.reminder.1.elapsed() >= interval {
-                    self.print(&output::format_step(
+                    self.print_line(&output::format_step(
                         StepStatus::Running,
                         action.began.elapsed(),
                         &text,

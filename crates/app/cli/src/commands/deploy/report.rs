@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 use api::schema::Instance;
 use compose::{
     compose_cli::OverrideFile,
-    deploy::{Release, Replacement, Step, Strategy, release::format_service_names},
+    deploy::{
+        DeployStep, Release, Replacement, ReplacementStrategy, release::format_service_names,
+    },
     project::LocalContainer,
 };
 use problem::Problem;
@@ -20,7 +22,10 @@ pub(super) const COMPOSE_UP_WARNING: &str =
 
 /// Returns a warning about services that no host runs. `command` is the current command with its
 /// flags.
-pub(super) fn unplaced_services_warning(release: &Release<'_>, command: &str) -> Option<Problem> {
+pub(super) fn services_without_host_warning(
+    release: &Release<'_>,
+    command: &str,
+) -> Option<Problem> {
     let unplaced = Some(release.plan.unplaced_services()).filter(|names| !names.is_empty())?;
     let problem = Problem::warning(
         "compose",
@@ -58,7 +63,7 @@ pub(super) fn last_instance_error(services: &[&str]) -> Problem {
     )
 }
 
-pub(super) fn override_not_loaded_notice(target: &OverrideFile) -> String {
+pub(super) fn override_file_ignored_notice(target: &OverrideFile) -> String {
     printable_message(&format!(
         "Wrote {}. A plain `docker compose up` does not read it, and would start all services on \
          this host.",
@@ -69,7 +74,7 @@ pub(super) fn override_not_loaded_notice(target: &OverrideFile) -> String {
 /// Returns the output of `--dry-run`: the numbered actions that a deploy would take.
 pub(super) fn dry_run_lines(
     release: &Release<'_>,
-    steps: &[Step<'_>],
+    steps: &[DeployStep<'_>],
     built: &[&str],
     pulled: &[&str],
 ) -> Vec<String> {
@@ -84,16 +89,18 @@ pub(super) fn dry_run_lines(
     }
     actions.extend(steps.iter().map(|step| {
         match step {
-            Step::Start(services) => format!("start {}", release.progress_label(services)),
-            Step::Check(services) => format!("wait for {} to become healthy", services.join(", ")),
-            Step::Retire(service) => format!("stop {service}"),
-            Step::Job(job) => format!("run {job}"),
-            Step::Replace(replacements) => replacements
+            DeployStep::Start(services) => format!("start {}", release.progress_label(services)),
+            DeployStep::Check(services) => {
+                format!("wait for {} to become healthy", services.join(", "))
+            }
+            DeployStep::Retire(service) => format!("stop {service}"),
+            DeployStep::Job(job) => format!("run {job}"),
+            DeployStep::Replace(replacements) => replacements
                 .iter()
                 .map(describe_replacement)
                 .collect::<Vec<_>>()
                 .join("\n    and "),
-            Step::Remove { service, kept: 0 }
+            DeployStep::Remove { service, kept: 0 }
                 if release
                     .plan
                     .containers_of(service)
@@ -101,8 +108,8 @@ pub(super) fn dry_run_lines(
             {
                 format!("remove the stand-in {service}")
             }
-            Step::Remove { service, kept: 0 } => format!("remove {service}"),
-            Step::Remove { service, kept } => {
+            DeployStep::Remove { service, kept: 0 } => format!("remove {service}"),
+            DeployStep::Remove { service, kept } => {
                 format!("scale {service} down to {}", pluralize(kept, "container"))
             }
         }
@@ -125,20 +132,24 @@ pub(super) fn dry_run_lines(
 fn describe_replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
     let services = services.join(", ");
     match strategy {
-        Strategy::StartFirst => {
+        ReplacementStrategy::StartFirst => {
             format!("replace {services}: start the new container before stopping the old one")
         }
-        Strategy::ViaTemporary => format!(
+        ReplacementStrategy::ViaTemporary => format!(
             "replace {services}: start the new container before stopping the old one, then \
              recreate it at the old IP address"
         ),
-        Strategy::StopFirst(reason) => {
+        ReplacementStrategy::StopFirst(reason) => {
             format!("replace {services}: stop the old container first, because {reason}")
         }
     }
 }
 
-pub(super) fn summary_line(release: &Release<'_>, steps: &[Step<'_>], time: Duration) -> String {
+pub(super) fn summary_line(
+    release: &Release<'_>,
+    steps: &[DeployStep<'_>],
+    time: Duration,
+) -> String {
     let (project, host) = (&release.project.name, &release.plan.cluster.hostname);
     printable_message(&match steps.is_empty() {
         true => format!("{project} is up to date on {host}."),
@@ -152,11 +163,11 @@ pub(super) fn summary_line(release: &Release<'_>, steps: &[Step<'_>], time: Dura
 /// Returns the warning for a failed deploy that left old containers, started by plain Compose,
 /// running beside new ones. The old containers connect to other services directly, not through the
 /// stand-ins that forward between hosts.
-pub(super) fn unmanaged_containers_warning(
+pub(super) fn plain_compose_containers_warning(
     release: &Release<'_>,
     containers: &[LocalContainer],
 ) -> Option<Problem> {
-    let is_new = |container: &LocalContainer| release.is_new(container);
+    let is_new = |container: &LocalContainer| release.is_created_by_this_run(container);
     let running = containers
         .iter()
         .filter(|container| container.is_up() && !container.is_stand_in);
@@ -187,7 +198,7 @@ pub(super) fn versions_table(
     let describe = |container: &LocalContainer| {
         let age = match outdated.contains(&container.id) {
             true => "old",
-            false if release.is_new(container) => "new",
+            false if release.is_created_by_this_run(container) => "new",
             false => "unchanged",
         };
         let state = if container.is_up() {

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use compose::deploy::effects::Progress as _;
+use compose::deploy::effects::ProgressReporter as _;
 use futures_util::future::LocalBoxFuture;
 use problem::{Error, Exit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,7 +24,7 @@ pub(super) struct InterruptState {
     pub(super) is_remote: bool,
 }
 
-pub(super) async fn run_interruptible(
+pub(super) async fn run_deploy_with_signal_handling(
     mut deploy: LocalBoxFuture<'_, Result<Exit, Error>>,
     progress: &ProgressPrinter<'_>,
     interruption: &InterruptState,

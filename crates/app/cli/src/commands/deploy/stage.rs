@@ -6,7 +6,7 @@ use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 use clap::Args;
 use compose::invocation::{Invocation, ServiceSelection};
 use multi_host::{
-    session::{ChildRequest, preflight},
+    session::{StageProcessRequest, preflight},
     transport::Frame,
 };
 use problem::{Error, Exit};
@@ -14,7 +14,7 @@ use problem::{Error, Exit};
 use super::{
     phases,
     progress::ProgressPrinter,
-    signals::{InterruptState, run_interruptible},
+    signals::{InterruptState, run_deploy_with_signal_handling},
 };
 use crate::{
     api_client::address::ConnectionFlags, commands::local_host::CONSOLE, terminal::Output,
@@ -28,7 +28,7 @@ pub struct StageOptions {
 }
 
 pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, Error> {
-    let ChildRequest {
+    let StageProcessRequest {
         request,
         answers,
         has_terminal,
@@ -58,19 +58,21 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
             }
         }
     };
-    let response = match run_interruptible(Box::pin(task), &progress, &interruption).await {
-        // This was a preflight check, which has already written its responses to standard output.
-        Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
-        Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),
-        Ok(exit) => Frame::from_error(
-            &Error::msg(
-                "not every host confirmed that it routes to the new containers; run `sidecar \
+    let response =
+        match run_deploy_with_signal_handling(Box::pin(task), &progress, &interruption).await {
+            // This was a preflight check, which has already written its responses to standard
+            // output.
+            Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
+            Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),
+            Ok(exit) => Frame::from_error(
+                &Error::msg(
+                    "not every host confirmed that it routes to the new containers; run `sidecar \
                  status` on a server to find the hosts that do not respond",
-            )
-            .with_exit(exit),
-        ),
-        Err(error) => Frame::from_error(&error),
-    };
+                )
+                .with_exit_code(exit),
+            ),
+            Err(error) => Frame::from_error(&error),
+        };
     // Ignore errors: the session may have closed.
     let _ = response.write(&mut io::stdout());
     Ok(Exit::Ok)

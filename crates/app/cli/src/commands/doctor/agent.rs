@@ -27,7 +27,7 @@ const REJECTION_WARNINGS_MAX: usize = 8;
 /// The API responses of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
-pub(super) struct RunningAgent {
+pub(super) struct RunningAgentResponses {
     pub(super) overview: Overview,
     pub(super) local: LocalStatusResponse,
     /// The agent's settings; `None` for an older agent, which does not publish them.
@@ -38,8 +38,8 @@ pub(super) struct RunningAgent {
 /// is running.
 pub(super) async fn check_running_agent(
     agent: &AgentClient,
-) -> (Vec<Finding>, Option<RunningAgent>) {
-    let responses = tokio::try_join!(agent.overview(), agent.local_status_after_probe());
+) -> (Vec<Finding>, Option<RunningAgentResponses>) {
+    let responses = tokio::try_join!(agent.fetch_overview(), agent.probe_proxy_and_fetch_status());
     let (overview, local): (Overview, LocalStatusResponse) = match responses {
         Ok(responses) => responses,
         Err(failure) => {
@@ -51,7 +51,10 @@ pub(super) async fn check_running_agent(
                 _ => !is_api_port_used_by_other_process(&agent.endpoint),
             };
             let finding = Finding::from(*failure.problem);
-            return (vec![finding], has_answered.then(RunningAgent::default));
+            return (
+                vec![finding],
+                has_answered.then(RunningAgentResponses::default),
+            );
         }
     };
     let is_here = agent.endpoint.is_this_host();
@@ -61,7 +64,7 @@ pub(super) async fn check_running_agent(
         let settings = None;
         return (
             findings,
-            Some(RunningAgent {
+            Some(RunningAgentResponses {
                 overview,
                 local,
                 settings,
@@ -69,7 +72,7 @@ pub(super) async fn check_running_agent(
         );
     }
     problems.extend(rejected_client_warnings(agent).await);
-    problems.extend(status::cluster_warning(agent).await);
+    problems.extend(status::fetch_cluster_problems_warning(agent).await);
     if is_here {
         taken_ports::add_port_owners(agent, &mut problems).await;
         problems
@@ -95,7 +98,7 @@ pub(super) async fn check_running_agent(
     let settings = AgentSettings::fetch(agent).await;
     (
         findings,
-        Some(RunningAgent {
+        Some(RunningAgentResponses {
             overview,
             local,
             settings,
@@ -107,12 +110,12 @@ pub(super) async fn check_running_agent(
 /// register these as problems, as a rejection may be just what the operator wants.
 async fn rejected_client_warnings(agent: &AgentClient) -> Vec<Problem> {
     // A host without the built-in proxy has no proxy status.
-    let proxy = agent.proxy().await.unwrap_or_default();
+    let proxy = agent.fetch_builtin_proxy_stats().await.unwrap_or_default();
     let mut ports = proxy.ports.iter().chain(&proxy.udp_ports);
     if ports.all(|port| port.last_refused.is_none()) {
         return Vec::new();
     }
-    let all = agent.routes().await.unwrap_or_default();
+    let all = agent.fetch_routes().await.unwrap_or_default();
     let routes = all.routes.iter().chain(&all.udp_routes);
     let warnings = routes.filter_map(|route| rejected_clients_warning(route, &proxy));
     warnings.take(REJECTION_WARNINGS_MAX).collect()
@@ -183,7 +186,7 @@ fn is_api_port_used_by_other_process(endpoint: &AgentEndpoint) -> bool {
     let address = SocketAddr::new(ip, endpoint.address.port);
     let owner = endpoint
         .is_this_host()
-        .then(|| AgentPort::Api.find_owner(address));
+        .then(|| AgentPort::Api.find_port_owner(address));
     owner
         .flatten()
         .is_some_and(|owner| !owner.name.starts_with("sidecar"))
@@ -248,10 +251,13 @@ fn component_ok_lines<'a>(
         );
     }
     for (name, source) in &local.sources {
-        let step =
-            SourceName::from_name(name).map_or(name.as_str(), |source| source.problem_component());
+        let step = SourceName::from_name(name)
+            .map_or(name.as_str(), |source| source.problem_component_name());
         let instances = pluralize(source.instances, "instance");
-        facts.push((step, format!("{} ({instances})", source.describe(name))));
+        facts.push((
+            step,
+            format!("{} ({instances})", source.describe_state(name)),
+        ));
     }
     let plane = &overview.proxy.plane;
     if let Some(ip) = &overview.proxy.bind_ip {

@@ -3,15 +3,15 @@
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
-use config::{Config, service::PROBLEM_CATEGORY};
-use keys::key_file::{self, GossipKeys};
+use config::{Config, service::SETTINGS_FILE_COMPONENT};
+use keys::key_file::{self, GossipKeySource};
 use problem::{Finding, Problem, shell_quote};
 
 use crate::packaged::SETTINGS_FILE;
 
 pub(super) async fn check_secret_files(config: &Config, is_running: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let GossipKeys::File(path) = &config.gossip_security.keys {
+    if let GossipKeySource::File(path) = &config.gossip_security.keys {
         findings.push(
             check_key_file(path, is_running)
                 .await
@@ -37,7 +37,7 @@ async fn check_key_file(path: &Path, is_running: bool) -> Result<Finding, Proble
 /// Warns if the settings file, which may hold the join line, is more permissive than the packaged
 /// mode 600.
 fn check_settings_file_mode(path: &Path) -> Option<Problem> {
-    permissive_mode_warning(PROBLEM_CATEGORY, path, !0o600).map(Problem::into_warning)
+    permissive_mode_warning(SETTINGS_FILE_COMPONENT, path, !0o600).map(Problem::into_warning)
 }
 
 /// Returns a problem if the file's mode has any of the permission bits in `permissions`. `part` is

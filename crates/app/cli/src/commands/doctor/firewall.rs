@@ -16,7 +16,7 @@ use config::Config;
 use discovery::docker::{BridgeNetworks, bridge_networks};
 use net::{
     half_open,
-    interfaces::{Interface, Reachability, interfaces, reachability},
+    interfaces::{Interface, InterfaceReachability, interfaces, reachability},
     linux::{
         bridge_client::BridgeTestClient,
         netlink::AF_INET,
@@ -29,7 +29,7 @@ use net::{
 };
 use problem::{Finding, Problem, shell_quote};
 
-use super::agent::RunningAgent;
+use super::agent::RunningAgentResponses;
 use crate::api_client::agent::AgentClient;
 
 /// Timeout for requests to the Docker daemon.
@@ -46,19 +46,19 @@ const TESTED_PORTS_MAX: usize = 16;
 const BRIDGE_LINK_TYPE: &str = "bridge";
 /// Docker's default bridge, and the name prefix of its other bridges. The suggested firewall rules
 /// match interface names instead of subnets, because each new network gets a different subnet.
-const DEFAULT_BRIDGE: &str = "docker0";
-const BRIDGE_PREFIX: &str = "br-";
+const DOCKER_DEFAULT_BRIDGE: &str = "docker0";
+const DOCKER_BRIDGE_PREFIX: &str = "br-";
 /// Name prefix of Podman's bridges.
 const PODMAN_BRIDGE_PREFIX: &str = "podman";
 /// Name prefix of the agent's own nftables tables.
-const OWN_TABLE_PREFIX: &str = "sidecar_";
+const AGENT_NFT_TABLE_PREFIX: &str = "sidecar_";
 
 /// Tests whether containers can reach the service ports. Returns `None` if there is nothing to
 /// test, or this process lacks the privileges.
 pub(super) async fn check_container_firewall(
     config: &Config,
     agent: &AgentClient,
-    running: &RunningAgent,
+    running: &RunningAgentResponses,
 ) -> Option<Finding> {
     let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
@@ -68,14 +68,14 @@ pub(super) async fn check_container_firewall(
         let port = kernel.and_then(|kernel| kernel.ports.get(&port));
         port.is_some_and(|port| !port.host_only)
     };
-    let routes = agent.routes().await.ok()?;
+    let routes = agent.fetch_routes().await.ok()?;
     let routes = routes.routes.iter();
     let ports = routes.map(|route| route.service_port);
     let ports = ports
         .filter(|port| !is_direct(*port))
         .take(TESTED_PORTS_MAX);
     let ports: Vec<SocketAddr> = ports.map(|port| (bind_ip, port).into()).collect();
-    let open = half_open::probe_all(&ports, CONNECT_TIMEOUT).await;
+    let open = half_open::listening_addresses_among(&ports, CONNECT_TIMEOUT).await;
     if open.is_empty() || bind_ip.is_loopback() {
         return None;
     }
@@ -84,7 +84,9 @@ pub(super) async fn check_container_firewall(
     let clients = bridge_test_clients(&networks.ok()?, &all);
     let tests = clients.into_iter().map(|(subnet, client)| {
         let (open, bridge) = (open.clone(), client.bridge);
-        let test = sys::task::spawn_blocking(move || client.probe(open, CONNECT_TIMEOUT));
+        let test = sys::task::spawn_blocking(move || {
+            client.probe_reachable_targets(open, CONNECT_TIMEOUT)
+        });
         (subnet, bridge, test)
     });
     let tests: Vec<_> = tests.collect();
@@ -142,7 +144,7 @@ fn bridge_test_clients(
         let mut bridges = all.iter().filter(|bridge| {
             bridge.kind == BRIDGE_LINK_TYPE
                 && bridge.is_up
-                && reachability(bridge, all) == Reachability::HostOnly
+                && reachability(bridge, all) == InterfaceReachability::HostOnly
         });
         let (bridge, gateway) = bridges.find_map(|bridge| {
             let gateway = bridge.addresses.iter().find_map(in_subnet)?;
@@ -196,7 +198,7 @@ fn to_input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
         _ => return None,
     };
     let filters_input = chain.chain_type == "filter" && chain.hook == NF_INET_LOCAL_IN;
-    (filters_input && !chain.table.starts_with(OWN_TABLE_PREFIX)).then(|| InputChain {
+    (filters_input && !chain.table.starts_with(AGENT_NFT_TABLE_PREFIX)).then(|| InputChain {
         family,
         table: chain.table.to_owned(),
         name: chain.name.to_owned(),
@@ -205,7 +207,7 @@ fn to_input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
 
 /// Returns whether a firewall may block packets from containers: this host has a bridge, and
 /// filters incoming packets. Rules that the current user cannot see are not detected.
-pub(in crate::commands) fn may_block_containers() -> bool {
+pub(in crate::commands) fn may_firewall_block_containers() -> bool {
     let has_bridge = interfaces()
         .iter()
         .any(|interface| interface.kind == BRIDGE_LINK_TYPE);
@@ -226,8 +228,11 @@ fn bridge_name_patterns(bridges: &[&str]) -> Vec<String> {
             patterns.insert(format!("{PODMAN_BRIDGE_PREFIX}*"));
             continue;
         }
-        patterns.extend([DEFAULT_BRIDGE.to_owned(), format!("{BRIDGE_PREFIX}*")]);
-        if !bridge.starts_with(BRIDGE_PREFIX) {
+        patterns.extend([
+            DOCKER_DEFAULT_BRIDGE.to_owned(),
+            format!("{DOCKER_BRIDGE_PREFIX}*"),
+        ]);
+        if !bridge.starts_with(DOCKER_BRIDGE_PREFIX) {
             patterns.insert((*bridge).to_owned());
         }
     }
@@ -235,8 +240,8 @@ fn bridge_name_patterns(bridges: &[&str]) -> Vec<String> {
 }
 
 /// Returns the firewall commands that allow packets to the address `to` from interfaces that match
-/// `patterns` (see [`bridge_name_patterns`]). Every chain needs a rule, because a packet has to pass all
-/// of them.
+/// `patterns` (see [`bridge_name_patterns`]). Every chain needs a rule, because a packet has to
+/// pass all of them.
 fn firewall_allow_commands(
     chains: &[InputChain],
     is_ufw: bool,

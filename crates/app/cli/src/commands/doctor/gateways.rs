@@ -7,7 +7,7 @@
 use std::{fs, net::IpAddr, time::Duration};
 
 use config::{Config, environment};
-use discovery::docker::{ClientContainer, RouteToBindAddress, client_containers};
+use discovery::docker::{ClientContainer, RouteToProxyAddress, client_containers};
 use drivers::kinds::DataPlaneKind;
 use problem::{Finding, FindingStatus, Problem, shell_quote};
 
@@ -16,15 +16,15 @@ use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 /// Timeout for requests to the Docker daemon.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of containers that get a warning, and of networks named in one message.
-const LIST_ITEMS_MAX: usize = 8;
+const CONTAINERS_OR_NETWORKS_LISTED_MAX: usize = 8;
 /// The Docker network that the suggested fix creates.
 const SUGGESTED_NETWORK_NAME: &str = "sidecar-services";
 
 /// Returns warnings about this host's containers that have no route to the services, using the
 /// local agent's settings.
-pub(in crate::commands) async fn gateway_warnings(agent: &AgentClient) -> Vec<Finding> {
+pub(in crate::commands) async fn missing_route_warnings(agent: &AgentClient) -> Vec<Finding> {
     let settings = AgentSettings::fetch(agent).await;
-    let Some(config) = settings.and_then(|settings| settings.config(&environment()).ok()) else {
+    let Some(config) = settings.and_then(|settings| settings.to_config(&environment()).ok()) else {
         return Vec::new();
     };
     let mut findings = check_container_gateways(&config).await;
@@ -40,7 +40,7 @@ pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
     let clients = client_containers(
         &config.docker,
         bind_ip,
-        RouteToBindAddress::Absent,
+        RouteToProxyAddress::Absent,
         DOCKER_TIMEOUT,
     )
     .await;
@@ -48,14 +48,14 @@ pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
     let clients = clients.unwrap_or_default().into_iter();
     let (failing, quiet): (Vec<_>, Vec<_>) =
         clients.partition(|client| has_unroutable_packets(client, bind_ip));
-    let warnings = failing.iter().take(LIST_ITEMS_MAX);
+    let warnings = failing.iter().take(CONTAINERS_OR_NETWORKS_LISTED_MAX);
     let mut findings =
         Vec::from_iter(warnings.map(|client| no_route_warning(client, config).into()));
     let quiet = quiet.into_iter().filter(|client| !client.is_in_project);
     let mut networks: Vec<_> = quiet.flat_map(|client| client.networks).collect();
     networks.sort_unstable();
     networks.dedup();
-    networks.truncate(LIST_ITEMS_MAX);
+    networks.truncate(CONTAINERS_OR_NETWORKS_LISTED_MAX);
     if !networks.is_empty() {
         let what = format!(
             "containers whose only Docker network is {} have no route to cluster services",

@@ -13,14 +13,16 @@ pub(super) const NO_DATA_PLANE_TEXT: &str = "no data plane, so no bind address i
 /// Timeout for a program to print its version.
 const VERSION_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn check_host_resources(config: &Config) -> Vec<Finding> {
+pub(super) async fn check_host_requirements(config: &Config) -> Vec<Finding> {
     let mut findings = vec![
-        check_port(AgentPort::Gossip, config.gossip_bind, config),
-        check_port(AgentPort::Api, config.http_bind, config),
+        check_port_is_free(AgentPort::Gossip, config.gossip_bind, config),
+        check_port_is_free(AgentPort::Api, config.http_bind, config),
         check_advertised_address(config).unwrap_or_else(Finding::from),
         check_bind_ip(config),
     ];
-    findings.extend((config.dns.bind).map(|address| check_port(AgentPort::Dns, address, config)));
+    findings.extend(
+        (config.dns.bind).map(|address| check_port_is_free(AgentPort::Dns, address, config)),
+    );
     match config.proxy {
         #[cfg(target_os = "linux")]
         DataPlaneKind::Kernel => findings.push(check_bpf(config)),
@@ -32,7 +34,7 @@ pub(super) async fn check_host_resources(config: &Config) -> Vec<Finding> {
     findings
 }
 
-fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
+fn check_port_is_free(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
     let [step, name, ..] = port.names_for_error_messages();
     let state = match port.try_bind(address) {
         Ok(()) => "is free",
@@ -49,7 +51,7 @@ fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding 
         Err(_) if port == AgentPort::Gossip && drivers::worker::is_held_by_worker(address) => {
             "is held open by sidecar's proxy until the agent starts again"
         }
-        Err(error) => return port.bind_problem(address, &error).into(),
+        Err(error) => return port.bind_failure_problem(address, &error).into(),
     };
     Finding::ok(step, format!("{name} port {address} {state}"))
 }
@@ -72,7 +74,7 @@ fn check_advertised_address(config: &Config) -> Result<Finding, Problem> {
 /// Reports whether the bind address of services exists or can be added.
 fn check_bind_ip(config: &Config) -> Finding {
     let wanted = config.bind_ip;
-    let what = match bind_address::check_can_add() {
+    let what = match bind_address::check_can_add_address() {
         _ if config.proxy == DataPlaneKind::None => NO_DATA_PLANE_TEXT.to_owned(),
         _ if bind_address::host_has_address(wanted) => format!("{wanted} is on an interface"),
         Ok(()) => {
@@ -82,7 +84,7 @@ fn check_bind_ip(config: &Config) -> Finding {
             Some(used) => {
                 format!("an agent started by this user cannot add {wanted}, so it serves on {used}")
             }
-            None => return bind_address::add_failed_problem(wanted, &reason).into(),
+            None => return bind_address::cannot_add_address_problem(wanted, &reason).into(),
         },
     };
     Finding::ok("bind-ip", what)
@@ -121,5 +123,5 @@ async fn check_haproxy_installed(name: &str) -> Finding {
         Err(_) => format!("it did not respond within {VERSION_COMMAND_TIMEOUT:?}"),
     };
     let problem = Problem::failed("haproxy", format!("cannot start {name}")).because(cause);
-    drivers::haproxy::with_missing_binary_fix(problem, name).into()
+    drivers::haproxy::with_missing_binary_remedy(problem, name).into()
 }

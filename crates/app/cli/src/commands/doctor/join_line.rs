@@ -7,7 +7,7 @@
 use api::schema::Overview;
 use config::Config;
 use keys::{
-    key_file::GossipKeys,
+    key_file::GossipKeySource,
     problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT},
     token::TOKEN_ENV_VAR,
 };
@@ -23,13 +23,13 @@ pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 
 /// Replaces the suggested fix of each finding that proposes a new gossip key, if a key already
 /// exists or may exist. `own` is the configuration from this shell's environment.
-pub(super) fn suggest_existing_key(
+pub(super) fn replace_new_key_advice(
     findings: &mut [Finding],
     agent: &AgentSettings,
     own: Option<&Config>,
     packaged: Option<&SystemdService>,
 ) {
-    let is_set = |name: &str| agent.value(name).is_some_and(|value| !value.is_empty());
+    let is_set = |name: &str| agent.value_of(name).is_some_and(|value| !value.is_empty());
     let has_key = [
         TOKEN_ENV_VAR,
         "SIDECAR_GOSSIP_KEY",
@@ -54,7 +54,7 @@ pub(super) fn suggest_existing_key(
             (true, true) => Some(
                 advice.fix("once all hosts have the key, remove SIDECAR_GOSSIP_VERIFY_OUTGOING"),
             ),
-            (false, _) => existing_key_fix(agent, own, packaged),
+            (false, _) => use_existing_key_advice(agent, own, packaged),
         };
         if let Some(advice) = advice {
             let Finding { fix, command, .. } = advice.into();
@@ -88,7 +88,7 @@ pub(super) fn suggest_invite_on_single_host(findings: &mut [Finding], overview: 
 
 /// Returns a suggested fix that tells the user about an existing gossip key which the agent does
 /// not use.
-fn existing_key_fix(
+fn use_existing_key_advice(
     agent: &AgentSettings,
     own: Option<&Config>,
     packaged: Option<&SystemdService>,
@@ -100,7 +100,7 @@ fn existing_key_fix(
                 format!("{SETTINGS_FILE} may have a join line that is not in use; to check, run");
             return Some(advice.fix(remedy).with_command("sudo sidecar doctor"));
         };
-        if let Some(place) = settings.attempted_key_location() {
+        if let Some(place) = settings.attempted_gossip_key_location() {
             return Some(advice.fix(match packaged.role {
                 ServiceRole::Running => {
                     format!("the key is in {place}; see the settings-file check")
@@ -116,7 +116,7 @@ fn existing_key_fix(
         );
     }
     let has_key = |config: &Config| {
-        config.gossip_security.keys != GossipKeys::None || config.has_misnamed_key
+        config.gossip_security.keys != GossipKeySource::None || config.has_misnamed_gossip_key
     };
     own.is_some_and(has_key)
         .then(|| advice.fix("start the agent with the gossip key that is set in this shell"))

@@ -67,7 +67,7 @@ pub(super) async fn run(
     let endpoint = match (
         options
             .connection
-            .endpoint(&environment(), &api_beacon::published_addresses()),
+            .select_endpoint(&environment(), &api_beacon::published_api_addresses()),
         &config,
     ) {
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
@@ -89,7 +89,7 @@ pub(super) async fn run(
         let document = serde_json::json!({
             "ok": failed == 0, "failed": failed, "warnings": warnings, "findings": findings,
         });
-        output.json(&document.to_string())?;
+        output.write_json(&document.to_string())?;
     } else {
         let mut lines: Vec<String> = findings
             .iter()
@@ -101,7 +101,7 @@ pub(super) async fn run(
             (0, _) => totals,
             _ => output.paint(Colour::Red, &totals),
         });
-        output.lines(&lines)?;
+        output.write_lines(&lines)?;
     }
     Ok(if failed == 0 { Exit::Ok } else { Exit::No })
 }
@@ -142,7 +142,7 @@ async fn run_all_checks(
         None => None,
     };
     if let Some((running, settings)) = running.as_ref().zip(settings) {
-        join_line::suggest_existing_key(
+        join_line::replace_new_key_advice(
             &mut reported,
             settings,
             own.as_ref().ok(),
@@ -170,9 +170,9 @@ async fn run_all_checks(
             .extend(public_api::public_api_warning(&running.overview, settings).map(Finding::from));
     }
     if running.is_none() {
-        findings.extend(host::check_host_resources(&config).await);
+        findings.extend(host::check_host_requirements(&config).await);
         findings.extend(sources::check_discovery_sources(&config).await);
-        findings.extend(seeds::check_seeds(&config.join_settings()).await);
+        findings.extend(seeds::check_seeds(&config.seed_join_settings()).await);
     }
     // Skip these checks for an agent in a container: it sees other files and another network than
     // this process.
@@ -182,7 +182,7 @@ async fn run_all_checks(
         if let Some((agent, running)) = agent.zip(running) {
             findings.extend(firewall::check_container_firewall(&config, &agent, &running).await);
             findings.extend(gateways::check_container_gateways(&config).await);
-            findings.extend(names::check_dns_names(&config, &running).await);
+            findings.extend(names::check_dns_in_containers(&config, &running).await);
         }
     }
     Ok(sort_docker_outage_first(findings))
@@ -191,7 +191,7 @@ async fn run_all_checks(
 /// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not
 /// ready.
 fn sort_docker_outage_first(mut findings: Vec<Finding>) -> Vec<Finding> {
-    let docker = SourceName::Docker.problem_component();
+    let docker = SourceName::Docker.problem_component_name();
     findings
         .sort_by_key(|finding| finding.step != docker || finding.state != FindingStatus::Failed);
     findings
@@ -213,7 +213,7 @@ fn select_config(
     own: Result<Config, Vec<ConfigError>>,
 ) -> (Vec<Finding>, Option<Config>) {
     if is_running {
-        let config = settings.and_then(|settings| settings.config(&environment()).ok());
+        let config = settings.and_then(|settings| settings.to_config(&environment()).ok());
         let finding = match config {
             Some(_) => Finding::ok("config", "the settings of the running agent are valid"),
             None => Problem::warning("config", "cannot read the agent's settings")

@@ -13,18 +13,18 @@ use std::{
 };
 
 use config::Config;
-use discovery::docker::{ClientContainer, RouteToBindAddress, client_containers};
+use discovery::docker::{ClientContainer, RouteToProxyAddress, client_containers};
 use problem::{Finding, Problem};
 
-use super::{agent::RunningAgent, gateways::create_network_command};
+use super::{agent::RunningAgentResponses, gateways::create_network_command};
 
 /// Timeouts for the Docker daemon, and for a name server.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const DNS_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of tested containers.
 const TESTED_CONTAINERS_MAX: usize = 8;
 /// Maximum number of `nameserver` lines that the C library's resolver uses.
-const NAME_SERVERS_MAX: usize = 3;
+const RESOLVER_NAME_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 /// A query for the address of `services.sidecar`, which always exists.
 const DNS_QUERY_PACKET: &[u8] = b"sc\x01\0\0\x01\0\0\0\0\0\0\x08services\x07sidecar\0\0\x01\0\x01";
@@ -45,7 +45,7 @@ enum LookupOutcome {
 
 /// The name servers of a container, and their answers.
 #[derive(Debug)]
-struct ContainerLookup {
+struct ContainerDnsTest {
     servers: Vec<IpAddr>,
     answers: Vec<LookupOutcome>,
     has_musl: bool,
@@ -54,11 +54,11 @@ struct ContainerLookup {
     is_agent_silent: bool,
 }
 
-impl ContainerLookup {
+impl ContainerDnsTest {
     /// Returns whether the container would resolve the test name. That depends on its C library:
     /// glibc tries one server after another, whereas musl queries all at once and takes the first
     /// answer.
-    fn succeeds(&self) -> bool {
+    fn resolves_name(&self) -> bool {
         let first = self
             .answers
             .iter()
@@ -70,25 +70,28 @@ impl ContainerLookup {
 
 /// Tests whether this host's containers can resolve service names. Returns `None` if the agent runs
 /// no DNS server, if there are no containers, or if this process lacks the privileges for the test.
-pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> Option<Finding> {
+pub(super) async fn check_dns_in_containers(
+    config: &Config,
+    running: &RunningAgentResponses,
+) -> Option<Finding> {
     let listening = running.local.dns.as_ref()?.listening?;
     let clients = client_containers(
         &config.docker,
         config.bind_ip,
-        RouteToBindAddress::Present,
+        RouteToProxyAddress::Present,
         DOCKER_TIMEOUT,
     );
     let clients = clients.await.ok()?.into_iter().take(TESTED_CONTAINERS_MAX);
     let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
     let agent = SocketAddr::new(agent.unwrap_or(config.bind_ip), listening.port());
     let tests = clients.map(|client| {
-        sys::task::spawn_blocking(move || Some((look_up_from_container(&client, agent)?, client)))
+        sys::task::spawn_blocking(move || Some((test_dns_from_container(&client, agent)?, client)))
     });
     let mut results = Vec::new();
     for test in Vec::from_iter(tests) {
         results.extend(test.await.ok().flatten());
     }
-    let failing = results.iter().filter(|(lookup, _)| !lookup.succeeds());
+    let failing = results.iter().filter(|(lookup, _)| !lookup.resolves_name());
     let names = Vec::from_iter(failing.clone().map(|(_, client)| client.name.as_str()));
     let Some((lookup, client)) = failing.clone().next() else {
         let fact = Finding::ok("dns", "containers on this host can resolve service names");
@@ -99,7 +102,7 @@ pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> 
         names.join(", ")
     );
     let problem =
-        with_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
+        add_dns_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
     // Warn only if the lookup fails in every container. If it works in some, the containers in
     // which it fails probably do not need to resolve service names.
     Some(match names.len() == results.len() {
@@ -110,9 +113,9 @@ pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> 
 
 /// Adds to `problem` why name resolution fails in the container `client`, and how to fix it.
 /// `server` is the address at which containers reach the agent's DNS server.
-async fn with_cause_and_fix(
+async fn add_dns_cause_and_fix(
     problem: Problem,
-    lookup: &ContainerLookup,
+    lookup: &ContainerDnsTest,
     client: &ClientContainer,
     server: SocketAddr,
     config: &Config,
@@ -134,7 +137,10 @@ async fn with_cause_and_fix(
         return problem
             .fix("give containers a name server that forwards the zone (docs/discovery/dns.md)");
     }
-    let servers = [agent].into_iter().chain(others).take(NAME_SERVERS_MAX);
+    let servers = [agent]
+        .into_iter()
+        .chain(others)
+        .take(RESOLVER_NAME_SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
     // If a container with musl libc is on Docker's default network, advise moving it to another
     // network. musl queries all name servers at once and takes the first answer. On any other
@@ -184,30 +190,33 @@ fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
         .lines()
         .filter_map(|line| line.strip_prefix("nameserver"));
     let servers = lines.filter_map(|rest| rest.trim().parse().ok());
-    Some(servers.take(NAME_SERVERS_MAX).collect())
+    Some(servers.take(RESOLVER_NAME_SERVERS_MAX).collect())
 }
 
 /// Sends a test query from inside a container to each of its name servers. If none resolves the
 /// name, also queries the agent's DNS server directly.
 ///
-/// Returns `None` if this process cannot enter the container's network namespace. This function
+/// Returns `NoAnswer` if this process cannot enter the container's network namespace. This function
 /// blocks.
-fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option<ContainerLookup> {
+fn test_dns_from_container(
+    client: &ClientContainer,
+    agent: SocketAddr,
+) -> Option<ContainerDnsTest> {
     let process = client.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
     let servers = read_name_servers(&client.resolv_conf)?;
     let mut answers = Vec::new();
     for server in &servers {
-        answers.push(query_in_namespace(process, inode, *server)?);
+        answers.push(query_dns_in_netns(process, inode, *server)?);
     }
     let is_agent_silent = !answers.contains(&LookupOutcome::Found)
         && is_usable_as_docker_dns(agent)
-        && query_in_namespace(process, inode, agent.ip())? == LookupOutcome::NoAnswer;
+        && query_dns_in_netns(process, inode, agent.ip())? == LookupOutcome::NoAnswer;
     let loader = format!(
         "/proc/{process}/root/lib/ld-musl-{}.so.1",
         std::env::consts::ARCH
     );
-    Some(ContainerLookup {
+    Some(ContainerDnsTest {
         servers,
         answers,
         has_musl: fs::symlink_metadata(loader).is_ok(),
@@ -215,9 +224,9 @@ fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option
     })
 }
 
-/// Sends the test query to `server` from the network namespace of `process`. Returns `None` if that
-/// namespace cannot be entered.
-fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
+/// Sends the test query to `server` from the network namespace of `process`. Returns `NoAnswer` if
+/// that namespace cannot be entered.
+fn query_dns_in_netns(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
     let any = match server {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -228,7 +237,7 @@ fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<Lookup
 }
 
 fn send_dns_query(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
-    socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    socket.set_read_timeout(Some(DNS_ANSWER_TIMEOUT))?;
     socket.connect((server, DNS_PORT))?;
     socket.send(DNS_QUERY_PACKET)?;
     // Read the first four bytes of the DNS header: the ID, and the flags, which end with the
@@ -263,14 +272,14 @@ mod tests {
             ),
             (&[LookupOutcome::NoAnswer], [false, false]),
         ] {
-            let lookups = [false, true].map(|has_musl| ContainerLookup {
+            let lookups = [false, true].map(|has_musl| ContainerDnsTest {
                 servers: Vec::new(),
                 answers: answers.to_vec(),
                 has_musl,
                 is_agent_silent: false,
             });
             assert_eq!(
-                lookups.map(|lookup| lookup.succeeds()),
+                lookups.map(|lookup| lookup.resolves_name()),
                 expected,
                 "{answers:?}"
             );

@@ -49,13 +49,13 @@ pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
             Err(problem) if any_seed_responds => problem.into_warning().into(),
             Err(problem) => problem.into(),
         });
-    findings.chain(check_clock(offsets)).collect()
+    findings.chain(check_clock_against_seeds(offsets)).collect()
 }
 
 /// Connects to a seed. Returns the offset of its clock, if its API responds.
 async fn probe_seed(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
-    if seeds.has_api_port(seed) {
-        return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, ""));
+    if seeds.seed_uses_api_port(seed) {
+        return Err(seeds.join_failure_problem(seed, SeedErrorKind::UNREACHABLE, ""));
     }
     let address = |port| Address {
         host: seed.host.clone(),
@@ -68,19 +68,25 @@ async fn probe_seed(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> 
     {
         Ok(_) => {}
         Err(DialError::Resolve(error)) => {
-            return Err(seeds.problem(seed, SeedErrorKind::Unresolved, error));
+            return Err(seeds.join_failure_problem(seed, SeedErrorKind::Unresolved, error));
         }
-        Err(error) => return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, error)),
+        Err(error) => {
+            return Err(seeds.join_failure_problem(seed, SeedErrorKind::UNREACHABLE, error));
+        }
     }
-    let offset = timeout(SEED_REQUEST_TIMEOUT, clock_offset(address(seeds.api_port))).await;
+    let offset = timeout(
+        SEED_REQUEST_TIMEOUT,
+        fetch_clock_offset_seconds(address(seeds.api_port)),
+    )
+    .await;
     Ok(offset.ok().flatten())
 }
 
 /// Returns the seconds by which the clock of the agent at this address is ahead of the local one.
-async fn clock_offset(address: Address) -> Option<f64> {
+async fn fetch_clock_offset_seconds(address: Address) -> Option<f64> {
     let agent = AgentClient::new(AgentEndpoint::remote(address)).ok()?;
     let (sent, before) = (Instant::now(), Timestamp::now());
-    let overview = agent.overview().await.ok()?;
+    let overview = agent.fetch_overview().await.ok()?;
     let half = sent.elapsed().as_secs_f64() / 2.0;
     let theirs: Timestamp = overview.now.parse().ok()?;
     Some(theirs.duration_since(before).as_secs_f64() - half)
@@ -88,7 +94,7 @@ async fn clock_offset(address: Address) -> Option<f64> {
 
 /// Compares the local clock with the seeds' clocks. `offsets` holds how many seconds each seed is
 /// ahead. The check uses their lower median, as the agents do.
-fn check_clock(mut offsets: Vec<f64>) -> Option<Finding> {
+fn check_clock_against_seeds(mut offsets: Vec<f64>) -> Option<Finding> {
     offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;
     let (side, seconds) = (
@@ -115,12 +121,14 @@ mod tests {
 
     #[test]
     fn clock_is_compared_with_the_lower_median() {
-        let state = |offsets: &[f64]| check_clock(offsets.to_vec()).map(|finding| finding.state);
+        let state = |offsets: &[f64]| {
+            check_clock_against_seeds(offsets.to_vec()).map(|finding| finding.state)
+        };
         assert_eq!(state(&[]), None);
         assert_eq!(state(&[900.0, 0.1]), Some(FindingStatus::Ok));
         assert_eq!(state(&[0.0, 5.0, 6.0]), Some(FindingStatus::Warning));
         assert_eq!(state(&[-400.0]), Some(FindingStatus::Failed));
-        let summary = check_clock(vec![-400.0]).unwrap().what;
+        let summary = check_clock_against_seeds(vec![-400.0]).unwrap().what;
         assert!(summary.contains("400.0 s ahead of"), "{summary}");
     }
 }

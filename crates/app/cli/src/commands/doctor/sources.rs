@@ -48,7 +48,7 @@ pub(super) async fn check_discovery_sources(config: &Config) -> Vec<Finding> {
 
 async fn check_kubernetes(config: &Config) -> Result<Vec<Finding>, Problem> {
     let server = &config.kubernetes.access;
-    let preview = kubernetes::preview(
+    let preview = kubernetes::preview_discovery(
         config.kubernetes.clone(),
         &config.node_name,
         Resolver::default(),
@@ -91,7 +91,8 @@ async fn check_static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let command = format!("sidecar static check {}", shell_quote(&path));
     // The preview fails only if the host has no address to advertise, and another check reports
     // that.
-    let Ok(checked) = static_check::preview_file(config, config.static_file.clone()).await else {
+    let Ok(checked) = static_check::preview_static_file(config, config.static_file.clone()).await
+    else {
         return Ok(Vec::new());
     };
     let preview = checked.map_err(|error| error.to_problem(&config.static_file))?;

@@ -21,14 +21,17 @@ const LEGACY_PORT_IN_USE_TEXT: &str =
 /// command that stops that process.
 pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem]) {
     add_missing_problem_codes(agent, problems).await;
-    if !problems.iter().any(|problem| taken_port(problem).is_some()) {
+    if !problems
+        .iter()
+        .any(|problem| port_in_use_from_problem(problem).is_some())
+    {
         return;
     }
-    let Ok(bind_ip) = agent.bind_ip().await else {
+    let Ok(bind_ip) = agent.fetch_bind_ip().await else {
         return;
     };
     for problem in problems {
-        let owner = taken_port(problem).and_then(|(protocol, port)| {
+        let owner = port_in_use_from_problem(problem).and_then(|(protocol, port)| {
             port_owner::find_owner(protocol, SocketAddr::new(bind_ip, port))
         });
         let Some(owner) = owner else {
@@ -41,7 +44,7 @@ pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem
     }
 }
 
-fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
+fn port_in_use_from_problem(problem: &Problem) -> Option<(Protocol, u16)> {
     let protocol = match problem.code? {
         ProblemCode::TcpPortInUse => Protocol::Tcp,
         ProblemCode::UdpPortInUse => Protocol::Udp,
@@ -60,7 +63,7 @@ async fn add_missing_problem_codes(agent: &AgentClient, problems: &mut [Problem]
     if uncoded.is_empty() {
         return;
     }
-    let Ok(proxy) = agent.proxy().await else {
+    let Ok(proxy) = agent.fetch_builtin_proxy_stats().await else {
         return;
     };
     for problem in uncoded {

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use config::testing::{config, resolve};
+use config::testing::{config_from_variables, try_config_from_variables};
 
 use super::*;
 use crate::api_client::{
@@ -18,7 +18,7 @@ fn minimal_config(others: &[(&str, &str)]) -> Config {
         ("SIDECAR_ADVERTISE_IP", "127.0.0.1"),
         ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.1"),
     ];
-    config(&[&variables, others].concat())
+    config_from_variables(&[&variables, others].concat())
 }
 
 fn of<'a>(findings: &'a [Finding], step: &str) -> Vec<&'a Finding> {
@@ -41,7 +41,8 @@ fn states(findings: &[Finding], step: &str) -> Vec<FindingStatus> {
 
 #[tokio::test]
 async fn every_invalid_variable_is_reported() {
-    let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
+    let bad =
+        try_config_from_variables(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
     let findings = run_all_checks(None, bad, None).await.unwrap();
     assert_eq!(states(&findings, "config"), [FindingStatus::Failed; 2]);
     assert!(findings.iter().all(|finding| finding.fix.is_some()));
@@ -56,7 +57,7 @@ async fn busy_port_is_reported_with_its_owner() {
         ("SIDECAR_HTTP_BIND", &format!("127.0.0.1:{port}")),
         ("SIDECAR_DNS_BIND", &format!("127.0.0.1:{port}")),
     ]);
-    let findings = host::check_host_resources(&config).await;
+    let findings = host::check_host_requirements(&config).await;
     for step in ["gossip", "api", "dns"] {
         let finding = failure(&findings, step);
         let owner = format!("(pid {})", std::process::id());
@@ -71,7 +72,7 @@ async fn readable_key_files_are_reported_without_their_keys() {
     use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("keys");
-    let key = crate::keygen::generate(32).unwrap();
+    let key = crate::keygen::generate_gossip_key(32).unwrap();
     std::fs::write(&path, format!("{}\n", key.as_str())).unwrap();
     let config = minimal_config(&[("SIDECAR_GOSSIP_KEY_FILE", path.to_str().unwrap())]);
     for (mode, state) in [
@@ -100,7 +101,7 @@ async fn missing_programs_and_engines_are_reported() {
         ("SIDECAR_DISCOVERY", "docker"),
         ("DOCKER_URL", &socket),
     ]);
-    failure(&host::check_host_resources(&config).await, "haproxy");
+    failure(&host::check_host_requirements(&config).await, "haproxy");
     let findings = sources::check_discovery_sources(&config).await;
     let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
     assert!(remedy.contains("check that Docker is running"), "{remedy}");
@@ -110,13 +111,14 @@ async fn missing_programs_and_engines_are_reported() {
 async fn one_reachable_seed_is_enough() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let good = listener.local_addr().unwrap().to_string();
-    let findings =
-        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings())
-            .await;
+    let findings = seeds::check_seeds(
+        &minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).seed_join_settings(),
+    )
+    .await;
     assert_eq!(states(&findings, "seeds"), [FindingStatus::Failed]);
     let both = format!("127.0.0.1:1,{good}");
     let findings =
-        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
+        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", &both)]).seed_join_settings()).await;
     assert_eq!(
         states(&findings, "seeds"),
         [FindingStatus::Warning, FindingStatus::Ok]
@@ -159,7 +161,7 @@ fn running(settings: &[(&str, &str)], local: &str) -> ResponseScript {
 
 async fn diagnosis(script: ResponseScript, own: &[(&str, &str)]) -> Vec<Finding> {
     let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
-    run_all_checks(Some(agent.endpoint), resolve(own), None)
+    run_all_checks(Some(agent.endpoint), try_config_from_variables(own), None)
         .await
         .unwrap()
 }
@@ -211,14 +213,14 @@ async fn docker_outage_comes_first_without_an_agent() {
 #[tokio::test]
 async fn seed_with_the_api_port_is_corrected() {
     let config = minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
-    let findings = seeds::check_seeds(&config.join_settings()).await;
+    let findings = seeds::check_seeds(&config.seed_join_settings()).await;
     let command = failure(&findings, "seeds").command.as_deref();
     assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
 }
 
 #[tokio::test]
 async fn new_key_is_not_proposed_beside_a_key_that_is_meant() {
-    let key = crate::keygen::generate(32).unwrap();
+    let key = crate::keygen::generate_gossip_key(32).unwrap();
     let overview = r#"{"hostname":"web-01","ready":true,"encrypted":false,"problems":0}"#;
     let (misspelt, right) = (
         [("SIDECAR_GOSIP_KEY", key.as_str())],

@@ -11,7 +11,7 @@ use crate::{
     api_client::{agent::AgentClient, mutations::DrainAction},
     terminal::{
         output::{Colour, Output},
-        text::{printable, printable_message},
+        text::{escape_for_terminal, printable_message},
     },
 };
 
@@ -26,7 +26,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let Overview { hostname, .. } = agent.overview().await?;
+    let Overview { hostname, .. } = agent.fetch_overview().await?;
     if let Some(meant) = options
         .host
         .as_ref()
@@ -58,9 +58,9 @@ pub(super) async fn run(
     };
     let result = response.deserialize()?;
     if options.json {
-        output.json(&response.text)?;
+        output.write_json(&response.text)?;
     } else {
-        output.lines(&outcome_lines(&result, wait, output))?;
+        output.write_lines(&host_drain_outcome_lines(&result, wait, output))?;
     }
     Ok(exit_code(&result))
 }
@@ -86,10 +86,14 @@ fn is_still_busy_or_unhealthy(instance: &HostDrainInstance) -> bool {
         )
 }
 
-fn outcome_lines(result: &HostDrainResponse, wait: Duration, output: &Output) -> Vec<String> {
+fn host_drain_outcome_lines(
+    result: &HostDrainResponse,
+    wait: Duration,
+    output: &Output,
+) -> Vec<String> {
     let (host, is_drained) = (&result.hostname, result.drained);
     let state = if is_drained { "drained" } else { "not drained" };
-    let mut lines = vec![printable(&format!("{host} is {state}"))];
+    let mut lines = vec![escape_for_terminal(&format!("{host} is {state}"))];
     for instance in &result.instances {
         let (id, name) = (&instance.id, &instance.name);
         let detail = match is_drained {
@@ -178,7 +182,7 @@ mod tests {
             "instances":[{"id":"0f","name":"db","status":"Draining","connections":null,"clients":[]}],
             "applied":{"confirmed":["web-01"],"unconfirmed":["web-02"],"not_asked":["old"]}}"#;
         let script = ResponseScript::default().with_response("/api/v2/host/drain", 202, response);
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         assert_eq!(
             drained(script, "web-01", &mut output).await,
             Ok(Exit::Unconfirmed)
@@ -192,7 +196,7 @@ mod tests {
             without a healthy instance: db
             the agent cannot save this in SIDECAR_STATE_DIR, so a restart or a reboot may undo it
         "#]]
-        .assert_eq(&output.text());
+        .assert_eq(&output.buffered_text());
     }
 
     #[tokio::test]
@@ -201,7 +205,7 @@ mod tests {
             ("", "has an older version"),
             ("web-02", "must go to web-02"),
         ] {
-            let failure = drained(ResponseScript::default(), host, &mut Output::buffer()).await;
+            let failure = drained(ResponseScript::default(), host, &mut Output::in_memory()).await;
             let text = failure.unwrap_err().to_string();
             assert!(text.contains(expected), "{text}");
         }

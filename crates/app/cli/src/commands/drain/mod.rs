@@ -23,11 +23,11 @@ use crate::{
             DrainAction::{self, Drain, Undrain},
             DrainTimeouts,
         },
-        subject::{LOCAL_NAMES_HINT, ResolvedArgument},
+        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedArgument},
     },
     terminal::{
-        output::{Colour, Output, print_message},
-        text::printable,
+        output::{Colour, Output, print_to_stderr},
+        text::escape_for_terminal,
     },
 };
 
@@ -49,10 +49,12 @@ pub struct DrainOptions {
 
 #[derive(Debug, Default, Args)]
 pub struct Options {
-    /// ID or ID prefix (at least 4 characters), or name of a container or of a service with one instance on the host.
+    /// ID or ID prefix (at least 4 characters), or name of a container or of a service with one
+    /// instance on the host.
     #[arg(value_name = "ID|NAME", required_unless_present = "host")]
     subject: Option<String>,
-    /// All current and future instances on the agent's host; implies --wait. A name, if given, must be that host's.
+    /// All current and future instances on the agent's host; implies --wait. A name, if given, must
+    /// be that host's.
     #[arg(long, value_name = "HOST", num_args = 0..=1, default_missing_value = "", conflicts_with = "subject")]
     host: Option<String>,
     /// Wait until every host has confirmed that it applied the command, at most this long.
@@ -86,20 +88,28 @@ pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result
         common,
     } = options;
     match &common.subject {
-        Some(subject) => common.run(subject, Drain, *timeout, output).await,
+        Some(subject) => {
+            common
+                .run_drain_or_undrain(subject, Drain, *timeout, output)
+                .await
+        }
         None => host::run(common, Drain, *timeout, *force, output).await,
     }
 }
 
 pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     match &options.subject {
-        Some(subject) => options.run(subject, Undrain, None, output).await,
+        Some(subject) => {
+            options
+                .run_drain_or_undrain(subject, Undrain, None, output)
+                .await
+        }
         None => host::run(options, Undrain, None, false, output).await,
     }
 }
 
 impl Options {
-    async fn run(
+    async fn run_drain_or_undrain(
         &self,
         argument: &str,
         action: DrainAction,
@@ -107,16 +117,16 @@ impl Options {
         output: &mut Output,
     ) -> Result<Exit, Error> {
         let agent = AgentClient::from_connection(&self.connection)?;
-        let overview = agent.overview().await?;
-        let subject = ResolvedArgument::resolve(&agent, argument).await;
-        let all = agent.instances().await?;
+        let overview = agent.fetch_overview().await?;
+        let subject = ResolvedArgument::resolve_and_warn(&agent, argument).await;
+        let all = agent.fetch_instances().await?;
         let times = DrainTimeouts {
             timeout,
             wait: self.wait,
             idle: None,
         };
-        let send = async |id: &str| agent.set_drain(id, action, times).await;
-        let selected = select_instance(subject.selector(), &overview.hostname, &all.instances);
+        let send = async |id: &str| agent.set_instance_drain(id, action, times).await;
+        let selected = select_instance(subject.api_selector(), &overview.hostname, &all.instances);
         let selected = selected.map_err(|failure| with_container_hint(failure, argument, &subject));
         let (instance, response) = match (selected, subject.container_id()) {
             (Ok(instance), _) if instance.hostname != overview.hostname => {
@@ -146,9 +156,9 @@ impl Options {
         };
         let result = response.deserialize()?;
         if self.json {
-            output.json(&response.text)?;
+            output.write_json(&response.text)?;
         } else {
-            output.lines(&self.outcome_lines(&result, output))?;
+            output.write_lines(&self.outcome_lines(&result, output))?;
         }
         if let Some(instance) = instance.filter(|_| result.status == InstanceStatus::Draining) {
             print_sticky_sessions_note(instance);
@@ -175,12 +185,12 @@ impl Options {
                 "{id} of {name} on {host} is a one-off container (docker \
                  compose run), and gets no traffic"
             );
-            return vec![printable(&outcome)];
+            return vec![escape_for_terminal(&outcome)];
         }
         let mut outcome = format!("{id} of {name} on {host} is {}", result.status);
         let until = result.until.map(format_timestamp_millis);
         outcome.extend(until.map(|time| format!(" until {time}")));
-        let mut lines = vec![printable(&outcome)];
+        let mut lines = vec![escape_for_terminal(&outcome)];
         if result.host_drained {
             let hint = "its whole host is drained, until `sidecar undrain --host`";
             lines.push(output.paint(Colour::Yellow, hint));
@@ -199,7 +209,7 @@ impl Options {
 /// Tells the user if a draining instance still serves sticky sessions.
 pub(super) fn print_sticky_sessions_note(instance: &Instance) {
     if instance.sticky.as_deref() == Some("cookie") {
-        print_message(&format!(
+        print_to_stderr(&format!(
             "{} has Sticky=cookie, and serves its existing sessions until it stops",
             instance.id
         ));
@@ -239,7 +249,7 @@ async fn wrong_host_error(agent: &AgentClient, host: &str, what: &str, command: 
 
 /// Returns the IP address of a host, as the agent knows it.
 async fn host_ip(agent: &AgentClient, host: &str) -> Option<String> {
-    let hosts = agent.hosts().await.ok()?;
+    let hosts = agent.fetch_hosts().await.ok()?;
     let member = hosts.hosts.iter().find(|member| member.name == host)?;
     Some(member.ip()?.to_string())
 }
@@ -278,8 +288,9 @@ fn select_instance<'a>(
     }
     match matching.as_slice() {
         [] => {
-            let mut text =
-                format!("no instance has the ID or the name {argument:?}; {LOCAL_NAMES_HINT}");
+            let mut text = format!(
+                "no instance has the ID or the name {argument:?}; {CONTAINER_NAME_SCOPE_HINT}"
+            );
             if argument.chars().count() < ID_PREFIX_CHARS_MIN {
                 text.push_str("; an ID prefix needs at least 4 characters");
             }
@@ -374,11 +385,11 @@ mod tests {
         ] {
             let (agent, mut heads_rx) =
                 scripted::start_mock_agent(script(&response(applied))).await;
-            let mut output = Output::buffer();
+            let mut output = Output::in_memory();
             let outcome = drained(&agent, "web", wait, &mut output).await;
             assert_eq!(outcome, Ok(exit), "{applied}");
             let first = "aaaa1111 of web on web-01 is Draining until 2026-02-03T12:10:00.000Z\n";
-            assert_eq!(output.text(), format!("{first}{lines}"));
+            assert_eq!(output.buffered_text(), format!("{first}{lines}"));
             let last = std::iter::from_fn(|| heads_rx.try_recv().ok())
                 .last()
                 .unwrap();
@@ -395,12 +406,12 @@ mod tests {
             "applied":{},"one_off":true}"#;
         let script = script("{}").with_response("/api/v2/instances/eeee11112222/drain", 202, job);
         let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
         assert_eq!(outcome, Ok(Exit::Ok));
         assert!(
             output
-                .text()
+                .buffered_text()
                 .contains("is a one-off container (docker compose run)")
         );
         let failure = drained(&agent, "ffff11112222", WAIT, &mut output)
@@ -416,7 +427,7 @@ mod tests {
     #[tokio::test]
     async fn instance_on_another_host_fails_with_the_right_command() {
         let (agent, _heads_rx) = scripted::start_mock_agent(script("{}")).await;
-        let failure = drained(&agent, "cart", WAIT, &mut Output::buffer()).await;
+        let failure = drained(&agent, "cart", WAIT, &mut Output::in_memory()).await;
         let port = agent.endpoint.address.port;
         let expected = format!(
             "cccc1111 of cart runs on web-02, not on web-01; run `sidecar drain cccc1111 --timeout 10m0s --wait=30s --addr \

@@ -4,25 +4,28 @@
 use api::schema::{CallUnit, CallerKind, ServiceTraffic, TrafficSummary};
 
 use crate::{
-    commands::traffic::coverage::{self, StatsKind},
-    terminal::{table::Table, text::printable},
+    commands::traffic::coverage::{self, ExtraStatsKind},
+    terminal::{table::Table, text::escape_for_terminal},
 };
 
 /// Lists the callers of a service, from a summary of the last hour.
 pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize) -> Vec<String> {
-    let name = printable(service);
+    let name = escape_for_terminal(service);
     let stats = summary.services.iter().find(|row| row.name == service);
     let (heading, mut details) = match stats.filter(|stats| !stats.callers.is_empty()) {
         Some(stats) => (
             format!("{name}: callers in the last hour"),
-            callers_table(stats).lines(width.saturating_sub(2)),
+            callers_table(stats).format_lines(width.saturating_sub(2)),
         ),
         None => (
             format!("{name}: {}", coverage::no_calls_message(summary)),
             vec![],
         ),
     };
-    details.extend(coverage::coverage_gap_notes(summary, StatsKind::Callers));
+    details.extend(coverage::coverage_gap_notes(
+        summary,
+        ExtraStatsKind::Callers,
+    ));
     let details = details.iter().map(|line| format!("  {line}"));
     [heading].into_iter().chain(details).collect()
 }

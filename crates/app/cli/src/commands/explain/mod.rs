@@ -21,7 +21,7 @@ use crate::{
     terminal::{
         finding,
         output::{Colour, Output},
-        text::{printable, printable_message},
+        text::{escape_for_terminal, printable_message},
     },
 };
 
@@ -31,7 +31,8 @@ const FIREWALL_HINT: &str = "if containers on this host cannot connect, its fire
 /// What is to be explained.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Name of a service (`shop/db`, or just `db`) or container, ID or ID prefix (at least 4 characters), or service port.
+    /// Name of a service (`shop/db`, or just `db`) or container, ID or ID prefix (at least 4
+    /// characters), or service port.
     #[arg(value_name = "NAME|ID|PORT")]
     subject: String,
     #[command(flatten)]
@@ -56,16 +57,16 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let subject = ResolvedArgument::resolve(&agent, &options.subject).await;
+    let subject = ResolvedArgument::resolve_and_warn(&agent, &options.subject).await;
     let explanation =
         fetch_explanation(&agent, subject.selector_or_container_name(), flags).await?;
     let service = explanation.service.as_deref();
     if options.json {
         let traffic = match service {
-            Some(service) => agent.traffic("1h", Some(service)).await.ok(),
+            Some(service) => agent.fetch_traffic("1h", Some(service)).await.ok(),
             None => None,
         };
-        output.json(&encode(&ExplanationWithTraffic {
+        output.write_json(&encode(&ExplanationWithTraffic {
             explanation: &explanation,
             traffic,
         }))?;
@@ -75,19 +76,19 @@ pub(super) async fn run(
             lines.push(FIREWALL_HINT.to_owned());
         }
         if explanation.routed && agent.endpoint.is_this_host() {
-            let warnings = super::doctor::gateways::gateway_warnings(&agent).await;
+            let warnings = super::doctor::gateways::missing_route_warnings(&agent).await;
             lines.extend(
                 warnings
                     .iter()
                     .map(|step| finding::format_finding(step, output)),
             );
         }
-        output.lines(&lines)?;
+        output.write_lines(&lines)?;
         // Print the traffic last, because fetching it is slow if a host is down.
         if let Some(service) = service {
-            output.lines(&http_mode_hint(&agent, service, &explanation).await)?;
-            let lines = traffic_lines(&agent, service, output).await;
-            output.lines(&lines)?;
+            output.write_lines(&http_mode_hint(&agent, service, &explanation).await)?;
+            let lines = failure_and_caller_lines(&agent, service, output).await;
+            output.write_lines(&lines)?;
         }
     }
     Ok(if explanation.routed {
@@ -109,16 +110,20 @@ async fn http_mode_hint(
     if !name.contains('/') || steps.any(|step| step.step == routes::PROXY_MODE_PROBLEM_COMPONENT) {
         return None;
     }
-    let Services { services, .. } = agent.services().await.ok()?;
+    let Services { services, .. } = agent.fetch_services().await.ok()?;
     let hint = projects::http_mode_hints(&services, &|other| other == name).pop()?;
     Some(printable_message(&hint.to_string()))
 }
 
 /// Describes the calls to a service: whether they fail now, and who has made them in the last hour.
-async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> Vec<String> {
+async fn failure_and_caller_lines(
+    agent: &AgentClient,
+    service: &str,
+    output: &Output,
+) -> Vec<String> {
     let summaries = tokio::try_join!(
-        agent.traffic(traffic::RECENT_TRAFFIC_WINDOW, Some(service)),
-        agent.traffic("1h", Some(service)),
+        agent.fetch_traffic(traffic::RECENT_TRAFFIC_WINDOW, Some(service)),
+        agent.fetch_traffic("1h", Some(service)),
     );
     let (recent, hour) = match summaries {
         Ok(summaries) => summaries,
@@ -134,7 +139,7 @@ async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> V
             .with_command(format!("sidecar history {}", shell_quote(service)));
         lines.push(format!(
             "{}: failing in the last minute",
-            printable(service)
+            escape_for_terminal(service)
         ));
         let step = finding::format_finding(&Finding::from(problem), output);
         lines.push(format!("  {step}"));
@@ -146,7 +151,7 @@ async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> V
 /// Returns whether a firewall may drop the packets of this host's containers.
 fn may_drop_container_packets() -> bool {
     #[cfg(target_os = "linux")]
-    return super::doctor::firewall::may_block_containers();
+    return super::doctor::firewall::may_firewall_block_containers();
     #[cfg(not(target_os = "linux"))]
     return false;
 }
@@ -158,23 +163,23 @@ async fn fetch_explanation(
     subject: &str,
     flags: &AgentFlags,
 ) -> Result<Explanation, Error> {
-    match agent.explanation(subject).await {
+    match agent.fetch_explanation(subject).await {
         Err(failure) if failure.exit == Exit::No => {}
         explanation => return explanation,
     }
     let mut context = ExplainContext {
-        overview: agent.overview().await?,
-        instances: agent.instances().await?.instances,
-        hosts: agent.hosts().await?.hosts,
-        routes: agent.routes().await?,
-        local: agent.local_status().await?,
-        proxy: agent.proxy().await?,
+        overview: agent.fetch_overview().await?,
+        instances: agent.fetch_instances().await?.instances,
+        hosts: agent.fetch_hosts().await?.hosts,
+        routes: agent.fetch_routes().await?,
+        local: agent.fetch_local_status().await?,
+        proxy: agent.fetch_builtin_proxy_stats().await?,
         api_port: agent.endpoint.address.port,
         is_tls: agent.endpoint.scheme == "https",
         ..ExplainContext::default()
     };
     context.failures = agent
-        .fetch_check_failures(&context.select_remote_instances(subject))
+        .fetch_check_failures(&context.remote_instances_matching_subject(subject))
         .await;
     if context.is_unknown_subject(subject)
         && agent.endpoint.is_this_host()
@@ -189,7 +194,7 @@ async fn fetch_explanation(
 /// those of this process are used.
 async fn agent_docker_settings(agent: &AgentClient, flags: &AgentFlags) -> Option<DockerSettings> {
     let config = match AgentSettings::fetch(agent).await {
-        Some(settings) => settings.config(&environment()).ok()?,
+        Some(settings) => settings.to_config(&environment()).ok()?,
         None => flags.resolve().ok()?,
     };
     Some(DockerSettings {
@@ -200,14 +205,17 @@ async fn agent_docker_settings(agent: &AgentClient, flags: &AgentFlags) -> Optio
 }
 
 fn explanation_lines(explanation: &Explanation, output: &Output) -> Vec<String> {
-    let (mut lines, host) = (Vec::new(), printable(&explanation.host));
+    let (mut lines, host) = (Vec::new(), escape_for_terminal(&explanation.host));
     for part in &explanation.parts {
         let verdict = if part.routed {
             output.paint(Colour::Green, "routed")
         } else {
             output.paint(Colour::Red, "not routed")
         };
-        lines.push(format!("{}: {verdict} on {host}", printable(&part.title)));
+        lines.push(format!(
+            "{}: {verdict} on {host}",
+            escape_for_terminal(&part.title)
+        ));
         let steps = part.steps.iter();
         lines.extend(steps.map(|step| format!("  {}", finding::format_finding(step, output))));
     }
@@ -224,7 +232,7 @@ mod tests {
     async fn printed(script: ResponseScript, subject: &str) -> String {
         let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
         let explanation = fetch_explanation(&agent, subject, &AgentFlags::default()).await;
-        explanation_lines(&explanation.unwrap(), &Output::buffer()).join("\n")
+        explanation_lines(&explanation.unwrap(), &Output::in_memory()).join("\n")
     }
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use sys::text::{format_list_up_to, pluralize};
 use super::local_agent::LocalAgentHandle;
 use crate::{
     api_client::address::ConnectionFlags,
-    terminal::{output::Output, text::short_fingerprints},
+    terminal::{output::Output, text::format_short_fingerprints},
 };
 
 /// Maximum number of hosts named in one line of output.
@@ -37,15 +37,15 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             "the host may be only partly expelled, so run the command again \
              on any cluster member: {failure}"
         ))
-        .with_exit(Exit::Unreachable),
+        .with_exit_code(Exit::Unreachable),
         _ => failure,
     })?;
     let expelled = document.deserialize()?;
     if options.json {
-        output.json(&document.text)?;
+        output.write_json(&document.text)?;
     } else {
-        output.lines(&expulsion_lines(&expelled))?;
-        output.lines(old_proxy_warning(&expelled, &running.hosts).as_slice())?;
+        output.write_lines(&expulsion_lines(&expelled))?;
+        output.write_lines(old_proxy_warning(&expelled, &running.hosts).as_slice())?;
     }
     let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
     Ok(if is_confirmed {
@@ -56,7 +56,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 fn expulsion_lines(expelled: &ExpelResponse) -> Vec<String> {
-    let host = match short_fingerprints(&expelled.fingerprints) {
+    let host = match format_short_fingerprints(&expelled.fingerprints) {
         keys if keys.is_empty() => expelled.name.clone(),
         keys => format!("{} ({keys})", expelled.name),
     };

@@ -14,7 +14,7 @@ use catalog::GuestScope;
 use clap::Args;
 use config::{AgentFlags, advertise::alternative_addresses, parse::host_port};
 use keys::{
-    commands::{GuestRequest, InvitationRequest, JoinLineChange},
+    commands::{GuestInvitationRequest, InvitationRequest, JoinLineChange},
     guest_line::GuestJoinLine,
     roster::{GUEST_NAME_PREFIX, INVITATION_USES_MAX},
     token::{InvitationCredentials, InvitationSecret, JoinToken, TOKEN_ENV_VAR},
@@ -31,7 +31,7 @@ use super::{join::send_join_line, local_agent::LocalAgentHandle};
 use crate::{
     api_client::address::ConnectionFlags,
     commands::drain::parse_duration_up_to,
-    terminal::output::{Output, print_message},
+    terminal::output::{Output, print_to_stderr},
 };
 
 /// Default validity of a join line: for a host, and for a guest.
@@ -62,7 +62,8 @@ pub struct Options {
     /// Name the guest guest-NAME; default: a random name.
     #[arg(long, requires = "guest", value_parser = parse_guest_name)]
     name: Option<String>,
-    /// Address at which the host or guest reaches this member, if it is not the advertised one; may be repeated.
+    /// Address at which the host or guest reaches this member, if it is not the advertised one; may
+    /// be repeated.
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_member_address)]
     via: Vec<String>,
     #[command(flatten)]
@@ -136,7 +137,7 @@ async fn ensure_cluster_key(
 ) -> Result<LocalAgentHandle, Error> {
     let via = options.via.first().filter(|_| !options.guest);
     let address = via.and_then(|address| address.parse().ok());
-    let (had_key, is_alone) = (running.has_key(), running.hosts.len() == 1);
+    let (had_key, is_alone) = (running.has_gossip_key(), running.hosts.len() == 1);
     if running.exclusion.is_some() || (had_key && !(is_alone && address.is_some())) {
         return Ok(running);
     }
@@ -147,17 +148,19 @@ async fn ensure_cluster_key(
     };
     let (running, joined) =
         match send_join_line(running, &options.connection, flags, &request).await {
-            // An older agent cannot store a join line, so it cannot switch to the `--via` address. It
-            // already has a key, so continue with its current address.
+            // An older agent cannot store a join line, so it cannot switch to the `--via` address.
+            // It already has a key, so continue with its current address.
             Err(_) if had_key => {
                 return LocalAgentHandle::await_start(&options.connection, "invite").await;
             }
             outcome => outcome?,
         };
     if joined.restarts && !had_key {
-        print_message("created a cluster key; this host is the first member of a private cluster");
+        print_to_stderr(
+            "created a cluster key; this host is the first member of a private cluster",
+        );
         if address.is_none() {
-            suggest_other_address(&running);
+            suggest_via_flag(&running);
         }
     }
     Ok(running)
@@ -165,12 +168,12 @@ async fn ensure_cluster_key(
 
 /// On a host with several networks, tells the user that `--via` can select another address. The
 /// agent cannot know which network the invited host is in.
-fn suggest_other_address(running: &LocalAgentHandle) {
+fn suggest_via_flag(running: &LocalAgentHandle) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
     };
     if let Some(other) = alternative_addresses(&running.config, address).first() {
-        print_message(&format!(
+        print_to_stderr(&format!(
             "hosts join at {address}; if they cannot reach that address, \
              run `sidecar invite --via {other}`"
         ));
@@ -182,26 +185,26 @@ async fn invite_guest(
     running: &LocalAgentHandle,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    let seeds = [options.via.clone(), running.seeds()].concat();
+    let seeds = [options.via.clone(), running.join_line_seeds()].concat();
     let line = GuestJoinLine::new(running.config.cluster_name.clone(), seeds).map_err(rng_error)?;
     let (fingerprint, only) = (line.fingerprint(), GuestScope(options.only.clone()));
     let random_name = || format!("{GUEST_NAME_PREFIX}{}", &fingerprint.to_short_hex()[..6]);
     let ttl = options.ttl.unwrap_or(DEFAULT_GUEST_INVITE_TTL);
-    let request = GuestRequest {
+    let request = GuestInvitationRequest {
         fingerprint,
         name: options.name.clone().unwrap_or_else(random_name),
         key: line.member_auth_key(),
         only: only.clone(),
         ttl,
     };
-    let known = running.agent.instances().await?;
+    let known = running.agent.fetch_instances().await?;
     let request = Zeroizing::new(json::encode(&request));
     let guest = running
         .agent
         .invite_guest(running.write_proof_file(&request)?)
         .await?;
-    output.write(&format!("{TOKEN_ENV_VAR}={}\n", *line.encode()))?;
-    print_message(&format!(
+    output.write_unwrapped(&format!("{TOKEN_ENV_VAR}={}\n", *line.encode()))?;
+    print_to_stderr(&format!(
         "with this line, `sidecar connect` reaches {only} for {}; `sidecar \
          expel {}` revokes the access",
         format_duration_in_words(ttl),
@@ -212,9 +215,9 @@ async fn invite_guest(
         if !known
             .instances
             .iter()
-            .any(|instance| one.allows_name(&instance.name, instance.project.is_some()))
+            .any(|instance| one.allows_service(&instance.name, instance.project.is_some()))
         {
-            print_message(&format!(
+            print_to_stderr(&format!(
                 "no service or project is called {one} now; `sidecar services` lists them"
             ));
         }
@@ -250,10 +253,10 @@ async fn invite_host(
         is_open: false,
         is_private: running.config.gossip_security.is_private,
         cluster_name: running.config.cluster_name.clone(),
-        seeds: [options.via.clone(), running.seeds()].concat(),
+        seeds: [options.via.clone(), running.join_line_seeds()].concat(),
     };
-    output.write(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
-    print_message(&format!(
+    output.write_unwrapped(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
+    print_to_stderr(&format!(
         "this line admits {} within {}, through the agent of {}: paste it into `sidecar \
          join` on the new host, or set it in that agent's environment",
         pluralize(options.uses, "host"),
@@ -261,8 +264,9 @@ async fn invite_host(
         invitation.by
     ));
     if io::stdout().is_terminal() {
-        // Bypass `print_message`, which would wrap the command at the terminal's width.
-        let _ = Output::stderr().write(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
+        // Bypass `print_to_stderr`, which would wrap the command at the terminal's width.
+        let _ = Output::stderr()
+            .write_unwrapped(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
     }
     Ok(Exit::Ok)
 }

@@ -18,14 +18,14 @@ use sys::{json, task::run_blocking_work};
 use zeroize::Zeroizing;
 
 use super::{
-    join_token::systemd_config_with_key,
+    join_token::systemd_config_with_unused_key,
     local_agent::{LocalAgentHandle, POLL_INTERVAL, state_directory},
     unreachable_members,
 };
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, retry::RetryPolicy},
     terminal::{
-        output::{Output, print_message},
+        output::{Output, print_to_stderr},
         table::Table,
     },
 };
@@ -42,7 +42,8 @@ const STDIN_BYTES_MAX: u64 = 64 << 10;
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Join line from `sidecar invite` or `join-token`; default: standard input, which other users cannot see.
+    /// Join line from `sidecar invite` or `join-token`; default: standard input, which other users
+    /// cannot see.
     line: Vec<String>,
     /// Leave the current cluster, even if it has other hosts.
     #[arg(long)]
@@ -57,7 +58,7 @@ pub(crate) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let text = if options.line.is_empty() || options.line == ["-"] {
-        read_input()?
+        read_join_line_from_stdin()?
     } else {
         Zeroizing::new(options.line.join(" "))
     };
@@ -69,26 +70,26 @@ pub(crate) async fn run(
     let running = LocalAgentHandle::await_start(&options.connection, "join LINE").await?;
     let (running, joined) = send_join_line(running, &options.connection, flags, &change).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
-    let hosts = running.agent.hosts().await?;
+    let hosts = running.agent.fetch_hosts().await?;
     let unreachable = unreachable_members::unreachable_members_warning(&hosts.hosts).await;
-    output.table(&hosts_table(hosts))?;
-    print_message(match (joined.restarts, joined.has_peers) {
+    output.write_table(&hosts_table(hosts))?;
+    print_to_stderr(match (joined.restarts, joined.has_peers) {
         (true, true) => "this host has joined the cluster",
         (true, false) => "this host now uses its own join line; other hosts can join it now",
         (false, _) => "this host is a member of that cluster already",
     });
     if !overview.status.ready {
         let pending = overview.status.awaited.join(", ");
-        print_message(&format!(
+        print_to_stderr(&format!(
             "its agent still waits for: {pending}; see `sidecar doctor`"
         ));
     }
     if let Some(warning) = unreachable {
-        print_message(&warning);
+        print_to_stderr(&warning);
     }
     if let Some(error) = joined.cannot_connect {
         let port = running.config.gossip_bind.port();
-        print_message(&format!(
+        print_to_stderr(&format!(
             "warning: a member cannot connect back to this host ({error}), so no other host can use its \
              services; open TCP and UDP port {port} on this host, or set SIDECAR_ADVERTISE_IP"
         ));
@@ -96,10 +97,10 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-fn read_input() -> Result<Zeroizing<String>, Error> {
+fn read_join_line_from_stdin() -> Result<Zeroizing<String>, Error> {
     let mut text = Zeroizing::new(String::new());
     let read = if io::stdin().is_terminal() {
-        print_message("paste the line from `sidecar invite`:");
+        print_to_stderr("paste the line from `sidecar invite`:");
         read_pasted_token(&mut io::stdin().lock(), &mut text)
     } else {
         io::stdin()
@@ -128,7 +129,7 @@ fn read_pasted_token(input: &mut dyn BufRead, text: &mut String) -> io::Result<(
             return Ok(());
         }
         if start == 0 {
-            print_message("reading the rest of the line; press Enter if there is none");
+            print_to_stderr("reading the rest of the line; press Enter if there is none");
         }
     }
 }
@@ -154,9 +155,9 @@ pub(super) async fn send_join_line(
     flags: &AgentFlags,
     change: &JoinLineChange,
 ) -> Result<(LocalAgentHandle, JoinResponse), Error> {
-    if !running.has_key()
+    if !running.has_gossip_key()
         && (running.settings.0.misnamed_key
-            || systemd_config_with_key(flags, true).await?.is_some())
+            || systemd_config_with_unused_key(flags, true).await?.is_some())
     {
         return Err(Error::msg(
             "the agent's settings have an unused gossip key, which would take precedence \
@@ -168,9 +169,13 @@ pub(super) async fn send_join_line(
     // reason.
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = run_blocking_work(move || command_proof::lock_key_commands(&directory)).await;
-    let before = running.agent.overview().await?;
+    let before = running.agent.fetch_overview().await?;
     let change = Zeroizing::new(json::encode(change));
-    let joined = match running.agent.join(running.write_proof_file(&change)?).await {
+    let joined = match running
+        .agent
+        .join_cluster(running.write_proof_file(&change)?)
+        .await
+    {
         Err(failure) if failure.is_not_found() => {
             return Err(Error::msg(format!(
                 "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this binary",
@@ -211,7 +216,7 @@ async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overvi
         Err(Some(overview)) if is_member(&overview) => return Ok(*overview),
         Err(_) => {}
     }
-    let local = agent.local_status().await?;
+    let local = agent.fetch_local_status().await?;
     let seeds = local.cluster.unwrap_or_default().seeds;
     let reason = seeds.into_iter().find_map(|seed| seed.reason);
     let problem = Problem::failed(
@@ -236,14 +241,14 @@ async fn poll_overview_until(
     let mut last = None;
     let attempt = async || {
         // The API is unavailable while the agent restarts.
-        let overview = agent.overview().await.map_err(drop)?;
+        let overview = agent.fetch_overview().await.map_err(drop)?;
         if is_reached(&overview) {
             return Ok(overview);
         }
         last = Some(Box::new(overview));
         Err(())
     };
-    let reached = JOIN_RETRY_POLICY.run(attempt, |()| true).await;
+    let reached = JOIN_RETRY_POLICY.run_with_retries(attempt, |()| true).await;
     reached.map_err(|()| last)
 }
 

@@ -20,14 +20,14 @@ use std::{
 use api::schema::{HostKeyChangeProblem, HostKind};
 use clap::Args;
 use config::{
-    AgentFlags, Config, ResolvePurpose, Seed, UserDirectories,
+    AgentFlags, Config, ConfigPurpose, Seed, UserDirectories,
     advertise::{advertise_address, alternative_addresses},
     service::RESTART_COMMAND,
 };
 use keys::{
     join::key_probe::{ProbeTarget, member_accepts_key},
     key_document::{EncryptionMode, KeyDocument, StoredKeys},
-    key_file::{self, GossipKeys},
+    key_file::{self, GossipKeySource},
     rotation::new_key,
     store::{join_line_file::JOIN_LINE_FILE_NAME, state_files},
     token::{JoinToken, TOKEN_ENV_VAR},
@@ -41,13 +41,14 @@ use super::local_agent::{
 use crate::{
     api_client::address::{ConnectionFlags, local_connect_address},
     packaged::{ServiceRole, SystemdService},
-    terminal::output::{Output, print_message},
+    terminal::output::{Output, print_to_stderr},
 };
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Print a join line that makes hosts send all traffic through tunnels, as with SIDECAR_PRIVATE=true.
+    /// Print a join line that makes hosts send all traffic through tunnels, as with
+    /// SIDECAR_PRIVATE=true.
     #[arg(long, conflicts_with = "open")]
     private: bool,
     /// Give all hosts a new key and encrypt with it; the old one stays valid until --finish.
@@ -77,13 +78,13 @@ pub(crate) async fn run(
          because the agent distributes the keys to the other hosts";
         let running = running
             .as_ref()
-            .ok_or_else(|| Error::msg(text).with_exit(Exit::Unreachable))?;
+            .ok_or_else(|| Error::msg(text).with_exit_code(Exit::Unreachable))?;
         let is_complete = options.request_key_change(change, running).await?;
         if !is_complete {
             return Ok(Exit::No);
         }
         if options.open {
-            print_message(&format!(
+            print_to_stderr(&format!(
                 "gossip is in plain text; now remove SIDECAR_JOIN on one host at a time, and any \
                  {JOIN_LINE_FILE_NAME} in its state directory, set SIDECAR_SEEDS, and restart the agent"
             ));
@@ -94,19 +95,19 @@ pub(crate) async fn run(
     let mut token = current_token(running, flags).await?;
     let becomes_private = options.private && !token.is_private;
     token.is_private |= options.private;
-    output.write(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
+    output.write_unwrapped(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
     if token.is_open && token.is_private {
-        print_message(
+        print_to_stderr(
             "hosts with this line cannot reach instances on hosts without a key; to avoid that, \
              convert the cluster with the join line from `sidecar join-token` first",
         );
     } else if becomes_private && is_running {
-        print_message(
+        print_to_stderr(
             "the running agent is not private yet: set this line on one host at a time and restart its agent",
         );
     }
     if token.is_open {
-        print_message(
+        print_to_stderr(
             "gossip of this cluster is in plain text: set this line on one host at a time and \
              restart its agent, then run `sidecar join-token --finish`",
         );
@@ -120,14 +121,17 @@ async fn current_token(
     running: Option<LocalAgentHandle>,
     flags: &AgentFlags,
 ) -> Result<JoinToken, Error> {
-    let written = if running.as_ref().is_some_and(LocalAgentHandle::has_key) {
+    let written = if running
+        .as_ref()
+        .is_some_and(LocalAgentHandle::has_gossip_key)
+    {
         None
     } else {
-        systemd_config_with_key(flags, running.is_some()).await?
+        systemd_config_with_unused_key(flags, running.is_some()).await?
     };
-    let own = match flags.resolve_for(ResolvePurpose::Keyless) {
+    let own = match flags.resolve_for(ConfigPurpose::Keyless) {
         Ok(own) if !own.user_directories.may_store_gossip_keys() => {
-            flags.resolve_with_directories(ResolvePurpose::Keyless, &UserDirectories::default())
+            flags.resolve_with_directories(ConfigPurpose::Keyless, &UserDirectories::default())
         }
         own => own,
     };
@@ -151,7 +155,7 @@ async fn current_token(
 /// # Errors
 /// If the service's settings file contains a key that the agent would ignore. Generating a new key
 /// would then create a second cluster.
-pub(super) async fn systemd_config_with_key(
+pub(super) async fn systemd_config_with_unused_key(
     flags: &AgentFlags,
     is_running: bool,
 ) -> Result<Option<Config>, Error> {
@@ -161,14 +165,14 @@ pub(super) async fn systemd_config_with_key(
     let Ok(settings) = &packaged.settings else {
         return Ok(None);
     };
-    let Some(place) = settings.attempted_key_location() else {
+    let Some(place) = settings.attempted_gossip_key_location() else {
         return Ok(None);
     };
     if matches!(
         packaged.role,
         ServiceRole::ManualAgentPlanned | ServiceRole::OtherAgentRunning
     ) {
-        print_message(&format!(
+        print_to_stderr(&format!(
             "this line is not made from the key in {place}, which only sidecar.service uses"
         ));
         return Ok(None);
@@ -176,7 +180,7 @@ pub(super) async fn systemd_config_with_key(
     let config = packaged
         .resolve_config()
         .ok()
-        .filter(|_| settings.effective_key_location().is_some());
+        .filter(|_| settings.effective_gossip_key_location().is_some());
     if config.is_none() {
         return Err(Error::msg(format!(
             "{place} has a key that the service cannot use, and a new key would create a second cluster; \
@@ -184,7 +188,7 @@ pub(super) async fn systemd_config_with_key(
         )));
     }
     if is_running {
-        print_message(&format!(
+        print_to_stderr(&format!(
             "the running agent does not use the key in {place} yet: {RESTART_COMMAND}"
         ));
     }
@@ -231,13 +235,13 @@ impl Options {
         let (agent, proof) = (&running.agent, running.write_proof_file(&[])?);
         let report = agent.change_keys(change, &self.without, proof).await?;
         for HostKeyChangeProblem { name, problem } in &report.hosts {
-            print_message(&format!("{name} {problem}"));
+            print_to_stderr(&format!("{name} {problem}"));
         }
         for name in &self.without {
             let is_alive = running.hosts.iter().any(|host| host.name == *name);
             let has_followed = report.hosts.iter().all(|host| host.name != *name);
             if is_alive && has_followed && !self.open {
-                print_message(&format!(
+                print_to_stderr(&format!(
                     "{name} is not locked out: it is a live member, and gets each new key; to remove it, run \
                      `sidecar expel {}`",
                     shell_quote(name)
@@ -245,12 +249,12 @@ impl Options {
             }
         }
         if !report.done {
-            print_message(
+            print_to_stderr(
                 "the change is not complete, and no host has lost contact: fix the errors listed and run the \
                  command again, or use --without HOST to let a host drop out of the cluster",
             );
         } else if self.rotate {
-            print_message(
+            print_to_stderr(
                 "gossip is encrypted with a new key; the old one is valid until you run `sidecar join-token --finish`",
             );
         }
@@ -263,9 +267,11 @@ impl LocalAgentHandle {
     async fn cluster_join_token(&self, own: Option<Config>) -> Result<JoinToken, Error> {
         // The API does not reveal the agent's keys, but this process's environment may have the
         // same ones.
-        let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
+        let own = own.map_or(GossipKeySource::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
-            keys @ GossipKeys::File(path) => (configured_keys(keys, None).await, Some(&**path)),
+            keys @ GossipKeySource::File(path) => {
+                (keys_agent_would_start_with(keys, None).await, Some(&**path))
+            }
             _ if self.has_secret("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
             _ if self.has_secret(TOKEN_ENV_VAR) => {
                 let directory = self.config.state_dir.as_deref();
@@ -276,13 +282,13 @@ impl LocalAgentHandle {
             }
             _ => return Ok(self.join_token_for_keys(&self.load_or_create_initial_keys()?)),
         };
-        let own = configured_keys(&own, None).await.ok().flatten();
+        let own = keys_agent_would_start_with(&own, None).await.ok().flatten();
         let is_shared = path.and_then(|path| self.sees_same_file(path));
         let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
         let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
         for (keys, is_shared) in candidates {
             let Some(keys) = keys else { continue };
-            reason = match self.test_key(&keys).await {
+            reason = match self.test_agent_accepts_key(&keys).await {
                 KeyTestResult::Accepted => return Ok(self.join_token_for_keys(&keys)),
                 // The agent did not respond to the test, perhaps because `SIDECAR_GOSSIP_ALLOW`
                 // excludes this host. Trust the key anyway, because it was read from the same file
@@ -306,7 +312,7 @@ impl LocalAgentHandle {
 
     /// Tests whether the agent accepts the primary key in `keys`. Tries the agent's bound gossip
     /// address and its advertised address until one of them responds.
-    async fn test_key(&self, keys: &KeyDocument) -> KeyTestResult {
+    async fn test_agent_accepts_key(&self, keys: &KeyDocument) -> KeyTestResult {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
         let bound = local_connect_address(self.config.gossip_bind);
@@ -346,11 +352,11 @@ impl LocalAgentHandle {
         let lost = Vec::from_iter(lost.map(|host| format!("{} ({})", host.name, host.kind)));
         if !lost.is_empty() {
             let lost = lost.join(", ");
-            print_message(&format!(
+            print_to_stderr(&format!(
                 "these hosts cannot read encrypted gossip and would be lost: {lost}"
             ));
         } else if self.hosts.len() <= 1 {
-            print_message(
+            print_to_stderr(
                 "the running agent has no key yet: restart it with this line, or paste the line into `sidecar join`",
             );
         }
@@ -363,14 +369,14 @@ impl LocalAgentHandle {
     }
 
     fn join_token_for_keys(&self, keys: &KeyDocument) -> JoinToken {
-        build_token(keys, &self.config, self.seeds())
+        build_token(keys, &self.config, self.join_line_seeds())
     }
 }
 
 /// Returns this host's join token when no agent is running. Generates a key if there is none yet.
 async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
-    let keys = match configured_keys(keys, config.state_dir.as_deref()).await? {
+    let keys = match keys_agent_would_start_with(keys, config.state_dir.as_deref()).await? {
         Some(keys) => keys,
         None => {
             if let Some(path) = &config.user_directories.state {
@@ -387,7 +393,7 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
         ))
     })?;
     if let Some(other) = alternative_addresses(config, address).first() {
-        print_message(&format!(
+        print_to_stderr(&format!(
             "hosts join at {address}; if they cannot reach that address, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
         ));
     }
@@ -413,11 +419,11 @@ fn build_token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinT
 
 /// Returns the gossip keys that an agent would start with, given its key setting and its state
 /// directory.
-async fn configured_keys(
-    keys: &GossipKeys,
+async fn keys_agent_would_start_with(
+    keys: &GossipKeySource,
     directory: Option<&Path>,
 ) -> Result<Option<KeyDocument>, Error> {
-    if let GossipKeys::Token(token) = keys {
+    if let GossipKeySource::Token(token) = keys {
         let keys = KeyDocument::stored_or_initial(stored_keys(directory)?.as_ref(), token);
         if token.is_invitation && *keys.primary() == token.key {
             let text = "this host has no key yet, because its invitation has not been accepted: run the command on a member";
@@ -459,13 +465,17 @@ fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, E
 /// `sudo`. An agent that runs as that user can then read them.
 fn chown_keys_to_directory_owner(directory: &Path) -> io::Result<()> {
     let owner = fs::metadata(directory)?.uid();
-    lchown(directory.join(state_files::KEYS_FILE), Some(owner), None)
+    lchown(
+        directory.join(state_files::GOSSIP_KEYS_FILE_NAME),
+        Some(owner),
+        None,
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use config::testing::config;
-    use keys::store::{KeyStore, startup::HostSettings};
+    use config::testing::config_from_variables;
+    use keys::store::{KeyStore, startup::HostIdentitySettings};
     use serde_json::json;
 
     use super::*;
@@ -484,7 +494,7 @@ mod tests {
                 ("SIDECAR_STATE_DIR", directory),
                 ("SIDECAR_ADVERTISE_IP", "10.77.0.1"),
             ];
-            config(&[&own, more].concat())
+            config_from_variables(&[&own, more].concat())
         }
 
         async fn token(&self) -> JoinToken {
@@ -501,13 +511,13 @@ mod tests {
 
         /// Keys that the agent has stored.
         fn keys(&self) -> Option<String> {
-            fs::read_to_string(self.0.path().join(state_files::KEYS_FILE)).ok()
+            fs::read_to_string(self.0.path().join(state_files::GOSSIP_KEYS_FILE_NAME)).ok()
         }
 
         /// Stores keys as an agent does that starts with this token.
         fn start(&self, token: &JoinToken) -> KeyDocument {
             let directory = sys::files::state_file::StateDirectory::open(self.0.path(), true);
-            let host = HostSettings {
+            let host = HostIdentitySettings {
                 name: "h1",
                 ip: [10, 77, 0, 1].into(),
                 cluster: "default",

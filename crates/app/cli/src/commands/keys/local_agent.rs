@@ -4,10 +4,10 @@
 use std::{io, path::Path, time::Duration};
 
 use api::schema::{Host, HostKind, HostState};
-use config::{Config, HIDDEN_PLACEHOLDER, environment};
+use config::{Config, HIDDEN_SECRET_PLACEHOLDER, environment};
 use keys::{
-    key_file::GossipKeys,
-    store::{command_proof::CommandProof, state_files::KEYS_FILE},
+    key_file::GossipKeySource,
+    store::{command_proof::KeyCommandProof, state_files::GOSSIP_KEYS_FILE_NAME},
     token::{DEFAULT_SEED_PORT, TOKEN_ENV_VAR},
 };
 use net::api_beacon;
@@ -54,7 +54,7 @@ impl LocalAgentHandle {
         command: &str,
     ) -> Result<Option<Self>, Error> {
         let running = Self::find_even_if_excluded(connection, command).await?;
-        running.map(Self::require_admitted).transpose()
+        running.map(Self::require_not_excluded).transpose()
     }
 
     /// Waits until this host's agent responds, since it may be starting or restarting. Succeeds
@@ -69,11 +69,11 @@ impl LocalAgentHandle {
                 .ok_or_else(no_agent_error)
         };
         AGENT_START_RETRY
-            .run(find, |failure| failure.exit == Exit::Unreachable)
+            .run_with_retries(find, |failure| failure.exit == Exit::Unreachable)
             .await
     }
 
-    fn require_admitted(self) -> Result<Self, Error> {
+    fn require_not_excluded(self) -> Result<Self, Error> {
         match &self.exclusion {
             Some(reason) => Err(Error::msg(reason)),
             None => Ok(self),
@@ -101,7 +101,7 @@ impl LocalAgentHandle {
         };
         // The API is unreachable, but an agent may still be running, for example if this process
         // lacks its TLS certificate. So check whether an agent has published this API port.
-        if !api_beacon::published_addresses()
+        if !api_beacon::published_api_addresses()
             .iter()
             .any(|api| api.port() == port)
         {
@@ -109,7 +109,7 @@ impl LocalAgentHandle {
         }
         let remedy = run_in_container_advice(None, command);
         let text = format!("an agent runs on this host, but {failure}; {remedy}");
-        Err(Error::msg(text).with_exit(Exit::Unreachable))
+        Err(Error::msg(text).with_exit_code(Exit::Unreachable))
     }
 
     /// Finds this host's agent. Fails unless it is running and has a join line.
@@ -124,11 +124,11 @@ impl LocalAgentHandle {
     /// Checks two conditions, and fails if either does not hold: the agent was started with a join
     /// line (the token with a cluster's key and seeds), and the cluster has not excluded this host.
     pub(super) fn require_join_line(self) -> Result<Self, Error> {
-        let running = self.require_admitted()?;
+        let running = self.require_not_excluded()?;
         if running.has_secret(TOKEN_ENV_VAR) {
             return Ok(running);
         }
-        Err(Error::msg(match running.has_key() {
+        Err(Error::msg(match running.has_gossip_key() {
             true => {
                 "this agent uses manually managed gossip keys: first replace them on all \
                  hosts with the join line from `sidecar join-token`"
@@ -140,17 +140,17 @@ impl LocalAgentHandle {
     }
 
     async fn fetch_from_api(agent: AgentClient, command: &str) -> Result<Self, Error> {
-        let settings = AgentSettings(agent.settings().await?);
+        let settings = AgentSettings(agent.fetch_settings().await?);
         let unknown = "the running agent has settings that this version does not know; \
                        run the command with the agent's own binary";
-        let config = settings.config(&environment());
+        let config = settings.to_config(&environment());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this endpoint.
         let exclusion = agent
             .missing_cluster_keys_reason()
             .await
             .unwrap_or_default();
-        let mut hosts = agent.hosts().await?.hosts;
+        let mut hosts = agent.fetch_hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
         // The agent's process is found as the owner of the gossip port. That does not work if the
@@ -168,8 +168,8 @@ impl LocalAgentHandle {
         })
     }
 
-    pub(super) fn has_key(&self) -> bool {
-        self.config.gossip_security.keys != GossipKeys::None
+    pub(super) fn has_gossip_key(&self) -> bool {
+        self.config.gossip_security.keys != GossipKeySource::None
             || self.has_secret(TOKEN_ENV_VAR)
             || self.has_secret("SIDECAR_GOSSIP_KEY")
     }
@@ -177,11 +177,11 @@ impl LocalAgentHandle {
     /// Whether the agent has the secret variable `name` set. The agent never reports the value
     /// itself.
     pub(super) fn has_secret(&self, name: &str) -> bool {
-        self.settings.value(name) == Some(HIDDEN_PLACEHOLDER)
+        self.settings.value_of(name) == Some(HIDDEN_SECRET_PLACEHOLDER)
     }
 
     /// Returns the seed addresses for a join line, this host's first.
-    pub(super) fn seeds(&self) -> Vec<String> {
+    pub(super) fn join_line_seeds(&self) -> Vec<String> {
         let agents = self
             .hosts
             .iter()
@@ -203,12 +203,15 @@ impl LocalAgentHandle {
 
     /// Writes the single-use proof file that authorises one request to the agent and carries
     /// `content`.
-    pub(super) fn write_proof_file(&self, content: &[u8]) -> Result<Option<CommandProof>, Error> {
+    pub(super) fn write_proof_file(
+        &self,
+        content: &[u8],
+    ) -> Result<Option<KeyCommandProof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) {
             return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
         }
-        match CommandProof::create(directory, content) {
+        match KeyCommandProof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
             // The agent has no directory for proof files. Send the request without one, so that the
             // agent reports the reason.
@@ -235,7 +238,7 @@ impl LocalAgentHandle {
 fn no_agent_error() -> Error {
     let text =
         "no agent runs on this host: start it, for example with `sudo systemctl start sidecar`";
-    Error::msg(text).with_exit(Exit::Unreachable)
+    Error::msg(text).with_exit_code(Exit::Unreachable)
 }
 
 fn run_in_container_advice(process: Option<AgentProcess>, command: &str) -> String {
@@ -276,6 +279,6 @@ pub(super) fn keys_file_error(directory: &Path, error: &io::Error) -> Error {
         }
         _ => "",
     };
-    let file = directory.join(KEYS_FILE);
+    let file = directory.join(GOSSIP_KEYS_FILE_NAME);
     Error::msg(format!("cannot use {}: {error}{remedy}", file.display()))
 }

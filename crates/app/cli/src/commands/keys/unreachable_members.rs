@@ -9,7 +9,7 @@ use api::schema::{Host, HostState};
 use sys::text::format_list_up_to;
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::terminal::text::printable;
+use crate::terminal::text::escape_for_terminal;
 
 /// Timeout for connecting to a member. It is long enough for the kernel to retransmit a lost SYN
 /// twice.
@@ -32,7 +32,7 @@ pub(super) async fn unreachable_members_warning(hosts: &[Host]) -> Option<String
     let mut unreachable = Vec::new();
     for (name, address, test) in tests {
         if matches!(test.await, Ok(false)) {
-            unreachable.push(format!("{} at {address}", printable(name)));
+            unreachable.push(format!("{} at {address}", escape_for_terminal(name)));
         }
     }
     (!unreachable.is_empty()).then(|| {

@@ -32,9 +32,9 @@ fn options(arguments: &[&str]) -> Options {
 
 async fn printed(script: ResponseScript, arguments: &[&str]) -> Result<String, Error> {
     let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
-    let mut output = Output::buffer();
+    let mut output = Output::in_memory();
     print_listing(&agent, &options(arguments), &mut output).await?;
-    Ok(output.text())
+    Ok(output.buffered_text())
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn removed_instances_are_shown_on_request() {
 async fn instances_are_listed_with_the_apis_filters() {
     let options = options(&["web", "--host", "a b", "--status", "alive"]);
     let (agent, mut heads_rx) = scripted::start_mock_agent(script(WEB)).await;
-    let mut output = Output::buffer();
+    let mut output = Output::in_memory();
     print_listing(&agent, &options, &mut output).await.unwrap();
     heads_rx.recv().await.expect("the overview");
     let head = heads_rx.recv().await.unwrap();
@@ -74,7 +74,7 @@ async fn instances_are_listed_with_the_apis_filters() {
         SERVICE  HOST    ID            VERSION  STATUS     AGE     PORTS                                    REASON
         web      web-01  0123456789ab  1.2      Alive      60 min  10080→10.0.0.1:8300/tcp 10.0.0.1:53/udp  -
         web      web-02  b             -        Unhealthy  10 s    -                                        -
-    "#]].assert_eq(&output.text());
+    "#]].assert_eq(&output.buffered_text());
 }
 
 #[tokio::test]
@@ -126,12 +126,12 @@ async fn status_takes_each_shown_word_and_the_word_of_the_api() {
         ("removed", 1, 1),
     ] {
         let (agent, _heads_rx) = scripted::start_mock_agent(script(&both)).await;
-        let mut terminal = Output::buffer();
+        let mut terminal = Output::in_memory();
         terminal.width = 200;
         print_listing(&agent, &options(&["--status", status]), &mut terminal)
             .await
             .unwrap();
-        let text = terminal.text();
+        let text = terminal.buffered_text();
         let counts = ["Gone", "Down", "Tombstone"].map(|word| text.matches(word).count());
         assert_eq!(counts, [gone, down, 0], "{text}");
         let json = printed(script(&both), &["--status", status, "--json"])

@@ -31,7 +31,7 @@ pub(super) struct SurroundingContent<'a> {
 impl<'a> SurroundingContent<'a> {
     /// Splits a file into the content before and after sidecar's block. The file need not have a
     /// block yet.
-    pub(super) fn split(file: &'a [u8]) -> Result<Self, MalformedBlock> {
+    pub(super) fn split_around_block(file: &'a [u8]) -> Result<Self, MalformedBlock> {
         let bad = |line, what| Err(MalformedBlock { line, what });
         // The line number of a BEGIN line whose END line has not been seen yet.
         let mut open = None;
@@ -59,7 +59,7 @@ impl<'a> SurroundingContent<'a> {
     /// Returns the port names that lines outside the block define for a protocol.
     pub(super) fn defined_port_names(&self, protocol: &str) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        for line in String::from_utf8_lossy(&self.with_block("")).lines() {
+        for line in String::from_utf8_lossy(&self.join_around_block("")).lines() {
             let line = line.split('#').next().unwrap_or_default();
             let mut words: Vec<&str> = line.split_whitespace().collect();
             if words.len() > 1 && words.remove(1).split('/').nth(1) == Some(protocol) {
@@ -71,7 +71,7 @@ impl<'a> SurroundingContent<'a> {
 
     /// Returns the file with this block. All other content stays as it is, byte for byte, except
     /// that an unterminated last line gets a line end.
-    pub(super) fn with_block(&self, block: &str) -> Vec<u8> {
+    pub(super) fn join_around_block(&self, block: &str) -> Vec<u8> {
         let is_open = self.before.last().is_some_and(|byte| *byte != b'\n');
         let line_end: &[u8] = if is_open { b"\n" } else { b"" };
         [self.before, line_end, block.as_bytes(), self.after].concat()
@@ -80,7 +80,7 @@ impl<'a> SurroundingContent<'a> {
 
 /// Formats the block. Each name has its own line, since some programs read only 127 characters of a
 /// line.
-pub(super) fn format_block(ports: &PortsByName) -> String {
+pub(super) fn format_managed_block(ports: &PortsByName) -> String {
     let line = |((name, protocol), port): (&(String, &str), &u16)| {
         format!("{name:<23} {port}/{protocol}\n")
     };
@@ -105,18 +105,19 @@ mod tests {
 
     #[test]
     fn block_is_appended_and_then_replaced_in_place() {
-        let first = format_block(&ports(&[("awesome-svc", 10080)]));
-        let written = SurroundingContent::split(FILE.as_bytes())
+        let first = format_managed_block(&ports(&[("awesome-svc", 10080)]));
+        let written = SurroundingContent::split_around_block(FILE.as_bytes())
             .unwrap()
-            .with_block(&first);
+            .join_around_block(&first);
         let text = String::from_utf8(written).unwrap();
         assert_eq!(
             text,
             format!("{FILE}{BEGIN_LINE}\nawesome-svc             10080/tcp\n{END_LINE}\n")
         );
         let longer = format!("{text}added\t1/tcp");
-        let others = SurroundingContent::split(longer.as_bytes()).unwrap();
-        let again = String::from_utf8(others.with_block(&format_block(&ports(&[])))).unwrap();
+        let others = SurroundingContent::split_around_block(longer.as_bytes()).unwrap();
+        let again = String::from_utf8(others.join_around_block(&format_managed_block(&ports(&[]))))
+            .unwrap();
         assert_eq!(
             again,
             format!("{FILE}{BEGIN_LINE}\n{END_LINE}\nadded\t1/tcp")
@@ -129,7 +130,7 @@ mod tests {
     #[test]
     fn invalid_markers_are_reported_with_their_line() {
         let bad = |text: &str| {
-            SurroundingContent::split(text.as_bytes())
+            SurroundingContent::split_around_block(text.as_bytes())
                 .unwrap_err()
                 .to_string()
         };
@@ -148,13 +149,13 @@ mod tests {
         ) {
             let mut file = before.clone();
             file.push(b'\n');
-            let mut file = SurroundingContent::split(&file).unwrap().with_block(&format_block(&ports(&[("x", 1)])));
+            let mut file = SurroundingContent::split_around_block(&file).unwrap().join_around_block(&format_managed_block(&ports(&[("x", 1)])));
             file.extend(&after);
-            let changed = SurroundingContent::split(&file).unwrap().with_block(&format_block(&ports(&[(&name, 2)])));
-            let others = SurroundingContent::split(&changed).unwrap();
+            let changed = SurroundingContent::split_around_block(&file).unwrap().join_around_block(&format_managed_block(&ports(&[(&name, 2)])));
+            let others = SurroundingContent::split_around_block(&changed).unwrap();
             prop_assert_eq!(&others.before[..before.len()], &before);
             prop_assert_eq!(others.after, &after);
-            prop_assert_eq!(others.with_block(&format_block(&ports(&[(&name, 2)]))), changed.clone());
+            prop_assert_eq!(others.join_around_block(&format_managed_block(&ports(&[(&name, 2)]))), changed.clone());
         }
     }
 }

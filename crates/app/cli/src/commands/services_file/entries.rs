@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use api::schema::{Instances, Routes, UnroutedReason};
 use catalog::{Protocol, Timestamp};
-use dns::names::assign_labels;
+use dns::names::assign_dns_labels;
 
 /// Ports by name and protocol (`tcp` or `udp`).
 pub(super) type PortsByName = BTreeMap<(String, &'static str), u16>;
@@ -23,7 +23,7 @@ pub(super) struct PortNameEntries {
 /// If several services claim a port, the service that the agent routes it to gets the entry. If the
 /// port has no route, the oldest claim wins. Claims that the agent has excluded in favour of
 /// another service are ignored.
-pub(super) fn build_entries(instances: &Instances, routes: &Routes) -> PortNameEntries {
+pub(super) fn build_port_name_entries(instances: &Instances, routes: &Routes) -> PortNameEntries {
     let mut entries = PortNameEntries::default();
     add_protocol_entries(&mut entries, Protocol::Tcp, instances, routes);
     add_protocol_entries(&mut entries, Protocol::Udp, instances, routes);
@@ -77,7 +77,7 @@ fn add_protocol_entries(
         ports_of.entry(owner).or_default().push(port);
     }
     let age = |name: &str| oldest.get(name).copied().unwrap_or(never);
-    let named = assign_labels(ports_of.keys().copied(), age);
+    let named = assign_dns_labels(ports_of.keys().copied(), age);
     let ports = &mut entries.ports;
     for (label, service) in &named.by_label {
         let owned = &ports_of[service];
@@ -128,7 +128,7 @@ mod tests {
             json!({ "service_port": 10080, "service": "web", "mode": "http", "endpoints": [] });
         let waiting = json!({ "service_port": 10432, "protocol": "tcp", "service": "waiting", "reason": "port-owned" });
         let instances = from_value(json!({ "instances": instances })).unwrap();
-        let named = build_entries(
+        let named = build_port_name_entries(
             &instances,
             &from_value(json!({ "routes": [route], "excluded": [waiting] })).unwrap(),
         );

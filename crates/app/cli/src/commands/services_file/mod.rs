@@ -21,17 +21,17 @@ use std::{
     time::Duration,
 };
 
-use block::{SurroundingContent, format_block};
+use block::{SurroundingContent, format_managed_block};
 use clap::Args;
-use entries::{PortNameEntries, build_entries};
+use entries::{PortNameEntries, build_port_name_entries};
 use problem::{Error, Exit};
-use replace::{ReplaceOutcome, replace};
+use replace::{ReplaceOutcome, replace_file_content};
 use tokio::time::timeout;
 
-use super::until_interrupted;
+use super::run_until_ctrl_c;
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, events::Subscription},
-    terminal::output::{Output, RecurringMessages, print_message},
+    terminal::output::{Output, RecurringMessages, print_to_stderr},
 };
 
 /// Maximum size of the services file. A file that lists all registered ports is a quarter of this
@@ -48,14 +48,14 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Write the lines to this file, such as /etc/services, instead of printing them. Its other lines do not
-    /// change.
+    /// Write the lines to this file, such as /etc/services, instead of printing them. Its other
+    /// lines do not change.
     file: Option<PathBuf>,
     /// Update the file after each change until interrupted.
     #[arg(long, requires = "file")]
     watch: bool,
-    /// Overwrite the file in place. Otherwise a new file replaces it, which containers that mount the file do not
-    /// see.
+    /// Overwrite the file in place. Otherwise a new file replaces it, which containers that mount
+    /// the file do not see.
     #[arg(long, requires = "file")]
     in_place: bool,
     #[command(flatten)]
@@ -65,9 +65,9 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let Some(path) = &options.file else {
-        let entries = fetch_entries(&agent).await?;
-        entries.left_out.iter().for_each(|why| print_message(why));
-        output.write(&format_block(&entries.ports))?;
+        let entries = fetch_port_name_entries(&agent).await?;
+        entries.left_out.iter().for_each(|why| print_to_stderr(why));
+        output.write_unwrapped(&format_managed_block(&entries.ports))?;
         return Ok(Exit::Ok);
     };
     let mut file = ServicesFile {
@@ -76,15 +76,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         notices: RecurringMessages::default(),
     };
     if !options.watch {
-        file.update(&fetch_entries(&agent).await?)?;
+        file.write_entries(&fetch_port_name_entries(&agent).await?)?;
         return Ok(Exit::Ok);
     }
-    until_interrupted(keep_file_updated(&agent, &mut file)).await
+    run_until_ctrl_c(keep_file_updated(&agent, &mut file)).await
 }
 
-async fn fetch_entries(agent: &AgentClient) -> Result<PortNameEntries, Error> {
-    let overview = agent.overview().await?;
-    let routes = agent.routes().await?;
+async fn fetch_port_name_entries(agent: &AgentClient) -> Result<PortNameEntries, Error> {
+    let overview = agent.fetch_overview().await?;
+    let routes = agent.fetch_routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
         // The agent is not ready. Fail instead of returning an empty list, which would look as if
         // there were no services.
@@ -94,8 +94,8 @@ async fn fetch_entries(agent: &AgentClient) -> Result<PortNameEntries, Error> {
             agent.endpoint
         )));
     }
-    let instances = agent.instances().await?;
-    Ok(build_entries(&instances, &routes))
+    let instances = agent.fetch_instances().await?;
+    Ok(build_port_name_entries(&instances, &routes))
 }
 
 /// Keeps the file up to date until it cannot be written, or the agent permanently rejects the
@@ -107,9 +107,9 @@ async fn keep_file_updated(
     let mut changes = None;
     let mut error_messages = RecurringMessages::default();
     loop {
-        match fetch_entries(agent).await {
+        match fetch_port_name_entries(agent).await {
             Ok(entries) => {
-                file.update(&entries)?;
+                file.write_entries(&entries)?;
                 error_messages.update_and_print_new([]);
             }
             Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
@@ -124,19 +124,23 @@ async fn keep_file_updated(
         tokio::time::sleep(POLL_INTERVAL_MIN).await;
         // Wait for a change, but also check the file again after the timeout if no change is
         // reported.
-        let _ = timeout(POLL_INTERVAL_MAX, next_change(agent, &mut changes)).await;
+        let _ = timeout(
+            POLL_INTERVAL_MAX,
+            wait_for_service_change(agent, &mut changes),
+        )
+        .await;
     }
 }
 
 /// Waits until the services may have changed.
-async fn next_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
+async fn wait_for_service_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
     let Some(subscription) = changes else {
         // Return right after subscribing, so that the caller refreshes the file: changes may have
         // happened before the subscription.
         *changes = agent.subscribe_to_changes(None).await.ok();
         return;
     };
-    while let Ok(events) = subscription.next().await {
+    while let Ok(events) = subscription.next_events().await {
         if events.iter().any(|event| event.name != "hello") {
             return;
         }
@@ -152,13 +156,13 @@ struct ServicesFile<'a> {
 }
 
 impl ServicesFile<'_> {
-    fn update(&mut self, entries: &PortNameEntries) -> Result<(), Error> {
+    fn write_entries(&mut self, entries: &PortNameEntries) -> Result<(), Error> {
         let path = self.path.display().to_string();
         let failed = |error: io::Error| Error::msg(format!("cannot write {path}: {error}"));
         for _ in 0..WRITE_ATTEMPTS_MAX {
             let old = read_or_create(self.path)
                 .map_err(|error| Error::msg(format!("{path}: {error}")))?;
-            let others = SurroundingContent::split(&old)
+            let others = SurroundingContent::split_around_block(&old)
                 .map_err(|bad| Error::msg(format!("{path}: {bad}")))?;
             let (mut ports, mut left_out) = (entries.ports.clone(), entries.left_out.clone());
             for protocol in ["tcp", "udp"] {
@@ -172,11 +176,11 @@ impl ServicesFile<'_> {
                 }
             }
             self.notices.update_and_print_new(left_out);
-            let new = others.with_block(&format_block(&ports));
+            let new = others.join_around_block(&format_managed_block(&ports));
             if new == old {
                 return Ok(());
             }
-            if replace(self.path, &old, &new, self.in_place).map_err(failed)?
+            if replace_file_content(self.path, &old, &new, self.in_place).map_err(failed)?
                 == ReplaceOutcome::Done
             {
                 return Ok(());
@@ -226,7 +230,7 @@ mod tests {
     #[tokio::test]
     async fn names_are_printed_and_written_next_to_other_lines() {
         let (agent, _heads_rx) = scripted::start_mock_agent(script(ROUTES)).await;
-        let mut output = Output::buffer();
+        let mut output = Output::in_memory();
         let options = Options {
             file: None,
             watch: false,
@@ -234,7 +238,7 @@ mod tests {
             connection: scripted::connection_flags_for(&agent),
         };
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
-        let printed = output.text();
+        let printed = output.buffered_text();
         let lines = "\nntp                     10123/tcp\nntp                     10124/udp\nweb ";
         assert!(printed.contains(lines), "{printed}");
 
@@ -247,14 +251,16 @@ mod tests {
             in_place: false,
             notices: RecurringMessages::default(),
         };
-        file.update(&fetch_entries(&agent).await.unwrap()).unwrap();
+        file.write_entries(&fetch_port_name_entries(&agent).await.unwrap())
+            .unwrap();
         let written = fs::read_to_string(&path).unwrap();
         assert!(written.starts_with(theirs) && written.contains("\nweb "));
         assert!(!written.contains("10123"), "{written}");
         assert!(written.contains(" 10124/udp\n"), "{written}");
         assert_eq!(file.notices.0.len(), 1);
         fs::remove_file(&path).unwrap();
-        file.update(&fetch_entries(&agent).await.unwrap()).unwrap();
+        file.write_entries(&fetch_port_name_entries(&agent).await.unwrap())
+            .unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), printed);
     }
 
@@ -269,7 +275,7 @@ mod tests {
             in_place: false,
             connection: scripted::connection_flags_for(&agent),
         };
-        let outcome = run(&options, &mut Output::buffer()).await;
+        let outcome = run(&options, &mut Output::in_memory()).await;
         let failure = outcome.unwrap_err().to_string();
         assert!(failure.ends_with("it is waiting for: join"), "{failure}");
         assert_eq!(fs::read_to_string(&file).unwrap(), "ntp 123/tcp\n");

@@ -23,7 +23,7 @@ pub(super) enum ReplaceOutcome {
 
 /// Replaces the file's content `old` with `new`. With `in_place`, the file keeps its inode, so that
 /// containers which have it mounted see the change.
-pub(super) fn replace(
+pub(super) fn replace_file_content(
     path: &Path,
     old: &[u8],
     new: &[u8],
@@ -41,7 +41,7 @@ pub(super) fn replace(
     if fs::read(&path)? != old {
         return Ok(ReplaceOutcome::ConcurrentWrite);
     }
-    overwrite(&file, old, new)?;
+    overwrite_in_place(&file, old, new)?;
     file.sync_all()?;
     Ok(ReplaceOutcome::Done)
 }
@@ -66,17 +66,17 @@ fn replace_by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<ReplaceO
     let mut draft = DraftFile::create(fresh, DEFAULT_FILE_MODE)?;
     draft.set_permissions(before.permissions())?;
     draft.copy_owner(&before)?;
-    draft.write(new)?;
+    draft.write_and_sync(new)?;
     if fs::read(path)? != old {
         return Ok(ReplaceOutcome::ConcurrentWrite);
     }
-    draft.persist(path)?;
+    draft.rename_to(path)?;
     Ok(ReplaceOutcome::Done)
 }
 
 /// Overwrites the file in place. The changed part is written in one call, padded with empty lines
 /// up to the old length. The file is then truncated to its new length.
-fn overwrite(file: &File, old: &[u8], new: &[u8]) -> io::Result<()> {
+fn overwrite_in_place(file: &File, old: &[u8], new: &[u8]) -> io::Result<()> {
     let same = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let mut rest = new[same..].to_vec();
     if new.len() < old.len() {
@@ -101,7 +101,7 @@ mod tests {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
         std::os::unix::fs::symlink("services", &link).unwrap();
         let before = fs::metadata(&file).unwrap().ino();
-        let done = replace(&link, b"old\n", b"new\n", false).unwrap();
+        let done = replace_file_content(&link, b"old\n", b"new\n", false).unwrap();
         assert_eq!(done, ReplaceOutcome::Done);
         assert_eq!(fs::read(&file).unwrap(), b"new\n");
         let after = fs::metadata(&file).unwrap();
@@ -121,7 +121,7 @@ mod tests {
         for pair in contents.windows(2) {
             let (old, new) = (pair[0].as_bytes(), pair[1].as_bytes());
             assert_eq!(
-                replace(&file, old, new, true).unwrap(),
+                replace_file_content(&file, old, new, true).unwrap(),
                 ReplaceOutcome::Done
             );
             assert_eq!(fs::read(&file).unwrap(), new);
@@ -135,7 +135,7 @@ mod tests {
         let file = dir.path().join("services");
         fs::write(&file, "theirs\n").unwrap();
         for in_place in [false, true] {
-            let done = replace(&file, b"old\n", b"new\n", in_place).unwrap();
+            let done = replace_file_content(&file, b"old\n", b"new\n", in_place).unwrap();
             assert_eq!(done, ReplaceOutcome::ConcurrentWrite);
         }
         assert_eq!(fs::read(&file).unwrap(), b"theirs\n");

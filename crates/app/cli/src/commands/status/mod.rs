@@ -33,7 +33,7 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let mut responses = Box::pin(fetch_inputs(&agent)).await?;
+    let mut responses = Box::pin(fetch_status_responses(&agent)).await?;
     responses.checks = describe_failed_checks(
         &agent,
         &responses.overview,
@@ -43,38 +43,38 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     .await;
     let report = StatusReport::build(&responses, &agent.endpoint);
     if options.json {
-        output.json(&staleness::mark_if_stale(
+        output.write_json(&staleness::mark_if_stale(
             &encode(&report),
             &responses.overview,
         ))?;
     } else {
         let lines = screen::screen_lines(&report, output);
-        output.lines(&lines)?;
+        output.write_lines(&lines)?;
     }
     Ok(Exit::Ok)
 }
 
 /// Returns a warning for `doctor` if the cluster has problems other than those of the agent's own
 /// host. The warning refers the user to `sidecar status`.
-pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
-    report::cluster_warning(&Box::pin(fetch_inputs(agent)).await.ok()?)
+pub(super) async fn fetch_cluster_problems_warning(agent: &AgentClient) -> Option<Problem> {
+    report::cluster_problems_warning(&Box::pin(fetch_status_responses(agent)).await.ok()?)
 }
 
 /// Fetches the API responses that `sidecar status` needs, except for the descriptions of failed
 /// health checks.
-async fn fetch_inputs(agent: &AgentClient) -> Result<StatusResponses, Error> {
+async fn fetch_status_responses(agent: &AgentClient) -> Result<StatusResponses, Error> {
     // Make these requests first, because they are slow if a host is unresponsive. Catalog data that
     // was fetched before them could be outdated by the time they finish.
     let (local, cluster, failing) = tokio::join!(
-        agent.local_status_after_probe(),
-        agent.cluster_problems(),
+        agent.probe_proxy_and_fetch_status(),
+        agent.fetch_cluster_problems(),
         FailingTraffic::fetch_both_windows(agent)
     );
     let local = local?;
-    let overview = agent.overview().await?;
-    let Services { services, .. } = agent.services().await?;
-    let Instances { instances, .. } = agent.instances().await?;
-    let Hosts { hosts, .. } = agent.hosts().await?;
+    let overview = agent.fetch_overview().await?;
+    let Services { services, .. } = agent.fetch_services().await?;
+    let Instances { instances, .. } = agent.fetch_instances().await?;
+    let Hosts { hosts, .. } = agent.fetch_hosts().await?;
     let cluster = cluster.unwrap_or_else(|failure| {
         let problem =
             Problem::warning("cluster", "the problems of other hosts are unknown").because(failure);
@@ -92,6 +92,6 @@ async fn fetch_inputs(agent: &AgentClient) -> Result<StatusResponses, Error> {
         hosts,
         checks: HashMap::new(),
         failing,
-        bound: net::api_beacon::published_addresses(),
+        bound: net::api_beacon::published_api_addresses(),
     })
 }

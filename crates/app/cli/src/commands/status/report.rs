@@ -11,7 +11,7 @@ use api::schema::{
 };
 use discovery::SourceName;
 use keys::problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT};
-use net::bind_address::reachable_ip;
+use net::bind_address::reachable_ip_for_bound;
 use problem::{Finding, Problem, ProblemCode, Severity, shell_quote};
 use serde::Serialize;
 use sys::text::pluralize;
@@ -90,11 +90,12 @@ impl<'a> StatusReport<'a> {
                 .filter(|service| service.condition() == wanted)
                 .count()
         };
-        let (mut problems, warnings): (Vec<_>, Vec<_>) = ordered_problems(responses)
+        let (mut problems, warnings): (Vec<_>, Vec<_>) = problems_with_causes_first(responses)
             .into_iter()
             .partition(|entry| entry.problem.severity == Severity::Failed);
         // List Docker outages first: they cause other failures, such as services that are down.
-        problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.problem_component());
+        problems
+            .sort_by_key(|entry| entry.problem.part != SourceName::Docker.problem_component_name());
         problems.extend(warnings);
         let next_step = problems.first().map(suggested_command);
         let problems: Vec<Problem> = problems.into_iter().map(prefix_with_hosts).collect();
@@ -146,10 +147,10 @@ impl<'a> StatusReport<'a> {
 
 /// Returns one warning that summarises the problems of the rest of the cluster, which this host's
 /// agent does not list as its own.
-pub(super) fn cluster_warning(responses: &StatusResponses) -> Option<Problem> {
+pub(super) fn cluster_problems_warning(responses: &StatusResponses) -> Option<Problem> {
     let count = host_state_problems(responses).len()
         + service_problems(responses).len()
-        + member_problems(responses).count();
+        + problems_of_other_members(responses).count();
     let what = match &responses.down_services()[..] {
         [] if count == 0 => return None,
         [] => format!("the cluster has {}", pluralize(count, "problem")),
@@ -192,7 +193,7 @@ fn web_ui_url(
     let own = own.filter(|_| endpoint.is_this_host());
     match responses.bound.iter().find(is_open).zip(own) {
         Some((bound, own)) => endpoint
-            .with_host(&reachable_ip(bound.ip(), own).to_string())
+            .with_host(&reachable_ip_for_bound(bound.ip(), own).to_string())
             .url("/ui/"),
         None => endpoint.url("/ui/"),
     }
@@ -241,7 +242,7 @@ fn hosts_by_project(responses: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str
 
 /// Returns all problems, with likely causes before their effects: first those of this host, then
 /// those of other hosts, then those of services.
-fn ordered_problems(responses: &StatusResponses) -> Vec<ClusterProblem> {
+fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem> {
     let status = &responses.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
@@ -270,7 +271,7 @@ fn ordered_problems(responses: &StatusResponses) -> Vec<ClusterProblem> {
     problems.extend(effects);
     let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
     let of_members = |severity| {
-        member_problems(responses)
+        problems_of_other_members(responses)
             .filter(move |entry| entry.problem.severity == severity)
             .cloned()
     };
@@ -281,7 +282,7 @@ fn ordered_problems(responses: &StatusResponses) -> Vec<ClusterProblem> {
     problems
 }
 
-fn member_problems(responses: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
+fn problems_of_other_members(responses: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
     let reported = responses.cluster.problems.iter();
     reported.filter(|entry| !is_redundant_check_warning(&entry.problem, responses))
 }
@@ -366,7 +367,7 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
             .with_command(format!("sidecar explain {}", shell_quote(name)))
     };
     let causes = |service: &ServiceSummary| {
-        services::format_causes(service, responses.checks.get(&service.name), failing)
+        services::format_outage_causes(service, responses.checks.get(&service.name), failing)
     };
     let mut problems = Vec::new();
     for name in responses.down_services() {

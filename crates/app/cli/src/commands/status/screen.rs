@@ -10,7 +10,7 @@ use super::report::StatusReport;
 use crate::terminal::{
     finding::status_symbol,
     output::{Colour, Output},
-    text::{abbreviated_list, format_age, printable, printable_message},
+    text::{abbreviated_list, escape_for_terminal, format_age, printable_message},
     wrap::{display_width, wrap_to_width},
 };
 
@@ -24,7 +24,7 @@ const PIPE_WIDTH_COLUMNS: usize = 80;
 const PROJECT_ROWS_MIN: usize = 6;
 /// Maximum number of terminal rows per problem. A problem may quote the output of a health check,
 /// which could fill the screen.
-const PROBLEM_ROWS_MAX: usize = 4;
+const ROWS_PER_PROBLEM_MAX: usize = 4;
 /// Width of the label column in the header rows.
 const LABEL_COLUMNS: usize = 8;
 
@@ -40,7 +40,7 @@ pub(super) fn screen_lines(report: &StatusReport<'_>, output: &Output) -> Vec<St
         .map(|problem| problem_line(problem, output, width));
     let mut problems = Vec::from_iter(problems);
     let advice = match &report.next_step {
-        Some(step) => format!("→ {}", printable(step)),
+        Some(step) => format!("→ {}", escape_for_terminal(step)),
         None => output.paint(Colour::Green, "no problems found"),
     };
     let mut projects = project_lines(report);
@@ -118,16 +118,16 @@ fn header_lines(report: &StatusReport<'_>, output: &Output) -> Vec<String> {
         );
     }
     let rows = [
-        ("host", printable(&host)),
+        ("host", escape_for_terminal(&host)),
         (
             "agent",
-            printable(&format!(
+            escape_for_terminal(&format!(
                 "version {version}, started {up} ago, data plane {plane}"
             )),
         ),
-        ("cluster", printable(&cluster)),
+        ("cluster", escape_for_terminal(&cluster)),
         ("services", services),
-        ("page", printable(&report.page)),
+        ("page", escape_for_terminal(&report.page)),
     ];
     Vec::from_iter(rows.map(|(label, text)| format!("{label:LABEL_COLUMNS$}  {text}")))
 }
@@ -144,11 +144,11 @@ fn project_lines(report: &StatusReport<'_>) -> Vec<String> {
             };
             by_hosts.entry(hosts).or_default().push((*name).to_owned());
         }
-        let project = printable(project);
+        let project = escape_for_terminal(project);
         for (hosts, names) in by_hosts {
             lines.push(format!(
                 "{project:LABEL_COLUMNS$}  {} on {hosts}",
-                printable(&names.join(", "))
+                escape_for_terminal(&names.join(", "))
             ));
         }
     }
@@ -163,7 +163,7 @@ fn problem_line(problem: &Finding, output: &Output, width: usize) -> String {
         status_symbol(problem.state, output),
         printable_message(&text)
     );
-    while wrap_to_width(&line, width).lines().count() > PROBLEM_ROWS_MAX
+    while wrap_to_width(&line, width).lines().count() > ROWS_PER_PROBLEM_MAX
         && let Some((start, _)) = line.trim_end_matches(" …").rsplit_once(' ')
     {
         line = format!("{start} …");

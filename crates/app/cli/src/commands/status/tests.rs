@@ -56,11 +56,13 @@ fn script(projects: usize) -> ResponseScript {
 async fn printed(script: ResponseScript, json: bool) -> String {
     let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
     let connection = scripted::connection_flags_for(&agent);
-    let mut output = Output::buffer();
+    let mut output = Output::in_memory();
     output.width = 80;
     let outcome = run(&Options { connection, json }, &mut output).await;
     assert_eq!(outcome, Ok(Exit::Ok));
-    output.text().replace(&agent.endpoint.to_string(), "AGENT")
+    output
+        .buffered_text()
+        .replace(&agent.endpoint.to_string(), "AGENT")
 }
 
 #[tokio::test]

@@ -62,7 +62,7 @@ impl ProgressBoard {
         };
         for subject in subjects {
             self.find_or_add_row(host, subject, image_action)
-                .update(step, now);
+                .apply_step(step, now);
         }
     }
 
@@ -93,7 +93,7 @@ impl ProgressBoard {
 
     /// Returns at most `height` lines, each with its host. The oldest finished rows are dropped
     /// first.
-    pub(super) fn lines(&self, now: Instant, height: usize) -> Vec<(&str, String)> {
+    pub(super) fn visible_lines(&self, now: Instant, height: usize) -> Vec<(&str, String)> {
         let mut surplus = (self.rows.len() + self.waits.len()).saturating_sub(height);
         let mut lines = Vec::new();
         for row in &self.rows {
@@ -130,7 +130,7 @@ fn row_label(service: &str) -> String {
 }
 
 impl BoardRow {
-    fn update(&mut self, step: &StepLine<'_>, now: Instant) {
+    fn apply_step(&mut self, step: &StepLine<'_>, now: Instant) {
         step.text.clone_into(&mut self.text);
         if step.sign == StepStatus::Running {
             self.running_since = now.checked_sub(step.time).or(Some(now));

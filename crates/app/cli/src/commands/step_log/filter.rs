@@ -9,7 +9,7 @@ use compose::output::{
 
 /// Maximum number of lines and services that the filter remembers. Once it is full, further lines
 /// are printed unfiltered.
-const REMEMBERED_ENTRIES_MAX: usize = 10_000;
+const REMEMBERED_LINES_AND_SERVICES_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
@@ -35,8 +35,8 @@ enum TrafficWatchResult {
 impl RepeatFilter {
     /// Returns the text to show for a line from `host`, or `None` if the line repeats an earlier
     /// warning or note.
-    pub(super) fn filter_line(&mut self, host: &str, line: &str) -> Option<String> {
-        if self.printed.len() + self.watches.len() >= REMEMBERED_ENTRIES_MAX {
+    pub(super) fn line_to_show(&mut self, host: &str, line: &str) -> Option<String> {
+        if self.printed.len() + self.watches.len() >= REMEMBERED_LINES_AND_SERVICES_MAX {
             return Some(line.to_owned());
         }
         if line.starts_with(WARNING_PREFIX) || line.starts_with(NOTE_PREFIX) {
@@ -53,7 +53,7 @@ impl RepeatFilter {
     /// Records the result of a deploy step that watched a new container's traffic.
     ///
     /// If the step's line notes that the container got no requests, returns the line without that
-    /// note. `final_notes` reports all such services together at the end of the deploy.
+    /// note. `idle_service_notes` reports all such services together at the end of the deploy.
     fn record_traffic_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text
@@ -84,7 +84,7 @@ impl RepeatFilter {
 
     /// Returns the notes about services whose new containers got no requests, to print at the end
     /// of the deploy. Each note comes with the hosts to which it applies.
-    pub(super) fn final_notes(&self) -> Vec<(String, String)> {
+    pub(super) fn idle_service_notes(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {
             if let TrafficWatchResult::Idle { reason, hosts } = watch {

@@ -22,7 +22,7 @@ use self::{board::ProgressBoard, filter::RepeatFilter};
 use crate::terminal::{
     live,
     output::{Colour, Output},
-    text::printable_log,
+    text::escape_log_line_for_terminal,
     wrap::display_width,
 };
 
@@ -54,12 +54,12 @@ struct StepLog {
     board: Option<ProgressBoard>,
 }
 
-/// While this guard exists, `print` sends deploy lines to the step log. Dropping the guard closes
-/// the log with a failed outcome.
+/// While this guard exists, `print_deploy_line` sends deploy lines to the step log. Dropping the
+/// guard closes the log with a failed outcome.
 #[derive(Debug)]
-pub(super) struct LogGuard(());
+pub(super) struct StepLogGuard(());
 
-pub(super) fn open() -> LogGuard {
+pub(super) fn open_step_log() -> StepLogGuard {
     let is_live = Output::stdout().can_redraw();
     *lock(&OPEN_STEP_LOG) = Some(StepLog {
         board: is_live.then(ProgressBoard::default),
@@ -67,20 +67,20 @@ pub(super) fn open() -> LogGuard {
     });
     if is_live {
         thread::spawn(|| {
-            while redraw() {
+            while redraw_board_if_open() {
                 thread::sleep(REDRAW_INTERVAL);
             }
         });
     }
-    LogGuard(())
+    StepLogGuard(())
 }
 
-impl LogGuard {
+impl StepLogGuard {
     /// Closes the log and prints the final state of its steps. After that, lines are printed
     /// directly.
     pub(super) fn close(&self, outcome: DeployOutcome) {
         let mut log = lock(&OPEN_STEP_LOG);
-        live::close();
+        live::erase_live_lines();
         for (host, line) in log
             .take()
             .iter()
@@ -91,7 +91,7 @@ impl LogGuard {
     }
 }
 
-impl Drop for LogGuard {
+impl Drop for StepLogGuard {
     fn drop(&mut self) {
         self.close(DeployOutcome::Failure);
     }
@@ -99,8 +99,8 @@ impl Drop for LogGuard {
 
 /// Prints a line of a deploy, through the log if one is open. `host` is empty for a deploy on the
 /// local host.
-pub(super) fn print(host: &str, line: &str) {
-    let (mut log, line) = (lock(&OPEN_STEP_LOG), printable_log(line));
+pub(super) fn print_deploy_line(host: &str, line: &str) {
+    let (mut log, line) = (lock(&OPEN_STEP_LOG), escape_log_line_for_terminal(line));
     let line = match &mut *log {
         Some(log) => log.process_line(host, &line, Instant::now()),
         None => Some(line),
@@ -114,7 +114,7 @@ impl StepLog {
     /// Filters a line of the deploy, and shows it on the live display if it belongs there. Returns
     /// the line if it should be printed permanently instead.
     fn process_line(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
-        let line = self.filter.filter_line(host, line)?;
+        let line = self.filter.line_to_show(host, line)?;
         let Some(board) = self.board.as_mut().filter(|board| !board.is_full()) else {
             return Some(line);
         };
@@ -138,13 +138,13 @@ impl StepLog {
             .flat_map(|board| board.final_lines(now, outcome));
         pad_host_names(rows.collect())
             .into_iter()
-            .chain(self.filter.final_notes())
+            .chain(self.filter.idle_service_notes())
             .collect()
     }
 }
 
 /// Redraws the board. Returns whether the log is still open.
-fn redraw() -> bool {
+fn redraw_board_if_open() -> bool {
     let log = lock(&OPEN_STEP_LOG);
     let Some(board) = log.as_ref().and_then(|log| log.board.as_ref()) else {
         return false;
@@ -153,7 +153,7 @@ fn redraw() -> bool {
     // `ssh`.
     if !board.is_empty() {
         let output = Output::stdout();
-        let lines = pad_host_names(board.lines(Instant::now(), live::max_live_lines()))
+        let lines = pad_host_names(board.visible_lines(Instant::now(), live::max_live_lines()))
             .into_iter()
             .map(|(host, line)| {
                 let available_width = output
@@ -162,7 +162,7 @@ fn redraw() -> bool {
                 host_prefix(&host)
                     + &colour_status_sign(&truncate_to_width(&line, available_width), &output)
             });
-        live::draw(&Vec::from_iter(lines));
+        live::draw_live_lines(&Vec::from_iter(lines));
     }
     true
 }
@@ -211,5 +211,5 @@ fn colour_status_sign(line: &str, output: &Output) -> String {
 
 fn print_with_host(host: &str, line: &str) {
     let mut output = Output::stdout();
-    let _ = output.lines([&(host_prefix(host) + &colour_status_sign(line, &output))]);
+    let _ = output.write_lines([&(host_prefix(host) + &colour_status_sign(line, &output))]);
 }

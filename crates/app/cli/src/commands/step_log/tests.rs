@@ -77,7 +77,7 @@ fn terminal_gets_one_line_per_service_and_host() {
     let later = now + Duration::from_secs(2);
     let screens = [
         printed,
-        text(log.board.as_ref().unwrap().lines(later, 23)),
+        text(log.board.as_ref().unwrap().visible_lines(later, 23)),
         text(log.final_lines(later, DeployOutcome::Failure)),
         text(log.final_lines(later, DeployOutcome::Success)),
     ];
@@ -131,7 +131,7 @@ fn low_terminal_keeps_what_is_running() {
         one  …   1.0 s  db: wait until healthy: it is paused
         two  … files: uploading 3 files (151.0 MB)
     "#]]
-    .assert_eq(&text(log.board.unwrap().lines(now, 3)));
+    .assert_eq(&text(log.board.unwrap().visible_lines(now, 3)));
 }
 
 #[test]

@@ -4,14 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use api::{
     durations::format_duration,
-    schema::{TrafficHost, TrafficSummary},
+    schema::{HostTrafficCoverage, TrafficSummary},
 };
 
-use crate::terminal::text::{abbreviated_list, printable};
+use crate::terminal::text::{abbreviated_list, escape_for_terminal};
 
 /// The statistics that a command shows in addition to rates and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StatsKind {
+pub(crate) enum ExtraStatsKind {
     Latency,
     Callers,
 }
@@ -36,7 +36,10 @@ pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
 
 /// Returns notes that name the hosts whose traffic statistics are missing or incomplete. The notes
 /// about the largest gaps come first.
-pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, stats_kind: StatsKind) -> Vec<String> {
+pub(crate) fn coverage_gap_notes(
+    summary: &TrafficSummary,
+    stats_kind: ExtraStatsKind,
+) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = group_hosts_by_note(hosts, |host| {
         Some(format!("no figures: {}", host.missing.as_ref()?))
@@ -49,27 +52,27 @@ pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, stats_kind: StatsKind
     }));
     lines.extend(partial_window_note(summary));
     lines.extend(group_hosts_by_note(hosts, |host| match stats_kind {
-        StatsKind::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
-        StatsKind::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
+        ExtraStatsKind::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
+        ExtraStatsKind::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
         _ => None,
     }));
     lines
 }
 
 /// Whether the host has responded with the statistics of all its data planes.
-pub(crate) fn has_complete_stats(host: &TrafficHost) -> bool {
+pub(crate) fn has_complete_stats(host: &HostTrafficCoverage) -> bool {
     host.missing.is_none() && host.trouble.is_none()
 }
 
 /// Groups the hosts by the text that `note` returns, and formats one `hosts: note` line per group.
 fn group_hosts_by_note(
-    hosts: &[TrafficHost],
-    note: impl Fn(&TrafficHost) -> Option<String>,
+    hosts: &[HostTrafficCoverage],
+    note: impl Fn(&HostTrafficCoverage) -> Option<String>,
 ) -> Vec<String> {
     let mut names_by_note = BTreeMap::<_, Vec<_>>::new();
     for host in hosts {
         if let Some(note) = note(host) {
-            let names = names_by_note.entry(printable(&note)).or_default();
+            let names = names_by_note.entry(escape_for_terminal(&note)).or_default();
             names.push(host.name.clone());
         }
     }
@@ -133,6 +136,9 @@ mod tests {
         let hosts =
             r#"{"name":"a","seconds":2400},{"name":"b","seconds":2},{"name":"c","seconds":3450}"#;
         let note = "b (2 s), a (40 min): calls from before the start of the agent are unknown";
-        assert_eq!(coverage_gap_notes(&hour(hosts), StatsKind::Callers), [note]);
+        assert_eq!(
+            coverage_gap_notes(&hour(hosts), ExtraStatsKind::Callers),
+            [note]
+        );
     }
 }

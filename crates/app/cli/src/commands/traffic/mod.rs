@@ -12,7 +12,7 @@ use self::coverage::has_complete_stats;
 use crate::{
     api_client::agent::AgentClient,
     terminal::{
-        output::print_message,
+        output::print_to_stderr,
         text::{abbreviated_list, format_number},
     },
 };
@@ -42,7 +42,7 @@ impl FailingTraffic {
     pub(super) async fn fetch_with_short_timeout(agent: &AgentClient) -> Self {
         match timeout(
             QUICK_FETCH_TIMEOUT,
-            agent.traffic(RECENT_TRAFFIC_WINDOW, None),
+            agent.fetch_traffic(RECENT_TRAFFIC_WINDOW, None),
         )
         .await
         {
@@ -53,13 +53,13 @@ impl FailingTraffic {
         }
     }
 
-    /// Fetches the traffic of the last minute and of the last 10 s. Unlike `fetch_with_short_timeout`, it
-    /// waits for the normal timeout, so that failures are shown even if an unresponsive host delays
-    /// the response.
+    /// Fetches the traffic of the last minute and of the last 10 s. Unlike
+    /// `fetch_with_short_timeout`, it waits for the normal timeout, so that failures are shown even
+    /// if an unresponsive host delays the response.
     pub(super) async fn fetch_both_windows(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
-            agent.traffic(RECENT_TRAFFIC_WINDOW, None),
-            agent.traffic(SHORT_TRAFFIC_WINDOW, None)
+            agent.fetch_traffic(RECENT_TRAFFIC_WINDOW, None),
+            agent.fetch_traffic(SHORT_TRAFFIC_WINDOW, None)
         );
         let mut failing = Self::from_response(minute);
         failing
@@ -115,9 +115,9 @@ impl FailingTraffic {
     }
 
     /// Prints the message about missing traffic statistics on standard error, if there is one.
-    pub(super) fn warn_if_incomplete(&self) {
+    pub(super) fn warn_if_stats_missing(&self) {
         if let Some(gap) = &self.gap {
-            print_message(gap);
+            print_to_stderr(gap);
         }
     }
 

@@ -21,7 +21,7 @@ use multi_host::{
 use problem::{Error, Exit, Problem};
 
 use super::{options::HostSelectionFlags, report};
-use crate::terminal::{Output, finding, text::printable_log};
+use crate::terminal::{Output, finding, text::escape_log_line_for_terminal};
 
 const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
 
@@ -93,11 +93,15 @@ fn connect_to_hosts(
     target: &HostSelectionFlags,
     services: &[String],
 ) -> Result<(Hosts, Result<(), Error>), Error> {
-    let mut hosts = target.connect(checkout, &hosts::session_options(checkout), print_log)?;
+    let mut hosts = target.open_ssh_sessions(
+        checkout,
+        &hosts::session_options(checkout),
+        print_log_line_or_exit,
+    )?;
     hosts
         .problems
         .extend(name::shell_project_name_error(checkout).map(Problem::into_warning));
-    let completeness = hosts.report_problems(INCOMPLETE_OUTPUT_MESSAGE);
+    let completeness = hosts.print_problems_and_fail_on_error(INCOMPLETE_OUTPUT_MESSAGE);
     let mut known = report::services_with_containers(&hosts.facts, &checkout.references.name);
     known.extend(checkout.settings.placed_services());
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
@@ -113,7 +117,7 @@ fn connect_to_hosts(
 pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Result<Exit, Error> {
     let checkout = options.target.load_checkout()?;
     let (hosts, completeness) = connect_to_hosts(&checkout, &options.target, &options.services)?;
-    output.table(&report::placement_table(
+    output.write_table(&report::placement_table(
         &hosts.facts,
         &checkout.references.name,
         &options.services,
@@ -139,15 +143,17 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
     read(&mut hosts, &checkout.references.name, &selection);
     hosts.close();
     hosts
-        .report_problems(INCOMPLETE_OUTPUT_MESSAGE)
+        .print_problems_and_fail_on_error(INCOMPLETE_OUTPUT_MESSAGE)
         .and(completeness)
         .map(|()| Exit::Ok)
 }
 
 /// Prints a log line. If that fails, exits the process, since the other threads would not notice
 /// that standard output is closed.
-fn print_log(host: &str, line: &str) {
-    if let Err(error) = Output::stdout().write(&format!("{host}  {}\n", printable_log(line))) {
+fn print_log_line_or_exit(host: &str, line: &str) {
+    if let Err(error) = Output::stdout()
+        .write_unwrapped(&format!("{host}  {}\n", escape_log_line_for_terminal(line)))
+    {
         std::process::exit(error.exit as i32);
     }
 }
@@ -208,7 +214,12 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
             .iter()
             .map(|path| format!("--workdir={path}")),
     );
-    docker.extend(options.env.iter().filter_map(|variable| env_flag(variable)));
+    docker.extend(
+        options
+            .env
+            .iter()
+            .filter_map(|variable| docker_env_flag(variable)),
+    );
     docker.push(container.name.clone());
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
     let drops_banner = host.has_banner && !has_terminal;
@@ -219,7 +230,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         ..hosts::session_options(&checkout)
     };
     if let Some(outdated) = outdated.filter(|_| drops_banner) {
-        finding::print(outdated.into_warning());
+        finding::print_problem_to_stderr(outdated.into_warning());
     }
     let mut ssh = ssh::session_command(
         &host.destination,
@@ -227,7 +238,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         &session_options,
     );
     if session_options.marks_output {
-        std::process::exit(ssh::run_without_banner(ssh)?);
+        std::process::exit(ssh::run_stripping_login_banner(ssh)?);
     }
     let error = ssh.exec();
     Err(Error::msg(format!("cannot run ssh: {error}")))
@@ -236,7 +247,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
 /// Returns Docker's `--env` flag for `variable`, which is `NAME=VALUE` or just `NAME`. In the
 /// second form, the value is taken from this process's environment, because Docker would look it up
 /// on the remote host.
-fn env_flag(variable: &str) -> Option<String> {
+fn docker_env_flag(variable: &str) -> Option<String> {
     Some(match variable.contains('=') {
         true => format!("--env={variable}"),
         false => format!("--env={variable}={}", std::env::var(variable).ok()?),

@@ -25,7 +25,8 @@ use crate::{
 pub struct Options {
     #[command(flatten)]
     target: HostSelectionFlags,
-    /// Also delete the project's volumes, and forget which hosts had its data; bind mounts are kept.
+    /// Also delete the project's volumes, and forget which hosts had its data; bind mounts are
+    /// kept.
     #[arg(short, long)]
     volumes: bool,
     /// Delete the volumes without asking.
@@ -44,16 +45,18 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
         is_agent_optional: !options.volumes,
         ..hosts::session_options(&checkout)
     };
-    let mut hosts = options
-        .target
-        .connect(&checkout, &session_options, step_log::print)?;
-    let steps = down::plan(&mut hosts, &checkout, options.volumes)?;
+    let mut hosts = options.target.open_ssh_sessions(
+        &checkout,
+        &session_options,
+        step_log::print_deploy_line,
+    )?;
+    let steps = down::plan_teardown(&mut hosts, &checkout, options.volumes)?;
     if options.dry_run {
-        output.table(&report::steps_table(
+        output.write_table(&report::steps_table(
             &hosts.facts,
             steps.into_iter().map(|step| step.actions),
         ))?;
-        output.lines(["Nothing was changed."])?;
+        output.write_lines(["Nothing was changed."])?;
         return Ok(Exit::Ok);
     }
     let volumes = confirm_volume_deletion(&hosts.facts, project, options, output)?;
@@ -69,7 +72,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     } else {
         format!("Removed {project} from {count}. Its data is kept.")
     };
-    output.lines([&report::with_skipped_hosts(summary, &options.target.skip)])?;
+    output.write_lines([&report::with_skipped_hosts(summary, &options.target.skip)])?;
     Ok(Exit::Ok)
 }
 
@@ -97,7 +100,7 @@ fn confirm_volume_deletion(
     if count == 0 {
         return Ok(0);
     }
-    output.table(&table)?;
+    output.write_table(&table)?;
     if options.yes {
         return Ok(count);
     }
@@ -106,7 +109,7 @@ fn confirm_volume_deletion(
             "{NOTHING_CHANGED_MESSAGE}; to delete these volumes without a terminal, add --yes"
         )));
     }
-    Output::stderr().write(&format!(
+    Output::stderr().write_unwrapped(&format!(
         "Permanently delete {} of {project}? [y/N] ",
         pluralize(count, "volume")
     ))?;

@@ -101,7 +101,7 @@ fn previously_deployed_commit(hosts: &[Host]) -> Option<&str> {
         let old = status
             .running()
             .filter(|old| old.is_outdated && old.revision.commit != status.revision.commit);
-        commits.extend(old.map(|old| old.revision.clean_commit()));
+        commits.extend(old.map(|old| old.revision.commit_unless_dirty()));
     }
     commits.pop_first().filter(|_| commits.is_empty())?
 }

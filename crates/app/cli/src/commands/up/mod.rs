@@ -22,7 +22,7 @@ use crate::terminal::Output;
 pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let began = Instant::now();
     if let Some(template) = args.target.sidecar_yaml_template() {
-        output.write(&template)?;
+        output.write_unwrapped(&template)?;
         return Err(Error::msg(
             "there is no sidecar.yaml; save the lines above as sidecar.yaml, and fill in your \
              hosts",
@@ -36,23 +36,23 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         has_terminal: output.can_redraw(),
         ..hosts::session_options(&checkout)
     };
-    let log = step_log::open();
-    let mut hosts = args
-        .target
-        .connect(&checkout, &session_options, step_log::print)?;
-    let mut schedule = up::prepare(&mut hosts, &checkout, options)?;
+    let log = step_log::open_step_log();
+    let mut hosts =
+        args.target
+            .open_ssh_sessions(&checkout, &session_options, step_log::print_deploy_line)?;
+    let mut schedule = up::check_hosts_and_build_images(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
         log.close(DeployOutcome::Success);
-        output.table(&report::dry_run_table(
+        output.write_table(&report::dry_run_table(
             &hosts.facts,
             &schedule,
             !options.deploy.no_build,
         ))?;
-        output.lines(["Nothing was changed."])?;
+        output.write_lines(["Nothing was changed."])?;
         return Ok(Exit::Ok);
     }
 
-    up::join(&mut hosts, &mut schedule, project, options)?;
+    up::join_hosts_into_cluster(&mut hosts, &mut schedule, project, options)?;
     let interruption = hosts.interruption.clone();
     signals::forward_ctrl_c(interruption.clone());
     let mut outcome = up::run(&mut hosts, &schedule, options);
@@ -61,10 +61,10 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         // data for the summary.
         hosts.close();
         log.close(DeployOutcome::Failure);
-        hosts = args.target.connect(
+        hosts = args.target.open_ssh_sessions(
             &checkout,
             &hosts::session_options(&checkout),
-            step_log::print,
+            step_log::print_deploy_line,
         )?;
     } else {
         hosts.refresh_descriptions();
@@ -76,7 +76,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     log.close(DeployOutcome::from_result(&outcome));
     // Ignore output errors, so that the exit code is the deploy's even if the reader has gone.
     if let Err(error) = outcome {
-        let _ = output.table(&report::revisions_table(&hosts.facts, project));
+        let _ = output.write_table(&report::revisions_table(&hosts.facts, project));
         let rollback = schedule.versions.last_working.unwrap_or_default();
         if interruption.is_requested() {
             signals::exit_interrupted(&failure::interrupted_message(&hosts.facts, &rollback));
@@ -88,8 +88,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
             &checkout.root,
         ));
     }
-    let _ = output.table(&report::placement_table(&hosts.facts, project, &[]));
-    output.lines([&report::summary_line(
+    let _ = output.write_table(&report::placement_table(&hosts.facts, project, &[]));
+    output.write_lines([&report::summary_line(
         project,
         &hosts.facts,
         &schedule,

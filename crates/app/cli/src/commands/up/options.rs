@@ -7,13 +7,13 @@ use compose::{files::git, options::DeployOptions};
 use multi_host::{
     messages::SessionOptions,
     plan::UpOptions,
-    project::{Checkout, ComposeReferences, Settings},
+    project::{Checkout, ComposeReferences, SidecarYamlSettings},
     run::hosts::{Hosts, Reporter},
     transport::ssh,
 };
 use problem::{Error, shell_quote};
 
-use crate::commands::{release_options::ReleaseOptions, workstation::find_project_file};
+use crate::commands::{release_options::ReleaseOptions, workstation::find_sidecar_yaml};
 use crate::terminal::finding;
 
 /// The hosts of a project.
@@ -41,7 +41,8 @@ pub struct Options {
     /// Replace env files and secrets that were uploaded from another checkout.
     #[arg(long)]
     pub(super) replace_secrets: bool,
-    /// Continue even if data may be split or left behind; with --move-data, the data checks still apply.
+    /// Continue even if data may be split or left behind; with --move-data, the data checks still
+    /// apply.
     #[arg(long)]
     force: bool,
     /// Replace outdated stand-in containers after an upgrade; this closes their open connections.
@@ -55,7 +56,7 @@ impl HostSelectionFlags {
     fn config_path(&self) -> Option<PathBuf> {
         self.config
             .clone()
-            .or_else(|| find_project_file(&env::current_dir().ok()?))
+            .or_else(|| find_sidecar_yaml(&env::current_dir().ok()?))
     }
 
     pub(super) fn load_checkout(&self) -> Result<Checkout, Error> {
@@ -70,7 +71,7 @@ impl HostSelectionFlags {
 
     /// Opens an SSH session to each host. The callback `line` prints each line of output from the
     /// hosts.
-    pub(super) fn connect(
+    pub(super) fn open_ssh_sessions(
         &self,
         checkout: &Checkout,
         session_options: &SessionOptions,
@@ -78,7 +79,7 @@ impl HostSelectionFlags {
     ) -> Result<Hosts, Error> {
         let reporter = Reporter {
             line,
-            problem: finding::print,
+            problem: finding::print_problem_to_stderr,
             is_live: session_options.has_terminal,
         };
         Hosts::open(checkout, &self.skip, reporter, |hosts| {
@@ -93,7 +94,8 @@ impl HostSelectionFlags {
             .ok()
             .filter(|_| self.config_path().is_none())?;
         let ComposeReferences { name, services, .. } =
-            ComposeReferences::find(&directory, &Settings::default(), &|_| false).ok()?;
+            ComposeReferences::find(&directory, &SidecarYamlSettings::default(), &|_| false)
+                .ok()?;
         let services = crate::terminal::text::printable_message(&services.join(", "));
         Some(format!(
             "name: {name}\nhosts:  # SSH destinations, such as deploy@203.0.113.7\n  web-01: [{services}]\n"

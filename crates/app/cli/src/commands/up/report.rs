@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use compose::{options::StageKind, rules::Action};
+use compose::{options::StageKind, rules::ServiceAction};
 use multi_host::{
     plan::{Host, RunStep, UpOptions, inputs::MountInputCopy, moves::format_size},
     run::up::RunPlan,
@@ -52,7 +52,7 @@ pub(super) fn dry_run_table(
             .map(|host| (*host, format!("join the cluster of {inviter}")))
             .collect(),
     ];
-    groups.extend(steps.iter().map(|step| describe_actions(hosts, step)));
+    groups.extend(steps.iter().map(|step| step_actions_by_host(hosts, step)));
     steps_table(hosts, groups.into_iter())
 }
 
@@ -70,7 +70,7 @@ pub(super) fn steps_table(
     table
 }
 
-fn describe_actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
+fn step_actions_by_host(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
         RunStep::Release(stages) => stages,
         RunStep::Copy(MountInputCopy { from, to, transfer }) => {
@@ -125,10 +125,10 @@ fn describe_actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
         };
         let verb = match (stage.kind, host.action_for(first)) {
             (StageKind::Remove, _) => "remove",
-            (StageKind::Check, _) | (_, Some(Action::Check)) => "check the health of",
-            (_, Some(Action::Start)) => "start",
-            (_, Some(Action::Replace)) => "replace",
-            (_, Some(Action::Run) | None) => "run",
+            (StageKind::Check, _) | (_, Some(ServiceAction::Check)) => "check the health of",
+            (_, Some(ServiceAction::Start)) => "start",
+            (_, Some(ServiceAction::Replace)) => "replace",
+            (_, Some(ServiceAction::Run) | None) => "run",
         };
         actions.push((*index, format!("{verb} {}", subjects.join(", "))));
     }

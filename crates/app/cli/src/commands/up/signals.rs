@@ -5,7 +5,7 @@ use std::{process, thread};
 use multi_host::run::interruption::Interruption;
 use tokio::{runtime, signal::ctrl_c};
 
-use crate::terminal::output::print_message;
+use crate::terminal::output::print_to_stderr;
 
 /// The exit code that a shell reports for a process killed by SIGINT.
 const SIGINT_EXIT_CODE: i32 = 130;
@@ -15,13 +15,13 @@ const SIGINT_EXIT_CODE: i32 = 130;
 pub(super) fn forward_ctrl_c(interruption: Interruption) {
     let listen = async move {
         ctrl_c().await.ok()?;
-        print_message(&format!(
+        print_to_stderr(&format!(
             "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
             interruption.describe_effect()
         ));
         // Call `request` on another thread, so that this one can still receive a second Ctrl-C. The
         // call waits for a write, which a slow host may block.
-        thread::spawn(move || interruption.request());
+        thread::spawn(move || interruption.interrupt_hosts());
         ctrl_c().await.ok()
     };
     thread::spawn(move || {
@@ -36,6 +36,6 @@ pub(super) fn forward_ctrl_c(interruption: Interruption) {
 }
 
 pub(super) fn exit_interrupted(message: &str) -> ! {
-    print_message(message);
+    print_to_stderr(message);
     process::exit(SIGINT_EXIT_CODE)
 }

@@ -82,24 +82,24 @@ impl Model {
         let (state, now) = (&mut self.state, now(self.seconds));
         match step.clone() {
             Step::Receive(record) => {
-                let applied = state.apply(record, RecordAuthor::Own, now).unwrap();
+                let applied = state.merge_record(record, RecordAuthor::Own, now).unwrap();
                 match applied {
                     MergeOutcome::New(change) => change.into_iter().collect(),
                     MergeOutcome::Known => Vec::new(),
                 }
             }
-            Step::Up(host, upkeep) => state.member_up(&host, upkeep, now),
-            Step::Down(host) => state.member_down(&host, now),
+            Step::Up(host, upkeep) => state.mark_member_up(&host, upkeep, now),
+            Step::Down(host) => state.mark_member_down(&host, now),
             Step::Expire(seconds) => {
                 self.seconds += seconds;
                 let now = super::now(self.seconds);
-                let changes = state.expire(now);
+                let changes = state.process_expired_deadlines(now);
                 assert!(state.next_expiry().is_none_or(|at| at > now.monotonic));
                 changes
             }
             Step::ForgetNewer(nanos) => {
                 let limit = Timestamp::from_unix_nanos(at(10) + nanos);
-                state.forget_newer_than(limit, now)
+                state.forget_records_newer_than(limit, now)
             }
             Step::ForgetOthers(host) => state.forget_other_hosts(&host, now),
         }
@@ -144,7 +144,11 @@ impl Model {
 fn records(state: &CatalogState) -> Vec<Service> {
     let hosts = state.snapshot().hosts.keys();
     hosts
-        .flat_map(|host| state.records_of(host).map(|record| Service::clone(record)))
+        .flat_map(|host| {
+            state
+                .stored_records_of_host(host)
+                .map(|record| Service::clone(record))
+        })
         .collect()
 }
 
@@ -156,8 +160,9 @@ fn expected_digest(state: &CatalogState) -> Digest {
         let needs_no_refresh =
             snapshot.members.get(&*visible.hostname) == Some(&ExpiryPolicy::Membership);
         let identity = IdentityHash::new(&visible.hostname, &visible.id);
-        let hash = identity.state_hash(visible.status, needs_no_refresh.then_some(visible.updated));
-        digest.replace(identity, 0, hash);
+        let hash =
+            identity.hash_with_status(visible.status, needs_no_refresh.then_some(visible.updated));
+        digest.replace_record_hash(identity, 0, hash);
     }
     digest
 }
@@ -317,7 +322,7 @@ proptest! {
             .cloned()
             .collect();
         let mut pruned = shuffled_model(&records, &[], 0);
-        pruned.state.forget_newer_than(limit, now(10));
+        pruned.state.forget_records_newer_than(limit, now(10));
         let remaining = self::records(&pruned.state);
         prop_assert!(remaining.iter().all(|record| older.contains(record)));
         let pruned = pruned.merge(&shuffled_model(&older, &[], 0));

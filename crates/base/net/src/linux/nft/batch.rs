@@ -61,33 +61,38 @@ fn write_nfnetlink_message(
 pub struct Batch {
     bytes: Vec<u8>,
     /// Sequence number of the begin delimiter. The messages count up from there.
-    first: u32,
+    begin_sequence: u32,
     next: u32,
     /// Offset of the last message.
-    last: Option<usize>,
+    last_message_offset: Option<usize>,
 }
 
 impl Batch {
     /// Creates an empty batch. `first` is the sequence number of its begin delimiter.
     pub fn new(first: u32) -> Self {
         let mut bytes = Vec::with_capacity(4096);
-        write_delimiter(&mut bytes, NFNL_MSG_BATCH_BEGIN, first);
+        write_batch_delimiter(&mut bytes, NFNL_MSG_BATCH_BEGIN, first);
         Self {
             bytes,
-            first,
+            begin_sequence: first,
             next: first.wrapping_add(1),
-            last: None,
+            last_message_offset: None,
         }
     }
 
-    pub fn add(&mut self, kind: u8, flags: u16, fill: impl FnOnce(&mut AttributeWriter<'_>)) {
-        self.last = Some(self.bytes.len());
+    pub fn add_message(
+        &mut self,
+        kind: u8,
+        flags: u16,
+        fill: impl FnOnce(&mut AttributeWriter<'_>),
+    ) {
+        self.last_message_offset = Some(self.bytes.len());
         write_nft_message(&mut self.bytes, kind, flags, self.next, fill);
         self.next = self.next.wrapping_add(1);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.last.is_none()
+        self.last_message_offset.is_none()
     }
 
     /// Length in bytes so far.
@@ -99,17 +104,17 @@ impl Batch {
     /// begin marker; the kernel refers to it when it rejects the whole batch. The second belongs to
     /// the last message, which the kernel acknowledges.
     pub fn finish(mut self) -> (Vec<u8>, u32, u32) {
-        if let Some(last) = self.last {
+        if let Some(last) = self.last_message_offset {
             let flags = last + 6;
             self.bytes[flags] |= NLM_F_ACK.to_ne_bytes()[0];
             self.bytes[flags + 1] |= NLM_F_ACK.to_ne_bytes()[1];
         }
-        write_delimiter(&mut self.bytes, NFNL_MSG_BATCH_END, self.next);
-        (self.bytes, self.first, self.next.wrapping_sub(1))
+        write_batch_delimiter(&mut self.bytes, NFNL_MSG_BATCH_END, self.next);
+        (self.bytes, self.begin_sequence, self.next.wrapping_sub(1))
     }
 }
 
-fn write_delimiter(bytes: &mut Vec<u8>, kind: u16, sequence: u32) {
+fn write_batch_delimiter(bytes: &mut Vec<u8>, kind: u16, sequence: u32) {
     let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     write_nfnetlink_message(
         bytes,
@@ -131,10 +136,10 @@ mod tests {
     fn batch_has_delimiters_and_requests_one_acknowledgement() {
         let mut batch = Batch::new(7);
         assert!(batch.is_empty());
-        batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, |table| {
+        batch.add_message(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, |table| {
             table.put_string(1, "t");
         });
-        batch.add(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, "t"));
+        batch.add_message(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, "t"));
         let (bytes, first, last) = batch.finish();
         assert_eq!((first, last), (7, 9));
         let seen: Vec<_> = Messages(&bytes)

@@ -3,7 +3,8 @@
 
 use super::batch::{NFGENMSG_BYTES, NFNL_SUBSYS_NFTABLES, kind};
 use crate::linux::netlink::{
-    NLM_F_DUMP, NetlinkError, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
+    NLM_F_DUMP, NetlinkError, attributes::AttributeReader, protocols::NETLINK_NETFILTER,
+    send_request,
 };
 
 /// `NF_INET_PRE_ROUTING`: the hook for all packets that arrive.
@@ -43,7 +44,7 @@ pub fn for_each_base_chain(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), Ne
         NLM_F_DUMP,
     );
     let all_families = [0; NFGENMSG_BYTES];
-    exchange(NETLINK_NETFILTER, request, &all_families, |message| {
+    send_request(NETLINK_NETFILTER, request, &all_families, |message| {
         if let Some(chain) = parse(message) {
             take(chain);
         }

@@ -17,14 +17,14 @@ const COALESCED_MESSAGES_MAX: usize = 4096;
 
 /// A subscription to nf_tables change notifications.
 #[derive(Debug)]
-pub struct ChangeSubscription {
+pub struct RulesetChangeSubscription {
     /// A netlink socket, wrapped as a `UdpSocket` so that Tokio can poll it like any datagram
     /// socket.
     socket: UdpSocket,
     quiet_until: Instant,
 }
 
-impl ChangeSubscription {
+impl RulesetChangeSubscription {
     /// Subscribes, which needs `CAP_NET_ADMIN`.
     pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
@@ -38,7 +38,7 @@ impl ChangeSubscription {
     }
 
     /// Waits for a change since the last call. Cancel safe.
-    pub async fn next(&mut self) {
+    pub async fn wait_for_change(&mut self) {
         sleep_until(self.quiet_until).await;
         // Only the arrival of a message matters, so it is fine that this short buffer truncates it.
         let mut buffer = [0; 16];

@@ -9,9 +9,9 @@ use super::batch::NFGENMSG_BYTES;
 use crate::linux::netlink::{
     AF_INET, AF_INET6, NLM_F_ACK, NLM_F_DUMP, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
-    exchange, ip_bytes,
+    encode_ip_bytes, parse_ip_bytes,
     protocols::NETLINK_NETFILTER,
-    read_ip,
+    send_request,
 };
 
 /// Numbers of the transport protocols.
@@ -49,7 +49,7 @@ impl ConntrackEntry {
     /// Lists the selected connections of all address families.
     pub fn list(is_selected: impl Fn(&Self) -> bool) -> Result<Vec<Self>, NetlinkError> {
         let (mut connections, request) = (Vec::new(), [0; NFGENMSG_BYTES]);
-        exchange(
+        send_request(
             NETLINK_NETFILTER,
             (GET_ENTRY_MESSAGE_TYPE, NLM_F_DUMP),
             &request,
@@ -64,7 +64,7 @@ impl ConntrackEntry {
     /// UDP client's next packet is translated afresh.
     pub fn delete(&self) {
         // Ignore errors, as the entry may already have expired.
-        let _ = exchange(
+        let _ = send_request(
             NETLINK_NETFILTER,
             (DELETE_ENTRY_MESSAGE_TYPE, NLM_F_ACK),
             &self.message,
@@ -115,8 +115,8 @@ pub fn is_loopback_untracked(ip: IpAddr) -> bool {
     let mut request = vec![family, 0, 0, 0];
     AttributeWriter::new(&mut request).put_nested(CTA_TUPLE_ORIG, |tuple| {
         tuple.put_nested(1, |ips| {
-            ips.put_bytes(source, &ip_bytes(ip));
-            ips.put_bytes(destination, &ip_bytes(ip));
+            ips.put_bytes(source, &encode_ip_bytes(ip));
+            ips.put_bytes(destination, &encode_ip_bytes(ip));
         });
         tuple.put_nested(2, |ports| {
             ports.put_bytes(1, &[IPPROTO_UDP]);
@@ -124,7 +124,7 @@ pub fn is_loopback_untracked(ip: IpAddr) -> bool {
             ports.put_bytes(3, &address.port().to_be_bytes());
         });
     });
-    let deleted = exchange(
+    let deleted = send_request(
         NETLINK_NETFILTER,
         (DELETE_ENTRY_MESSAGE_TYPE, NLM_F_ACK),
         &request,
@@ -138,7 +138,7 @@ pub fn is_loopback_untracked(ip: IpAddr) -> bool {
 fn parse_address_tuple(attributes: &AttributeReader<'_>) -> Option<(SocketAddr, SocketAddr)> {
     let (ips, ports) = (attributes.get_nested(1)?, attributes.get_nested(2)?);
     let address = |ipv4, ipv6, port| {
-        let ip = read_ip(ips.get_bytes(ipv4).or_else(|| ips.get_bytes(ipv6))?)?;
+        let ip = parse_ip_bytes(ips.get_bytes(ipv4).or_else(|| ips.get_bytes(ipv6))?)?;
         let port = u16::from_be_bytes(*ports.get_bytes(port)?.first_chunk()?);
         Some(SocketAddr::new(ip, port))
     };

@@ -35,7 +35,11 @@ const NFTA_DATA_VALUE: u16 = 1;
 pub struct ExpressionWriter<'a, 'b>(pub &'a mut AttributeWriter<'b>);
 
 impl ExpressionWriter<'_, '_> {
-    fn add(&mut self, name: &str, fill: impl FnOnce(&mut AttributeWriter<'_>)) -> &mut Self {
+    fn append_expression(
+        &mut self,
+        name: &str,
+        fill: impl FnOnce(&mut AttributeWriter<'_>),
+    ) -> &mut Self {
         self.0.put_nested(NFTA_LIST_ELEM, |expression| {
             expression.put_string(NFTA_EXPR_NAME, name);
             expression.put_nested(NFTA_EXPR_DATA, fill);
@@ -44,7 +48,7 @@ impl ExpressionWriter<'_, '_> {
     }
 
     pub fn load_meta(&mut self, key: u32) -> &mut Self {
-        self.add("meta", |attributes| {
+        self.append_expression("meta", |attributes| {
             attributes.put_u32(1, FIRST_REGISTER);
             attributes.put_u32(2, key);
         })
@@ -63,7 +67,7 @@ impl ExpressionWriter<'_, '_> {
         offset: u32,
         length: u32,
     ) -> &mut Self {
-        self.add("payload", |attributes| {
+        self.append_expression("payload", |attributes| {
             attributes.put_u32(1, register);
             attributes.put_u32(2, base);
             attributes.put_u32(3, offset);
@@ -83,12 +87,12 @@ impl ExpressionWriter<'_, '_> {
 
     /// Appends a condition: the packet's destination socket is bound to the wildcard address.
     pub fn match_wildcard_socket(&mut self) -> &mut Self {
-        self.add("socket", |attributes| {
+        self.append_expression("socket", |attributes| {
             // Key 2 is `NFT_SOCKET_WILDCARD`.
             attributes.put_u32(1, 2);
             attributes.put_u32(2, FIRST_REGISTER);
         })
-        .equals(&[1])
+        .match_equal(&[1])
     }
 
     /// Appends a `tproxy` expression, which looks for a socket at the address in the registers, and
@@ -97,7 +101,7 @@ impl ExpressionWriter<'_, '_> {
     /// The lookup has a side effect, even without a match: if the packet is a SYN and there is a
     /// listener, the kernel removes the TIME_WAIT socket of an earlier connection.
     pub fn tproxy(&mut self, family: u8) -> &mut Self {
-        self.add("tproxy", |attributes| {
+        self.append_expression("tproxy", |attributes| {
             attributes.put_u32(1, family.into());
             attributes.put_u32(2, FIRST_REGISTER);
         })
@@ -106,12 +110,12 @@ impl ExpressionWriter<'_, '_> {
     /// Appends an action that drops a TCP packet and replies with a reset.
     pub fn reject_with_reset(&mut self) -> &mut Self {
         // Type 1 is `NFT_REJECT_TCP_RST`.
-        self.add("reject", |attributes| attributes.put_u32(1, 1))
+        self.append_expression("reject", |attributes| attributes.put_u32(1, 1))
     }
 
     /// Appends a condition: the value loaded into the registers equals `value`.
-    pub fn equals(&mut self, value: &[u8]) -> &mut Self {
-        self.add("cmp", |attributes| {
+    pub fn match_equal(&mut self, value: &[u8]) -> &mut Self {
+        self.append_expression("cmp", |attributes| {
             attributes.put_u32(1, FIRST_REGISTER);
             attributes.put_u32(2, NFT_CMP_EQ);
             attributes.put_nested(3, |attributes| attributes.put_bytes(NFTA_DATA_VALUE, value));
@@ -119,20 +123,20 @@ impl ExpressionWriter<'_, '_> {
     }
 
     /// Appends a condition: all of `bits` are set in the byte loaded into the first register.
-    pub fn match_bits(&mut self, bits: u8) -> &mut Self {
-        self.add("bitwise", |attributes| {
+    pub fn match_all_bits_set(&mut self, bits: u8) -> &mut Self {
+        self.append_expression("bitwise", |attributes| {
             attributes.put_u32(1, FIRST_REGISTER);
             attributes.put_u32(2, FIRST_REGISTER);
             attributes.put_u32(3, 1);
             attributes.put_nested(4, |mask| mask.put_bytes(NFTA_DATA_VALUE, &[bits]));
             attributes.put_nested(5, |xor| xor.put_bytes(NFTA_DATA_VALUE, &[0]));
         })
-        .equals(&[bits])
+        .match_equal(&[bits])
     }
 
     /// Appends a condition: the named set contains the value loaded into the registers.
     pub fn match_in_set(&mut self, set: &str) -> &mut Self {
-        self.add("lookup", |attributes| {
+        self.append_expression("lookup", |attributes| {
             attributes.put_string(1, set);
             attributes.put_u32(2, FIRST_REGISTER);
         })
@@ -140,7 +144,7 @@ impl ExpressionWriter<'_, '_> {
 
     /// Appends a lookup that replaces the key in the registers with its value in the named map.
     pub fn map_lookup(&mut self, map: &str) -> &mut Self {
-        self.add("lookup", |attributes| {
+        self.append_expression("lookup", |attributes| {
             attributes.put_string(1, map);
             attributes.put_u32(2, FIRST_REGISTER);
             attributes.put_u32(3, FIRST_REGISTER);
@@ -150,7 +154,7 @@ impl ExpressionWriter<'_, '_> {
     /// Translates the destination to the address in the registers, and to the port in
     /// `port_register` if there is one.
     pub fn dnat(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
-        self.add("nat", |attributes| {
+        self.append_expression("nat", |attributes| {
             attributes.put_u32(1, 1);
             attributes.put_u32(2, family.into());
             attributes.put_u32(3, FIRST_REGISTER);
@@ -162,6 +166,6 @@ impl ExpressionWriter<'_, '_> {
 
     /// Replaces the source with the address of the outgoing interface.
     pub fn masquerade(&mut self) -> &mut Self {
-        self.add("masq", |_| {})
+        self.append_expression("masq", |_| {})
     }
 }

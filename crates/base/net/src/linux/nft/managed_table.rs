@@ -6,7 +6,7 @@ use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 use super::{
     batch::{Batch, kind},
     socket::{NftConnection, NftError},
-    table::{RuleIdentities, SetElements, TableSpec, read_elements, read_rules},
+    table::{RuleIdentities, SetElements, TableSpec, read_rules, read_set_elements},
 };
 
 /// An nf_tables table that is kept in a desired state.
@@ -14,9 +14,9 @@ use super::{
 pub struct ManagedTable {
     ruleset: TableSpec,
     /// Name of the set or map.
-    set: &'static str,
+    set_name: &'static str,
     /// Writes the chains, the set and the rules of a new table.
-    fill: fn(&TableSpec, &mut Batch),
+    write_definition: fn(&TableSpec, &mut Batch),
     nft: Option<NftConnection>,
     /// The nf_tables generation at which the table was last known to be correct; `None` if its
     /// state is unknown.
@@ -30,8 +30,8 @@ impl ManagedTable {
     pub fn new(ruleset: TableSpec, set: &'static str, fill: fn(&TableSpec, &mut Batch)) -> Self {
         Self {
             ruleset,
-            set,
-            fill,
+            set_name: set,
+            write_definition: fill,
             nft: None,
             generation: None,
             rules: RuleIdentities::new(),
@@ -40,7 +40,7 @@ impl ManagedTable {
     }
 
     /// Updates the table to have exactly these elements; `None` deletes the table.
-    pub fn update(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
+    pub fn set_elements(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
         let before = std::mem::replace(&mut self.elements, wanted);
         if self.generation.is_some() && before == self.elements {
             return Ok(());
@@ -57,18 +57,18 @@ impl ManagedTable {
 
     /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
     pub fn restore_if_changed(&mut self) -> Result<bool, NftError> {
-        if self.is_unchanged()? {
+        if self.matches_last_known_state()? {
             return Ok(false);
         }
         self.rebuild_table()?;
         Ok(true)
     }
 
-    /// Like [`Self::update`], but does nothing if another process has changed or replaced the
+    /// Like [`Self::set_elements`], but does nothing if another process has changed or replaced the
     /// table.
-    pub fn update_if_owned(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
-        if self.is_unchanged()? {
-            return self.update(wanted);
+    pub fn set_elements_if_owned(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
+        if self.matches_last_known_state()? {
+            return self.set_elements(wanted);
         }
         // Mark the state as unknown, so that later calls do not treat the table as this process's
         // own.
@@ -80,23 +80,23 @@ impl ManagedTable {
     ///
     /// They are read back only if the ruleset's generation number has changed. A new number alone
     /// proves nothing, because it usually comes from a change to another table.
-    fn is_unchanged(&mut self) -> Result<bool, NftError> {
+    fn matches_last_known_state(&mut self) -> Result<bool, NftError> {
         let Some(expected) = self.generation else {
             return Ok(false);
         };
         if self.elements.is_none() {
             return Ok(true);
         }
-        let (table, set) = (self.ruleset.table.clone(), self.set);
+        let (table, set) = (self.ruleset.table.clone(), self.set_name);
         let nft = self.nft_connection()?;
-        let generation = nft.generation()?;
+        let generation = nft.ruleset_generation()?;
         if expected == generation {
             return Ok(true);
         }
         if read_rules(nft, &table)? != self.rules {
             return Ok(false);
         }
-        let current = read_elements(self.nft_connection()?, &table, set)?;
+        let current = read_set_elements(self.nft_connection()?, &table, set)?;
         self.generation = Some(generation);
         Ok(Some(current) == self.elements)
     }
@@ -111,23 +111,23 @@ impl ManagedTable {
     fn rebuild_table(&mut self) -> Result<(), NftError> {
         self.generation = None;
         let (ruleset, wanted) = (self.ruleset.clone(), self.elements.clone());
-        let generation = self.nft_connection()?.generation()?;
+        let generation = self.nft_connection()?.ruleset_generation()?;
         let mut batch = self.nft_connection()?.new_batch();
         let table = &ruleset.table;
         let name = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
         // Create the table before deleting it, so that the deletion cannot fail for a missing
         // table.
-        batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
-        batch.add(kind::NFT_MSG_DELTABLE, 0, name);
+        batch.add_message(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
+        batch.add_message(kind::NFT_MSG_DELTABLE, 0, name);
         if wanted.is_some() {
-            batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
-            (self.fill)(&ruleset, &mut batch);
+            batch.add_message(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
+            (self.write_definition)(&ruleset, &mut batch);
         }
         let added = wanted
             .iter()
             .flatten()
             .map(|element| (kind::NFT_MSG_NEWSETELEM, element));
-        let commits = self.commit(batch, added)?;
+        let commits = self.commit_in_batches(batch, added)?;
         self.rules = if wanted.is_none() {
             RuleIdentities::new()
         } else {
@@ -137,7 +137,8 @@ impl ManagedTable {
         // another program made a concurrent change. The rules that were just read could then be
         // that program's, so leave the table's state unknown.
         let expected = generation.wrapping_add(commits);
-        self.generation = (self.nft_connection()?.generation()? == expected).then_some(expected);
+        self.generation =
+            (self.nft_connection()?.ruleset_generation()? == expected).then_some(expected);
         Ok(())
     }
 
@@ -152,7 +153,7 @@ impl ManagedTable {
             .filter(|(key, value)| before.get(*key) != Some(value));
         let new = new.map(|element| (kind::NFT_MSG_NEWSETELEM, element));
         let batch = self.nft_connection()?.new_batch();
-        let commits = self.commit(batch, left.chain(new))?;
+        let commits = self.commit_in_batches(batch, left.chain(new))?;
         self.generation = self
             .generation
             .map(|generation| generation.wrapping_add(commits));
@@ -161,12 +162,12 @@ impl ManagedTable {
 
     /// Appends the element `changes` to `batch` and commits it. Changes that do not fit are
     /// committed in further batches. Returns the number of batches committed.
-    fn commit<'a>(
+    fn commit_in_batches<'a>(
         &mut self,
         mut batch: Batch,
         changes: impl Iterator<Item = (u8, (&'a Vec<u8>, &'a Vec<u8>))>,
     ) -> Result<u32, NftError> {
-        let (ruleset, set) = (self.ruleset.clone(), self.set);
+        let (ruleset, set) = (self.ruleset.clone(), self.set_name);
         let nft = self.nft_connection()?;
         let mut commits = 1;
         for (kind, (key, value)) in changes {

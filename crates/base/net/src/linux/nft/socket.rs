@@ -103,10 +103,10 @@ impl NftConnection {
         }
         let (bytes, first, last) = batch.finish();
         self.sequence = last.wrapping_add(2);
-        self.send(&bytes)?;
+        self.send_datagram(&bytes)?;
         let mut first_error = None;
         loop {
-            self.receive()?;
+            self.receive_into_buffer()?;
             for message in Messages(&self.buffer) {
                 let is_ours = message.sequence == first
                     || last.wrapping_sub(message.sequence) < last.wrapping_sub(first);
@@ -125,9 +125,9 @@ impl NftConnection {
 
     /// Returns the generation number of the nf_tables ruleset in this network namespace. The kernel
     /// increments it with every change.
-    pub fn generation(&mut self) -> Result<u32, NftError> {
+    pub fn ruleset_generation(&mut self) -> Result<u32, NftError> {
         let mut generation = None;
-        self.request(
+        self.request_and_read_replies(
             kind::NFT_MSG_GETGEN,
             0,
             |_| {},
@@ -139,7 +139,7 @@ impl NftConnection {
     /// Lists all nf_tables objects of one type (a netlink dump), and lets `take` add each to the
     /// result. If a concurrent change interrupts the dump, starts again with an empty result, for
     /// at most [`DUMP_ATTEMPTS_MAX`] attempts.
-    pub fn dump<T: Default>(
+    pub fn dump_with_retry<T: Default>(
         &mut self,
         kind: u8,
         fill: impl Fn(&mut AttributeWriter<'_>),
@@ -147,8 +147,9 @@ impl NftConnection {
     ) -> Result<T, NftError> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
             let mut objects = T::default();
-            let steady =
-                self.request(kind, NLM_F_DUMP, &fill, |object| take(&mut objects, object))?;
+            let steady = self.request_and_read_replies(kind, NLM_F_DUMP, &fill, |object| {
+                take(&mut objects, object);
+            })?;
             if steady {
                 return Ok(objects);
             }
@@ -158,7 +159,7 @@ impl NftConnection {
 
     /// Sends one request, and passes each response to `take`. Returns `false` if a concurrent
     /// change to nf_tables interrupted the dump, so that the responses may be inconsistent.
-    fn request(
+    fn request_and_read_replies(
         &mut self,
         kind: u8,
         flags: u16,
@@ -172,10 +173,10 @@ impl NftConnection {
         let flags = if flags == 0 { NLM_F_ACK } else { flags };
         let mut bytes = Vec::new();
         batch::write_nft_message(&mut bytes, kind, flags, sequence, fill);
-        self.send(&bytes)?;
+        self.send_datagram(&bytes)?;
         let mut steady = true;
         loop {
-            self.receive()?;
+            self.receive_into_buffer()?;
             for message in Messages(&self.buffer) {
                 if message.sequence != sequence {
                     continue;
@@ -193,7 +194,7 @@ impl NftConnection {
         }
     }
 
-    fn send(&self, bytes: &[u8]) -> Result<(), NftError> {
+    fn send_datagram(&self, bytes: &[u8]) -> Result<(), NftError> {
         match self.socket.send(bytes, 0) {
             Ok(_) => Ok(()),
             Err(error) => Err(NftError::Refused {
@@ -203,7 +204,7 @@ impl NftConnection {
         }
     }
 
-    fn receive(&mut self) -> Result<(), NftError> {
+    fn receive_into_buffer(&mut self) -> Result<(), NftError> {
         self.buffer.clear();
         self.socket
             .recv(&mut self.buffer, 0)

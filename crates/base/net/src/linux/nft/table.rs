@@ -15,7 +15,7 @@ use super::{
 use crate::linux::netlink::{
     AF_INET, AF_INET6, NLM_F_APPEND, NLM_F_CREATE,
     attributes::{AttributeReader, AttributeWriter},
-    ip_bytes, read_ip,
+    encode_ip_bytes, parse_ip_bytes,
 };
 
 /// Type IDs for the keys and values of nf_tables sets. `nft list` uses them to display the
@@ -29,8 +29,8 @@ const CONCAT_TYPE_SHIFT_BITS: u32 = 6;
 const NFT_SET_MAP: u32 = 0x8;
 
 /// The type ID and the length in bytes of an nf_tables set's keys or values.
-pub type DataType = (u32, u32);
-pub const PROTOCOL_AND_PORT_TYPE: DataType =
+pub type SetDataType = (u32, u32);
+pub const PROTOCOL_AND_PORT_TYPE: SetDataType =
     (TYPE_PROTOCOL << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8);
 
 /// The elements of an nf_tables map or set: keys and values in register layout. In a set, the
@@ -51,7 +51,7 @@ pub struct TableSpec {
 }
 
 impl TableSpec {
-    pub fn family(&self) -> u8 {
+    pub fn address_family(&self) -> u8 {
         if self.bind.is_ipv4() {
             AF_INET
         } else {
@@ -65,7 +65,7 @@ impl TableSpec {
     }
 
     /// Returns the offset and length of the destination address in the IP header.
-    pub fn destination_field(&self) -> (u32, u32) {
+    pub fn destination_offset_and_length(&self) -> (u32, u32) {
         match self.bind {
             IpAddr::V4(_) => (16, 4),
             IpAddr::V6(_) => (24, 16),
@@ -73,7 +73,7 @@ impl TableSpec {
     }
 
     /// Data type of an address with its port.
-    pub fn socket_address_type(&self) -> DataType {
+    pub fn socket_address_type(&self) -> SetDataType {
         match self.bind {
             IpAddr::V4(_) => (TYPE_IPV4 << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8),
             IpAddr::V6(_) => (TYPE_IPV6 << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 20),
@@ -83,11 +83,12 @@ impl TableSpec {
     /// Appends the conditions that match packets with this transport `protocol` whose destination
     /// is the bind address.
     pub fn match_bind_address(&self, protocol: u8, rule: &mut ExpressionWriter<'_, '_>) {
-        let (offset, length) = self.destination_field();
-        rule.load_meta(META_FAMILY).equals(&[self.family()]);
+        let (offset, length) = self.destination_offset_and_length();
+        rule.load_meta(META_FAMILY)
+            .match_equal(&[self.address_family()]);
         rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
-            .equals(&ip_bytes(self.bind));
-        rule.load_meta(META_PROTOCOL).equals(&[protocol]);
+            .match_equal(&encode_ip_bytes(self.bind));
+        rule.load_meta(META_PROTOCOL).match_equal(&[protocol]);
     }
 
     /// Adds a base chain of the type `nat` or `filter`.
@@ -99,7 +100,7 @@ impl TableSpec {
         hook: u32,
         priority: i32,
     ) {
-        batch.add(kind::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |attributes| {
+        batch.add_message(kind::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |attributes| {
             attributes.put_string(1, &self.table);
             attributes.put_string(3, name);
             attributes.put_nested(4, |attributes| {
@@ -111,8 +112,14 @@ impl TableSpec {
     }
 
     /// Adds a set to the batch, or a map if a `value` type is given.
-    pub fn add_set(&self, batch: &mut Batch, name: &str, key: DataType, value: Option<DataType>) {
-        batch.add(kind::NFT_MSG_NEWSET, NLM_F_CREATE, |attributes| {
+    pub fn add_set(
+        &self,
+        batch: &mut Batch,
+        name: &str,
+        key: SetDataType,
+        value: Option<SetDataType>,
+    ) {
+        batch.add_message(kind::NFT_MSG_NEWSET, NLM_F_CREATE, |attributes| {
             attributes.put_string(1, &self.table);
             attributes.put_string(2, name);
             attributes.put_u32(4, key.0);
@@ -127,7 +134,7 @@ impl TableSpec {
     }
 
     pub fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &RuleWriter<'_>) {
-        batch.add(
+        batch.add_message(
             kind::NFT_MSG_NEWRULE,
             NLM_F_CREATE | NLM_F_APPEND,
             |attributes| {
@@ -154,7 +161,7 @@ impl TableSpec {
     ) {
         let is_new = kind == kind::NFT_MSG_NEWSETELEM;
         let flags = if is_new { NLM_F_CREATE } else { 0 };
-        batch.add(kind, flags, |attributes| {
+        batch.add_message(kind, flags, |attributes| {
             attributes.put_string(1, &self.table);
             attributes.put_string(2, set);
             attributes.put_nested(3, |attributes| {
@@ -173,25 +180,25 @@ impl TableSpec {
 pub fn remove_table(name: &str) -> Result<(), NftError> {
     let mut nft = NftConnection::open()?;
     let mut batch = nft.new_batch();
-    batch.add(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, name));
+    batch.add_message(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, name));
     nft.commit(batch)
 }
 
 /// Encodes a port as nf_tables stores it in a register: big-endian, padded to four bytes.
-fn port_key(port: u16) -> [u8; 4] {
+fn encode_port(port: u16) -> [u8; 4] {
     let [high, low] = port.to_be_bytes();
     [high, low, 0, 0]
 }
 
 /// Encodes a set key of the type [`PROTOCOL_AND_PORT_TYPE`].
-pub fn protocol_and_port_key(protocol: u8, port: u16) -> Vec<u8> {
-    [[protocol, 0, 0, 0], port_key(port)].concat()
+pub fn encode_protocol_and_port(protocol: u8, port: u16) -> Vec<u8> {
+    [[protocol, 0, 0, 0], encode_port(port)].concat()
 }
 
 /// Encodes an address and port as nf_tables stores them in registers.
 pub fn encode_socket_address(address: SocketAddr) -> Vec<u8> {
-    let mut bytes = ip_bytes(address.ip());
-    bytes.extend(port_key(address.port()));
+    let mut bytes = encode_ip_bytes(address.ip());
+    bytes.extend(encode_port(address.port()));
     bytes
 }
 
@@ -199,13 +206,13 @@ pub fn encode_socket_address(address: SocketAddr) -> Vec<u8> {
 pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, &[high, low, _, _]) = bytes.split_last_chunk()?;
     let port = u16::from_be_bytes([high, low]);
-    Some(SocketAddr::new(read_ip(ip)?, port))
+    Some(SocketAddr::new(parse_ip_bytes(ip)?, port))
 }
 
 /// Reads the rules of a table.
 pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<RuleIdentities, NftError> {
     let write_query = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
-    nft.dump(
+    nft.dump_with_retry(
         kind::NFT_MSG_GETRULE,
         write_query,
         |rules: &mut RuleIdentities, rule| {
@@ -215,7 +222,7 @@ pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<RuleIdentities
 }
 
 /// Reads the elements of a set or map.
-pub fn read_elements(
+pub fn read_set_elements(
     nft: &mut NftConnection,
     table: &str,
     set: &str,
@@ -224,7 +231,7 @@ pub fn read_elements(
         attributes.put_string(1, table);
         attributes.put_string(2, set);
     };
-    nft.dump(
+    nft.dump_with_retry(
         kind::NFT_MSG_GETSETELEM,
         write_query,
         |all: &mut SetElements, list| {

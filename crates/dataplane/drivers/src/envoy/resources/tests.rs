@@ -34,7 +34,7 @@ use envoy_types::pb::envoy::{
 use prost::{Message, Name};
 
 use super::*;
-use crate::envoy::names::{listener_of, port_of};
+use crate::envoy::names::{listener_name_for_cluster, port_from_resource_name};
 use proxy::test_data;
 
 const BIND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168));
@@ -73,7 +73,7 @@ fn follow(composer: &mut ResourceBuilder, services: &[Service]) -> bool {
 
 fn composed(services: &[Service]) -> ResourceBuilder {
     let mut composer = ResourceBuilder::new(BIND);
-    composer.start_encoding();
+    composer.enable_protobuf_encoding();
     follow(&mut composer, services);
     composer
 }
@@ -163,7 +163,7 @@ fn changes<'a>(
     let changed = composer
         .resources()
         .unwrap()
-        .changed_since(before.number)
+        .changed_since(before.version)
         .unwrap();
     changed.map(|(kind, name)| (*kind, &**name)).collect()
 }
@@ -323,7 +323,7 @@ fn change_rebuilds_its_own_resources_only() {
         let [old, new] = [&before, after].map(|resources| resources.get(kind, "db:81").unwrap());
         assert!(Arc::ptr_eq(old, new));
     }
-    assert!(after.changed_since(after.number + 1).is_none());
+    assert!(after.changed_since(after.version + 1).is_none());
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn versions_are_hashes_of_contents() {
 #[test]
 fn resolved_host_names_replace_addresses() {
     let mut composer = composed(&[web(1)]);
-    assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
+    assert_eq!(composer.instance_hostnames(), BTreeSet::from(["far"]));
     let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
     assert!(composer.set_host_addresses(Arc::new(hosts)));
     assert_eq!(endpoints(&composer, "web:80")[0].0, "10.9.9.9:80");
@@ -360,9 +360,9 @@ fn host_names_of_the_reserve_are_resolved() {
     route.reserve = std::mem::take(&mut route.endpoints);
     routes.by_port.insert(80, route.into());
     let mut composer = ResourceBuilder::new(BIND);
-    composer.start_encoding();
+    composer.enable_protobuf_encoding();
     composer.update_routes(&Arc::new(routes), &snapshot);
-    assert_eq!(composer.hostnames(), BTreeSet::from(["far"]));
+    assert_eq!(composer.instance_hostnames(), BTreeSet::from(["far"]));
     let hosts = HashMap::from([("far".to_owned(), "10.9.9.9".parse().unwrap())]);
     assert!(composer.set_host_addresses(Arc::new(hosts)));
 }
@@ -458,7 +458,13 @@ fn names_lead_to_ports_and_listeners() {
         ("a:grpc:80", "a:grpc:80", Some(80)),
         ("xds_cluster", "xds_cluster", None),
     ] {
-        assert_eq!((listener_of(name), port_of(name)), (listener, port));
+        assert_eq!(
+            (
+                listener_name_for_cluster(name),
+                port_from_resource_name(name)
+            ),
+            (listener, port)
+        );
     }
 }
 
@@ -479,12 +485,12 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
     for (bind, placement, expected) in [
         (
             BIND,
-            PortPlacement::builtin(routes::InterceptionMode::Redirected),
+            PortPlacement::builtin_proxy(routes::InterceptionMode::Redirected),
             Some("192.168.168.168:80"),
         ),
         (
             [0, 0, 0, 0].into(),
-            PortPlacement::builtin(routes::InterceptionMode::Direct),
+            PortPlacement::builtin_proxy(routes::InterceptionMode::Direct),
             Some("127.0.0.1:80"),
         ),
         // The port number belongs to a container.
@@ -492,7 +498,7 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
     ] {
         let services = [web(1), draining(web(2)), db()];
         let mut composer = ResourceBuilder::new(bind).with_builtin_fallback(true);
-        composer.start_encoding();
+        composer.enable_protobuf_encoding();
         follow(&mut composer, &services);
         let cluster = |composer: &ResourceBuilder| {
             composer
@@ -547,7 +553,7 @@ fn listeners_are_encoded_as_in_the_releases() {
             ListenerEncoding::V0_4,
             ListenerEncoding::Current,
         ]
-        .map(|form| &*listener.in_encoding(form).version)
+        .map(|form| &*listener.variant_for_encoding(form).version)
     };
     assert_eq!(
         versions("web:80"),
@@ -579,7 +585,7 @@ fn late_encoding_changes_neither_counts_nor_resources() {
         let expected = encoded(&early);
         let counts = ResourceType::ALL.map(|kind| late.count(kind));
         assert_eq!(counts, expected.each_ref().map(Vec::len), "{count}");
-        late.start_encoding();
+        late.enable_protobuf_encoding();
         assert_eq!(encoded(&late), expected, "{count}");
     }
 }

@@ -13,7 +13,7 @@ use proxy::{
     plane::Plane as _,
     test_data::{self, eventually, within_timeout},
 };
-use routes::View;
+use routes::RoutingView;
 
 struct Server {
     server: XdsServer,
@@ -44,7 +44,7 @@ impl Server {
     fn publish(&mut self, kind: ResourceType, names: &[&str], content: &str) {
         let changes = names.iter().map(|name| (kind, *name, Some(content)));
         let resources = apply(&mut self.resources, changes);
-        self.server.publish(resources.number, &resources);
+        self.server.publish(resources.version, &resources);
     }
 
     fn status(&self) -> EnvoyStatus {
@@ -137,10 +137,10 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     plane.server = Server::start().await.server;
     let web = test_data::service("far", "1", "web", &[(80, 8080)]);
     let catalog = Arc::new(test_data::snapshot([web]));
-    let view = View {
+    let view = RoutingView {
         routes: Arc::new(routes::Routes::from_snapshot(&catalog)),
         catalog,
-        ..View::empty("", "")
+        ..RoutingView::empty("", "")
     };
     plane.apply(&Arc::new(view)).await;
     let status = plane.server.status.current();
@@ -249,7 +249,7 @@ async fn streams_are_limited_to_256() {
     let mut server = Server::start().await;
     server.publish(ResourceType::Cluster, &["a:1"], "1");
     let mut clients = Vec::new();
-    while clients.len() < STREAMS_MAX {
+    while clients.len() < XDS_STREAMS_MAX {
         let channel = server.channel().await;
         for _ in 0..STREAMS_PER_CONNECTION_MAX {
             clients.push(Client::open(channel.clone(), "").await.unwrap());

@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
-use super::{type_state::RETRY_BACKOFF_MIN, *};
+use super::{type_state::NACK_RETRY_BACKOFF_MIN, *};
 
 /// Simulated Envoy: applies responses, rejects configured resources, and checks the order.
 struct Client {
@@ -28,7 +28,7 @@ pub(in crate::envoy) fn apply<'a>(
     resources: &mut Resources,
     changes: impl IntoIterator<Item = Change<'a>>,
 ) -> Arc<Resources> {
-    resources.apply(changes.into_iter().map(|(kind, name, content)| {
+    resources.apply_changes(changes.into_iter().map(|(kind, name, content)| {
         let name: Arc<str> = Arc::from(name);
         let resource = content.map(|content| Resource::new(&name, content.into()));
         (kind, name, resource)
@@ -101,7 +101,7 @@ impl Client {
 
     fn publish<'a>(&mut self, changes: impl IntoIterator<Item = Change<'a>>) {
         let resources = apply(&mut self.resources, changes);
-        self.subscription.update(&resources);
+        self.subscription.set_resources(&resources);
     }
 
     /// Makes the client reject resources of a type with the content "bad".
@@ -121,7 +121,7 @@ impl Client {
     /// Receives all available responses: at most one outstanding response per resource type.
     /// Returns the type and the number of resources of each outstanding one.
     fn receive(&mut self) -> Vec<(ResourceType, usize)> {
-        while let Some(response) = self.subscription.poll(self.now) {
+        while let Some(response) = self.subscription.poll_response(self.now) {
             assert!(
                 self.unanswered
                     .iter()
@@ -216,7 +216,7 @@ fn empty_response_is_sent_once_routing_begins() {
         let mut client = Client::new(protocol);
         client.subscribe(ResourceType::Cluster);
         client.subscribe(ResourceType::Listener);
-        assert_eq!(client.subscription.poll(client.now), None);
+        assert_eq!(client.subscription.poll_response(client.now), None);
         client.publish([]);
         assert_eq!(
             client.receive(),
@@ -224,7 +224,7 @@ fn empty_response_is_sent_once_routing_begins() {
         );
         client.settle();
         assert!(client.subscription.has_nothing_outstanding());
-        assert_eq!(client.subscription.poll(client.now), None);
+        assert_eq!(client.subscription.poll_response(client.now), None);
     }
 }
 
@@ -357,13 +357,13 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
         client.settle();
         assert_eq!(client.names(ResourceType::Listener).len(), 5);
         assert_eq!(client.refused_responses, refused);
-        let deadline = client.subscription.deadline().unwrap();
-        assert_eq!(deadline - client.now, RETRY_BACKOFF_MIN);
+        let deadline = client.subscription.next_poll_time().unwrap();
+        assert_eq!(deadline - client.now, NACK_RETRY_BACKOFF_MIN);
         client.now = deadline;
         client.settle();
         assert_eq!(client.refused_responses, refused + 1);
         client.refuses.clear();
-        client.now = client.subscription.deadline().unwrap();
+        client.now = client.subscription.next_poll_time().unwrap();
         client.settle();
         assert_eq!(client.names(ResourceType::Listener).len(), 6);
         assert_eq!(client.subscription.rejections().count(), 0);
@@ -424,7 +424,7 @@ fn dependencies_delay_a_change_for_one_second_at_most() {
     client.subscribe(ResourceType::Listener);
     assert_eq!(client.receive(), [(ResourceType::Cluster, 1)]);
     client.now += DEPENDENCY_WAIT_MAX;
-    assert_eq!(client.subscription.deadline(), Some(client.now));
+    assert_eq!(client.subscription.next_poll_time(), Some(client.now));
     assert_eq!(
         client.receive(),
         [(ResourceType::Cluster, 1), (ResourceType::Listener, 1)]
@@ -441,13 +441,13 @@ fn no_deadline_is_due_while_waiting_for_an_acknowledgement() {
     client.publish(services(&["b:2"], Some("1")));
     for _ in 0..3 {
         client.receive();
-        let deadline = client.subscription.deadline();
+        let deadline = client.subscription.next_poll_time();
         assert!(deadline.is_none_or(|due| due > client.now), "{deadline:?}");
         client.now += DEPENDENCY_WAIT_MAX;
     }
     client.settle();
     assert_eq!(client.names(ResourceType::Listener), ["a:1", "b:2"]);
-    assert_eq!(client.subscription.deadline(), None);
+    assert_eq!(client.subscription.next_poll_time(), None);
 }
 
 #[derive(Debug, Clone)]
@@ -541,13 +541,13 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         client.publish(services(&["web:80"], Some(before)));
         let mut client = client.start();
         let mut first = Request {
-            version: version_of(client.resources.all(ResourceType::Listener)),
+            version: hash_resource_versions(client.resources.all(ResourceType::Listener)),
             ..Request::default()
         };
         if before.ends_with("current") {
-            first.version.push_str(CURRENT_ENCODING_SUFFIX);
+            first.version.push_str(CURRENT_ENCODING_VERSION_SUFFIX);
         }
-        client.resources.apply(listener("a"));
+        client.resources.apply_changes(listener("a"));
         client.reconnect();
         client.resubscribe(ResourceType::Cluster);
         client.resubscribe(ResourceType::Endpoints);
@@ -564,7 +564,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         assert_holds(&mut client, expected);
         client.publish(services(&["db:81"], Some("1")));
         assert_holds(&mut client, expected);
-        client.resources.apply(listener("b"));
+        client.resources.apply_changes(listener("b"));
         client.publish([]);
         assert_holds(&mut client, after_change);
     }

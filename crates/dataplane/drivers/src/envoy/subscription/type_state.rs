@@ -6,18 +6,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{DEPENDENCY_WAIT_MAX, Protocol, Rejection, Request, truncate_message};
+use super::{DEPENDENCY_WAIT_MAX, Protocol, Rejection, Request, truncate_nack_message};
 use crate::envoy::resources::{Resource, ResourceType, Resources};
 use sys::backoff::Backoff;
 
 /// Initial delay before a rejected resource is sent again. The delay doubles up to
-/// `RETRY_BACKOFF_MAX`. Resending is worthwhile because the cause of the rejection, such as a port
-/// in use, may have gone away.
-pub(super) const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// `NACK_RETRY_BACKOFF_MAX`. Resending is worthwhile because the cause of the rejection, such as a
+/// port in use, may have gone away.
+pub(super) const NACK_RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
+const NACK_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// If a NACK's error message names at most this many resources, each of them is retried in a
 /// response of its own. If it names more, they are retried together.
-const INDIVIDUAL_RETRIES_MAX: usize = 16;
+const SEPARATELY_RETRIED_RESOURCES_MAX: usize = 16;
 
 /// A resource name with its new content, or `None` if the resource is removed.
 pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
@@ -111,7 +111,7 @@ impl ResourceTypeState {
 
     /// Whether the client has the resource and will keep it, because no outstanding response
     /// removes it.
-    pub(super) fn client_surely_has(&self, name: &str) -> bool {
+    pub(super) fn client_has_and_keeps_resource(&self, name: &str) -> bool {
         self.client_has(name) && !self.has_unacked_change(name, false)
     }
 
@@ -121,7 +121,7 @@ impl ResourceTypeState {
     }
 
     /// Whether the client rejects this version of the resource, and no retry is due.
-    pub(super) fn rejects(&self, resource: &Resource) -> bool {
+    pub(super) fn is_rejected_by_client(&self, resource: &Resource) -> bool {
         let refused = self.rejected.get(&resource.name);
         refused.is_some_and(|refused| {
             refused.rejection.version == resource.version && !refused.is_retrying
@@ -136,13 +136,13 @@ impl ResourceTypeState {
 
     /// Whether the resource has been held back for its dependencies for at least
     /// `DEPENDENCY_WAIT_MAX`.
-    pub(super) fn has_waited_too_long(&self, name: &str, now: Instant) -> bool {
+    pub(super) fn is_dependency_wait_expired(&self, name: &str, now: Instant) -> bool {
         let since = self.waiting.get(name);
         since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_WAIT_MAX)
     }
 
     /// Returns the times at which a held-back or rejected resource is due to be sent.
-    pub(super) fn deadlines(&self) -> impl Iterator<Item = Instant> {
+    pub(super) fn send_deadlines(&self) -> impl Iterator<Item = Instant> {
         let waits = self
             .waiting
             .values()
@@ -205,7 +205,7 @@ impl ResourceTypeState {
             self.client.remove(&name);
             self.dirty.insert(name);
         }
-        self.forget_unsubscribed();
+        self.forget_unsubscribed_resources();
         is_first || self.wildcard != was_wildcard
     }
 
@@ -241,14 +241,14 @@ impl ResourceTypeState {
             self.dirty.insert(name);
         }
         if !is_first {
-            self.forget_unsubscribed();
+            self.forget_unsubscribed_resources();
         }
         self.wildcard != was_wildcard
     }
 
     /// Drops the state of resources that the client has unsubscribed from. They need no removal
     /// message, because the client deletes them by itself.
-    fn forget_unsubscribed(&mut self) {
+    fn forget_unsubscribed_resources(&mut self) {
         if self.wildcard {
             return;
         }
@@ -313,13 +313,13 @@ impl ResourceTypeState {
         }
         if let [(name, Some(resource))] = sets.as_slice() {
             let before = self.rejected.get(name);
-            let first = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
+            let first = Backoff::new(NACK_RETRY_BACKOFF_MIN, NACK_RETRY_BACKOFF_MAX);
             let mut backoff = before.map_or(first, |before| before.backoff);
             let what = Rejection {
                 kind: self.kind,
                 name: name.clone(),
                 version: resource.version.clone(),
-                message: truncate_message(message).to_owned(),
+                message: truncate_nack_message(message).to_owned(),
             };
             let refused = RejectedResource {
                 rejection: what,
@@ -342,7 +342,7 @@ impl ResourceTypeState {
             .cloned()
             .partition(|name| mentions_resource(message, name));
         if !named.is_empty() && !rest.is_empty() {
-            if named.len() <= INDIVIDUAL_RETRIES_MAX {
+            if named.len() <= SEPARATELY_RETRIED_RESOURCES_MAX {
                 let singly = named.into_iter().map(|name| BTreeSet::from([name]));
                 singly.for_each(|name| self.retry_batches.push_front(name));
             } else {
@@ -365,7 +365,7 @@ impl ResourceTypeState {
         for (name, refused) in &mut self.rejected {
             if refused.retry_at <= now {
                 refused.is_retrying = true;
-                refused.retry_at = now + RETRY_BACKOFF_MAX;
+                refused.retry_at = now + NACK_RETRY_BACKOFF_MAX;
                 self.retry_batches.push_back(BTreeSet::from([name.clone()]));
             }
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    plan::{self, DesiredBackends, ObservedState, RuntimeCommand},
+    plan::{self, AdminSocketCommand, DesiredBackends, ObservedHaproxyState},
     state::{self, CommandOutcome},
 };
 use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket::AdminSession};
@@ -14,16 +14,16 @@ use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket
 const PLANNING_ROUNDS_MAX: usize = 4;
 /// Maximum number of changed pools that are read back one by one. With more, the whole state is
 /// read.
-const PER_POOL_QUERIES_MAX: usize = 8;
+const SEPARATELY_REREAD_POOLS_MAX: usize = 8;
 /// Maximum number of server deletions that one reconciliation attempts.
 const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns
 /// the ServicePorts for which no backend pool was free.
-pub(super) async fn apply_plan(
+pub(super) async fn apply_plan_until_converged(
     session: &mut AdminSession,
     mut plan: plan::CommandPlan,
-    observed: &mut ObservedState,
+    observed: &mut ObservedHaproxyState,
     wanted: &DesiredBackends,
     scope: ReconcileScope,
 ) -> Result<Vec<u16>, HaproxyError> {
@@ -35,20 +35,22 @@ pub(super) async fn apply_plan(
                 plan.cleanup
                     .retain(|command| command.pool().is_some_and(|pool| touched.contains(&pool)));
             }
-            delete_idle_servers(session, observed, &plan.cleanup).await?;
+            delete_drained_servers(session, observed, &plan.cleanup).await?;
             return Ok(plan.unplaced.into_keys().collect());
         }
         for command in &plan.changes {
             let response = session.send(&command.to_string()).await?;
-            if let CommandOutcome::Rejected(reason) = state::parse_outcome(command, &response) {
+            if let CommandOutcome::Rejected(reason) =
+                state::parse_command_outcome(command, &response)
+            {
                 rejection = Some(format!("\"{command}\": {reason:?}"));
             }
             touched.extend(command.pool());
         }
-        if touched.len() > PER_POOL_QUERIES_MAX || rejection.is_some() {
+        if touched.len() > SEPARATELY_REREAD_POOLS_MAX || rejection.is_some() {
             *observed = state::read(session).await?;
         } else {
-            state::reread_pools(session, observed, &touched).await?;
+            state::reread_port_map_and_pools(session, observed, &touched).await?;
         }
         plan = plan::plan_commands(observed, wanted);
     }
@@ -59,21 +61,21 @@ pub(super) async fn apply_plan(
 
 /// Deletes disabled servers once their last connection has closed. If the server's host has stopped
 /// acknowledging packets, kills those connections.
-async fn delete_idle_servers(
+async fn delete_drained_servers(
     session: &mut AdminSession,
-    observed: &mut ObservedState,
-    deletions: &[RuntimeCommand],
+    observed: &mut ObservedHaproxyState,
+    deletions: &[AdminSocketCommand],
 ) -> Result<(), HaproxyError> {
-    let lost = std::sync::LazyLock::new(unresponsive_peers);
+    let lost = std::sync::LazyLock::new(unresponsive_tcp_peers);
     for command in deletions.iter().take(SERVER_DELETIONS_PER_PASS_MAX) {
         let response = session.send(&command.to_string()).await?;
-        match (state::parse_outcome(command, &response), command) {
+        match (state::parse_command_outcome(command, &response), command) {
             (CommandOutcome::Rejected(reason), _) => {
                 return Err(HaproxyError::CommandRejected(format!(
                     "\"{command}\": {reason:?}"
                 )));
             }
-            (CommandOutcome::Busy, RuntimeCommand::DeleteServer(pool, name)) => {
+            (CommandOutcome::Busy, AdminSocketCommand::DeleteServer(pool, name)) => {
                 let servers = observed.pools.get(pool);
                 let address = servers.and_then(|servers| servers.get(name)?.address);
                 if address.is_some_and(|address| lost.contains(&address)) {
@@ -87,9 +89,9 @@ async fn delete_idle_servers(
     Ok(())
 }
 
-fn unresponsive_peers() -> BTreeSet<std::net::SocketAddr> {
+fn unresponsive_tcp_peers() -> BTreeSet<std::net::SocketAddr> {
     #[cfg(target_os = "linux")]
-    match proxy::tcp_acks::lost_peers() {
+    match proxy::tcp_acks::peers_that_stopped_acking() {
         Ok(peers) => return peers,
         Err(error) => tracing::debug!(%error, "cannot read the state of HAProxy's connections"),
     }

@@ -14,7 +14,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::View;
+use routes::RoutingView;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -22,8 +22,8 @@ use super::{
     changes,
     layout::{HAPROXY_DESCRIPTION_PREFIX, LayoutSettings, STATISTICS_PORT, StartupLayout},
     master::READY_POLL_INTERVAL,
-    plan::{self, DesiredBackends, ObservedState, Pool},
-    published::{OpenPorts, ports_needed_by_containers},
+    plan::{self, BackendPool, DesiredBackends, ObservedHaproxyState},
+    published::{ListeningPorts, ports_needed_by_containers},
     start_files,
     state::{self, WorkerIdentity},
 };
@@ -42,14 +42,14 @@ use sys::lock;
 /// How long a running HAProxy's admin socket may refuse connections before HAProxy is replaced.
 const SOCKET_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a reload during which the replaced worker may still answer at the socket.
-const OLD_WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
+const OLD_WORKER_SOCKET_OVERLAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
 const RELOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// Minimum interval between two starts of HAProxy. It doubles with each consecutive start, up to
-/// `START_BACKOFF_MAX`.
-const START_BACKOFF_MIN: Duration = Duration::from_millis(250);
-const START_BACKOFF_MAX: Duration = Duration::from_secs(8);
+/// `RESTART_BACKOFF_MAX`.
+const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Maximum number of starts and reloads in one reconciliation.
 const RECONCILE_PASSES_MAX: usize = 4;
 
@@ -67,15 +67,15 @@ pub(in crate::haproxy) struct RuntimeMode {
     lock: Option<fs::File>,
     desired: DesiredBackends,
     /// The worker's PID and state, if the last pass brought it to the desired state.
-    observed: Option<(u32, ObservedState)>,
+    observed: Option<(u32, ObservedHaproxyState)>,
     /// Static settings (ports and backend pools) of the most recent HAProxy; `None` until this
     /// agent has seen one.
     layout: Option<StartupLayout>,
-    pub(in crate::haproxy) ports: OpenPorts,
+    pub(in crate::haproxy) ports: ListeningPorts,
     /// PID of the HAProxy worker that the latest reload replaced, and the time of that reload.
-    replaced: Option<(u32, Instant)>,
+    replaced_worker: Option<(u32, Instant)>,
     /// Whether the files from which HAProxy would restart lag behind its running state.
-    is_stale: bool,
+    are_start_files_stale: bool,
     unreachable_since: Option<Instant>,
     starts: Backoff,
     reloads: Backoff,
@@ -95,11 +95,11 @@ impl RuntimeMode {
             desired: DesiredBackends::new(),
             observed: None,
             layout: None,
-            ports: OpenPorts::default(),
-            replaced: None,
-            is_stale: true,
+            ports: ListeningPorts::default(),
+            replaced_worker: None,
+            are_start_files_stale: true,
             unreachable_since: None,
-            starts: Backoff::new(START_BACKOFF_MIN, START_BACKOFF_MAX),
+            starts: Backoff::new(RESTART_BACKOFF_MIN, RESTART_BACKOFF_MAX),
             reloads: Backoff::new(RELOAD_BACKOFF_MIN, RELOAD_BACKOFF_MAX),
         }
     }
@@ -108,7 +108,7 @@ impl RuntimeMode {
     pub(in crate::haproxy) async fn reconcile(
         &mut self,
         haproxy: &mut HaproxyContext,
-        view: &View,
+        view: &RoutingView,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         if scope == ReconcileScope::Change {
@@ -143,13 +143,19 @@ impl RuntimeMode {
         scope: ReconcileScope,
     ) -> ReconcilePassResult {
         let settled = self.observed.take();
-        let Some((mut session, worker)) = self.connect(&haproxy.process).await? else {
+        let Some((mut session, worker)) = self.connect_to_current_worker(&haproxy.process).await?
+        else {
             return self.start(haproxy).await;
         };
         haproxy.status.is_running = Some(true);
         let layout = match &self.layout {
-            Some(layout) if layout.description() == worker.description => layout.clone(),
-            _ => match self.find_running_layout(&haproxy.process, &worker).await? {
+            Some(layout) if layout.identifying_description() == worker.description => {
+                layout.clone()
+            }
+            _ => match self
+                .find_layout_of_running_haproxy(&haproxy.process, &worker)
+                .await?
+            {
                 Some(layout) if layout.asked == self.settings => {
                     info!(pid = worker.pid, "taking over the running HAProxy");
                     self.set_layout(layout.clone());
@@ -160,9 +166,8 @@ impl RuntimeMode {
                         pid = worker.pid,
                         "HAProxy runs with other settings, replacing it"
                     );
-                    let old = other.unwrap_or_else(|| {
-                        StartupLayout::with_all_configured_ports(&self.settings)
-                    });
+                    let old = other
+                        .unwrap_or_else(|| StartupLayout::assumed_when_unknown(&self.settings));
                     let next = self.compute_layout(haproxy, Some(&old)).await?;
                     let observed = (worker.pid, state::read(&mut session).await?);
                     return self.reload(haproxy, &old, next, observed).await;
@@ -176,17 +181,23 @@ impl RuntimeMode {
             _ => state::read(&mut session).await?,
         };
         let plan = plan::plan_commands(&observed, &self.desired);
-        self.is_stale |= !plan.changes.is_empty();
+        self.are_start_files_stale |= !plan.changes.is_empty();
         if expects_no_change && let Some(first) = plan.changes.first() {
             let differences = plan.changes.len();
             haproxy.status.repairs += differences as u64;
             warn!(differences, %first, "another program changed HAProxy's state, restoring it");
         }
-        let ports_without_pool =
-            changes::apply_plan(&mut session, plan, &mut observed, &self.desired, scope).await?;
+        let ports_without_pool = changes::apply_plan_until_converged(
+            &mut session,
+            plan,
+            &mut observed,
+            &self.desired,
+            scope,
+        )
+        .await?;
         self.observed = Some((worker.pid, observed));
         let saved = match scope {
-            ReconcileScope::Whole => self.update_start_files(&haproxy.process),
+            ReconcileScope::Whole => self.rewrite_start_files_if_stale(&haproxy.process),
             ReconcileScope::Change => Ok(()),
         };
         let next = self
@@ -199,7 +210,7 @@ impl RuntimeMode {
     }
 
     /// Opens a session with the current worker; `None` if HAProxy has to be started.
-    async fn connect(
+    async fn connect_to_current_worker(
         &mut self,
         process: &HaproxyProcess,
     ) -> Result<Option<(AdminSession, WorkerIdentity)>, HaproxyError> {
@@ -216,11 +227,11 @@ impl RuntimeMode {
                 session => session?,
             };
             self.unreachable_since = None;
-            let worker = state::read_identity(&mut session).await?;
+            let worker = state::read_worker_identity(&mut session).await?;
             // For a moment after a reload, both the old and the new worker accept connections on
             // the admin socket. If this session has reached the old worker, reconnect.
-            let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
-            if replaced.is_none_or(|(_, time)| time.elapsed() >= OLD_WORKER_OVERLAP_MAX) {
+            let replaced = self.replaced_worker.filter(|(pid, _)| *pid == worker.pid);
+            if replaced.is_none_or(|(_, time)| time.elapsed() >= OLD_WORKER_SOCKET_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;
@@ -229,7 +240,7 @@ impl RuntimeMode {
 
     /// Finds the layout of a HAProxy that was started by another agent or restarted by another
     /// program.
-    async fn find_running_layout(
+    async fn find_layout_of_running_haproxy(
         &self,
         process: &HaproxyProcess,
         worker: &WorkerIdentity,
@@ -239,8 +250,11 @@ impl RuntimeMode {
             let socket = config.admin_socket().display().to_string();
             return Err(HaproxyError::Unmanaged(socket, description.clone()));
         }
-        process.check_version().await?;
-        Ok(start_files::find_layout(&config.dir, description))
+        process.check_minimum_version().await?;
+        Ok(start_files::find_layout_by_description(
+            &config.dir,
+            description,
+        ))
     }
 
     /// Ensures that HAProxy listens on every wanted port, has a backend pool for each, and logs
@@ -262,7 +276,7 @@ impl RuntimeMode {
         // reporting the routes as served.
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
-            && self.reloads.pending_deadline().is_none();
+            && self.reloads.next_attempt_time().is_none();
         if missing.is_empty() && ports_without_pool.is_empty() && !occupies && !switches_log {
             return Ok(ControlFlow::Break(()));
         }
@@ -294,7 +308,7 @@ impl RuntimeMode {
         for backend in self.desired.values() {
             *needs.entry(backend.kind).or_default() += 1;
         }
-        let limits = ProcessLimits::for_master(haproxy.process.master_pid());
+        let limits = ProcessLimits::for_next_worker(haproxy.process.master_pid());
         let decide = move || {
             StartupLayout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits)
         };
@@ -312,27 +326,29 @@ impl RuntimeMode {
         haproxy: &mut HaproxyContext,
         old: &StartupLayout,
         layout: StartupLayout,
-        (worker, observed): (u32, ObservedState),
+        (worker, observed): (u32, ObservedHaproxyState),
     ) -> ReconcilePassResult {
-        if let Some(due) = self.reloads.pending_deadline() {
+        if let Some(due) = self.reloads.next_attempt_time() {
             return Err(HaproxyError::Deferred(due));
         }
         let process = &haproxy.process;
         let reloaded = async {
             self.write_start_files(process, &layout, &observed)?;
-            process.replace_worker(worker, &layout).await
+            process
+                .reload_and_wait_for_new_worker(worker, &layout)
+                .await
         };
         if let Err(error) = reloaded.await {
-            self.reloads.start_next_delay();
+            self.reloads.schedule_next_attempt();
             // Restore the files that are known to work, for the next start.
             self.write_start_files(process, old, &observed)?;
             return Err(error);
         }
         self.reloads.reset();
-        self.reloads.start_next_delay();
-        self.replaced = Some((worker, Instant::now()));
+        self.reloads.schedule_next_attempt();
+        self.replaced_worker = Some((worker, Instant::now()));
         haproxy.status.count_reload(false);
-        Ok(self.on_started(layout))
+        Ok(self.record_successful_start(layout))
     }
 
     /// Starts HAProxy with all wanted services.
@@ -340,31 +356,33 @@ impl RuntimeMode {
         let process = &haproxy.process;
         let is_running = process.master_pid().is_some();
         haproxy.status.is_running = Some(is_running);
-        match self.starts.pending_deadline() {
+        match self.starts.next_attempt_time() {
             // Return `Deferred` rather than a new error, so that the status keeps showing the error
             // that caused the backoff.
             Some(due) if haproxy.status.trouble.is_some() => {
                 return Err(HaproxyError::Deferred(due));
             }
             Some(_) => return Err(HaproxyError::RestartBackoff),
-            None => self.starts.start_next_delay(),
+            None => self.starts.schedule_next_attempt(),
         };
-        let last = start_files::read_layout(&process.config.dir);
+        let last = start_files::read_active_layout(&process.config.dir);
         // If a HAProxy is still running, the new one will replace it. Pass its layout as `old`, so
         // that its ports do not count as taken by another program.
         let old = last.as_ref().filter(|_| is_running);
         let mut layout = self.compute_layout(haproxy, old).await?;
-        if let Err(error) = self.write_start_files(process, &layout, &ObservedState::default()) {
+        if let Err(error) =
+            self.write_start_files(process, &layout, &ObservedHaproxyState::default())
+        {
             // The new startup files cannot be written, so start from the previous ones.
             layout = last.ok_or(error)?;
         }
         process.start_master(&layout).await?;
         info!("HAProxy was started");
         haproxy.status.count_reload(self.layout.is_some());
-        Ok(self.on_started(layout))
+        Ok(self.record_successful_start(layout))
     }
 
-    fn on_started(&mut self, layout: StartupLayout) -> ControlFlow<()> {
+    fn record_successful_start(&mut self, layout: StartupLayout) -> ControlFlow<()> {
         lock(&self.ports.closed).clear();
         if !layout.has_statistics {
             warn!(
@@ -380,7 +398,7 @@ impl RuntimeMode {
     fn set_layout(&mut self, layout: StartupLayout) {
         lock(&self.ports.open).clone_from(&layout.open);
         self.layout = Some(layout);
-        self.is_stale = true;
+        self.are_start_files_stale = true;
     }
 
     /// Writes HAProxy's startup files so that they contain all desired services. Each service keeps
@@ -389,19 +407,22 @@ impl RuntimeMode {
         &self,
         process: &HaproxyProcess,
         layout: &StartupLayout,
-        observed: &ObservedState,
+        observed: &ObservedHaproxyState,
     ) -> Result<(), HaproxyError> {
-        let pools = Pool::all(layout.http, layout.tcp);
-        let state = plan::state_after_plan(observed, &self.desired, pools);
+        let pools = BackendPool::all(layout.http, layout.tcp);
+        let state = plan::predict_state_after_plan(observed, &self.desired, pools);
         start_files::write(&process.config.dir, layout, &state)
     }
 
-    fn update_start_files(&mut self, process: &HaproxyProcess) -> Result<(), HaproxyError> {
-        if self.is_stale
+    fn rewrite_start_files_if_stale(
+        &mut self,
+        process: &HaproxyProcess,
+    ) -> Result<(), HaproxyError> {
+        if self.are_start_files_stale
             && let (Some(layout), Some((_, observed))) = (&self.layout, &self.observed)
         {
             self.write_start_files(process, layout, observed)?;
-            self.is_stale = false;
+            self.are_start_files_stale = false;
         }
         Ok(())
     }
@@ -409,7 +430,7 @@ impl RuntimeMode {
     /// Stops controlling HAProxy. It keeps running, or drains and exits if the agent leaves the
     /// cluster.
     pub(in crate::haproxy) fn shut_down(&mut self, process: &HaproxyProcess, leaving: bool) {
-        if let Err(error) = self.update_start_files(process) {
+        if let Err(error) = self.rewrite_start_files_if_stale(process) {
             warn!(%error, "cannot update HAProxy's files");
         }
         if leaving && self.lock.is_some() {
@@ -445,15 +466,15 @@ mod tests {
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         };
-        let mut plane = test_script::plane(&config);
-        let view = View::from_routes(routes::Routes::default());
+        let mut plane = test_script::plane_for_test(&config);
+        let view = RoutingView::from_routes(routes::Routes::default());
         tokio::join!(serving, plane.apply(&view));
         let status = plane.report();
         let trouble = status.error.unwrap().cause;
         assert_contains(&trouble, "runtime mode needs HAProxy 2.6 or later");
-        let proxy::plane::PlaneDetail::Haproxy(detail) = status.detail else {
+        let proxy::plane::PlaneSpecificStatus::Haproxy(detail) = status.detail else {
             panic!("not the status of HAProxy: {:?}", status.detail);
         };
-        assert_eq!(detail.state, crate::haproxy::State::Failed);
+        assert_eq!(detail.state, crate::haproxy::HaproxyConfigState::Failed);
     }
 }

@@ -21,7 +21,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::plan::PoolKind;
 use crate::haproxy::{
-    HaproxyConfig, HaproxyPools,
+    HaproxyConfig, HaproxyPoolCounts,
     capacity::{ConnectionCapacity, ProcessLimits},
     error::HaproxyError,
 };
@@ -120,7 +120,7 @@ impl StartupLayout {
                 open.insert(port);
                 continue;
             }
-            match probe_bind(SocketAddr::new(bind, port)) {
+            match check_can_bind(SocketAddr::new(bind, port)) {
                 Ok(()) => drop(open.insert(port)),
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
                     return Err(HaproxyError::Address(bind, error));
@@ -131,19 +131,19 @@ impl StartupLayout {
         }
         let statistics = SocketAddr::from(([0, 0, 0, 0], STATISTICS_PORT));
         let has_statistics =
-            old.is_some_and(|old| old.has_statistics) || probe_bind(statistics).is_ok();
+            old.is_some_and(|old| old.has_statistics) || check_can_bind(statistics).is_ok();
         let pools = |kind, configured: u16, had: Option<u16>| {
             let needed = needs.get(&kind).copied().unwrap_or_default();
             let mut count = configured.max(had.unwrap_or_default());
-            while usize::from(count) < needed && count < HaproxyPools::MAX {
-                count = count.max(8).saturating_mul(2).min(HaproxyPools::MAX);
+            while usize::from(count) < needed && count < HaproxyPoolCounts::MAX {
+                count = count.max(8).saturating_mul(2).min(HaproxyPoolCounts::MAX);
             }
             count
         };
         let ConnectionCapacity {
             connections,
             threads,
-        } = limits.capacity(open.len() as u64, PREFERRED_MAXCONN);
+        } = limits.connection_capacity(open.len() as u64, PREFERRED_MAXCONN);
         Ok(Self {
             http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
             tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
@@ -159,7 +159,7 @@ impl StartupLayout {
     /// Returns the layout to assume for a running HAProxy whose real layout is unknown. It has all
     /// configured ports and pools, so that none of HAProxy's ports is mistaken for another
     /// program's.
-    pub(super) fn with_all_configured_ports(settings: &LayoutSettings) -> Self {
+    pub(super) fn assumed_when_unknown(settings: &LayoutSettings) -> Self {
         Self {
             open: settings.ports.clone(),
             http: settings.http,
@@ -177,9 +177,9 @@ impl StartupLayout {
         self.open.iter().any(|range| range.contains(&port))
     }
 
-    /// Returns the text for HAProxy's `description` setting. It contains a hash of this layout, so
-    /// the agent can tell which layout a running HAProxy has.
-    pub(super) fn description(&self) -> String {
+    /// Returns the text for HAProxy's `identifying_description` setting. It contains a hash of this
+    /// layout, so the agent can tell which layout a running HAProxy has.
+    pub(super) fn identifying_description(&self) -> String {
         // Leave `is_silent` out of the hash. Earlier releases do not know that field, and must
         // compute the same hash to recognize the layout after a downgrade.
         let mut layout = self.clone();
@@ -200,7 +200,7 @@ pub(super) const HAPROXY_DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 /// # Errors
 /// The error from `bind`: `AddrInUse` if another process listens on this address or on the
 /// wildcard.
-pub(crate) fn probe_bind(address: SocketAddr) -> io::Result<()> {
+pub(crate) fn check_can_bind(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     // Set `SO_REUSEADDR` as HAProxy does, so that recently closed connections do not make the port
     // look taken.
@@ -295,7 +295,10 @@ pub(super) mod tests {
         let next = decide(Some(&layout), &[24_003]);
         let open = [24_000..=24_006, 24_008..=24_009, 24_020..=24_020];
         assert_eq!(next.open, open);
-        assert_ne!(next.description(), layout.description());
+        assert_ne!(
+            next.identifying_description(),
+            layout.identifying_description()
+        );
     }
 
     #[test]
@@ -306,7 +309,7 @@ pub(super) mod tests {
         let grown = decide(Some(&layout), 40);
         assert_eq!((grown.http, grown.tcp), (2, 64));
         assert_eq!(decide(Some(&grown), 1).tcp, 64);
-        assert_eq!(decide(None, 60_000).tcp, HaproxyPools::MAX);
+        assert_eq!(decide(None, 60_000).tcp, HaproxyPoolCounts::MAX);
     }
 
     #[test]

@@ -15,12 +15,12 @@ use crate::haproxy::{
 
 /// How long to wait for a new HAProxy worker to respond. Even with thousands of ports, it normally
 /// starts in a fraction of a second.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+const WORKER_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between connection attempts to a HAProxy that is starting.
 pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Grace period before a start or reload is checked for failure. HAProxy writes its pid file only
 /// at the end of its startup.
-const STARTUP_GRACE: Duration = Duration::from_millis(500);
+const FAILURE_CHECK_DELAY_AFTER_START: Duration = Duration::from_millis(500);
 /// Oldest version that can add servers over its socket.
 const HAPROXY_VERSION_MIN: (u32, u32) = (2, 6);
 const MASTER_SOCKET: &str = "master.sock";
@@ -33,16 +33,16 @@ impl HaproxyProcess {
     /// Starts HAProxy's master process from the current startup files, and waits until its worker
     /// reports `layout`.
     pub(super) async fn start_master(&self, layout: &StartupLayout) -> Result<(), HaproxyError> {
-        self.check_version().await?;
+        self.check_minimum_version().await?;
         let socket = format!("unix@{MASTER_SOCKET},mode,600");
-        self.start(&["-W", "-S", &socket]).await?;
+        self.start_daemon(&["-W", "-S", &socket]).await?;
         self.wait_for_worker(layout, None, None).await
     }
 
     /// Reloads HAProxy from the current startup files, and waits until a new worker reports
     /// `layout`. The ports stay open. The `old` worker finishes its connections, or keeps serving
     /// if the new one fails.
-    pub(super) async fn replace_worker(
+    pub(super) async fn reload_and_wait_for_new_worker(
         &self,
         old: u32,
         layout: &StartupLayout,
@@ -58,7 +58,7 @@ impl HaproxyProcess {
     }
 
     /// Checks that the installed HAProxy is new enough to add servers at run time.
-    pub(super) async fn check_version(&self) -> Result<(), HaproxyError> {
+    pub(super) async fn check_minimum_version(&self) -> Result<(), HaproxyError> {
         match self.version().await {
             Some((number, version)) if number < HAPROXY_VERSION_MIN => Err(
                 HaproxyError::UnsupportedVersion(self.config.binary.clone(), version),
@@ -72,9 +72,9 @@ impl HaproxyProcess {
     async fn reload(&self) -> Result<(), HaproxyError> {
         self.verify_config(&self.config.config_file).await?;
         let socket = self.config.dir.join(MASTER_SOCKET);
-        let deadline = Instant::now() + START_TIMEOUT;
+        let deadline = Instant::now() + WORKER_READY_TIMEOUT;
         let response = loop {
-            match send_to_master(&socket, "reload", START_TIMEOUT).await {
+            match send_to_master(&socket, "reload", WORKER_READY_TIMEOUT).await {
                 // The master re-executes itself after a start or reload, and does not listen until
                 // then.
                 Err(error) if error.is_not_listening() && Instant::now() < deadline => {
@@ -85,15 +85,15 @@ impl HaproxyProcess {
         };
         match response.strip_prefix("Success=0") {
             Some(log) => Err(HaproxyError::Reload(
-                self.failure_reason(log.trim_start_matches(['\n', '-'])),
+                self.extract_failure_reason(log.trim_start_matches(['\n', '-'])),
             )),
             None => Ok(()),
         }
     }
 
-    async fn has_failed_reload(&self) -> bool {
+    async fn last_reload_failed(&self) -> bool {
         let socket = self.config.dir.join(MASTER_SOCKET);
-        let processes = send_to_master(&socket, "show proc", START_TIMEOUT).await;
+        let processes = send_to_master(&socket, "show proc", WORKER_READY_TIMEOUT).await;
         processes.is_ok_and(|list| list.contains("[failed: ") && !list.contains("[failed: 0]"))
     }
 
@@ -106,11 +106,12 @@ impl HaproxyProcess {
         master: Option<Pid>,
         old: Option<u32>,
     ) -> Result<(), HaproxyError> {
-        let (description, socket) = (layout.description(), self.config.admin_socket());
+        let (description, socket) = (layout.identifying_description(), self.config.admin_socket());
         let begun = Instant::now();
         loop {
-            let worker =
-                async { state::read_identity(&mut AdminSession::open(&socket).await?).await };
+            let worker = async {
+                state::read_worker_identity(&mut AdminSession::open(&socket).await?).await
+            };
             let last_error = match worker.await {
                 Ok(worker) if worker.description == description && Some(worker.pid) != old => {
                     return Ok(());
@@ -119,8 +120,10 @@ impl HaproxyProcess {
                 Err(error) => error.to_string(),
             };
             match master {
-                _ if begun.elapsed() <= STARTUP_GRACE => sleep(READY_POLL_INTERVAL).await,
-                _ if begun.elapsed() > START_TIMEOUT => {
+                _ if begun.elapsed() <= FAILURE_CHECK_DELAY_AFTER_START => {
+                    sleep(READY_POLL_INTERVAL).await;
+                }
+                _ if begun.elapsed() > WORKER_READY_TIMEOUT => {
                     return Err(HaproxyError::NotResponding(last_error));
                 }
                 None if self.is_running() == Some(false) => {
@@ -130,7 +133,7 @@ impl HaproxyProcess {
                     return Err(HaproxyError::RestartBackoff);
                 }
                 // Versions before 2.7 give the reason only in the log.
-                Some(_) if self.has_failed_reload().await => {
+                Some(_) if self.last_reload_failed().await => {
                     return Err(HaproxyError::Reload(self.failure_reason_from_log()));
                 }
                 _ => sleep(READY_POLL_INTERVAL * 10).await,
@@ -190,7 +193,7 @@ mod tests {
             ("starting", false),
         ] {
             let (process, _dir) = process(&format!("echo '{text}'"));
-            let checked = process.check_version().await;
+            let checked = process.check_minimum_version().await;
             assert_eq!(checked.is_err(), is_refused, "{text}");
             if let Err(error) = checked {
                 let error = error.to_string();

@@ -30,7 +30,7 @@ mod state;
 pub(super) use self::{
     driver::RuntimeMode,
     published::ports_needed_by_containers,
-    state::{ports_of_pools, read_identity},
+    state::{read_service_ports_by_pool, read_worker_identity},
 };
 #[cfg(target_os = "linux")]
-pub(crate) use self::{layout::probe_bind, start_files::LOCK_FILE};
+pub(crate) use self::{layout::check_can_bind, start_files::LOCK_FILE};

@@ -51,22 +51,22 @@ impl PoolKind {
 /// A HAProxy backend that is pre-allocated at startup, and stays empty until a service is assigned
 /// to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Pool {
+pub(super) struct BackendPool {
     pub(super) kind: PoolKind,
     pub(super) number: u16,
 }
 
-impl Pool {
+impl BackendPool {
     /// Returns all pools of a HAProxy with this many of each kind.
     pub(super) fn all(http: u16, tcp: u16) -> impl Iterator<Item = Self> {
         let of = |kind, count| (0..count).map(move |number| Self { kind, number });
-        let http = of(PoolKind::Http, http).flat_map(Self::with_grpc_counterpart);
+        let http = of(PoolKind::Http, http).flat_map(Self::self_and_grpc_pool);
         http.chain(of(PoolKind::Tcp, tcp))
     }
 
     /// Returns this pool and, for an HTTP pool, its gRPC counterpart. Both hold the servers of the
     /// same ServicePort.
-    pub(super) fn with_grpc_counterpart(self) -> impl Iterator<Item = Self> {
+    pub(super) fn self_and_grpc_pool(self) -> impl Iterator<Item = Self> {
         let grpc = (self.kind == PoolKind::Http).then_some(Self {
             kind: PoolKind::Grpc,
             ..self
@@ -75,7 +75,7 @@ impl Pool {
     }
 }
 
-impl fmt::Display for Pool {
+impl fmt::Display for BackendPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let letter = match self.kind {
             PoolKind::Http => 'h',
@@ -86,7 +86,7 @@ impl fmt::Display for Pool {
     }
 }
 
-impl FromStr for Pool {
+impl FromStr for BackendPool {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -158,7 +158,7 @@ fn desired_servers(route: &Route) -> BTreeSet<DesiredServer> {
 
 fn desired_server(endpoint: &Endpoint) -> DesiredServer {
     DesiredServer {
-        name: server_name(&format!("{}-{}", endpoint.hostname, endpoint.id)),
+        name: to_server_name(&format!("{}-{}", endpoint.hostname, endpoint.id)),
         address: endpoint.address,
         weight: endpoint.weight,
     }
@@ -166,7 +166,7 @@ fn desired_server(endpoint: &Endpoint) -> DesiredServer {
 
 /// Replaces every character outside `a-z0-9-` with `-`, as Go Sidecar does, and truncates the
 /// result.
-fn server_name(text: &str) -> String {
+fn to_server_name(text: &str) -> String {
     let mut name = sanitize_name(text);
     name.truncate(SERVER_NAME_BYTES_MAX);
     name
@@ -196,7 +196,7 @@ pub(super) enum ServerState {
 
 /// Current state of HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct ObservedState {
+pub(super) struct ObservedHaproxyState {
     /// The entries of HAProxy's port map: the backend names for each ServicePort. A port has more
     /// than one only after manual changes.
     pub(super) ports: BTreeMap<u16, BTreeSet<String>>,
@@ -204,30 +204,30 @@ pub(super) struct ObservedState {
     /// (`0x…`) with which `show map` identifies it.
     pub(super) invalid_entries: Vec<String>,
     /// All pools, with their servers.
-    pub(super) pools: BTreeMap<Pool, BTreeMap<String, ObservedServer>>,
+    pub(super) pools: BTreeMap<BackendPool, BTreeMap<String, ObservedServer>>,
 }
 
 /// A command for HAProxy's admin socket. `Display` gives its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RuntimeCommand {
-    AddServer(Pool, String, SocketAddr, u8),
-    /// Enables a server. Needed after [`RuntimeCommand::AddServer`], because new servers start in
-    /// maintenance.
-    Enable(Pool, String),
-    SetWeight(Pool, String, u8),
-    AddPort(u16, Pool),
-    SetPort(u16, Pool),
+pub(super) enum AdminSocketCommand {
+    AddServer(BackendPool, String, SocketAddr, u8),
+    /// Enables a server. Needed after [`AdminSocketCommand::AddServer`], because new servers start
+    /// in maintenance.
+    Enable(BackendPool, String),
+    SetWeight(BackendPool, String, u8),
+    AddPort(u16, BackendPool),
+    SetPort(u16, BackendPool),
     DeletePort(u16),
     DeleteInvalidEntry(String),
     /// Stops new connections. Existing ones continue.
-    Disable(Pool, String),
+    Disable(BackendPool, String),
     /// Deletes a server. HAProxy rejects this while the server has connections.
-    DeleteServer(Pool, String),
+    DeleteServer(BackendPool, String),
 }
 
-impl RuntimeCommand {
+impl AdminSocketCommand {
     /// Returns the pool whose server this command changes; `None` if it changes no server.
-    pub(super) fn pool(&self) -> Option<Pool> {
+    pub(super) fn pool(&self) -> Option<BackendPool> {
         match self {
             Self::AddServer(pool, ..)
             | Self::Enable(pool, _)
@@ -242,7 +242,7 @@ impl RuntimeCommand {
     }
 }
 
-impl fmt::Display for RuntimeCommand {
+impl fmt::Display for AdminSocketCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddServer(pool, name, address, weight) => {
@@ -272,10 +272,10 @@ impl fmt::Display for RuntimeCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct CommandPlan {
     /// Commands that establish the desired state.
-    pub(super) changes: Vec<RuntimeCommand>,
+    pub(super) changes: Vec<AdminSocketCommand>,
     /// Commands that delete disabled servers. Each may have to wait for the server's last
     /// connection.
-    pub(super) cleanup: Vec<RuntimeCommand>,
+    pub(super) cleanup: Vec<AdminSocketCommand>,
     /// ServicePorts for which no backend pool is free yet. Applying `changes` may free pools for
     /// the next plan.
     pub(super) unplaced: BTreeMap<u16, PoolKind>,
@@ -286,35 +286,38 @@ pub(super) struct CommandPlan {
 /// New servers are added before the port map points to their pool. A port's map entry is removed
 /// before the port's last server is removed. A ServicePort keeps its pool, even if all its
 /// endpoints change.
-pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) -> CommandPlan {
+pub(super) fn plan_commands(
+    observed: &ObservedHaproxyState,
+    wanted: &DesiredBackends,
+) -> CommandPlan {
     let mut plan = CommandPlan::default();
-    let placed = assign_pools(observed, wanted, &mut plan.unplaced);
+    let placed = assign_pools_to_ports(observed, wanted, &mut plan.unplaced);
     let (mut adding, mut mapping, mut removing) = (Vec::new(), Vec::new(), Vec::new());
     for (port, pool) in &placed {
         let value = pool.to_string();
         match observed.ports.get(port) {
-            None => mapping.push(RuntimeCommand::AddPort(*port, *pool)),
+            None => mapping.push(AdminSocketCommand::AddPort(*port, *pool)),
             Some(values) if values.iter().ne([&value]) => {
-                mapping.push(RuntimeCommand::SetPort(*port, *pool));
+                mapping.push(AdminSocketCommand::SetPort(*port, *pool));
             }
             Some(_) => {}
         }
     }
     let mapped = observed.ports.keys();
     for port in mapped.filter(|port| !placed.contains_key(port)) {
-        mapping.push(RuntimeCommand::DeletePort(*port));
+        mapping.push(AdminSocketCommand::DeletePort(*port));
     }
     mapping.extend(
         observed
             .invalid_entries
             .iter()
             .cloned()
-            .map(RuntimeCommand::DeleteInvalidEntry),
+            .map(AdminSocketCommand::DeleteInvalidEntry),
     );
 
     let placed = placed.iter();
-    let owners: HashMap<Pool, u16> = placed
-        .flat_map(|(port, pool)| pool.with_grpc_counterpart().map(|pool| (pool, *port)))
+    let owners: HashMap<BackendPool, u16> = placed
+        .flat_map(|(port, pool)| pool.self_and_grpc_pool().map(|pool| (pool, *port)))
         .collect();
     let nothing = BTreeSet::new();
     for (pool, servers) in &observed.pools {
@@ -327,10 +330,10 @@ pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) 
                 Some((name, server)) => {
                     kept.insert(name.as_str());
                     if server.state != ServerState::Ready {
-                        adding.push(RuntimeCommand::Enable(*pool, name.clone()));
+                        adding.push(AdminSocketCommand::Enable(*pool, name.clone()));
                     }
                     if server.weight != u16::from(target.weight) {
-                        adding.push(RuntimeCommand::SetWeight(
+                        adding.push(AdminSocketCommand::SetWeight(
                             *pool,
                             name.clone(),
                             target.weight,
@@ -343,9 +346,9 @@ pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) 
         let all = servers.iter();
         for (name, server) in all.filter(|(name, _)| !kept.contains(name.as_str())) {
             if server.state != ServerState::Maintenance {
-                removing.push(RuntimeCommand::Disable(*pool, name.clone()));
+                removing.push(AdminSocketCommand::Disable(*pool, name.clone()));
             }
-            let delete = RuntimeCommand::DeleteServer(*pool, name.clone());
+            let delete = AdminSocketCommand::DeleteServer(*pool, name.clone());
             plan.cleanup.push(delete);
         }
     }
@@ -355,17 +358,17 @@ pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) 
 
 /// Assigns each wanted ServicePort a separate pool: its current one, or else a free one. A pool is
 /// not free while another port's map entry points to it.
-fn assign_pools(
-    observed: &ObservedState,
+fn assign_pools_to_ports(
+    observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
     unplaced: &mut BTreeMap<u16, PoolKind>,
-) -> BTreeMap<u16, Pool> {
+) -> BTreeMap<u16, BackendPool> {
     let mut taken = BTreeSet::new();
     let mut placed = BTreeMap::new();
     for (port, desired_backend) in wanted {
         let values = observed.ports.get(port).into_iter().flatten();
-        let mut own = values.filter_map(|value| value.parse::<Pool>().ok());
-        let fits = |pool: &Pool| {
+        let mut own = values.filter_map(|value| value.parse::<BackendPool>().ok());
+        let fits = |pool: &BackendPool| {
             pool.kind == desired_backend.kind
                 && observed.pools.contains_key(pool)
                 && !taken.contains(pool)
@@ -376,8 +379,8 @@ fn assign_pools(
         }
     }
     let values = observed.ports.values().flatten();
-    let led_to: HashSet<Pool> = values.filter_map(|value| value.parse().ok()).collect();
-    let is_free = |pool: &Pool| !led_to.contains(pool) && !taken.contains(pool);
+    let led_to: HashSet<BackendPool> = values.filter_map(|value| value.parse().ok()).collect();
+    let is_free = |pool: &BackendPool| !led_to.contains(pool) && !taken.contains(pool);
     let free = observed.pools.iter().filter(|(pool, _)| is_free(pool));
     let (mut empty, mut used): (Vec<_>, Vec<_>) = free.partition(|(_, servers)| servers.is_empty());
     // Pools are popped from the end, so reverse the list to use the lowest numbers first.
@@ -386,7 +389,7 @@ fn assign_pools(
         if placed.contains_key(port) {
             continue;
         }
-        match choose_pool(desired_backend, &mut empty, &mut used) {
+        match take_best_free_pool(desired_backend, &mut empty, &mut used) {
             Some(pool) => drop(placed.insert(*port, pool)),
             None => drop(unplaced.insert(*port, desired_backend.kind)),
         }
@@ -395,17 +398,17 @@ fn assign_pools(
 }
 
 /// A free pool with its servers.
-type FreePool<'a> = (&'a Pool, &'a BTreeMap<String, ObservedServer>);
+type FreePool<'a> = (&'a BackendPool, &'a BTreeMap<String, ObservedServer>);
 
 /// Removes the best free pool from the lists and returns it. In order of preference, that is:
 /// 1. a pool that already has the wanted servers but has lost its entry in the port map;
 /// 2. an empty pool;
 /// 3. a pool whose servers are only finishing their connections.
-fn choose_pool<'a>(
+fn take_best_free_pool<'a>(
     desired_backend: &DesiredBackend,
     empty: &mut Vec<FreePool<'a>>,
     used: &mut Vec<FreePool<'a>>,
-) -> Option<Pool> {
+) -> Option<BackendPool> {
     let is_wanted = |(name, server): (&String, &ObservedServer)| {
         desired_backend.targets.iter().any(|target| {
             strip_numeric_suffix(name) == target.name && server.address == Some(target.address)
@@ -455,39 +458,39 @@ fn strip_numeric_suffix(name: &str) -> &str {
 /// Adds a server with its endpoint's name. A number is appended if the name is in use, by the same
 /// endpoint at another address or by an endpoint with the same sanitized name.
 fn plan_add_server(
-    pool: Pool,
+    pool: BackendPool,
     servers: &BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
-    commands: &mut Vec<RuntimeCommand>,
+    commands: &mut Vec<AdminSocketCommand>,
 ) {
-    let is_free = |name: &String, commands: &[RuntimeCommand]| {
-        let given = |command: &RuntimeCommand| matches!(command, RuntimeCommand::AddServer(at, other, ..) if *at == pool && other == name);
+    let is_free = |name: &String, commands: &[AdminSocketCommand]| {
+        let given = |command: &AdminSocketCommand| matches!(command, AdminSocketCommand::AddServer(at, other, ..) if *at == pool && other == name);
         !servers.contains_key(name) && !commands.iter().rev().any(given)
     };
     let numbered = (2u32..).map(|number| format!("{}.{number}", target.name));
     let mut names = std::iter::once(target.name.clone()).chain(numbered);
     if let Some(name) = names.find(|name| is_free(name, commands)) {
-        commands.push(RuntimeCommand::AddServer(
+        commands.push(AdminSocketCommand::AddServer(
             pool,
             name.clone(),
             target.address,
             target.weight,
         ));
-        commands.push(RuntimeCommand::Enable(pool, name));
+        commands.push(AdminSocketCommand::Enable(pool, name));
     }
 }
 
 /// Returns the state that HAProxy would have after all commands for reaching `wanted`. The start
 /// files are rendered from this state. `pools` are the pools that the HAProxy started from them
 /// will have.
-pub(super) fn state_after_plan(
-    observed: &ObservedState,
+pub(super) fn predict_state_after_plan(
+    observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
-    pools: impl Iterator<Item = Pool>,
-) -> ObservedState {
-    let mut start = ObservedState {
+    pools: impl Iterator<Item = BackendPool>,
+) -> ObservedHaproxyState {
+    let mut start = ObservedHaproxyState {
         pools: pools.map(|pool| (pool, BTreeMap::new())).collect(),
-        ..ObservedState::default()
+        ..ObservedHaproxyState::default()
     };
     // Keep each port in its current pool, and keep the names of that pool's servers, provided that
     // the new HAProxy has the pool too.
@@ -517,18 +520,19 @@ pub(super) fn state_after_plan(
     start
 }
 
-impl ObservedState {
+impl ObservedHaproxyState {
     /// Simulates the effect of a command on this state, assuming that HAProxy has no open
     /// connections.
-    pub(super) fn apply(&mut self, command: &RuntimeCommand) {
-        let mut server = |pool: &Pool, name: &String, change: &dyn Fn(&mut ObservedServer)| {
-            let servers = self.pools.get_mut(pool);
-            if let Some(server) = servers.and_then(|servers| servers.get_mut(name)) {
-                change(server);
-            }
-        };
+    pub(super) fn apply(&mut self, command: &AdminSocketCommand) {
+        let mut server =
+            |pool: &BackendPool, name: &String, change: &dyn Fn(&mut ObservedServer)| {
+                let servers = self.pools.get_mut(pool);
+                if let Some(server) = servers.and_then(|servers| servers.get_mut(name)) {
+                    change(server);
+                }
+            };
         match command {
-            RuntimeCommand::AddServer(pool, name, address, weight) => {
+            AdminSocketCommand::AddServer(pool, name, address, weight) => {
                 if let Some(servers) = self.pools.get_mut(pool) {
                     servers
                         .entry(name.clone())
@@ -539,31 +543,31 @@ impl ObservedState {
                         });
                 }
             }
-            RuntimeCommand::Enable(pool, name) => {
+            AdminSocketCommand::Enable(pool, name) => {
                 server(pool, name, &|server| server.state = ServerState::Ready);
             }
-            RuntimeCommand::SetWeight(pool, name, weight) => {
+            AdminSocketCommand::SetWeight(pool, name, weight) => {
                 server(pool, name, &|server| server.weight = u16::from(*weight));
             }
-            RuntimeCommand::Disable(pool, name) => {
+            AdminSocketCommand::Disable(pool, name) => {
                 server(pool, name, &|entry| entry.state = ServerState::Maintenance);
             }
-            RuntimeCommand::AddPort(port, pool) => {
+            AdminSocketCommand::AddPort(port, pool) => {
                 self.ports
                     .entry(*port)
                     .or_default()
                     .insert(pool.to_string());
             }
-            RuntimeCommand::SetPort(port, pool) => {
+            AdminSocketCommand::SetPort(port, pool) => {
                 if let Some(values) = self.ports.get_mut(port) {
                     *values = BTreeSet::from([pool.to_string()]);
                 }
             }
-            RuntimeCommand::DeletePort(port) => drop(self.ports.remove(port)),
-            RuntimeCommand::DeleteInvalidEntry(reference) => {
+            AdminSocketCommand::DeletePort(port) => drop(self.ports.remove(port)),
+            AdminSocketCommand::DeleteInvalidEntry(reference) => {
                 self.invalid_entries.retain(|stray| stray != reference);
             }
-            RuntimeCommand::DeleteServer(pool, name) => {
+            AdminSocketCommand::DeleteServer(pool, name) => {
                 if let Some(servers) = self.pools.get_mut(pool) {
                     let is_idle =
                         |server: &ObservedServer| server.state == ServerState::Maintenance;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::View;
+use routes::RoutingView;
 use tokio::sync::{Notify, watch};
 
 use sys::lock;
@@ -17,7 +17,7 @@ use sys::lock;
 /// The ports on which HAProxy listens, and those that were released to containers. Clones share
 /// this state.
 #[derive(Debug, Clone, Default)]
-pub(in crate::haproxy) struct OpenPorts {
+pub(in crate::haproxy) struct ListeningPorts {
     pub(super) open: Arc<Mutex<Vec<RangeInclusive<u16>>>>,
     /// Ports whose sockets were closed so that a container could publish them. The next HAProxy
     /// process reopens them, unless a container has them.
@@ -27,15 +27,15 @@ pub(in crate::haproxy) struct OpenPorts {
     pub(super) opened: Arc<Notify>,
 }
 
-impl OpenPorts {
+impl ListeningPorts {
     /// Closes HAProxy's listener on a port as soon as a container may be about to publish that
     /// port. The container starts within milliseconds, so this cannot wait for a reload, or for the
     /// reconciliation loop, which may be busy reloading.
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-    pub(in crate::haproxy) async fn release_to_containers(
+    pub(in crate::haproxy) async fn close_ports_containers_need(
         self,
         bind: IpAddr,
-        mut views_rx: watch::Receiver<Arc<View>>,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
     ) {
         let mut before = BTreeSet::new();
         loop {
@@ -58,8 +58,8 @@ impl OpenPorts {
 /// Returns the ports on which HAProxy must not listen, because a container on this host publishes
 /// them or may be about to. A port that has a route is included only once a container is known to
 /// publish it.
-pub(in crate::haproxy) fn ports_needed_by_containers(view: &View) -> BTreeSet<u16> {
-    let published = view.host.published.iter();
+pub(in crate::haproxy) fn ports_needed_by_containers(view: &RoutingView) -> BTreeSet<u16> {
+    let published = view.host.published_ports.iter();
     let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
     let expected = view.host.pending_service_ports.iter();
     let expected = expected.filter(|port| !view.routes.by_port.contains_key(port));
@@ -80,13 +80,16 @@ mod tests {
     async fn port_published_during_a_start_is_closed_after_it() {
         let listener = std::net::TcpListener::bind("127.77.3.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let mut view = View::empty("here", "lab");
+        let mut view = RoutingView::empty("here", "lab");
         let host = Arc::make_mut(&mut view.host);
-        host.published.insert((Protocol::Tcp, address.port()));
+        host.published_ports.insert((Protocol::Tcp, address.port()));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));
-        let ports = OpenPorts::default();
-        let mut release =
-            std::pin::pin!(ports.clone().release_to_containers(address.ip(), views_rx));
+        let ports = ListeningPorts::default();
+        let mut release = std::pin::pin!(
+            ports
+                .clone()
+                .close_ports_containers_need(address.ip(), views_rx)
+        );
         assert_eq!(release.as_mut().now_or_never(), None);
         assert!(lock(&ports.closed).is_empty());
         lock(&ports.open).push(address.port()..=address.port());

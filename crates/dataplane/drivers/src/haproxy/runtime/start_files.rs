@@ -18,15 +18,15 @@ use std::{
 
 use super::{
     layout::{STATISTICS_PORT, StartupLayout},
-    plan::{ObservedState, PORT_MAP_PATH, PoolKind, ServerState},
+    plan::{ObservedHaproxyState, PORT_MAP_PATH, PoolKind, ServerState},
 };
 use crate::haproxy::error::HaproxyError;
 
 /// Name of the symbolic link that points to the active one of [`ALTERNATING_CONFIG_DIRS`].
-const CURRENT_SYMLINK: &str = "current";
+const ACTIVE_CONFIG_SYMLINK: &str = "current";
 const ALTERNATING_CONFIG_DIRS: [&str; 2] = ["boot-a", "boot-b"];
 const CONFIG_FILE: &str = "haproxy.cfg";
-const MAP_FILE: &str = "ports.map";
+const PORT_MAP_FILE: &str = "ports.map";
 pub(crate) const LOCK_FILE: &str = "lock";
 const LAYOUT_FILE: &str = "layout.json";
 /// HAProxy condition that matches gRPC requests. It excludes gRPC-Web, which has another content
@@ -66,9 +66,9 @@ pub(super) fn lock(dir: &Path) -> Result<fs::File, HaproxyError> {
 pub(super) fn write(
     dir: &Path,
     layout: &StartupLayout,
-    state: &ObservedState,
+    state: &ObservedHaproxyState,
 ) -> Result<(), HaproxyError> {
-    let link = dir.join(CURRENT_SYMLINK);
+    let link = dir.join(ACTIVE_CONFIG_SYMLINK);
     let now = fs::read_link(&link).unwrap_or_default();
     let next = ALTERNATING_CONFIG_DIRS[usize::from(now == Path::new(ALTERNATING_CONFIG_DIRS[0]))];
     let into = dir.join(next);
@@ -76,7 +76,7 @@ pub(super) fn write(
     let json = serde_json::to_string(layout).map_err(io::Error::from);
     for (name, text) in [
         (CONFIG_FILE, render_config(layout, state)),
-        (MAP_FILE, render_port_map(state)),
+        (PORT_MAP_FILE, render_port_map(state)),
         (LAYOUT_FILE, json.map_err(file_error(&into))?),
     ] {
         let path = into.join(name);
@@ -96,24 +96,26 @@ pub(super) fn write(
 }
 
 /// Returns the layout of the current files; `None` if it is missing or invalid.
-pub(super) fn read_layout(dir: &Path) -> Option<StartupLayout> {
-    read_layout_in(&dir.join(CURRENT_SYMLINK))
+pub(super) fn read_active_layout(dir: &Path) -> Option<StartupLayout> {
+    read_layout_file(&dir.join(ACTIVE_CONFIG_SYMLINK))
 }
 
-fn read_layout_in(generation: &Path) -> Option<StartupLayout> {
+fn read_layout_file(generation: &Path) -> Option<StartupLayout> {
     serde_json::from_slice(&fs::read(generation.join(LAYOUT_FILE)).ok()?).ok()
 }
 
 /// Returns the stored layout that has this `description`. Both alternating configuration
 /// directories are searched, because HAProxy may be running from the inactive one. That happens if
 /// a reload succeeded only after the agent had given up on it.
-pub(super) fn find_layout(dir: &Path, description: &str) -> Option<StartupLayout> {
-    let generations = [CURRENT_SYMLINK].into_iter().chain(ALTERNATING_CONFIG_DIRS);
-    let mut layouts = generations.filter_map(|generation| read_layout_in(&dir.join(generation)));
-    layouts.find(|layout| layout.description() == description)
+pub(super) fn find_layout_by_description(dir: &Path, description: &str) -> Option<StartupLayout> {
+    let generations = [ACTIVE_CONFIG_SYMLINK]
+        .into_iter()
+        .chain(ALTERNATING_CONFIG_DIRS);
+    let mut layouts = generations.filter_map(|generation| read_layout_file(&dir.join(generation)));
+    layouts.find(|layout| layout.identifying_description() == description)
 }
 
-fn render_port_map(state: &ObservedState) -> String {
+fn render_port_map(state: &ObservedHaproxyState) -> String {
     let mut text = String::new();
     for (port, values) in &state.ports {
         text.extend(values.iter().map(|value| format!("{port} {value}\n")));
@@ -121,12 +123,12 @@ fn render_port_map(state: &ObservedState) -> String {
     text
 }
 
-fn render_config(layout: &StartupLayout, state: &ObservedState) -> String {
+fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState) -> String {
     let mut text = String::from(
         "# Made by sidecar, which writes it anew with every change: do not edit.\n\
          # HAProxy starts with this; after that it is told over admin.sock.\n\n",
     );
-    text += &render_global(layout);
+    text += &render_global_section(layout);
     text += &render_frontend(layout);
     if layout.has_statistics {
         text += &format!(
@@ -149,13 +151,16 @@ fn render_config(layout: &StartupLayout, state: &ObservedState) -> String {
              srvtcpka-idle 10s\n    srvtcpka-intvl 3s\n    srvtcpka-cnt 4\n    \
              balance roundrobin\n"
         );
-        text += &render_pools(kind, state);
+        text += &render_pool_backends(kind, state);
     }
     text
 }
 
-fn render_global(layout: &StartupLayout) -> String {
-    let mut text = format!("global\n    description {}\n", layout.description());
+fn render_global_section(layout: &StartupLayout) -> String {
+    let mut text = format!(
+        "global\n    description {}\n",
+        layout.identifying_description()
+    );
     for (word, name) in [("user", &layout.asked.user), ("group", &layout.asked.group)] {
         // Only root can change the user.
         if !name.is_empty() && rustix::process::geteuid().is_root() {
@@ -203,7 +208,7 @@ fn render_frontend(layout: &StartupLayout) -> String {
     )
 }
 
-fn render_pools(kind: PoolKind, state: &ObservedState) -> String {
+fn render_pool_backends(kind: PoolKind, state: &ObservedHaproxyState) -> String {
     let mut text = String::new();
     for (pool, servers) in state.pools.iter().filter(|(pool, _)| pool.kind == kind) {
         text += &format!("backend {pool}\n");
@@ -250,7 +255,7 @@ mod tests {
         }
     }
 
-    fn state() -> ObservedState {
+    fn state() -> ObservedHaproxyState {
         let target = |name: &str, address: &str| plan::DesiredServer {
             name: name.to_owned(),
             address: address.parse().unwrap(),
@@ -266,7 +271,11 @@ mod tests {
             (24_100, desired_backend(PoolKind::Http, &web)),
             (24_101, desired_backend(PoolKind::Tcp, &db)),
         ]);
-        plan::state_after_plan(&ObservedState::default(), &wanted, plan::Pool::all(2, 1))
+        plan::predict_state_after_plan(
+            &ObservedHaproxyState::default(),
+            &wanted,
+            plan::BackendPool::all(2, 1),
+        )
     }
 
     #[test]
@@ -277,7 +286,7 @@ mod tests {
             "backend h0\n    server a-1 10.0.0.1:80 weight 100\n    server a-1.2 [fd00::1]:80 weight 100\nbackend h1\n",
             "backend g0\n    server a-1 10.0.0.1:80 weight 100 proto h2\n",
             "backend t0\n    server b-2 10.0.0.2:5432 weight 100\n",
-            &format!("    description {}\n", layout().description()),
+            &format!("    description {}\n", layout().identifying_description()),
         ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
@@ -288,24 +297,27 @@ mod tests {
     #[test]
     fn all_files_change_at_once_and_are_read_back() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(read_layout(dir.path()), None);
+        assert_eq!(read_active_layout(dir.path()), None);
         let mut layout = layout();
-        write(dir.path(), &layout, &ObservedState::default()).unwrap();
-        let before = fs::read_link(dir.path().join(CURRENT_SYMLINK)).unwrap();
+        write(dir.path(), &layout, &ObservedHaproxyState::default()).unwrap();
+        let before = fs::read_link(dir.path().join(ACTIVE_CONFIG_SYMLINK)).unwrap();
         let first = layout.clone();
         layout.tcp = 9;
         write(dir.path(), &layout, &state()).unwrap();
-        assert_eq!(read_layout(dir.path()), Some(layout.clone()));
+        assert_eq!(read_active_layout(dir.path()), Some(layout.clone()));
         for written in [&layout, &first] {
-            let read = find_layout(dir.path(), &written.description());
+            let read = find_layout_by_description(dir.path(), &written.identifying_description());
             assert_eq!(read.as_ref(), Some(written));
         }
-        assert_eq!(find_layout(dir.path(), "sidecar-runtime-0"), None);
+        assert_eq!(
+            find_layout_by_description(dir.path(), "sidecar-runtime-0"),
+            None
+        );
         // The previous files stay complete: HAProxy may still be reading them.
         let old = dir.path().join(before);
         let config = fs::read_to_string(old.join(CONFIG_FILE)).unwrap();
         assert!(config.contains("frontend sidecar"));
-        assert_eq!(fs::read_to_string(old.join(MAP_FILE)).unwrap(), "");
+        assert_eq!(fs::read_to_string(old.join(PORT_MAP_FILE)).unwrap(), "");
     }
 
     #[test]
@@ -313,7 +325,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        let error = write(&file, &layout(), &ObservedState::default()).unwrap_err();
+        let error = write(&file, &layout(), &ObservedHaproxyState::default()).unwrap_err();
         assert!(error.to_string().contains("/file/boot-a: "), "{error}");
     }
 

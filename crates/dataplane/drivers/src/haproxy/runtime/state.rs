@@ -8,7 +8,8 @@ use std::{
 };
 
 use super::plan::{
-    ObservedServer, ObservedState, PORT_MAP_PATH, Pool, RuntimeCommand, ServerState,
+    AdminSocketCommand, BackendPool, ObservedHaproxyState, ObservedServer, PORT_MAP_PATH,
+    ServerState,
 };
 use crate::haproxy::socket::{AdminSession, SocketError};
 
@@ -43,7 +44,7 @@ pub(super) enum CommandOutcome {
 }
 
 /// Queries the identity of the HAProxy process.
-pub(in crate::haproxy) async fn read_identity(
+pub(in crate::haproxy) async fn read_worker_identity(
     session: &mut AdminSession,
 ) -> Result<WorkerIdentity, SocketError> {
     let response = session.send("show info").await?;
@@ -71,11 +72,11 @@ pub(in crate::haproxy) async fn read_identity(
 }
 
 /// Reads HAProxy's whole state.
-pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, SocketError> {
-    let mut observed = ObservedState::default();
+pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedHaproxyState, SocketError> {
+    let mut observed = ObservedHaproxyState::default();
     let backends = session.send("show backend").await?;
     for name in backends.lines() {
-        if let Ok(pool) = name.trim().parse::<Pool>() {
+        if let Ok(pool) = name.trim().parse::<BackendPool>() {
             observed.pools.entry(pool).or_default();
         }
     }
@@ -87,10 +88,10 @@ pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, So
 
 /// Rereads HAProxy's port map and the servers of these backend pools. The rest of `observed` stays
 /// unchanged.
-pub(super) async fn reread_pools(
+pub(super) async fn reread_port_map_and_pools(
     session: &mut AdminSession,
-    observed: &mut ObservedState,
-    pools: &BTreeSet<Pool>,
+    observed: &mut ObservedHaproxyState,
+    pools: &BTreeSet<BackendPool>,
 ) -> Result<(), SocketError> {
     read_port_map(session, observed).await?;
     for pool in pools {
@@ -104,15 +105,15 @@ pub(super) async fn reread_pools(
 }
 
 /// Maps each pool name, including the gRPC pools, to the ServicePort that is routed to it.
-pub(in crate::haproxy) async fn ports_of_pools(
+pub(in crate::haproxy) async fn read_service_ports_by_pool(
     session: &mut AdminSession,
 ) -> Result<HashMap<String, u16>, SocketError> {
-    let mut observed = ObservedState::default();
+    let mut observed = ObservedHaproxyState::default();
     read_port_map(session, &mut observed).await?;
     let ports = observed.ports.into_iter();
     let pools = ports.flat_map(|(port, names)| {
         let pools = names.into_iter().filter_map(|name| name.parse().ok());
-        let pools = pools.flat_map(Pool::with_grpc_counterpart);
+        let pools = pools.flat_map(BackendPool::self_and_grpc_pool);
         pools.map(move |pool| (pool.to_string(), port))
     });
     Ok(pools.collect())
@@ -120,13 +121,13 @@ pub(in crate::haproxy) async fn ports_of_pools(
 
 async fn read_port_map(
     session: &mut AdminSession,
-    observed: &mut ObservedState,
+    observed: &mut ObservedHaproxyState,
 ) -> Result<(), SocketError> {
     let response = session.send(&format!("show map {PORT_MAP_PATH}")).await?;
     parse_port_map(&response, observed)
 }
 
-fn parse_port_map(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
+fn parse_port_map(response: &str, observed: &mut ObservedHaproxyState) -> Result<(), SocketError> {
     observed.ports.clear();
     observed.invalid_entries.clear();
     for line in response.lines().filter(|line| !line.trim().is_empty()) {
@@ -149,7 +150,7 @@ fn parse_port_map(response: &str, observed: &mut ObservedState) -> Result<(), So
     Ok(())
 }
 
-fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), SocketError> {
+fn parse_servers(response: &str, observed: &mut ObservedHaproxyState) -> Result<(), SocketError> {
     let command = "show servers state";
     let mut lines = response.lines();
     let version = lines.next().unwrap_or_default();
@@ -216,25 +217,28 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
 
 /// Interprets HAProxy's response to a command. An empty response means success, except for commands
 /// with a success message.
-pub(super) fn parse_outcome(command: &RuntimeCommand, response: &str) -> CommandOutcome {
+pub(super) fn parse_command_outcome(
+    command: &AdminSocketCommand,
+    response: &str,
+) -> CommandOutcome {
     let is_done = match command {
-        RuntimeCommand::AddServer(..) => response == "New server registered.",
+        AdminSocketCommand::AddServer(..) => response == "New server registered.",
         // Another program may have deleted the server already.
-        RuntimeCommand::DeleteServer(..) => {
+        AdminSocketCommand::DeleteServer(..) => {
             ["Server deleted.", "No such server."].contains(&response)
         }
-        RuntimeCommand::DeletePort(_) | RuntimeCommand::DeleteInvalidEntry(_) => {
+        AdminSocketCommand::DeletePort(_) | AdminSocketCommand::DeleteInvalidEntry(_) => {
             ["", "Key not found."].contains(&response)
         }
-        RuntimeCommand::Enable(..)
-        | RuntimeCommand::SetWeight(..)
-        | RuntimeCommand::AddPort(..)
-        | RuntimeCommand::SetPort(..)
-        | RuntimeCommand::Disable(..) => response.is_empty(),
+        AdminSocketCommand::Enable(..)
+        | AdminSocketCommand::SetWeight(..)
+        | AdminSocketCommand::AddPort(..)
+        | AdminSocketCommand::SetPort(..)
+        | AdminSocketCommand::Disable(..) => response.is_empty(),
     };
     match command {
         _ if is_done => CommandOutcome::Done,
-        RuntimeCommand::DeleteServer(..) if response.contains("still has connections") => {
+        AdminSocketCommand::DeleteServer(..) if response.contains("still has connections") => {
             CommandOutcome::Busy
         }
         _ => CommandOutcome::Rejected(response_excerpt(response)),
@@ -262,12 +266,12 @@ mod tests {
 3 h1 3 c - 0 8 1 1 0 1 0 0 0 0 0 0 - 81 - 0 0 - - 0
 9 others 1 x 127.0.0.1 2 0 1 1 0 1 0 2 0 0 0 0 - 8080 - 0 0 - - 0";
 
-    fn observed() -> ObservedState {
-        ObservedState {
-            pools: Pool::all(2, 0)
+    fn observed() -> ObservedHaproxyState {
+        ObservedHaproxyState {
+            pools: BackendPool::all(2, 0)
                 .map(|pool| (pool, Default::default()))
                 .collect(),
-            ..ObservedState::default()
+            ..ObservedHaproxyState::default()
         }
     }
 
@@ -327,15 +331,15 @@ mod tests {
     #[test]
     fn responses_to_commands_are_classified() {
         use CommandOutcome::{Busy, Done, Rejected};
-        let pool: Pool = "t0".parse().unwrap();
-        let add = RuntimeCommand::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
-        let delete = RuntimeCommand::DeleteServer(pool, "a".into());
+        let pool: BackendPool = "t0".parse().unwrap();
+        let add = AdminSocketCommand::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
+        let delete = AdminSocketCommand::DeleteServer(pool, "a".into());
         let busy = "Server still has connections attached to it, cannot remove it.";
-        assert_eq!(parse_outcome(&add, "New server registered."), Done);
-        assert_eq!(parse_outcome(&delete, "Server deleted."), Done);
-        assert_eq!(parse_outcome(&delete, busy), Busy);
+        assert_eq!(parse_command_outcome(&add, "New server registered."), Done);
+        assert_eq!(parse_command_outcome(&delete, "Server deleted."), Done);
+        assert_eq!(parse_command_outcome(&delete, busy), Busy);
         assert_eq!(
-            parse_outcome(&RuntimeCommand::DeletePort(1), "Key not found."),
+            parse_command_outcome(&AdminSocketCommand::DeletePort(1), "Key not found."),
             Done
         );
         for (command, response) in [
@@ -343,13 +347,13 @@ mod tests {
             (&add, ""),
             (&delete, "Only servers in maintenance mode can be deleted."),
             (
-                &RuntimeCommand::AddPort(1, pool),
+                &AdminSocketCommand::AddPort(1, pool),
                 "Unknown command:\n  add acl",
             ),
         ] {
             let first_line = response.lines().next().unwrap_or_default();
             assert_eq!(
-                parse_outcome(command, response),
+                parse_command_outcome(command, response),
                 Rejected(first_line.into())
             );
         }

@@ -29,7 +29,9 @@ fn after_removal(ports: &[u16], snapshot: &Snapshot) -> RemovedEndpoints {
 
 /// Ports of the lingering and of the dead endpoints.
 fn ports(removed: &RemovedEndpoints) -> (Vec<u16>, Vec<u16>) {
-    let lingering = removed.lingering_addresses().map(|address| address.port());
+    let lingering = removed
+        .addresses_keeping_connections()
+        .map(|address| address.port());
     let dead = removed.dead.keys().map(|(_, address)| address.port());
     (lingering.collect(), dead.collect())
 }
@@ -82,10 +84,10 @@ fn dead_endpoints_expire_and_are_limited() {
     for port in 1..=10_000 {
         removed.mark_dead(endpoint(port), after(port));
     }
-    removed.expire(after(10_000));
-    assert_eq!(removed.dead_count(), DEAD_ENDPOINTS_MAX);
+    removed.forget_old_dead_endpoints(after(10_000));
+    assert_eq!(removed.dead_endpoint_count(), REMEMBERED_DEAD_ENDPOINTS_MAX);
     assert!(!ports(&removed).1.contains(&1));
-    removed.expire(after(9_999) + DEAD_ENDPOINT_TTL);
+    removed.forget_old_dead_endpoints(after(9_999) + DEAD_ENDPOINT_TTL);
     assert_eq!(ports(&removed).1, [10_000]);
 }
 
@@ -94,12 +96,12 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
     let (mut removed, local) = (RemovedEndpoints::default(), IpAddr::from([10, 9, 0, 5]));
     removed.record_local_addresses(&LocalHost {
         address: Some(endpoint(1).1.ip()),
-        local_ports: [((Protocol::Tcp, 1), local)].into(),
+        nat_local_addresses: [((Protocol::Tcp, 1), local)].into(),
         ..LocalHost::default()
     });
     let current = snapshot(&[(1, Status::Draining)]);
     let endpoints = [1, 2].map(|port| (endpoint(port).0, (local, port).into()));
-    removed.adopt_from_previous_agent(endpoints.into(), &current, Instant::now());
+    removed.track_inherited_endpoints(endpoints.into(), &current, Instant::now());
     removed.record_local_addresses(&LocalHost::default());
     removed.mark_dead_endpoints(&current, &BTreeSet::new(), Instant::now());
     assert_eq!(ports(&removed), (vec![1], vec![2]));
@@ -109,6 +111,6 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
 fn adopted_endpoints_are_compared_with_the_current_snapshot() {
     let mut removed = RemovedEndpoints::default();
     let current = snapshot(&[(1, Status::Alive), (2, Status::Draining)]);
-    removed.adopt_from_previous_agent([1, 2, 3].map(endpoint).into(), &current, Instant::now());
+    removed.track_inherited_endpoints([1, 2, 3].map(endpoint).into(), &current, Instant::now());
     assert_eq!(ports(&removed), (vec![1, 2], vec![3]));
 }

@@ -24,7 +24,7 @@ pub(in crate::builtin) enum Affinity {
 
 /// Sticky-session settings of one route, from the label `Sticky`.
 #[derive(Debug)]
-pub(in crate::builtin) struct Stickiness {
+pub(in crate::builtin) struct StickySessionConfig {
     kind: StickyMode,
     /// Name of the proxy's session cookie. Each service uses a different name, because browsers
     /// send the same cookies to all ports of a host.
@@ -32,13 +32,13 @@ pub(in crate::builtin) struct Stickiness {
 }
 
 /// Access to the header fields of a request, after the proxy has rewritten them for the instance.
-pub(in crate::builtin) trait RequestFields {
+pub(in crate::builtin) trait RequestHeaders {
     /// Returns the values of all header fields called `name`, which must be in lower case.
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]>;
 }
 
 /// Reads fields from an HTTP/1.1 request head that this proxy has encoded. The body may follow.
-impl RequestFields for [u8] {
+impl RequestHeaders for [u8] {
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         let lines = split_bytes(self, b'\n')
             .skip(1)
@@ -53,13 +53,13 @@ impl RequestFields for [u8] {
     }
 }
 
-impl RequestFields for hyper::HeaderMap {
+impl RequestHeaders for hyper::HeaderMap {
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.get_all(name).into_iter().map(|value| value.as_bytes())
     }
 }
 
-impl Stickiness {
+impl StickySessionConfig {
     pub(in crate::builtin) fn new(kind: StickyMode, service: &str) -> Self {
         let cookie = format!("sidecar-{:08x}", xxh3_64(service.as_bytes()) >> 32);
         Self { kind, cookie }
@@ -74,7 +74,7 @@ impl Stickiness {
     /// instance may serve it.
     pub(in crate::builtin) fn request_affinity(
         &self,
-        fields: &(impl RequestFields + ?Sized),
+        fields: &(impl RequestHeaders + ?Sized),
     ) -> Option<Affinity> {
         let key = match &self.kind {
             StickyMode::OwnCookie => {
@@ -101,7 +101,7 @@ impl Stickiness {
     /// cookie.
     pub(in crate::builtin) fn cookie_attributes(
         &self,
-        fields: &(impl RequestFields + ?Sized),
+        fields: &(impl RequestHeaders + ?Sized),
     ) -> Option<&'static str> {
         (self.kind == StickyMode::OwnCookie).then(|| {
             match fields.values("x-forwarded-proto").next() {
@@ -115,7 +115,11 @@ impl Stickiness {
     }
 
     /// Returns the value of `Set-Cookie` for the instance with this token.
-    pub(in crate::builtin) fn set_cookie_value(&self, token: u64, attributes: &str) -> String {
+    pub(in crate::builtin) fn format_set_cookie_header(
+        &self,
+        token: u64,
+        attributes: &str,
+    ) -> String {
         // Preallocate the string, since `format!` would reallocate it several times.
         let mut cookie = String::with_capacity(
             self.cookie.len() + "=".len() + COOKIE_TOKEN_HEX_DIGITS + attributes.len(),
@@ -129,7 +133,7 @@ impl Stickiness {
     }
 }
 
-fn find_cookie<'a>(fields: &'a (impl RequestFields + ?Sized), name: &str) -> Option<&'a [u8]> {
+fn find_cookie<'a>(fields: &'a (impl RequestHeaders + ?Sized), name: &str) -> Option<&'a [u8]> {
     let mut pairs = fields
         .values("cookie")
         .flat_map(|value| split_bytes(value, b';'));
@@ -189,7 +193,7 @@ impl RendezvousScore {
 
     /// Compares `weight / -ln(hash)`, with the hash between 0 and 1. Each instance thus wins a
     /// share of the keys that is proportional to its weight.
-    pub(in crate::builtin) fn exceeds(self, other: Self) -> bool {
+    pub(in crate::builtin) fn ranks_higher_than(self, other: Self) -> bool {
         let has_higher_hash = self.hash > other.hash;
         // Avoid computing logarithms where possible. They are needed only if one of the two
         // candidates has the higher hash and the other has the higher weight.

@@ -45,7 +45,7 @@ pub(super) const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A request goes to the second of two candidate endpoints if the load of the first exceeds the
 /// load of the second by more than this factor.
-const LOAD_RATIO_MAX: f64 = 2.0;
+const LOAD_RATIO_TO_SKIP_ENDPOINT: f64 = 2.0;
 
 /// Stride-scheduling step: the `progress` that an endpoint of weight 1 gains per selection. Larger
 /// than any weight, so that shares are exact.
@@ -83,11 +83,11 @@ struct PoolEntry {
     /// Position in the weighted round robin; the endpoint with the lowest value is next. Each
     /// selection adds [`ROUND_ROBIN_STRIDE`] divided by the weight.
     progress: u64,
-    ejection: Option<Ejection>,
+    ejection: Option<EjectionPeriod>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Ejection {
+struct EjectionPeriod {
     until: Instant,
     length: Duration,
 }
@@ -127,12 +127,12 @@ impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
     /// endpoint, which is selected only when no other one responds.
     pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
-        self.replace_with_identities(weights, &|_| InstanceIdentity::default());
+        self.replace_endpoints_and_identities(weights, &|_| InstanceIdentity::default());
     }
 
     /// Like [`Self::replace_endpoints`], but `identity` also tells which instance is behind each
     /// endpoint.
-    pub(super) fn replace_with_identities(
+    pub(super) fn replace_endpoints_and_identities(
         &self,
         weights: &BTreeMap<Destination, u8>,
         identity: &dyn Fn(Destination) -> InstanceIdentity,
@@ -162,7 +162,7 @@ impl EndpointPool {
             entry.token = identity.token;
             entry
                 .endpoint
-                .set_token_and_close_key(identity.token, identity.close_key);
+                .set_instance_hash_and_signal_key(identity.token, identity.close_key);
             match identity.is_sticky_only {
                 true => inner.sticky_only.push(entry),
                 false => inner.entries.push(entry),
@@ -170,13 +170,13 @@ impl EndpointPool {
         }
         drop(inner);
         for gone in old {
-            gone.endpoint.retire();
+            gone.endpoint.mark_removed_from_routes();
         }
     }
 
     /// Selects the endpoint that holds the client's sticky session, skipping those in `tried`.
     /// Returns `None` if any endpoint may serve the client.
-    pub(super) fn pick_sticky(
+    pub(super) fn pick_sticky_endpoint(
         &self,
         affinity: Option<Affinity>,
         tried: &[Destination],
@@ -200,7 +200,13 @@ impl EndpointPool {
                 let scored = candidates
                     .map(|entry| (entry, RendezvousScore::new(key, entry.token, entry.weight)));
                 scored
-                    .reduce(|best, next| if next.1.exceeds(best.1) { next } else { best })?
+                    .reduce(|best, next| {
+                        if next.1.ranks_higher_than(best.1) {
+                            next
+                        } else {
+                            best
+                        }
+                    })?
                     .0
             }
         };
@@ -256,9 +262,9 @@ impl EndpointPool {
                 // This endpoint's fair share of all connections, including the new one. It is
                 // rounded up, so that at least one endpoint is below its share.
                 let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
-                let contact = entry.retry_rank(is_retry);
+                let contact = entry.retry_sort_key(is_retry);
                 (
-                    entry.availability_rank(now),
+                    entry.availability_sort_key(now),
                     contact,
                     open >= share,
                     entry.progress,
@@ -285,8 +291,8 @@ impl EndpointPool {
                 continue;
             }
             untried += 1;
-            let contact = entry.retry_rank(is_retry);
-            let key = (entry.availability_rank(now), contact, entry.progress);
+            let contact = entry.retry_sort_key(is_retry);
+            let key = (entry.availability_sort_key(now), contact, entry.progress);
             // On a tie the first one wins, so that equal endpoints take turns.
             if first.is_none_or(|(_, best)| key < best) {
                 second = first;
@@ -303,7 +309,7 @@ impl EndpointPool {
             && !is_retry
             && ejected_until.is_none()
             && precedence == precedence_of_next
-            && inner.exceeds_load_ratio(at, next, now)
+            && inner.is_much_more_loaded(at, next, now)
         {
             at = next;
         }
@@ -364,7 +370,7 @@ impl EndpointPool {
 
     /// Returns the reserve (failover) endpoints if they are not needed, because a regular endpoint
     /// is available. Otherwise returns an empty list.
-    pub(super) fn unneeded_failover_endpoints(&self, now: Instant) -> Vec<Destination> {
+    pub(super) fn reserve_endpoints_if_unneeded(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
         if !entries.any(|entry| !entry.is_reserve && entry.ejected_until(now).is_none()) {
@@ -376,14 +382,14 @@ impl EndpointPool {
 
     /// Marks all endpoints as removed from the routes and closes their idle connections. They can
     /// still be selected.
-    pub(super) fn retire_endpoints(&self) {
+    pub(super) fn mark_all_endpoints_removed(&self) {
         for upstream in self.upstreams() {
-            upstream.retire();
+            upstream.mark_removed_from_routes();
         }
     }
 
     /// Closes idle connections that have expired or that the endpoint has closed.
-    pub(super) fn close_expired_connections(&self, now: Instant) {
+    pub(super) fn close_expired_idle_connections(&self, now: Instant) {
         for upstream in self.upstreams() {
             upstream.close_expired_connections(now);
         }
@@ -435,10 +441,11 @@ impl PoolState {
         }
     }
 
-    fn exceeds_load_ratio(&self, one: usize, other: usize, now: Instant) -> bool {
+    fn is_much_more_loaded(&self, one: usize, other: usize, now: Instant) -> bool {
         let (one, other) = (&self.entries[one], &self.entries[other]);
         let max_weight = f64::from(one.weight.max(other.weight));
-        one.load_cost(max_weight, now) > LOAD_RATIO_MAX * other.load_cost(max_weight, now)
+        one.load_cost(max_weight, now)
+            > LOAD_RATIO_TO_SKIP_ENDPOINT * other.load_cost(max_weight, now)
     }
 
     /// Returns the pool entry of a selected endpoint. Returns `None` if the endpoint has been
@@ -473,7 +480,7 @@ impl PoolEntry {
             // ejection, or was sent here because no other endpoint was left.
             Some(_) => return,
         };
-        self.ejection = Some(Ejection {
+        self.ejection = Some(EjectionPeriod {
             until: now + length,
             length,
         });
@@ -484,20 +491,20 @@ impl PoolEntry {
     /// largest weight among the endpoints that are being compared.
     fn load_cost(&self, max_weight: f64, now: Instant) -> f64 {
         self.endpoint
-            .load_cost(f64::from(self.weight) / max_weight, now)
+            .estimated_latency_under_load(f64::from(self.weight) / max_weight, now)
     }
 
     /// Sort key for selection: available endpoints first, then reserve endpoints, then ejected
     /// endpoints by the end of their ejection.
-    fn availability_rank(&self, now: Instant) -> (bool, bool, Option<Instant>) {
+    fn availability_sort_key(&self, now: Instant) -> (bool, bool, Option<Instant>) {
         let ejected = self.ejected_until(now);
         (ejected.is_some(), self.is_reserve, ejected)
     }
 
     /// Sort key for a retry: the endpoint that responded most recently comes first. `None` for a
     /// first attempt.
-    fn retry_rank(&self, is_retry: bool) -> Option<Reverse<Instant>> {
-        is_retry.then(|| Reverse(self.endpoint.last_contact()))
+    fn retry_sort_key(&self, is_retry: bool) -> Option<Reverse<Instant>> {
+        is_retry.then(|| Reverse(self.endpoint.last_sign_of_life()))
     }
 
     /// End of the ejection, if one is in force.
@@ -510,7 +517,7 @@ impl PoolEntry {
 impl SelectedEndpoint {
     /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
     /// endpoint has left the route.
-    pub(super) fn reselect(endpoint: Arc<Upstream>) -> Option<Self> {
+    pub(super) fn select_same_endpoint(endpoint: Arc<Upstream>) -> Option<Self> {
         // Increment the count of open connections even if the endpoint has left the route, since
         // dropping `selected` always decrements it.
         endpoint.open.fetch_add(1, Relaxed);
@@ -520,7 +527,7 @@ impl SelectedEndpoint {
             uses_long_timeout: false,
             is_sticky: false,
         };
-        (!selected.endpoint.is_retired()).then_some(selected)
+        (!selected.endpoint.is_removed_from_routes()).then_some(selected)
     }
 
     pub(super) fn upstream(&self) -> &Arc<Upstream> {
@@ -532,7 +539,7 @@ impl SelectedEndpoint {
     }
 
     /// Returns whether the client could use another endpoint instead of this one.
-    pub(super) fn has_alternative_endpoint(&self) -> bool {
+    pub(super) fn can_client_use_other_endpoint(&self) -> bool {
         !self.uses_long_timeout && !self.is_sticky
     }
 
@@ -714,8 +721,12 @@ mod tests {
         let (pool, now) = pool(&[1, 2]);
         let selected = pool.pick_for_request(&[], now).unwrap();
         pool.replace_endpoints(&equal(&[2]));
-        assert!(selected.upstream().is_retired());
-        assert!(!pool.snapshot_endpoints(now)[0].endpoint.is_retired());
+        assert!(selected.upstream().is_removed_from_routes());
+        assert!(
+            !pool.snapshot_endpoints(now)[0]
+                .endpoint
+                .is_removed_from_routes()
+        );
     }
 
     #[test]
@@ -753,7 +764,7 @@ mod tests {
         for (secs, selected) in (1..).zip(&all) {
             let is_lost = (3..=5).contains(&selected.destination().address.port());
             let contact = Duration::from_secs(if is_lost { 0 } else { secs });
-            selected.upstream().record_contact(start + contact);
+            selected.upstream().record_sign_of_life(start + contact);
         }
         drop(all);
         let now = start + Duration::from_secs(10);

@@ -13,7 +13,7 @@ use std::{
 use tokio::net::TcpStream;
 
 /// Returns the two ends of a new connection, both in non-blocking mode.
-pub(in crate::builtin) fn connection() -> (TcpStream, UnixStream) {
+pub(in crate::builtin) fn connected_socket_pair() -> (TcpStream, UnixStream) {
     let (near, far) = UnixStream::pair().expect("two descriptors");
     for end in [&near, &far] {
         end.set_nonblocking(true).expect("an open socket");

@@ -28,7 +28,7 @@ pub(super) const PROTOCOL_SNIFF_BYTES: usize = 9;
 
 /// The port or endpoint to whose counters a connection's bytes are added.
 #[derive(Debug)]
-pub(super) enum ByteCounter {
+pub(super) enum ByteCountTarget {
     /// Counts the traffic of a client of this port.
     Client(Arc<ServedPort>),
     /// Counts the traffic of a connection to this endpoint.
@@ -37,9 +37,9 @@ pub(super) enum ByteCounter {
 
 /// Connection with byte counters.
 #[derive(Debug)]
-pub(super) struct CountedStream {
+pub(super) struct ByteCountingStream {
     pub(super) stream: ProxyStream,
-    pub(super) byte_counter: ByteCounter,
+    pub(super) byte_counter: ByteCountTarget,
     /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
     /// Buffer that collects the first [`PROTOCOL_SNIFF_BYTES`] that are read, for protocol
@@ -47,15 +47,15 @@ pub(super) struct CountedStream {
     pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
-impl ByteCounter {
-    fn read_counter(&self) -> &AtomicU64 {
+impl ByteCountTarget {
+    fn bytes_read_counter(&self) -> &AtomicU64 {
         match self {
             Self::Client(port) => &port.counts.to_endpoints_bytes,
             Self::Endpoint(upstream) => &upstream.received_bytes,
         }
     }
 
-    fn written_counter(&self) -> &AtomicU64 {
+    fn bytes_written_counter(&self) -> &AtomicU64 {
         match self {
             Self::Client(port) => &port.counts.to_clients_bytes,
             Self::Endpoint(upstream) => &upstream.sent_bytes,
@@ -63,17 +63,17 @@ impl ByteCounter {
     }
 }
 
-impl CountedStream {
-    fn count_written(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+impl ByteCountingStream {
+    fn count_written_bytes(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         let count = ready!(polled)?;
         self.byte_counter
-            .written_counter()
+            .bytes_written_counter()
             .fetch_add(count as u64, Relaxed);
         Poll::Ready(Ok(count))
     }
 }
 
-impl AsyncRead for CountedStream {
+impl AsyncRead for ByteCountingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -95,7 +95,9 @@ impl AsyncRead for CountedStream {
         }
         let received = &buffer.filled()[before..];
         let count = received.len() as u64;
-        self.byte_counter.read_counter().fetch_add(count, Relaxed);
+        self.byte_counter
+            .bytes_read_counter()
+            .fetch_add(count, Relaxed);
         if let Some(beginning) = self.sniffed.take() {
             let mut bytes = lock(&beginning);
             let missing = PROTOCOL_SNIFF_BYTES - bytes.len();
@@ -108,14 +110,14 @@ impl AsyncRead for CountedStream {
     }
 }
 
-impl AsyncWrite for CountedStream {
+impl AsyncWrite for ByteCountingStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = self.stream.socket().poll_write(cx, bytes);
-        self.count_written(polled)
+        self.count_written_bytes(polled)
     }
 
     fn poll_write_vectored(
@@ -144,7 +146,7 @@ impl AsyncWrite for CountedStream {
                 link.socket().poll_write(cx, &parts.concat())
             }
         };
-        self.count_written(polled)
+        self.count_written_bytes(polled)
     }
 
     fn is_write_vectored(&self) -> bool {

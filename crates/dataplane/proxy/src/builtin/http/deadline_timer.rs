@@ -19,7 +19,7 @@ pub(super) struct DeadlineTimer<P = Box<Sleep>>(pub(super) Pin<P>);
 
 /// Returns a `Sleep` for a timer that has no deadline yet. It is registered with the runtime only
 /// when the first deadline is set.
-pub(super) fn unarmed_sleep() -> Sleep {
+pub(super) fn sleep_without_deadline() -> Sleep {
     sleep(Duration::MAX)
 }
 
@@ -52,7 +52,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn earlier_and_later_deadlines_are_met() {
         let start = tokio::time::Instant::now();
-        let mut timer = DeadlineTimer(Box::pin(unarmed_sleep()));
+        let mut timer = DeadlineTimer(Box::pin(sleep_without_deadline()));
         for seconds in [60, 90, 91, 5, 100, 30] {
             let begun = tokio::time::Instant::now();
             let deadline = begun + Duration::from_secs(seconds);

@@ -30,8 +30,8 @@ use super::{
     upload::{Upload, UploadProgress},
 };
 use crate::builtin::{
-    access_log::AccessRecord, metrics::call::CallTracker,
-    socket_options::HOST_LOSS_DETECTION_DELAY, tcp::connection::Caller,
+    access_log::PendingAccessLogEntry, metrics::call::CallTracker,
+    socket_options::HOST_LOSS_DETECTION_DELAY, tcp::connection::ConnectedClient,
 };
 
 /// Maximum number of connections to one endpoint that a request tries, if they turn out to be
@@ -47,7 +47,7 @@ pub(super) trait ClientSide: Send {
     type Head;
 
     /// Sends the request on one connection to the endpoint, and relays the response.
-    fn attempt_request(
+    fn forward_request_once(
         &mut self,
         request: &mut Self::Request,
         exchange: &mut HttpExchange<'_>,
@@ -61,7 +61,7 @@ pub(super) trait ClientSide: Send {
     /// Parses a response head from an HTTP/1.1 endpoint. An informational (1xx) head is relayed to
     /// the client and yields `None`. For the final head, this method may overwrite the buffer
     /// `out`, which holds the encoded request until then.
-    fn read_head(
+    fn parse_h1_response_head(
         &mut self,
         bytes: &[u8],
         progress: &UploadProgress,
@@ -70,7 +70,7 @@ pub(super) trait ClientSide: Send {
 
     /// Responds with an error of the proxy. Returns the length of the body, or `None` if the client
     /// is gone.
-    fn send_error(
+    fn send_error_response(
         &mut self,
         request: &mut Self::Request,
         error: ProxyError,
@@ -94,7 +94,7 @@ pub(super) trait EndpointSide<C> {
 
     /// Waits for the next response head. An informational (1xx) one is relayed to the client and
     /// yields `None`.
-    fn poll_head(
+    fn poll_response_head(
         &mut self,
         cx: &mut Context<'_>,
         client: &mut C,
@@ -102,21 +102,21 @@ pub(super) trait EndpointSide<C> {
 
     /// Polls for the loss of the endpoint's host. The first call starts the monitoring. If the host
     /// is gone, either this returns ready or the connection fails.
-    fn poll_host_loss(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+    fn poll_endpoint_host_lost(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
 /// State of one HTTP request, shared by all attempts to forward it.
 #[derive(Debug)]
 pub(super) struct HttpExchange<'a> {
     pub(super) attempts: RetryState<'a>,
-    pub(super) caller: Caller,
+    pub(super) caller: ConnectedClient,
     pub(super) call: CallTracker<'a>,
     /// Error to respond with instead of forwarding the request.
     pub(super) rejection: Option<ProxyError>,
     /// Time limit for the endpoint's response. Zero means no limit.
     pub(super) response_timeout: Duration,
     pub(super) timer: DeadlineTimer<&'a mut Sleep>,
-    pub(super) record: Option<Box<AccessRecord>>,
+    pub(super) record: Option<Box<PendingAccessLogEntry>>,
 }
 
 impl HttpExchange<'_> {
@@ -148,8 +148,8 @@ impl HttpExchange<'_> {
             let failure = loop {
                 let outcome = tokio::select! {
                     biased;
-                    () = attempt.shared.close_signals.signal_for_request(attempt.upstream()) => None,
-                    outcome = client.attempt_request(request, self, &attempt) => Some(outcome),
+                    () = attempt.shared.close_signals.abort_signal_for_request(attempt.upstream()) => None,
+                    outcome = client.forward_request_once(request, self, &attempt) => Some(outcome),
                 };
                 // `None` means that the close signal aborted the request. Part of the response may
                 // already have been sent, so the client gets a reset instead of an error response.
@@ -189,9 +189,11 @@ impl HttpExchange<'_> {
         if let Some(record) = &mut self.record {
             record.record_response(error.status().as_u16(), None, self.attempts.count);
         }
-        let message = error.body_text(&port.service());
-        if let Some(bytes) = box_cold_future(client.send_error(request, error, message)).await {
-            self.record_body(bytes as u64, true);
+        let message = error.body_text(&port.service_name());
+        if let Some(bytes) =
+            box_cold_future(client.send_error_response(request, error, message)).await
+        {
+            self.record_response_body_end(bytes as u64, true);
         }
     }
 
@@ -213,9 +215,9 @@ impl HttpExchange<'_> {
         poll_fn(move |cx| {
             let mut is_client_ready = client.poll_ready(cx)?.is_ready();
             if endpoint.poll_request_head_sent(cx)?.is_ready() {
-                let head = upload.poll_alongside(cx, |cx| {
+                let head = upload.poll_concurrently_with(cx, |cx| {
                     while is_client_ready {
-                        if let Some(head) = ready!(endpoint.poll_head(cx, client))? {
+                        if let Some(head) = ready!(endpoint.poll_response_head(cx, client))? {
                             return Poll::Ready(Ok(head));
                         }
                         is_client_ready = client.poll_ready(cx)?.is_ready();
@@ -252,11 +254,11 @@ impl HttpExchange<'_> {
                 && deadline.is_none_or(|due| watch_from < due)
             {
                 ready!(self.timer.poll(cx, Some(watch_from)));
-                if endpoint.poll_host_loss(cx).is_ready() {
+                if endpoint.poll_endpoint_host_lost(cx).is_ready() {
                     return Poll::Ready(Err(AttemptError::HostLost));
                 }
             }
-            if let Some(overdue) = self.call.overdue_at()
+            if let Some(overdue) = self.call.response_overdue_at()
                 && deadline.is_none_or(|due| overdue < due)
             {
                 ready!(self.timer.poll(cx, Some(overdue)));
@@ -269,7 +271,7 @@ impl HttpExchange<'_> {
 
     /// Records the head of an endpoint's response in the metrics and the access log. Returns the
     /// current time.
-    pub(super) fn record_head(&mut self, attempt: &Attempt<'_>, status: u16) -> Instant {
+    pub(super) fn record_response_head(&mut self, attempt: &Attempt<'_>, status: u16) -> Instant {
         attempt.port.protocol.record_http();
         let now = Instant::now();
         let after = now.saturating_duration_since(attempt.begun);
@@ -286,7 +288,7 @@ impl HttpExchange<'_> {
     }
 
     /// Records the end of a response whose body had `bytes` bytes.
-    pub(super) fn record_body(&mut self, bytes: u64, is_whole: bool) {
+    pub(super) fn record_response_body_end(&mut self, bytes: u64, is_whole: bool) {
         if is_whole {
             self.call.finish();
         }

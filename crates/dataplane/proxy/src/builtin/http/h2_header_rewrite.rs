@@ -18,8 +18,8 @@ use hyper::{
 use super::{
     date,
     header_fields::{
-        HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1, VIA_HTTP_2, list_contains, list_items,
-        parse_digits, uses_max_forwards,
+        HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1, VIA_HTTP_2, comma_list_contains, parse_digits,
+        split_comma_list, uses_max_forwards,
     },
 };
 
@@ -66,7 +66,7 @@ impl RequestRejection {
 ///
 /// # Errors
 /// When the request must not be forwarded.
-pub(super) fn prepare_request(
+pub(super) fn rewrite_request_for_endpoint(
     head: &mut request::Parts,
     client: &HeaderValue,
     server: SocketAddr,
@@ -74,7 +74,7 @@ pub(super) fn prepare_request(
     if head.method == Method::CONNECT {
         return Err(RequestRejection::Connect);
     }
-    rewrite_target(head, server)?;
+    normalize_uri_and_host(head, server)?;
     let fields = &mut head.headers;
     if uses_max_forwards(head.method.as_str())
         && let Some(hops) = fields.get(header::MAX_FORWARDS)
@@ -87,7 +87,7 @@ pub(super) fn prepare_request(
     }
     join_cookies(fields);
     let mut te = fields.get_all(header::TE).iter();
-    let wants_trailers = te.any(|value| list_contains(value.as_bytes(), b"trailers"));
+    let wants_trailers = te.any(|value| comma_list_contains(value.as_bytes(), b"trailers"));
     remove_hop_by_hop(fields);
     if wants_trailers {
         fields.insert(header::TE, TE_TRAILERS_VALUE);
@@ -101,7 +101,7 @@ pub(super) fn prepare_request(
 }
 
 /// Converts an endpoint's response to one for the client.
-pub(super) fn prepare_response(head: &mut response::Parts) {
+pub(super) fn rewrite_response_for_client(head: &mut response::Parts) {
     remove_hop_by_hop(&mut head.headers);
     if !head.headers.contains_key(header::DATE) {
         head.headers
@@ -176,7 +176,10 @@ impl<'a> RequestTarget<'a> {
 }
 
 /// Sets the target to the path alone, and Host to the authority that the client requested.
-fn rewrite_target(head: &mut request::Parts, server: SocketAddr) -> Result<(), RequestRejection> {
+fn normalize_uri_and_host(
+    head: &mut request::Parts,
+    server: SocketAddr,
+) -> Result<(), RequestRejection> {
     let mut hosts = head.headers.get_all(header::HOST).iter();
     let (host, more) = (hosts.next(), hosts.next());
     if more.is_some() {
@@ -222,7 +225,7 @@ fn remove_hop_by_hop(fields: &mut HeaderMap) {
     let named: Vec<HeaderName> = fields
         .get_all(header::CONNECTION)
         .iter()
-        .flat_map(|value| list_items(value.as_bytes()))
+        .flat_map(|value| split_comma_list(value.as_bytes()))
         .filter_map(|word| HeaderName::from_bytes(word).ok())
         .filter(|name| !field_kind(name).is_always_forwarded())
         .collect();
@@ -298,7 +301,8 @@ mod tests {
     fn prepared(mut head: request::Parts) -> Result<request::Parts, RequestRejection> {
         let server = "192.168.168.168:10000".parse().unwrap();
         let relayed = crate::builtin::http::h1::tests::relayed(&head);
-        let prepared = prepare_request(&mut head, &HeaderValue::from_static(CLIENT), server);
+        let prepared =
+            rewrite_request_for_endpoint(&mut head, &HeaderValue::from_static(CLIENT), server);
         let prepared = prepared.map(|()| head);
         assert_eq!(prepared.as_ref().err(), relayed.as_ref().err());
         if let (Ok(head), Ok((target, mut fields))) = (&prepared, relayed) {
@@ -404,7 +408,7 @@ mod tests {
         let fields = [("host", "web"), ("cookie", "a=1"), ("cookie", "b=2")];
         let mut head = request("GET", "/", &fields);
         let server = "192.168.168.168:10000".parse().unwrap();
-        prepare_request(&mut head, &HeaderValue::from_static(CLIENT), server).unwrap();
+        rewrite_request_for_endpoint(&mut head, &HeaderValue::from_static(CLIENT), server).unwrap();
         assert_eq!(field(&head, "cookie"), ["a=1; b=2"]);
     }
 
@@ -458,7 +462,7 @@ mod tests {
             .header("transfer-encoding", "chunked")
             .header("content-length", "3");
         let mut head = response.body(()).unwrap().into_parts().0;
-        prepare_response(&mut head);
+        rewrite_response_for_client(&mut head);
         let names: Vec<_> = head.headers.keys().map(HeaderName::as_str).collect();
         assert_eq!(names, ["content-length", "date", "via"]);
     }

@@ -2,7 +2,7 @@
 
 use hyper::StatusCode;
 
-use super::HEAD_BYTES_MAX;
+use super::MESSAGE_HEAD_BYTES_MAX;
 
 /// Maximum number of fields in a head. Responses that set many cookies have a few hundred.
 pub(super) const HEADER_FIELDS_MAX: usize = 1000;
@@ -21,10 +21,10 @@ pub(super) enum HeadError {
     #[error("the coding of the body is not `chunked` alone, or HTTP is older than codings")]
     Coding,
     #[error(
-        "the head is longer than {HEAD_BYTES_MAX} bytes, or has more than {HEADER_FIELDS_MAX} fields"
+        "the head is longer than {MESSAGE_HEAD_BYTES_MAX} bytes, or has more than {HEADER_FIELDS_MAX} fields"
     )]
     TooLarge,
-    #[error("the first line of the head is longer than {HEAD_BYTES_MAX} bytes")]
+    #[error("the first line of the head is longer than {MESSAGE_HEAD_BYTES_MAX} bytes")]
     LineTooLong,
 }
 

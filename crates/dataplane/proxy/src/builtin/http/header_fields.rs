@@ -102,14 +102,14 @@ impl HeaderKind {
 }
 
 /// Items of a comma-separated list, as in Connection.
-pub(super) fn list_items(list: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn split_comma_list(list: &[u8]) -> impl Iterator<Item = &[u8]> {
     let words = list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     words.filter(|item| !item.is_empty())
 }
 
 /// Returns whether a comma-separated header value contains `word`, ignoring case.
-pub(super) fn list_contains(list: &[u8], word: &[u8]) -> bool {
-    list_items(list).any(|item| item.eq_ignore_ascii_case(word))
+pub(super) fn comma_list_contains(list: &[u8], word: &[u8]) -> bool {
+    split_comma_list(list).any(|item| item.eq_ignore_ascii_case(word))
 }
 
 /// Returns whether credentials authenticate the connection rather than the request (NTLM,
@@ -198,10 +198,10 @@ mod tests {
     #[test]
     fn list_items_are_found_regardless_of_white_space() {
         for list in ["close", "a, Close ,b", ",,close", "\tCLOSE\t"] {
-            assert!(list_contains(list.as_bytes(), b"close"), "{list}");
+            assert!(comma_list_contains(list.as_bytes(), b"close"), "{list}");
         }
         for list in ["", "closed", "a close", "not-close, clos"] {
-            assert!(!list_contains(list.as_bytes(), b"close"), "{list}");
+            assert!(!comma_list_contains(list.as_bytes(), b"close"), "{list}");
         }
     }
 }

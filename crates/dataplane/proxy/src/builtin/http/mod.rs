@@ -35,18 +35,18 @@ use std::{future::pending, net::Shutdown, pin::Pin, sync::Arc, time::Duration};
 use socket2::SockRef;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
-use self::h1::ConnectionEnd;
+use self::h1::ClientConnectionOutcome;
 use super::{
     metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
-    tcp::connection::{self, Caller},
+    tcp::connection::{self, ConnectedClient},
 };
 
 /// Maximum length of a message head, in bytes. Real services send heads of up to about 64 KiB,
 /// mostly cookies and security policies.
-const HEAD_BYTES_MAX: usize = 256 * 1024;
+const MESSAGE_HEAD_BYTES_MAX: usize = 256 * 1024;
 /// Lingering close: how long to keep reading after the final response, so that a reset does not
 /// discard it while the client is still sending. `LINGER_IDLE_TIMEOUT` limits the time without new
 /// data, `LINGER_TOTAL_TIMEOUT` the total time.
@@ -59,7 +59,7 @@ const HTTP2_PREFACE_PREFIX: &[u8] = b"PRI";
 /// connections.
 pub(super) async fn serve(
     client: TcpStream,
-    caller: Caller,
+    caller: ConnectedClient,
     port: Arc<ServedPort>,
     meter: &Arc<CallMeter>,
     shared: Arc<ProxyState>,
@@ -80,7 +80,7 @@ pub(super) async fn serve(
 
 async fn serve_connection(
     mut client: TcpStream,
-    caller: Caller,
+    caller: ConnectedClient,
     port: &Arc<ServedPort>,
     meter: &Arc<CallMeter>,
     shared: &Arc<ProxyState>,
@@ -89,7 +89,7 @@ async fn serve_connection(
     let mut is_new = true;
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {
-            ConnectionEnd::Silent => {
+            ClientConnectionOutcome::Silent => {
                 if let Some(returned) = box_cold_future(non_http::serve_silent_client(
                     client, caller, port, meter, shared,
                 ))
@@ -100,16 +100,16 @@ async fn serve_connection(
                     continue;
                 }
             }
-            ConnectionEnd::Closed => {}
-            ConnectionEnd::Linger => box_cold_future(lingering_close(client)).await,
-            ConnectionEnd::Reset => connection::close_with_reset(client),
-            ConnectionEnd::NonHttp(early) => {
+            ClientConnectionOutcome::Closed => {}
+            ClientConnectionOutcome::Linger => box_cold_future(lingering_close(client)).await,
+            ClientConnectionOutcome::Reset => connection::close_with_reset(client),
+            ClientConnectionOutcome::NonHttp(early) => {
                 box_cold_future(connection::serve_tcp(
                     client, caller, &early, port, meter, shared,
                 ))
                 .await;
             }
-            ConnectionEnd::Http2(early) => {
+            ClientConnectionOutcome::Http2(early) => {
                 box_cold_future(h2::serve(client, early, caller, port, meter, shared)).await;
             }
         }

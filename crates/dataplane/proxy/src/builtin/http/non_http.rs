@@ -11,13 +11,13 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
     balance::SelectedEndpoint,
-    client_wait::ClientWait,
+    client_wait::ClientWaitTracker,
     link::{ProxyStream, Socket},
     metrics::{call::CallTracker, call_meter::CallMeter},
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
-        connection::{self, Caller},
+        connection::{self, ConnectedClient},
         copy::byte_counters,
     },
 };
@@ -47,7 +47,7 @@ pub(super) fn is_non_http(bytes: &[u8]) -> bool {
 /// both sides stay silent until the timeout.
 pub(super) async fn serve_silent_client(
     client: TcpStream,
-    caller: Caller,
+    caller: ConnectedClient,
     port: &ServedPort,
     meter: &CallMeter,
     shared: &ProxyState,
@@ -81,11 +81,11 @@ pub(super) async fn serve_silent_client(
 /// Connects to an endpoint, and waits for it to speak first. Returns `None` if the connection fails
 /// or the endpoint sends HTTP.
 async fn read_server_banner(
-    caller: Caller,
+    caller: ConnectedClient,
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Option<(ProxyStream, SelectedEndpoint, Vec<u8>)> {
-    let mut wait = ClientWait::for_connection();
+    let mut wait = ClientWaitTracker::for_connection();
     let (endpoint, selected) = connection::connect_to_any_endpoint(caller, &mut wait, port, shared)
         .await
         .ok()?;

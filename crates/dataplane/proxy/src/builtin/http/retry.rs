@@ -25,9 +25,9 @@ use crate::{
     builtin::{
         balance::{
             SelectedEndpoint,
-            affinity::{Affinity, RequestFields, Stickiness},
+            affinity::{Affinity, RequestHeaders, StickySessionConfig},
         },
-        client_wait::{ClientWait, RetryDecision, RetryableFailure},
+        client_wait::{ClientWaitTracker, RetryDecision, RetryableFailure},
         link::ProxyStream,
         proxy_state::ProxyState,
         served_port::ServedPort,
@@ -127,7 +127,7 @@ impl Attempt<'_> {
 /// Sticky-session data of one request, if its route has sticky sessions.
 #[derive(Debug)]
 struct RequestStickiness {
-    stickiness: Arc<Stickiness>,
+    stickiness: Arc<StickySessionConfig>,
     affinity: Option<Affinity>,
     /// Attributes of the proxy's sticky-session cookie; `None` if the route sets no cookie.
     cookie_attributes: Option<&'static str>,
@@ -154,7 +154,7 @@ pub(super) struct RetryState<'a> {
     /// Whether the request is being retried on an endpoint from `lost`, because no other endpoint
     /// is left.
     is_last_resort: bool,
-    wait: ClientWait,
+    wait: ClientWaitTracker,
     sticky: Option<RequestStickiness>,
     /// Endpoint to use for the first attempt, because the client has authenticated a connection to
     /// it.
@@ -179,14 +179,14 @@ impl<'a> RetryState<'a> {
             lost: Vec::new(),
             was_repeated: false,
             is_last_resort: false,
-            wait: ClientWait::for_request(),
+            wait: ClientWaitTracker::for_request(),
             sticky: None,
             authenticated_upstream: None,
         }
     }
 
     /// Reads the sticky-session cookie or header from the request, if the route is sticky.
-    pub(super) fn read_affinity(&mut self, fields: &(impl RequestFields + ?Sized)) {
+    pub(super) fn read_sticky_session_key(&mut self, fields: &(impl RequestHeaders + ?Sized)) {
         self.sticky = self.port.stickiness().map(|stickiness| RequestStickiness {
             affinity: stickiness.request_affinity(fields),
             cookie_attributes: stickiness.cookie_attributes(fields),
@@ -203,12 +203,14 @@ impl<'a> RetryState<'a> {
         let sticky = self.sticky.as_ref()?;
         let (attributes, token) = (
             sticky.cookie_attributes?,
-            attempt.upstream().instance_token(),
+            attempt.upstream().instance_hash(),
         );
         if sticky.affinity == Some(Affinity::Instance(token)) {
             return None;
         }
-        let cookie = sticky.stickiness.set_cookie_value(token, attributes);
+        let cookie = sticky
+            .stickiness
+            .format_set_cookie_header(token, attributes);
         Some([
             // Keep shared caches from storing the cookie, which would pin all their users to one
             // instance.
@@ -227,10 +229,10 @@ impl<'a> RetryState<'a> {
         let bound = self
             .authenticated_upstream
             .take()
-            .and_then(SelectedEndpoint::reselect);
+            .and_then(SelectedEndpoint::select_same_endpoint);
         // A request with a sticky session may be retried on an endpoint in `lost`. A broken
         // connection is no reason to leave the instance that has the client's session.
-        let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried);
+        let sticky = || pool.pick_sticky_endpoint(self.sticky.as_ref()?.affinity, &self.tried);
         let mut selected = bound
             .or_else(sticky)
             .or_else(|| pool.pick_for_request(&excluded, self.now));
@@ -246,7 +248,7 @@ impl<'a> RetryState<'a> {
         let is_late =
             self.count > 0 && self.now - self.started >= self.shared.limits.connect_deadline;
         let Some(selected) = selected.filter(|_| !is_late) else {
-            return Err(self.final_error());
+            return Err(self.error_after_last_attempt());
         };
         if self.count > 0 {
             self.port.counts.retries.fetch_add(1, Relaxed);
@@ -304,7 +306,10 @@ impl<'a> RetryState<'a> {
             selected.upstream().h1_pool.close_unauthenticated();
             self.lost.clear();
         }
-        if !decision.wait(&self.port.availability_tx).await {
+        if !decision
+            .wait_until_retry_is_due(&self.port.availability_tx)
+            .await
+        {
             return false;
         }
         self.tried.clear();
@@ -315,7 +320,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns the error for the client when no further attempt is possible.
-    fn final_error(&self) -> ProxyError {
+    fn error_after_last_attempt(&self) -> ProxyError {
         if self.was_repeated || !self.lost.is_empty() {
             return ProxyError::ConnectionTerminated;
         }
@@ -403,7 +408,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::builtin::limits::BuiltinOptions;
+    use crate::builtin::limits::BuiltinProxyOptions;
 
     /// Fails a request at each attempt on a pool of four hosts. Returns the hosts that were tried,
     /// and the error for the client.
@@ -412,7 +417,7 @@ mod tests {
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
         port.pool
             .replace_endpoints(&(1..=4).map(endpoint).collect());
-        let shared = ProxyState::new(&BuiltinOptions::default(), 1024);
+        let shared = ProxyState::new(&BuiltinProxyOptions::default(), 1024);
         let mut attempts = RetryState::new(&port, &shared, Instant::now(), true);
         let mut hosts = Vec::new();
         loop {

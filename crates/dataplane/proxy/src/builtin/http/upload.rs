@@ -31,11 +31,11 @@ const SOCKET_BUFFER_FILL_TIME: Duration = Duration::from_millis(250);
 /// has passed, the proxy assumes that it wants the whole body. If that endpoint then closes the
 /// connection early, the request counts as failed. Servers that only discard a body read less
 /// before they close: Go's up to 256 KiB, the JDK's 64 KiB.
-const ENDPOINT_WANTS_BODY_BYTES: u64 = 1 << 20;
+const BYTES_READ_TO_ASSUME_BODY_WANTED: u64 = 1 << 20;
 
 /// How long an upload may stall after a success response before a warning is logged. The upload is
 /// not aborted, since an endpoint that will never read the body looks just like one that is busy.
-const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
+const UPLOAD_STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
 /// Returns whether `status` is 2xx. After such a response, the endpoint may still need the whole
 /// request body.
@@ -44,7 +44,7 @@ pub(super) fn is_success(status: u16) -> bool {
 }
 
 /// Returns how long an upload may stall after the end of a response with this status.
-pub(super) fn stall_timeout(status: u16, limits: &ProxyLimits) -> Duration {
+pub(super) fn stall_timeout_after_response(status: u16, limits: &ProxyLimits) -> Duration {
     // Use a short timeout after an error status: some clients read the response only after they
     // have sent the whole body, and should learn of the error soon.
     if is_success(status) {
@@ -56,7 +56,7 @@ pub(super) fn stall_timeout(status: u16, limits: &ProxyLimits) -> Duration {
 
 /// Outcome of an upload that continued after its response was complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LateUploadOutcome {
+pub(super) enum PostResponseUploadOutcome {
     /// The whole body was written to the endpoint's connection.
     Whole,
     /// The endpoint has closed its connection, and does not want the rest. The client is still
@@ -90,18 +90,18 @@ impl<'a> Upload<'a> {
     /// Polls the upload and `work` concurrently. While the body is being sent, the upload is polled
     /// first. After that, the upload only watches for a client disconnect, and is polled only if
     /// `work` is pending.
-    pub(super) fn poll_alongside<T>(
+    pub(super) fn poll_concurrently_with<T>(
         &mut self,
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> Poll<Result<T, AttemptError>>,
     ) -> Poll<Result<T, AttemptError>> {
         let had_ended = self.progress.has_stopped_sending();
         if !had_ended {
-            self.poll_sending(cx)?;
+            self.poll_send_body(cx)?;
         }
         let polled = work(cx);
         if had_ended && polled.is_pending() {
-            self.poll_sending(cx)?;
+            self.poll_send_body(cx)?;
         }
         polled
     }
@@ -110,11 +110,12 @@ impl<'a> Upload<'a> {
     ///
     /// # Errors
     /// When the upload or the download fails.
-    pub(super) async fn run_alongside(
+    pub(super) async fn run_with_download(
         &mut self,
         mut download: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
     ) -> Result<(), CopyError> {
-        let both = poll_fn(|cx| self.poll_alongside(cx, |cx| download.as_mut().poll(cx).map(Ok)));
+        let both =
+            poll_fn(|cx| self.poll_concurrently_with(cx, |cx| download.as_mut().poll(cx).map(Ok)));
         both.await.map_err(|failure| match failure {
             AttemptError::HostLost => CopyError::From(io::ErrorKind::TimedOut.into()),
             _ => CopyError::To(io::ErrorKind::ConnectionAborted.into()),
@@ -123,19 +124,19 @@ impl<'a> Upload<'a> {
 
     /// Sends the rest of the request body after a response with this `status` has ended. Gives up
     /// if no data is sent for `stall_limit`.
-    pub(super) async fn finish(
+    pub(super) async fn finish_after_response(
         &mut self,
         status: u16,
         stall_limit: Duration,
         attempt: &Attempt<'_>,
-    ) -> LateUploadOutcome {
+    ) -> PostResponseUploadOutcome {
         let (progress, responded) = (self.progress, Instant::now());
         let mut stall_deadline = pin!(sleep(stall_limit));
-        let mut stall = pin!(sleep(STALL_WARNING_AFTER));
+        let mut stall = pin!(sleep(UPLOAD_STALL_WARNING_AFTER));
         let mut should_warn = is_success(status);
         let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
-            self.poll_sending(cx)?;
+            self.poll_send_body(cx)?;
             if progress.has_stopped_sending() {
                 return Poll::Ready(Ok(()));
             }
@@ -147,7 +148,7 @@ impl<'a> Upload<'a> {
                     read_bytes += new_bytes;
                 }
                 stall_deadline.as_mut().reset(now + stall_limit);
-                stall.as_mut().reset(now + STALL_WARNING_AFTER);
+                stall.as_mut().reset(now + UPLOAD_STALL_WARNING_AFTER);
             }
             if should_warn && stall.as_mut().poll(cx).is_ready() {
                 should_warn = false;
@@ -159,29 +160,29 @@ impl<'a> Upload<'a> {
         });
         let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
         if progress.is_complete() {
-            return LateUploadOutcome::Whole;
+            return PostResponseUploadOutcome::Whole;
         }
         if has_client_failed {
-            return LateUploadOutcome::Abandoned;
+            return PostResponseUploadOutcome::Abandoned;
         }
         let may_be_wanted = is_success(status) && !progress.may_be_declined.load(Relaxed);
         match (may_be_wanted, progress.has_stopped_sending()) {
-            (false, false) => LateUploadOutcome::Abandoned,
-            (false, true) => LateUploadOutcome::Declined,
-            (true, false) => LateUploadOutcome::Lost,
+            (false, false) => PostResponseUploadOutcome::Abandoned,
+            (false, true) => PostResponseUploadOutcome::Declined,
+            (true, false) => PostResponseUploadOutcome::Lost,
             (true, true) => {
                 attempt
                     .port
                     .log_incomplete_upload(attempt.selected.destination());
-                match read_bytes < ENDPOINT_WANTS_BODY_BYTES {
-                    true => LateUploadOutcome::Declined,
-                    false => LateUploadOutcome::Lost,
+                match read_bytes < BYTES_READ_TO_ASSUME_BODY_WANTED {
+                    true => PostResponseUploadOutcome::Declined,
+                    false => PostResponseUploadOutcome::Lost,
                 }
             }
         }
     }
 
-    fn poll_sending(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
+    fn poll_send_body(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
         if let Some(sending) = &mut self.sending
             && let Poll::Ready(outcome) = sending.as_mut().poll(cx)
         {
@@ -223,7 +224,7 @@ impl UploadProgress {
     }
 
     /// Records that a part of the body was sent.
-    pub(super) fn record_data(&self, bytes: usize) {
+    pub(super) fn record_sent_bytes(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
@@ -244,7 +245,10 @@ impl UploadProgress {
     /// # Errors
     /// When the client aborted the upload. A write error is not reported, since an endpoint that
     /// accepts no more data may still respond with the reason.
-    pub(super) fn record_end(&self, outcome: Result<(), CopyError>) -> Result<(), AttemptError> {
+    pub(super) fn record_upload_result(
+        &self,
+        outcome: Result<(), CopyError>,
+    ) -> Result<(), AttemptError> {
         self.has_ended.store(true, Relaxed);
         self.is_whole.store(outcome.is_ok(), Relaxed);
         match outcome {

@@ -15,37 +15,37 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const RESERVED_DESCRIPTORS: usize = 32;
 /// One in this many descriptors is set aside for splice pipes, and as many again for idle
 /// connections to endpoints.
-const SPARE_DESCRIPTORS_DIVISOR: usize = 16;
+const PIPE_AND_IDLE_FD_SHARE_DIVISOR: usize = 16;
 /// The proxy counts as nearly full when at most one in this many client permits is free. Idle UDP
 /// sessions are then evicted early.
-const FREE_PERMITS_DIVISOR: usize = 8;
+const NEARLY_FULL_FREE_SHARE_DIVISOR: usize = 8;
 /// At most one in this many permits may be used for additional connections of HTTP/2 clients.
-const EXTRA_CONNECTION_PERMITS_DIVISOR: usize = 2;
+const H2_EXTRA_PERMIT_SHARE_DIVISOR: usize = 2;
 
 /// Maximum number of splice pipes for a process with this descriptor limit. A pipe takes two
 /// descriptors.
 #[cfg(target_os = "linux")]
 pub(in crate::builtin) fn pipes_max(descriptors: usize) -> usize {
-    descriptors / SPARE_DESCRIPTORS_DIVISOR / 2
+    descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR / 2
 }
 
 /// Maximum number of idle tunnel connections in each direction. They count against the share of
 /// descriptors for idle connections.
 pub(in crate::builtin) fn idle_tunnels_max(descriptors: usize) -> usize {
-    descriptors / SPARE_DESCRIPTORS_DIVISOR / 2
+    descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR / 2
 }
 
 /// Returns the maximum number of concurrent inbound tunnel handshakes for this file descriptor
 /// limit. For comparison, each peer host starts up to 64 handshakes at once, and each handshake
 /// takes about 20 kB of memory.
-pub(in crate::builtin) fn handshakes_max(descriptors: usize) -> usize {
-    (descriptors / SPARE_DESCRIPTORS_DIVISOR).clamp(256, 4096)
+pub(in crate::builtin) fn inbound_handshakes_max(descriptors: usize) -> usize {
+    (descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR).clamp(256, 4096)
 }
 
 /// Maximum number of clients for this descriptor limit and number of open ports. A port takes two
 /// descriptors: its socket, and one accepted client that waits for a permit.
 fn clients_max(descriptors: usize, ports: usize) -> usize {
-    let others = RESERVED_DESCRIPTORS + 2 * (descriptors / SPARE_DESCRIPTORS_DIVISOR + ports);
+    let others = RESERVED_DESCRIPTORS + 2 * (descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR + ports);
     let left = descriptors.saturating_sub(others) / 2;
     left.max(descriptors / 8).max(1)
 }
@@ -77,25 +77,25 @@ impl ClientCapacity {
             size: AtomicUsize::new(0),
             extra_connections_size: AtomicUsize::new(0),
         };
-        capacity.adjust_for_ports(0);
+        capacity.resize_for_open_ports(0);
         capacity
     }
 
     /// Resizes the semaphores for this number of open ports. Permits that are in use cannot be
     /// withdrawn now; a later call withdraws them. Only one task may call this.
-    pub(in crate::builtin) fn adjust_for_ports(&self, ports: usize) {
+    pub(in crate::builtin) fn resize_for_open_ports(&self, ports: usize) {
         let wanted = clients_max(self.descriptors, ports).min(self.configured);
         resize_semaphore(&self.permits, &self.size, wanted);
         resize_semaphore(
             &self.extra_connections,
             &self.extra_connections_size,
-            wanted / EXTRA_CONNECTION_PERMITS_DIVISOR,
+            wanted / H2_EXTRA_PERMIT_SHARE_DIVISOR,
         );
     }
 
     /// Waits until an HTTP/2 client may open an additional connection to an endpoint. Such
     /// connections may take only a share of the permits, so that they cannot starve new clients.
-    pub(in crate::builtin) async fn acquire_extra_connection(
+    pub(in crate::builtin) async fn acquire_extra_endpoint_permits(
         &self,
     ) -> Option<[OwnedSemaphorePermit; 2]> {
         // Fails only if a semaphore is closed, which never happens.
@@ -111,11 +111,11 @@ impl ClientCapacity {
 
     /// Returns whether few permits are free.
     pub(in crate::builtin) fn is_nearly_full(&self) -> bool {
-        self.permits.available_permits() <= self.max_clients() / FREE_PERMITS_DIVISOR
+        self.permits.available_permits() <= self.max_clients() / NEARLY_FULL_FREE_SHARE_DIVISOR
     }
 
     /// Number of clients served now.
-    pub(in crate::builtin) fn in_use(&self) -> usize {
+    pub(in crate::builtin) fn current_client_count(&self) -> usize {
         self.max_clients()
             .saturating_sub(self.permits.available_permits())
     }
@@ -157,14 +157,23 @@ mod tests {
     #[test]
     fn permits_in_use_are_withdrawn_after_their_release() {
         let capacity = ClientCapacity::new(1024, 65_536);
-        assert_eq!((capacity.max_clients(), capacity.in_use()), (432, 0));
+        assert_eq!(
+            (capacity.max_clients(), capacity.current_client_count()),
+            (432, 0)
+        );
         let used = capacity.permits.try_acquire_many(400).unwrap();
-        capacity.adjust_for_ports(200);
-        assert_eq!((capacity.max_clients(), capacity.in_use()), (400, 400));
+        capacity.resize_for_open_ports(200);
+        assert_eq!(
+            (capacity.max_clients(), capacity.current_client_count()),
+            (400, 400)
+        );
         drop(used);
-        capacity.adjust_for_ports(200);
-        assert_eq!((capacity.max_clients(), capacity.in_use()), (232, 0));
-        capacity.adjust_for_ports(0);
+        capacity.resize_for_open_ports(200);
+        assert_eq!(
+            (capacity.max_clients(), capacity.current_client_count()),
+            (232, 0)
+        );
+        capacity.resize_for_open_ports(0);
         assert_eq!(capacity.permits.available_permits(), 432);
         assert_eq!(ClientCapacity::new(1024, 2).max_clients(), 2);
     }

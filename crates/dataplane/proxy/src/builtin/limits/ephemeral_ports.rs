@@ -12,13 +12,13 @@ use std::{
 use crate::lock;
 
 /// Linux's default range, used if the system's range cannot be read.
-const DEFAULT_RANGE: RangeInclusive<u16> = 32_768..=60_999;
+const DEFAULT_EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 /// Time after which the port range is read from `/proc` again.
-const CACHE_TTL: Duration = Duration::from_secs(10);
+const PORT_RANGE_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Snapshot of the ephemeral port range.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::builtin) struct PortRange {
+pub(in crate::builtin) struct EphemeralPortRange {
     /// Number of ports in the range that are not reserved.
     pub(in crate::builtin) count: usize,
     /// Source ports that the proxy may bind explicitly: the odd ports in the last quarter of the
@@ -29,20 +29,20 @@ pub(in crate::builtin) struct PortRange {
 
 /// Cached ephemeral port range, which is read again periodically.
 #[derive(Debug)]
-pub(in crate::builtin) struct EphemeralPortCache(Mutex<(Instant, Arc<PortRange>)>);
+pub(in crate::builtin) struct EphemeralPortCache(Mutex<(Instant, Arc<EphemeralPortRange>)>);
 
 impl EphemeralPortCache {
     pub(in crate::builtin) fn new() -> Self {
-        let range =
-            PortRange::read_from_system().unwrap_or_else(|| PortRange::new(DEFAULT_RANGE, &[]));
+        let range = EphemeralPortRange::read_from_system()
+            .unwrap_or_else(|| EphemeralPortRange::new(DEFAULT_EPHEMERAL_PORTS, &[]));
         Self(Mutex::new((Instant::now(), Arc::new(range))))
     }
 
-    pub(in crate::builtin) fn range(&self, now: Instant) -> Arc<PortRange> {
+    pub(in crate::builtin) fn range(&self, now: Instant) -> Arc<EphemeralPortRange> {
         let (read_at, range) = &mut *lock(&self.0);
-        if now.saturating_duration_since(*read_at) >= CACHE_TTL {
+        if now.saturating_duration_since(*read_at) >= PORT_RANGE_CACHE_TTL {
             *read_at = now;
-            if let Some(current) = PortRange::read_from_system() {
+            if let Some(current) = EphemeralPortRange::read_from_system() {
                 *range = Arc::new(current);
             }
         }
@@ -50,7 +50,7 @@ impl EphemeralPortCache {
     }
 }
 
-impl PortRange {
+impl EphemeralPortRange {
     fn new(range: RangeInclusive<u16>, reserved: &[RangeInclusive<u16>]) -> Self {
         let is_free = |port: &u16| !reserved.iter().any(|ports| ports.contains(port));
         let count = range.clone().filter(is_free).count();
@@ -86,13 +86,13 @@ mod tests {
 
     #[test]
     fn own_ports_are_an_eighth_of_the_range_without_reserved_ones() {
-        let usual = PortRange::parse("32768\t60999\n", "\n").unwrap();
+        let usual = EphemeralPortRange::parse("32768\t60999\n", "\n").unwrap();
         assert_eq!(
             (usual.count, usual.explicit_source_ports.len()),
             (28_232, 3529)
         );
-        let small = PortRange::parse("100\t119\n", "80,115,117-119\n").unwrap();
+        let small = EphemeralPortRange::parse("100\t119\n", "80,115,117-119\n").unwrap();
         assert_eq!((small.count, small.explicit_source_ports), (16, vec![113]));
-        assert_eq!(PortRange::parse("", ""), None);
+        assert_eq!(EphemeralPortRange::parse("", ""), None);
     }
 }

@@ -12,7 +12,7 @@ use crate::client_acl::AllowedClient;
 
 /// Start options of the data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct BuiltinOptions {
+pub struct BuiltinProxyOptions {
     /// Limits and timeouts.
     pub limits: ProxyLimits,
     /// Access log file, with one line of JSON per request; none by default.

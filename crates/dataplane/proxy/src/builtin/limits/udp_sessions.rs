@@ -18,15 +18,15 @@ use std::{
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{client_capacity::ClientCapacity, ephemeral_ports::PortRange};
+use super::{client_capacity::ClientCapacity, ephemeral_ports::EphemeralPortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
 /// UDP sessions may use at most `1 / SESSION_LIMIT_DIVISOR` of the proxy's client permits, and at
 /// most that share of the host's ephemeral ports.
-const SESSION_LIMIT_DIVISOR: usize = 2;
+const UDP_RESOURCE_SHARE_DIVISOR: usize = 2;
 /// When the host cannot provide a socket for a new session, one in this many existing sessions is
 /// evicted.
-const EVICTION_BATCH_DIVISOR: usize = 8;
+const EVICTED_SESSION_SHARE_DIVISOR: usize = 8;
 
 #[derive(Debug)]
 pub(in crate::builtin) struct SessionBudget {
@@ -57,14 +57,14 @@ struct SessionActivity {
 #[derive(Debug, Default)]
 struct SessionTable {
     /// Sessions by the address of their service port or instance. No group is empty.
-    groups: HashMap<SocketAddr, SessionGroup>,
+    groups: HashMap<SocketAddr, SessionsByLastUse>,
     count: usize,
     next_number: u64,
     evicted_total: u64,
 }
 
 /// The sessions for one address, keyed by [`SessionActivity::indexed_at`] and session number.
-type SessionGroup = BTreeMap<(u64, u64), (Arc<SessionActivity>, OwnedSemaphorePermit)>;
+type SessionsByLastUse = BTreeMap<(u64, u64), (Arc<SessionActivity>, OwnedSemaphorePermit)>;
 
 impl SessionBudget {
     pub(in crate::builtin) fn new() -> Self {
@@ -79,16 +79,19 @@ impl SessionBudget {
         self: &Arc<Self>,
         address: SocketAddr,
         capacity: &ClientCapacity,
-        ports: &PortRange,
+        ports: &EphemeralPortRange,
         now: Instant,
     ) -> Option<SessionSlot> {
-        let count_max = (capacity.max_clients().min(ports.count) / SESSION_LIMIT_DIVISOR).max(1);
+        let count_max =
+            (capacity.max_clients().min(ports.count) / UDP_RESOURCE_SHARE_DIVISOR).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
         // Take the evicted session's permit at once. A permit covers two descriptors, so it does no
         // harm that the old socket closes a moment later.
-        let permit = free.and_then(Result::ok).or_else(|| table.evict())?;
-        let (time, number) = (self.micros_since_start(now), table.next_number);
+        let permit = free
+            .and_then(Result::ok)
+            .or_else(|| table.evict_from_largest_group())?;
+        let (time, number) = (self.micros_since_creation(now), table.next_number);
         let usage = Arc::new(SessionActivity {
             last_used: time.into(),
             indexed_at: time.into(),
@@ -108,10 +111,10 @@ impl SessionBudget {
 
     /// Evicts a fraction of the sessions. Called when the host cannot provide a socket although the
     /// budget is not exhausted, because other processes use the ports or descriptors.
-    pub(in crate::builtin) fn evict_batch(&self) {
+    pub(in crate::builtin) fn evict_share_of_sessions(&self) {
         let mut table = lock(&self.table);
-        for _ in 0..table.count.div_ceil(EVICTION_BATCH_DIVISOR) {
-            table.evict();
+        for _ in 0..table.count.div_ceil(EVICTED_SESSION_SHARE_DIVISOR) {
+            table.evict_from_largest_group();
         }
     }
 
@@ -123,7 +126,7 @@ impl SessionBudget {
         let mut table = lock(&self.table);
         for address in Vec::from_iter(table.groups.keys().copied()) {
             while table
-                .evict_oldest(address, self.micros_since_start(limit))
+                .evict_oldest(address, self.micros_since_creation(limit))
                 .is_some()
             {}
         }
@@ -133,7 +136,7 @@ impl SessionBudget {
         lock(&self.table).evicted_total
     }
 
-    fn micros_since_start(&self, now: Instant) -> u64 {
+    fn micros_since_creation(&self, now: Instant) -> u64 {
         let elapsed = now.saturating_duration_since(self.start);
         u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
     }
@@ -141,7 +144,7 @@ impl SessionBudget {
 
 impl SessionTable {
     /// Evicts the oldest session of the largest group, and returns its permit.
-    fn evict(&mut self) -> Option<OwnedSemaphorePermit> {
+    fn evict_from_largest_group(&mut self) -> Option<OwnedSemaphorePermit> {
         let (address, _) = self.groups.iter().max_by_key(|(_, group)| group.len())?;
         self.evict_oldest(*address, u64::MAX)
     }
@@ -189,13 +192,13 @@ impl SessionSlot {
     pub(in crate::builtin) fn record_datagram(&self, now: Instant) {
         self.usage
             .last_used
-            .store(self.budget.micros_since_start(now), Relaxed);
+            .store(self.budget.micros_since_creation(now), Relaxed);
     }
 
     /// Returns the time since the session's last datagram.
     pub(in crate::builtin) fn idle_time(&self, now: Instant) -> Duration {
         let used = self.usage.last_used.load(Relaxed);
-        Duration::from_micros(self.budget.micros_since_start(now).saturating_sub(used))
+        Duration::from_micros(self.budget.micros_since_creation(now).saturating_sub(used))
     }
 
     /// Returns the flag that is set on eviction, upon which the session must close its socket.
@@ -226,7 +229,7 @@ mod tests {
     struct Rig {
         budget: Arc<SessionBudget>,
         capacity: ClientCapacity,
-        ports: PortRange,
+        ports: EphemeralPortRange,
     }
 
     impl Rig {
@@ -234,7 +237,7 @@ mod tests {
             Self {
                 budget: Arc::new(SessionBudget::new()),
                 capacity: ClientCapacity::new(1024, permits),
-                ports: PortRange {
+                ports: EphemeralPortRange {
                     count: ports,
                     explicit_source_ports: Vec::new(),
                 },
@@ -265,9 +268,15 @@ mod tests {
             let new = rig.admit(53, 5).unwrap();
             let seats = [&other, &busy, &old, &young, &new];
             assert_eq!(evicted(seats), [false, false, true, false, false]);
-            assert_eq!((rig.capacity.in_use(), rig.budget.evicted_total()), (4, 1));
+            assert_eq!(
+                (
+                    rig.capacity.current_client_count(),
+                    rig.budget.evicted_total()
+                ),
+                (4, 1)
+            );
             drop((other, busy, old, young, new));
-            assert_eq!(rig.capacity.in_use(), 0);
+            assert_eq!(rig.capacity.current_client_count(), 0);
             assert!(lock(&rig.budget.table).groups.is_empty());
         }
     }

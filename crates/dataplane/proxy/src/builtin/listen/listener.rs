@@ -26,7 +26,8 @@ use crate::{
         proxy_state::{ProxyState, acquire_client_permit},
         served_port::ServedPort,
         tcp::connection::{
-            Caller, ConnectionGuard, admit_private_client, close_with_reset, serve_tcp,
+            ConnectedClient, OpenConnectionGuard, check_private_route_access, close_with_reset,
+            serve_tcp,
         },
         udp::ServiceSocket,
     },
@@ -125,7 +126,7 @@ impl Listener {
         self.stop = CancellationToken::new();
         let (clients, stop) = (self.clients.clone(), self.stop.clone());
         self.task = Some(match self.socket.clone() {
-            OpenSocket::Tcp(socket) => tokio::spawn(clients.accept(socket, stop)),
+            OpenSocket::Tcp(socket) => tokio::spawn(clients.run_accept_loop(socket, stop)),
             OpenSocket::Udp(socket) => {
                 tokio::spawn(socket.serve(clients.port, clients.shared, stop))
             }
@@ -139,7 +140,7 @@ impl Listener {
 
     /// Returns whether the listener's task has exited on its own, so that the port needs a new
     /// socket.
-    pub(in crate::builtin) fn has_ended(&self) -> bool {
+    pub(in crate::builtin) fn has_task_exited(&self) -> bool {
         self.task.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
@@ -172,7 +173,7 @@ pub(in crate::builtin) async fn close_listeners(listeners: impl IntoIterator<Ite
 pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     if cfg!(target_os = "macos")
         && address.ip() == Ipv4Addr::LOCALHOST
-        && is_bound_on_wildcard(address.port())
+        && is_port_bound_on_all_addresses(address.port())
     {
         return Err(io::ErrorKind::AddrInUse.into());
     }
@@ -189,7 +190,7 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would
 /// let the proxy bind 127.0.0.1 anyway, and take over that socket's local clients.
-fn is_bound_on_wildcard(port: u16) -> bool {
+fn is_port_bound_on_all_addresses(port: u16) -> bool {
     let probe = |address: SocketAddr| -> io::Result<()> {
         let (socket, _) = net::namespace::tcp_socket(address, None)?;
         socket.set_reuseaddr(true)?;
@@ -269,7 +270,7 @@ struct ClientAcceptor {
 }
 
 impl ClientAcceptor {
-    async fn accept(self, socket: Arc<TcpListener>, stop: CancellationToken) {
+    async fn run_accept_loop(self, socket: Arc<TcpListener>, stop: CancellationToken) {
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
             let accepted = tokio::select! {
@@ -289,10 +290,10 @@ impl ClientAcceptor {
                 // clients wait in the listen queue.
                 Ok(client) => tokio::select! {
                     biased;
-                    permit = acquire_client_permit(self.port.address, &self.shared) => self.serve(client, permit),
+                    permit = acquire_client_permit(self.port.address, &self.shared) => self.spawn_client_task(client, permit),
                     // Serve this client even without a permit: it is already accepted, so the next
                     // proxy cannot take it over.
-                    () = &mut stopped => return self.serve(client, None),
+                    () = &mut stopped => return self.spawn_client_task(client, None),
                 },
             }
         }
@@ -305,11 +306,15 @@ impl ClientAcceptor {
             let Some(client) = accept_now(socket) else {
                 break;
             };
-            self.serve(client, None);
+            self.spawn_client_task(client, None);
         }
     }
 
-    fn serve(&self, client: (TcpStream, SocketAddr), permit: Option<OwnedSemaphorePermit>) {
+    fn spawn_client_task(
+        &self,
+        client: (TcpStream, SocketAddr),
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
         // All sockets that get their clients by BPF steering share one port number. Reset a client
         // that connected to that number directly, or that was meant for another socket which has
         // since closed.
@@ -318,7 +323,7 @@ impl ClientAcceptor {
         {
             return close_with_reset(client.0);
         }
-        let connection = start_connection(client, &self.port, &self.shared, permit);
+        let connection = spawn_connection_task(client, &self.port, &self.shared, permit);
         if let (Some(group), Some(connection)) = (&self.connection_group, connection) {
             group.track(connection);
         }
@@ -335,7 +340,7 @@ fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
 
 /// Spawns a task that serves `client` until the connection ends or the proxy force-closes it.
 /// `permit` is `None` for a client that was accepted while its port was closing.
-fn start_connection(
+fn spawn_connection_task(
     (client, address): (TcpStream, SocketAddr),
     port: &Arc<ServedPort>,
     shared: &Arc<ProxyState>,
@@ -346,11 +351,11 @@ fn start_connection(
         address,
         arrival: None,
     };
-    if is_private && !admit_private_client(origin, port, shared) {
+    if is_private && !check_private_route_access(origin, port, shared) {
         close_with_reset(client);
         return None;
     }
-    let caller = Caller {
+    let caller = ConnectedClient {
         address,
         is_admitted: is_private,
     };
@@ -358,7 +363,7 @@ fn start_connection(
     let meter = shared
         .meters
         .meter_for_connection(port, Protocol::Tcp, address);
-    let open = ConnectionGuard::new(port.clone(), meter, permit);
+    let open = OpenConnectionGuard::new(port.clone(), meter, permit);
     let tasks = &shared.connections;
     let port = port.clone();
     let shared = shared.clone();
@@ -384,7 +389,7 @@ async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Prox
         tracing::warn!(address = %port.address, %error, remedy = "raise the limit of open files", "cannot accept connections; trying again");
     }
     // The listener stays readable, so without a delay the accept loop would spin.
-    shared.wait_for_descriptor().await;
+    shared.back_off_for_fd_shortage().await;
 }
 
 /// Returns whether the client gave up before its connection was accepted, which is no failure of
@@ -405,7 +410,7 @@ mod tests {
     async fn port_of_a_wildcard_listener_is_not_taken_over_on_loopback() {
         let database = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let port = database.local_addr().unwrap().port();
-        assert!(is_bound_on_wildcard(port));
+        assert!(is_port_bound_on_all_addresses(port));
         let error = bind((Ipv4Addr::LOCALHOST, port).into()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }

@@ -19,7 +19,7 @@ use tokio::task::coop::consume_budget;
 
 use super::{
     listener::{self, Listener, OpenSocket},
-    socket_opener::{self, PortTarget, SocketOpener},
+    socket_opener::{self, PortDeliveryTarget, SocketOpener},
 };
 use crate::builtin::{
     ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
@@ -30,10 +30,10 @@ use crate::builtin::{
 /// with 503, or refuses clients in tcp mode. The port is kept because the service is usually just
 /// restarting, and a local process that listens on the same port number must not get the service's
 /// clients.
-const VACANT_PORT_HOLD_TIME: Duration = Duration::from_secs(60);
+const UNROUTED_PORT_CLOSE_DELAY: Duration = Duration::from_secs(60);
 /// After the kernel has switched a port to a new socket, the old socket stays open for this long,
 /// so that its TCP handshakes in progress can finish.
-const TCP_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
+const OLD_SOCKET_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 
 /// Open sockets by ServicePort.
 #[derive(Debug, Default)]
@@ -105,19 +105,22 @@ impl PortListeners {
                 Some(InterceptionMode::Redirected | InterceptionMode::Steered)
             ),
             steered: interception == Some(InterceptionMode::Steered),
-            is_twin_taken: self.is_secondary_taken(),
+            is_twin_taken: self.is_secondary_address_in_use(),
             ..self.port.status(now)
         })
     }
 
     /// Returns whether the port's status may differ from the `published` one. Route changes are not
     /// checked.
-    pub(in crate::builtin) fn has_changed(&self, published: Option<&PortStatus>) -> bool {
+    pub(in crate::builtin) fn status_may_have_changed(
+        &self,
+        published: Option<&PortStatus>,
+    ) -> bool {
         match published {
             Some(published) => {
                 self.state != published.listen
-                    || self.is_secondary_taken() != published.is_twin_taken
-                    || self.port.has_changed_since(published)
+                    || self.is_secondary_address_in_use() != published.is_twin_taken
+                    || self.port.status_may_differ_from(published)
             }
             None => !self.is_served_by_other_plane(),
         }
@@ -130,7 +133,7 @@ impl PortListeners {
         }
     }
 
-    fn is_secondary_taken(&self) -> bool {
+    fn is_secondary_address_in_use(&self) -> bool {
         matches!(self.secondary, SecondaryListener::Taken)
     }
 
@@ -139,7 +142,7 @@ impl PortListeners {
     }
 
     /// Whether the port should have a socket but has none, because opening it failed.
-    fn needs_socket(&self) -> bool {
+    fn has_failed_to_open(&self) -> bool {
         self.listener.is_none() && self.placement.preferred_interception().is_some()
     }
 }
@@ -164,7 +167,7 @@ impl PortTable {
         }
     }
 
-    pub(in crate::builtin) fn entries(&self) -> &BTreeMap<PortKey, PortListeners> {
+    pub(in crate::builtin) fn listeners_by_port(&self) -> &BTreeMap<PortKey, PortListeners> {
         &self.entries
     }
 
@@ -178,14 +181,14 @@ impl PortTable {
     }
 
     /// Waits until a process has changed nf_tables, after which the caller should call
-    /// [`Self::run_maintenance`]. Cancel safe.
+    /// [`Self::retry_expire_and_repair_ports`]. Cancel safe.
     pub(in crate::builtin) async fn wait_for_firewall_change(&mut self) {
         self.opener.redirects.wait_for_firewall_change().await;
     }
 
     /// Returns whether any port could not be opened and has to be retried.
     pub(in crate::builtin) fn has_failed_port(&self) -> bool {
-        self.entries.values().any(PortListeners::needs_socket)
+        self.entries.values().any(PortListeners::has_failed_to_open)
     }
 
     /// Applies the changes from the routes `before` to `routes`. Returns the ports that have
@@ -235,15 +238,19 @@ impl PortTable {
     }
 
     /// Retries ports that did not open, closes those that have been without a route for
-    /// [`VACANT_PORT_HOLD_TIME`], and repairs the redirections after changes by other programs.
-    pub(in crate::builtin) async fn run_maintenance(&mut self, now: Instant) {
-        let is_over = |since| now.saturating_duration_since(since) >= VACANT_PORT_HOLD_TIME;
+    /// [`UNROUTED_PORT_CLOSE_DELAY`], and repairs the redirections after changes by other programs.
+    pub(in crate::builtin) async fn retry_expire_and_repair_ports(&mut self, now: Instant) {
+        let is_over = |since| now.saturating_duration_since(since) >= UNROUTED_PORT_CLOSE_DELAY;
         let (mut failed, mut gone) = (Vec::new(), BTreeSet::new());
         for (key, entry) in &mut self.entries {
-            drop(entry.listener.take_if(|listener| listener.has_ended()));
-            if entry.port.vacant_since().is_some_and(is_over) {
+            drop(
+                entry
+                    .listener
+                    .take_if(|listener| listener.has_task_exited()),
+            );
+            if entry.port.route_removed_at().is_some_and(is_over) {
                 gone.insert(*key);
-            } else if entry.needs_socket() || entry.is_secondary_taken() {
+            } else if entry.has_failed_to_open() || entry.is_secondary_address_in_use() {
                 failed.push(*key);
             }
         }
@@ -254,7 +261,7 @@ impl PortTable {
             self.reconcile_sockets(&failed, &gone).await;
         }
         self.opener.repair_steering_and_redirects();
-        self.report_redirect_failures();
+        self.update_redirected_port_states();
     }
 
     /// Sets the route of a port. Returns whether the port may now need a different socket.
@@ -331,7 +338,7 @@ impl PortTable {
                     .map(|listener| (*key, listener)),
             );
             replaced.extend(
-                self.reconcile_secondary(*key)
+                self.reconcile_secondary_listener(*key)
                     .map(|listener| (*key, listener)),
             );
             consume_budget().await;
@@ -360,7 +367,7 @@ impl PortTable {
         // sockets close. Otherwise close them at once, since a container that is about to start may
         // need the port number.
         if has_steering_changed {
-            tokio::time::sleep(TCP_HANDSHAKE_GRACE).await;
+            tokio::time::sleep(OLD_SOCKET_HANDSHAKE_GRACE).await;
         }
         listener::close_listeners(replaced.into_iter().map(|(_, listener)| listener)).await;
         for port in closed {
@@ -375,7 +382,8 @@ impl PortTable {
         let wanted = self.opener.interception_mode(entry.placement);
         entry.port.set_closed(wanted.is_none());
         let Some(wanted) = wanted else {
-            entry.state = ListenState::Failed(ListenError::published_locally(entry.port.address));
+            entry.state =
+                ListenState::Failed(ListenError::port_published_by_container(entry.port.address));
             return entry.listener.take();
         };
         let current = entry
@@ -407,7 +415,7 @@ impl PortTable {
     /// Opens a port on the secondary address, but only while it is open on the primary address.
     /// Otherwise the proxy would take `localhost` clients from the process that has bound the port
     /// on the primary address. Returns the listener that is no longer needed.
-    fn reconcile_secondary(&mut self, key: PortKey) -> Option<Listener> {
+    fn reconcile_secondary_listener(&mut self, key: PortKey) -> Option<Listener> {
         let address = SocketAddr::new(self.secondary_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
         if entry.listener.is_none() {
@@ -430,7 +438,8 @@ impl PortTable {
         let mut ports = Vec::new();
         for (key, entry) in &self.entries {
             if let Some(listener) = &entry.listener {
-                let receiver = PortTarget::Socket(listener.interception, listener.local_port);
+                let receiver =
+                    PortDeliveryTarget::Socket(listener.interception, listener.local_port);
                 ports.push((*key, entry.placement, receiver));
             }
         }
@@ -440,15 +449,15 @@ impl PortTable {
             .map(|(key, (placement, _))| (key, placement));
         let unnamed = unnamed.filter(|(key, _)| !self.vacant.contains_key(key));
         for (key, placement) in self.vacant.iter().chain(unnamed) {
-            ports.push((*key, *placement, PortTarget::Vacant));
+            ports.push((*key, *placement, PortDeliveryTarget::Vacant));
         }
         self.opener.sync_steering_and_redirects(&ports);
-        self.report_redirect_failures();
+        self.update_redirected_port_states();
     }
 
     /// Marks the redirected ports as failed while the nftables redirect does not work, and as
     /// listening otherwise.
-    fn report_redirect_failures(&mut self) {
+    fn update_redirected_port_states(&mut self) {
         let fault = self.opener.redirects.failure_reason();
         for entry in self.entries.values_mut() {
             let listener = entry.listener.as_ref();
@@ -470,7 +479,7 @@ impl PortTable {
     /// Steered sockets and redirected TCP sockets are not passed, since the next proxy opens its
     /// own. Older releases also open their own redirected UDP sockets. This proxy therefore keeps
     /// serving all three kinds until [`Self::close_all`].
-    pub(in crate::builtin) async fn hand_over(&mut self) -> ListeningSockets {
+    pub(in crate::builtin) async fn take_sockets_for_handover(&mut self) -> ListeningSockets {
         let mut listeners = ListeningSockets::default();
         for ((_, number), entry) in &mut self.entries {
             let is_direct =
@@ -502,7 +511,7 @@ impl PortTable {
 
     /// Removes this proxy's nftables redirects. Clients then reach the next proxy, even if the next
     /// proxy creates no redirect table to replace this one.
-    pub(in crate::builtin) async fn release_redirects(&mut self) {
+    pub(in crate::builtin) async fn clear_nft_redirects(&mut self) {
         self.opener.redirects.clear_redirects().await;
     }
 
@@ -524,7 +533,7 @@ impl PortTable {
             .iter()
             .any(|listener| listener.interception != InterceptionMode::Direct)
         {
-            tokio::time::sleep(TCP_HANDSHAKE_GRACE).await;
+            tokio::time::sleep(OLD_SOCKET_HANDSHAKE_GRACE).await;
         }
         listener::close_listeners(listeners).await;
         for port in ports {

@@ -24,7 +24,7 @@ use crate::{nft::redirects::Redirects, steering::Steering};
 
 /// To make the kernel refuse a port's clients, they are redirected to this port number. No socket
 /// can be bound to port 0.
-const REFUSE_REDIRECT_PORT: u16 = 0;
+const REDIRECT_PORT_FOR_REFUSAL: u16 = 0;
 
 /// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ enum SteeringState {
 
 /// Where the kernel should deliver the traffic of a port.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum PortTarget {
+pub(super) enum PortDeliveryTarget {
     /// Deliver to the socket with this interception mode and local port number.
     Socket(InterceptionMode, u16),
     /// There is no socket to deliver to, because the port's service has no instance.
@@ -73,7 +73,7 @@ impl SocketOpener {
     ) -> Option<InterceptionMode> {
         match placement.preferred_interception() {
             Some(InterceptionMode::Steered) if self.get_or_attach_steering().is_none() => {
-                placement.fallback_interception()
+                placement.interception_mode_without_bpf()
             }
             preferred => preferred,
         }
@@ -118,7 +118,7 @@ impl SocketOpener {
     /// transaction per port would take seconds for a large port range.
     pub(super) fn sync_steering_and_redirects(
         &mut self,
-        ports: &[(PortKey, PortPlacement, PortTarget)],
+        ports: &[(PortKey, PortPlacement, PortDeliveryTarget)],
     ) {
         let mut targets = BTreeMap::new();
         let (mut steered, mut refused) = (BTreeSet::new(), BTreeSet::new());
@@ -127,32 +127,35 @@ impl SocketOpener {
             let target = match receiver {
                 // Redirect a steered port to itself. If a container publishes the same port, this
                 // keeps Docker's DNAT rule from taking the connections.
-                PortTarget::Socket(InterceptionMode::Steered, _) => {
+                PortDeliveryTarget::Socket(InterceptionMode::Steered, _) => {
                     steered.insert(port.1);
                     port.1
                 }
-                PortTarget::Socket(InterceptionMode::Redirected, number) => {
+                PortDeliveryTarget::Socket(InterceptionMode::Redirected, number) => {
                     needs_table = true;
                     number
                 }
                 // Keep a directly bound UDP port in the targets, so that conntrack entries from an
                 // earlier redirect get cleaned up.
-                PortTarget::Socket(InterceptionMode::Direct, number) if port.0 == Protocol::Udp => {
+                PortDeliveryTarget::Socket(InterceptionMode::Direct, number)
+                    if port.0 == Protocol::Udp =>
+                {
                     number
                 }
-                PortTarget::Socket(InterceptionMode::Direct, _) => continue,
-                PortTarget::Vacant => match self.interception_mode(placement) {
+                PortDeliveryTarget::Socket(InterceptionMode::Direct, _) => continue,
+                PortDeliveryTarget::Vacant => match self.interception_mode(placement) {
                     Some(InterceptionMode::Steered) => {
                         steered.insert(port.1);
                         refused.insert(port.1);
                         port.1
                     }
-                    Some(InterceptionMode::Redirected) => REFUSE_REDIRECT_PORT,
+                    Some(InterceptionMode::Redirected) => REDIRECT_PORT_FOR_REFUSAL,
                     Some(InterceptionMode::Direct) | None => continue,
                 },
             };
             targets.insert(port, target);
-            needs_table |= placement.fallback_interception() == Some(InterceptionMode::Redirected);
+            needs_table |=
+                placement.interception_mode_without_bpf() == Some(InterceptionMode::Redirected);
         }
         if let SteeringState::Attached(steering) = &mut self.steering {
             steering.bind_pasta_markers();
@@ -229,11 +232,11 @@ mod tests {
         for (placement, expected) in [
             (PortPlacement::default(), Some(InterceptionMode::Direct)),
             (
-                PortPlacement::builtin(InterceptionMode::Direct),
+                PortPlacement::builtin_proxy(InterceptionMode::Direct),
                 Some(InterceptionMode::Direct),
             ),
             (
-                PortPlacement::builtin(InterceptionMode::Redirected),
+                PortPlacement::builtin_proxy(InterceptionMode::Redirected),
                 Some(InterceptionMode::Redirected),
             ),
             (PortPlacement::Unserved, None),

@@ -12,7 +12,7 @@ use super::call_meter::CallMeter;
 const RESPONSE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// A client that half-closes its connection within this time after its request has merely finished
 /// sending, as netcat does. A later half-close means that it has given up.
-pub(in crate::builtin) const EARLY_HALF_CLOSE_WINDOW: Duration = Duration::from_millis(50);
+pub(in crate::builtin) const HARMLESS_HALF_CLOSE_WINDOW: Duration = Duration::from_millis(50);
 
 /// Records the metrics of one request or connection. If it is dropped before a response, the call
 /// counts as failed, since its client has given up.
@@ -85,7 +85,7 @@ impl<'a> CallTracker<'a> {
     }
 
     /// Returns the time at which to call [`Self::mark_overdue`]; `None` if that call is not needed.
-    pub(in crate::builtin) fn overdue_at(&self) -> Option<Instant> {
+    pub(in crate::builtin) fn response_overdue_at(&self) -> Option<Instant> {
         let is_expected =
             self.stage == CallStage::Waiting && self.deadline != ClientDeadline::Never;
         is_expected.then(|| self.started + RESPONSE_OVERDUE_AFTER)

@@ -11,14 +11,14 @@ use std::{
 };
 
 use crate::{
-    calls::{AtomicHistogram, Histogram, InstanceName, SourceCallCounts},
+    calls::{AtomicHistogram, Histogram, InstanceIdentifier, SourceCallCounts},
     lock,
 };
 
 /// The instance that currently has an endpoint's address, with its meter.
 #[derive(Debug)]
-pub(in crate::builtin) struct CurrentInstance {
-    pub(in crate::builtin) name: InstanceName,
+pub(in crate::builtin) struct MeteredInstance {
+    pub(in crate::builtin) name: InstanceIdentifier,
     /// The instance's call counters; `None` until its first call.
     pub(in crate::builtin) meter: Option<Arc<CallMeter>>,
 }
@@ -63,7 +63,7 @@ impl CallMeter {
     }
 
     /// Returns the counts, and resets them.
-    pub(in crate::builtin) fn take_calls(&self) -> SourceCallCounts {
+    pub(in crate::builtin) fn take_call_counts(&self) -> SourceCallCounts {
         let mut waiting = Histogram::default();
         for (started, count) in &*lock(&self.overdue) {
             waiting.record(started.elapsed(), *count);

@@ -42,9 +42,9 @@ impl RefusedConnections {
     }
 
     /// Starts or ends a period in which the stand-in refuses all clients.
-    pub(in crate::builtin) fn set_refusing(&mut self, is_refusing: bool) {
+    pub(in crate::builtin) fn set_refusing_all_clients(&mut self, is_refusing: bool) {
         if !is_refusing {
-            self.update_from_reset_counter();
+            self.count_new_tcp_resets();
             self.resets = None;
         } else if self.resets.is_none() {
             self.resets = self.read_tcp_reset_count();
@@ -53,7 +53,7 @@ impl RefusedConnections {
 
     /// Returns the refusals since the last reading as failed calls, if there are any.
     pub(in crate::builtin) fn take_failed_calls(&mut self) -> Option<SourceCallCounts> {
-        self.update_from_reset_counter();
+        self.count_new_tcp_resets();
         let count = std::mem::take(&mut self.count);
         (count > 0).then(|| SourceCallCounts {
             service: self.service.clone(),
@@ -63,7 +63,7 @@ impl RefusedConnections {
         })
     }
 
-    fn update_from_reset_counter(&mut self) {
+    fn count_new_tcp_resets(&mut self) {
         if let Some(before) = self.resets
             && let Some(resets) = self.read_tcp_reset_count()
         {
@@ -105,7 +105,7 @@ mod tests {
                 format!("Ip: A\nIp: 1\nTcp: InErrs OutRsts\nTcp: 0 {resets}\n"),
             )
             .unwrap();
-            refusals.set_refusing(is_refusing);
+            refusals.set_refusing_all_clients(is_refusing);
             assert_eq!(
                 refusals.take_failed_calls().map(|calls| calls.errors),
                 errors

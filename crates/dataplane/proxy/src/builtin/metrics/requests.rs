@@ -5,14 +5,14 @@ use std::{
     time::Duration,
 };
 
-use crate::builtin::{BUCKET_BOUNDS_MICROS, RequestStatus};
+use crate::builtin::{LATENCY_BUCKET_BOUNDS_MICROS, RequestStatus};
 
 /// Cumulative request metrics of one endpoint.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct RequestMetrics {
     classes: [AtomicU64; 5],
     failed: AtomicU64,
-    buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
+    buckets: [AtomicU64; LATENCY_BUCKET_BOUNDS_MICROS.len() + 1],
     sum_micros: AtomicU64,
 }
 
@@ -22,7 +22,7 @@ impl RequestMetrics {
     pub(in crate::builtin) fn record_response(&self, status: u16, latency: Duration) {
         let class = usize::from(status / 100).clamp(1, 5) - 1;
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        let bucket = BUCKET_BOUNDS_MICROS.partition_point(|bound| *bound < micros);
+        let bucket = LATENCY_BUCKET_BOUNDS_MICROS.partition_point(|bound| *bound < micros);
         self.classes[class].fetch_add(1, Relaxed);
         self.buckets[bucket].fetch_add(1, Relaxed);
         self.sum_micros.fetch_add(micros, Relaxed);

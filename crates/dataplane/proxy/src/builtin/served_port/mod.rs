@@ -18,7 +18,7 @@ use std::{
 
 use catalog::ProxyMode;
 use routes::{Destination, Endpoint, Route};
-use sys::log::repeated_failure::RepeatedFailure;
+use sys::log::repeated_failure::FailureStreak;
 use tokio::sync::watch;
 
 use self::observed_protocol::ObservedProtocol;
@@ -26,12 +26,12 @@ use super::{
     EndpointStatus, PortStatus,
     balance::{
         EndpointPool, InstanceIdentity, SelectedEndpoint,
-        affinity::{Affinity, Stickiness},
+        affinity::{Affinity, StickySessionConfig},
     },
     client_wait::InstanceAvailability,
-    metrics::port_counters::{GENERATED_STATUSES, PortCounters},
+    metrics::port_counters::{PROXY_ERROR_STATUS_CODES, PortCounters},
 };
-use crate::{calls::InstanceName, client_acl::PortAccessState, is_own_listener, lock};
+use crate::{calls::InstanceIdentifier, client_acl::PortAccessState, is_own_listener, lock};
 
 /// ServicePort with its current route and its counters.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(super) struct ServedPort {
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedProtocol,
     pub(super) availability_tx: watch::Sender<InstanceAvailability>,
-    route_info: Mutex<RouteInfo>,
+    route_info: Mutex<PortRouteState>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `route_info`.
     is_sticky: AtomicBool,
@@ -50,18 +50,18 @@ pub(super) struct ServedPort {
     /// their next response.
     is_closed: AtomicBool,
     /// Rate-limits the warning about responses that are malformed or exceed a limit.
-    rejected_responses: Mutex<RepeatedFailure>,
+    rejected_responses: Mutex<FailureStreak>,
     /// Rate-limits the warning about accepted uploads that make no progress.
-    stalled_uploads: Mutex<RepeatedFailure>,
+    stalled_uploads: Mutex<FailureStreak>,
     /// Rate-limits the warning about accepted uploads whose endpoint closed the connection early.
-    incomplete_uploads: Mutex<RepeatedFailure>,
+    incomplete_uploads: Mutex<FailureStreak>,
 }
 
 #[derive(Debug, Default)]
-struct RouteInfo {
+struct PortRouteState {
     service: String,
     mode: ProxyMode,
-    stickiness: Option<Arc<Stickiness>>,
+    stickiness: Option<Arc<StickySessionConfig>>,
     /// Endpoints that are ignored because they point back at this listener.
     self_endpoints: BTreeSet<SocketAddr>,
     /// When the port lost its route; `None` while it has one.
@@ -98,7 +98,7 @@ impl ServedPort {
     /// later route update would do so.
     pub(super) fn close_permanently(&self) {
         self.set_closed(true);
-        self.pool.retire_endpoints();
+        self.pool.mark_all_endpoints_removed();
         self.availability_tx
             .send_replace(InstanceAvailability::None);
     }
@@ -107,7 +107,7 @@ impl ServedPort {
     pub(super) fn log_rejected_response(&self, endpoint: Destination, reason: impl Display) {
         if lock(&self.rejected_responses).record_failure(Instant::now()) {
             tracing::warn!(
-                service = self.service(), port = self.address.port(), %endpoint,
+                service = self.service_name(), port = self.address.port(), %endpoint,
                 "a response is not forwarded: {reason}"
             );
         }
@@ -117,7 +117,7 @@ impl ServedPort {
     pub(super) fn log_stalled_upload(&self, endpoint: Destination) {
         if lock(&self.stalled_uploads).record_failure(Instant::now()) {
             tracing::warn!(
-                service = self.service(), port = self.address.port(), %endpoint,
+                service = self.service_name(), port = self.address.port(), %endpoint,
                 remedy = "an instance that does not read the request body has to close the connection after its response",
                 "an upload has stalled after a successful response, so its client may be blocked"
             );
@@ -128,7 +128,7 @@ impl ServedPort {
     pub(super) fn log_incomplete_upload(&self, endpoint: Destination) {
         if lock(&self.incomplete_uploads).record_failure(Instant::now()) {
             tracing::warn!(
-                service = self.service(), port = self.address.port(), %endpoint,
+                service = self.service_name(), port = self.address.port(), %endpoint,
                 "an instance has accepted an upload but closed the connection before its end; the client may have seen a success"
             );
         }
@@ -181,7 +181,7 @@ impl ServedPort {
         let balancing = route.balancing.as_deref();
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
-            let token = balancing.map(|_| endpoint.token());
+            let token = balancing.map(|_| endpoint.instance_token());
             // Choose the signal that force-closes the connections to this endpoint. If the route is
             // set to close connections to unhealthy instances, use the instance's own signal, which
             // also fires when the service's data moves to another host. Otherwise use the signal
@@ -194,12 +194,15 @@ impl ServedPort {
             }
         };
         self.gate.apply_route(route.is_private, || {
-            self.pool.replace_with_identities(&weights, &identity);
+            self.pool
+                .replace_endpoints_and_identities(&weights, &identity);
         });
-        let has_roles = balancing.is_some_and(routes::Balancing::may_have_backups);
+        let has_roles = balancing.is_some_and(routes::LoadBalancingSettings::may_have_backups);
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
-                upstream.set_instance(InstanceName::from_endpoint(route, endpoint));
+                upstream.attribute_calls_to_instance(InstanceIdentifier::from_endpoint(
+                    route, endpoint,
+                ));
                 let mut silent = route.silent.iter();
                 // Ignore primary/standby roles for a local container. Their only effect here is to
                 // delay connections after a network outage, and a local container is unaffected by
@@ -223,8 +226,8 @@ impl ServedPort {
         }
         let sticky = balancing.and_then(|balancing| balancing.sticky.clone());
         self.is_sticky.store(sticky.is_some(), Relaxed);
-        *owner = RouteInfo {
-            stickiness: sticky.map(|kind| Arc::new(Stickiness::new(kind, &route.service))),
+        *owner = PortRouteState {
+            stickiness: sticky.map(|kind| Arc::new(StickySessionConfig::new(kind, &route.service))),
             service: route.service.clone(),
             mode: route.mode,
             self_endpoints: own,
@@ -239,7 +242,7 @@ impl ServedPort {
     }
 
     /// Returns when the port lost its route; `None` while it has one.
-    pub(super) fn vacant_since(&self) -> Option<Instant> {
+    pub(super) fn route_removed_at(&self) -> Option<Instant> {
         lock(&self.route_info).vacant_since
     }
 
@@ -247,7 +250,7 @@ impl ServedPort {
         lock(&self.route_info).mode
     }
 
-    pub(super) fn stickiness(&self) -> Option<Arc<Stickiness>> {
+    pub(super) fn stickiness(&self) -> Option<Arc<StickySessionConfig>> {
         self.is_sticky
             .load(Relaxed)
             .then(|| lock(&self.route_info).stickiness.clone())?
@@ -259,17 +262,17 @@ impl ServedPort {
         affinity: Option<Affinity>,
         tried: &[Destination],
     ) -> Option<SelectedEndpoint> {
-        let sticky = self.pool.pick_sticky(affinity, tried);
+        let sticky = self.pool.pick_sticky_endpoint(affinity, tried);
         sticky.or_else(|| self.pool.pick_for_connection(tried, Instant::now()))
     }
 
-    pub(super) fn service(&self) -> String {
+    pub(super) fn service_name(&self) -> String {
         lock(&self.route_info).service.clone()
     }
 
     /// Returns whether the port's counters or ejections may have changed since the status
     /// `published`. Route changes are not checked.
-    pub(super) fn has_changed_since(&self, published: &PortStatus) -> bool {
+    pub(super) fn status_may_differ_from(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;
         published.connections_open > 0
@@ -302,7 +305,7 @@ impl ServedPort {
         let mut refused_earlier = self.gate.refused_clients();
         let last_refused = refused_earlier.pop();
         PortStatus {
-            service: self.service(),
+            service: self.service_name(),
             mode,
             is_foreign: self.protocol.speaks_first.load(Relaxed),
             // Load with `Acquire`, so that the other counters include everything from the
@@ -318,7 +321,7 @@ impl ServedPort {
             to_clients_bytes: counts.to_clients_bytes.load(Relaxed),
             requests_total: counts.requests.load(Relaxed),
             retries_total: counts.retries.load(Relaxed),
-            own_answers: GENERATED_STATUSES
+            own_answers: PROXY_ERROR_STATUS_CODES
                 .iter()
                 .zip(&counts.generated_responses)
                 .map(|(code, count)| (*code, count.load(Relaxed)))

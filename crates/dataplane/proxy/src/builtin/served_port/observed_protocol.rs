@@ -8,7 +8,7 @@ use std::{
 
 /// How long a new client may stay silent before the proxy assumes that the server may speak first.
 /// HTTP clients send their request immediately, and people hardly notice this delay.
-const CLIENT_FIRST_BYTE_WAIT: Duration = Duration::from_millis(200);
+const CLIENT_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// What a service's traffic has shown about its protocol: whether it is HTTP, or the server speaks
 /// first.
@@ -21,13 +21,13 @@ pub(in crate::builtin) struct ObservedProtocol {
 impl ObservedProtocol {
     /// Returns how long a new client may stay silent before the proxy assumes that the server may
     /// speak first; `None` if the service is known to speak HTTP.
-    pub(in crate::builtin) fn client_first_byte_wait(&self) -> Option<Duration> {
+    pub(in crate::builtin) fn client_first_byte_timeout(&self) -> Option<Duration> {
         if self.is_http.load(Relaxed) {
             None
         } else if self.speaks_first.load(Relaxed) {
             Some(Duration::ZERO)
         } else {
-            Some(CLIENT_FIRST_BYTE_WAIT)
+            Some(CLIENT_FIRST_BYTE_TIMEOUT)
         }
     }
 

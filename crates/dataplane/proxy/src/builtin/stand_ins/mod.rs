@@ -17,7 +17,7 @@ mod session;
 
 use std::{path::PathBuf, sync::Arc, time::Instant};
 
-use net::linux::stand_in::{self, SOCKET_NAME, StandInChannel};
+use net::linux::stand_in::{self, PROXY_SOCKET_FILE_NAME, StandInChannel};
 use routes::Routes;
 use tokio::net::UnixListener;
 use tokio_util::{
@@ -38,7 +38,7 @@ pub(super) struct StandIns {
     /// Directory of the socket; `None` for an agent without a state directory.
     directory: Option<PathBuf>,
     socket_state: UnixSocketState,
-    sessions: StandInSessions,
+    sessions: StandInAcceptor,
 }
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ enum UnixSocketState {
 }
 
 #[derive(Debug, Clone)]
-struct StandInSessions {
+struct StandInAcceptor {
     services: Arc<StandInServices>,
     shared: Arc<ProxyState>,
     tasks: TaskTracker,
@@ -63,7 +63,7 @@ impl StandIns {
         Self {
             directory,
             socket_state: UnixSocketState::AwaitingRoutes,
-            sessions: StandInSessions {
+            sessions: StandInAcceptor {
                 services: Arc::default(),
                 shared,
                 tasks: TaskTracker::new(),
@@ -93,7 +93,7 @@ impl StandIns {
             UnixSocketState::Open(_) => self
                 .directory
                 .iter()
-                .any(|directory| !directory.join(SOCKET_NAME).exists()),
+                .any(|directory| !directory.join(PROXY_SOCKET_FILE_NAME).exists()),
             UnixSocketState::Failed(_) => true,
         };
         if is_due && self.sessions.services.has_project_routes() {
@@ -107,7 +107,7 @@ impl StandIns {
         };
         self.socket_state = match stand_in::listen(directory) {
             Ok(listener) => UnixSocketState::Open(AbortOnDropHandle::new(sys::task::spawn(
-                self.sessions.clone().accept(listener),
+                self.sessions.clone().run_accept_loop(listener),
             ))),
             Err(error) => UnixSocketState::Failed(format!("{}: {error}", directory.display())),
         };
@@ -145,8 +145,8 @@ impl StandIns {
     }
 }
 
-impl StandInSessions {
-    async fn accept(self, listener: UnixListener) {
+impl StandInAcceptor {
+    async fn run_accept_loop(self, listener: UnixListener) {
         loop {
             match listener.accept().await {
                 Ok(_) if self.tasks.len() >= STAND_INS_MAX => {}
@@ -162,7 +162,7 @@ impl StandInSessions {
                         session::serve(StandInChannel(stream), services, shared, stop),
                     );
                 }
-                Err(_) => self.shared.wait_for_descriptor().await,
+                Err(_) => self.shared.back_off_for_fd_shortage().await,
             }
         }
     }

@@ -31,11 +31,11 @@ use crate::builtin::{
 /// Query parameter of a scrape request that selects the target by its [`target_query_value`].
 const TARGET_QUERY_PARAMETER: &str = "sidecar_target";
 /// Size limits of a request head. Prometheus sends five header fields, plus the user's credentials.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
+const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEADER_FIELDS_MAX: usize = 64;
 /// Maximum duration of a connection to the scrape port. By default, Prometheus gives up on a scrape
 /// after only 10 s.
-const SCRAPE_TIME_MAX: Duration = Duration::from_secs(120);
+const SCRAPE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// HTTP server on the scrape port of one stand-in.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(super) struct ScrapeServer {
 
 /// What to do with the bytes of a request head received so far.
 #[derive(Debug, PartialEq, Eq)]
-enum ScrapeAction<'a> {
+enum ScrapeRequestAction<'a> {
     /// More bytes are needed.
     Read,
     /// Respond directly, with this status and body.
@@ -62,14 +62,14 @@ impl ScrapeServer {
         let server = Arc::new(self);
         loop {
             let Ok((client, address)) = listener.accept().await else {
-                server.shared.wait_for_descriptor().await;
+                server.shared.back_off_for_fd_shortage().await;
                 continue;
             };
             let permit = acquire_client_permit(address, &server.shared).await;
             let own = server.clone();
             sys::task::spawn_tracked(&server.shared.connections, async move {
                 let served = tokio::select! {
-                    served = timeout(SCRAPE_TIME_MAX, own.serve(&client)) => matches!(served, Ok(Ok(()))),
+                    served = timeout(SCRAPE_CONNECTION_TIMEOUT, own.serve(&client)) => matches!(served, Ok(Ok(()))),
                     () = own.shared.force_close.cancelled() => false,
                 };
                 if !served {
@@ -83,7 +83,7 @@ impl ScrapeServer {
 
     async fn serve(&self, client: &TcpStream) -> io::Result<()> {
         let client = Socket::Tcp(client);
-        let (mut buffer, mut length) = (vec![0; HEAD_BYTES_MAX], 0);
+        let (mut buffer, mut length) = (vec![0; REQUEST_HEAD_BYTES_MAX], 0);
         let (status, body) = loop {
             match client.read(&mut buffer[length..]).await? {
                 0 => return Ok(()),
@@ -92,9 +92,9 @@ impl ScrapeServer {
             let targets = self.targets_rx.borrow().get(&self.service).cloned();
             let targets = targets.unwrap_or_default();
             match route_scrape_request(&buffer[..length], &self.service, &targets) {
-                ScrapeAction::Read => {}
-                ScrapeAction::Respond(status, body) => break (status, body),
-                ScrapeAction::Forward(target, request) => match self.connect(target).await {
+                ScrapeRequestAction::Read => {}
+                ScrapeRequestAction::Respond(status, body) => break (status, body),
+                ScrapeRequestAction::Forward(target, request) => match self.connect(target).await {
                     Ok(instance) => return relay(client, &instance, &request, &mut buffer).await,
                     Err(error) => {
                         let text = format!("cannot reach {}: {error}\n", target_name(target));
@@ -183,13 +183,15 @@ fn route_scrape_request<'a>(
     bytes: &[u8],
     service: &str,
     targets: &'a [ScrapeTarget],
-) -> ScrapeAction<'a> {
-    let refuse = |status, text: &str| ScrapeAction::Respond(status, format!("{text}\n"));
+) -> ScrapeRequestAction<'a> {
+    let refuse = |status, text: &str| ScrapeRequestAction::Respond(status, format!("{text}\n"));
     let mut fields = [httparse::EMPTY_HEADER; HEADER_FIELDS_MAX];
     let mut request = httparse::Request::new(&mut fields);
     match request.parse(bytes) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return ScrapeAction::Read,
+        Ok(httparse::Status::Partial) if bytes.len() < REQUEST_HEAD_BYTES_MAX => {
+            return ScrapeRequestAction::Read;
+        }
         _ => return refuse("400 Bad Request", "expected a short request in HTTP/1"),
     }
     let field = |name: &str| {
@@ -212,9 +214,10 @@ fn route_scrape_request<'a>(
             address,
             parameter("port").map(|port| port.parse()).transpose(),
         ) {
-            ("/targets", Some(address), Ok(port)) => {
-                ScrapeAction::Respond("200 OK", targets_json(service, targets, address, port))
-            }
+            ("/targets", Some(address), Ok(port)) => ScrapeRequestAction::Respond(
+                "200 OK",
+                targets_json(service, targets, address, port),
+            ),
             ("/targets", ..) => refuse(
                 "400 Bad Request",
                 "expected a Host header, and a number as port",
@@ -250,7 +253,7 @@ fn route_scrape_request<'a>(
         }
     }
     head.extend_from_slice(b"\r\n");
-    ScrapeAction::Forward(target, head)
+    ScrapeRequestAction::Forward(target, head)
 }
 
 /// Returns the JSON body for service discovery, with the targets of one `port` or of all ports.
@@ -293,7 +296,7 @@ mod tests {
     fn targets_of_a_port_have_the_address_of_the_request() {
         let targets = targets();
         let request = b"GET /targets?port=9100 HTTP/1.1\r\nHost: api:27777\r\n\r\n";
-        let ScrapeAction::Respond("200 OK", body) =
+        let ScrapeRequestAction::Respond("200 OK", body) =
             route_scrape_request(request, "shop/api", &targets)
         else {
             panic!("no list");
@@ -319,7 +322,7 @@ mod tests {
         let expected = b"GET /m?x=1&y HTTP/1.1\r\nconnection: close\r\nAuthorization: a\r\n\r\n";
         assert_eq!(
             route_scrape_request(request.as_bytes(), "shop/api", &targets),
-            ScrapeAction::Forward(&targets[1], expected.to_vec())
+            ScrapeRequestAction::Forward(&targets[1], expected.to_vec())
         );
     }
 
@@ -348,16 +351,18 @@ mod tests {
                 "GET /targets?port=http HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(),
                 "400",
             ),
-            (format!("GET /{}", "a".repeat(HEAD_BYTES_MAX)), "400"),
+            (
+                format!("GET /{}", "a".repeat(REQUEST_HEAD_BYTES_MAX)),
+                "400",
+            ),
         ] {
             let step = route_scrape_request(request.as_bytes(), "shop/api", &targets);
-            let is_refused =
-                matches!(step, ScrapeAction::Respond(status, _) if status.starts_with(expected));
+            let is_refused = matches!(step, ScrapeRequestAction::Respond(status, _) if status.starts_with(expected));
             assert!(is_refused, "{request}: {step:?}");
         }
         assert_eq!(
             route_scrape_request(b"GET /targ", "shop/api", &targets),
-            ScrapeAction::Read
+            ScrapeRequestAction::Read
         );
     }
 }

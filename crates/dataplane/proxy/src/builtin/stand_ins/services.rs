@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use routes::{NamedService, NamedServices, PortKey, Route, ScrapeTargets};
+use routes::{PortKey, ProjectRoutesByService, ProjectServiceRoutes, Route, ScrapeTargets};
 use tokio::sync::{Notify, watch};
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 pub(super) struct StandInServices {
     /// The current routes of all project services. Changes only while `by_name` is locked, so that
     /// no new port gets an old route.
-    routes_tx: watch::Sender<Arc<NamedServices>>,
+    routes_tx: watch::Sender<Arc<ProjectRoutesByService>>,
     scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
 }
@@ -43,12 +43,12 @@ pub(super) struct StandInRegistration {
     pub(super) name: String,
     /// When notified, closes the connections through all stand-ins of the service.
     pub(super) interruption: Arc<Notify>,
-    pub(super) routes_rx: watch::Receiver<Arc<NamedServices>>,
+    pub(super) routes_rx: watch::Receiver<Arc<ProjectRoutesByService>>,
     pub(super) scrapes_rx: watch::Receiver<Arc<ScrapeTargets>>,
 }
 
 impl StandInServices {
-    pub(super) fn apply_routes(&self, routes: &Arc<NamedServices>) {
+    pub(super) fn apply_routes(&self, routes: &Arc<ProjectRoutesByService>) {
         let by_name = lock(&self.by_name);
         let before = self.routes_tx.borrow().clone();
         if before == *routes {
@@ -141,8 +141,8 @@ impl StandInRegistration {
     /// other service.
     pub(super) fn any_service_sharing_name(
         &self,
-        routes: &NamedServices,
-        serves: &dyn Fn(&NamedService) -> bool,
+        routes: &ProjectRoutesByService,
+        serves: &dyn Fn(&ProjectServiceRoutes) -> bool,
     ) -> bool {
         let by_name = lock(&self.services.by_name);
         let own = by_name.get(&self.name);
@@ -204,7 +204,7 @@ impl Drop for StandInRegistration {
 
 /// Applies the route of the service `name` to a port. If the service has no route for that port,
 /// applies a route without endpoints.
-fn apply_route(routes: &NamedServices, name: &str, key: PortKey, port: &ServedPort) {
+fn apply_route(routes: &ProjectRoutesByService, name: &str, key: PortKey, port: &ServedPort) {
     match routes.get(name).and_then(|service| service.route(key)) {
         Some(route) => port.apply_route(route),
         None => port.apply_route(&Route {

@@ -16,13 +16,16 @@ use std::{
 use catalog::{Protocol, ProxyMode};
 use net::linux::{
     stand_in::{
-        Message, PORT_NOT_REQUESTED_REASON, PORTS_MAX, PROTOCOL_VERSION, StandInChannel,
-        accept_syns, drop_syns,
+        Message, PORT_NOT_REQUESTED_REASON, PORTS_PER_STAND_IN_MAX, PROTOCOL_VERSION,
+        StandInChannel, start_dropping_syns, stop_dropping_syns,
     },
-    unix_socket::is_trusted,
+    unix_socket::is_own_user_or_root,
 };
-use routes::{Availability, NamedService, NamedServices, PortKey, scrape_port};
-use sys::task::sleep_until_some;
+use routes::{
+    Availability, PortKey, ProjectRoutesByService, ProjectServiceRoutes,
+    choose_prometheus_targets_port,
+};
+use sys::task::sleep_until_or_forever;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -31,7 +34,7 @@ use super::{
     services::{StandInRegistration, StandInServices},
 };
 use crate::builtin::{
-    client_wait::{ACCEPT_QUEUE_WAIT_MAX, InstanceAvailability},
+    client_wait::{InstanceAvailability, STAND_IN_ACCEPT_QUEUE_WAIT_MAX},
     listen::listener::{self, ConnectionGroup, Listener, OpenSocket},
     metrics::refusals::RefusedConnections,
     proxy_state::ProxyState,
@@ -112,7 +115,7 @@ pub(super) async fn serve(
         // Close the connections before the stand-in's network namespace disappears, since clients
         // could not be notified afterwards. A stand-in that is stopped normally waits for this
         // proxy. After a kill, Docker removes the network within milliseconds.
-        if session.channel.is_closed() {
+        if session.channel.has_peer_closed() {
             // The stand-in was killed. With plain Compose on one host, killing a service's
             // container closes all connections to the service. Do the same here, including the
             // connections through the service's other stand-ins. A normal stop leaves those other
@@ -141,7 +144,7 @@ pub(super) async fn serve(
             // exits.
             let (channel, connections) = (session.channel, session.connection_group);
             sys::task::spawn(async move {
-                channel.shut_down_and_wait().await;
+                channel.shut_down_and_wait_for_peer().await;
                 connections.close_after(Duration::ZERO).await;
             });
         }
@@ -163,7 +166,7 @@ async fn receive_hello(channel: &StandInChannel) -> Option<StandInHello> {
         return None;
     };
     let user = channel.0.peer_cred().ok()?.uid();
-    let reason = if !is_trusted(user) {
+    let reason = if !is_own_user_or_root(user) {
         format!("user {user} of the host is neither root nor the agent's user")
     } else if version != PROTOCOL_VERSION {
         format!(
@@ -214,19 +217,22 @@ impl StandInSession {
             }
             let now = Instant::now();
             for port in &mut self.ports {
-                port.apply_availability(&service, now).await;
+                port.pause_or_resume_listener(&service, now).await;
             }
             if self.can_close {
                 self.close_unserved_ports(&service, &routes, now).await?;
                 // Make new clients block in `connect` only if the stand-in reports `can_close`.
                 // Older stand-ins would not undo that socket setting when this proxy exits.
-                self.ports.iter_mut().for_each(StandInPort::delay_connects);
+                self.ports
+                    .iter_mut()
+                    .for_each(StandInPort::ignore_connection_attempts);
             }
             if let Some(refusals) = &refusals {
-                crate::lock(refusals).set_refusing(self.refuses_all_clients(&service, &routes));
+                crate::lock(refusals)
+                    .set_refusing_all_clients(self.refuses_all_clients(&service, &routes));
             }
             wait_end = (service.availability == Availability::Down)
-                .then(|| wait_end.unwrap_or(now + ACCEPT_QUEUE_WAIT_MAX));
+                .then(|| wait_end.unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX));
             // Send `Routed` if the service has an instance, or `Down` once the wait has timed out.
             // Otherwise the stand-in keeps its current health status.
             let verdict = match service.availability {
@@ -243,7 +249,7 @@ impl StandInSession {
             tokio::select! {
                 _ = self.service.routes_rx.changed() => {}
                 _ = self.service.scrapes_rx.changed() => {}
-                () = sleep_until_some(next_end) => {}
+                () = sleep_until_or_forever(next_end) => {}
                 received = self.channel.receive() => drop(received?),
             }
         }
@@ -251,7 +257,11 @@ impl StandInSession {
 
     /// Returns whether the stand-in refuses all clients because the service is down, and no other
     /// service of that name can take them.
-    fn refuses_all_clients(&self, service: &NamedService, routes: &NamedServices) -> bool {
+    fn refuses_all_clients(
+        &self,
+        service: &ProjectServiceRoutes,
+        routes: &ProjectRoutesByService,
+    ) -> bool {
         service.availability == Availability::Down
             && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
             && !self.service.any_service_sharing_name(routes, &|other| {
@@ -278,7 +288,7 @@ impl StandInSession {
             .get(&self.service.name)
             .cloned();
         let service = service.unwrap_or_default();
-        let number = scrape_port(&|number| {
+        let number = choose_prometheus_targets_port(&|number| {
             service.route((Protocol::Tcp, number)).is_some()
                 || targets.iter().any(|target| target.port == number)
                 || self
@@ -312,8 +322,8 @@ impl StandInSession {
     /// a port that the other service serves is closed at once, without the wait.
     async fn close_unserved_ports(
         &mut self,
-        service: &NamedService,
-        routes: &NamedServices,
+        service: &ProjectServiceRoutes,
+        routes: &ProjectRoutesByService,
         now: Instant,
     ) -> io::Result<()> {
         let is_due = |port: &StandInPort| {
@@ -353,7 +363,7 @@ impl StandInSession {
             || (port == self.scrape_port && self.scrape_server.is_some());
         // Use `>` rather than `>=`: a stand-in that is at its port limit is still asked for the
         // port, so that its rejection gets logged.
-        if is_known || self.ports.len() > PORTS_MAX {
+        if is_known || self.ports.len() > PORTS_PER_STAND_IN_MAX {
             return Ok(());
         }
         self.channel.send(&Message::Open(port), None).await?;
@@ -371,7 +381,7 @@ impl StandInSession {
             }
             (Message::Socket, Some(socket)) => {
                 let socket =
-                    open_socket_from_fd(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
+                    register_received_socket(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
                 let served = self.service.get_or_create_port(port);
                 let listener =
                     Listener::for_stand_in(socket, &served, &self.shared, &self.connection_group);
@@ -406,10 +416,13 @@ impl StandInSession {
 
 impl StandInPort {
     /// Resumes or pauses the listener, depending on the availability of the service.
-    async fn apply_availability(&mut self, service: &NamedService, now: Instant) {
+    async fn pause_or_resume_listener(&mut self, service: &ProjectServiceRoutes, now: Instant) {
         let is_served = service.serves(self.key);
         let is_down = !is_served && service.availability != Availability::Starting;
-        self.wait_end = is_down.then(|| self.wait_end.unwrap_or(now + ACCEPT_QUEUE_WAIT_MAX));
+        self.wait_end = is_down.then(|| {
+            self.wait_end
+                .unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX)
+        });
         let availability = match self.wait_end {
             _ if is_served => InstanceAvailability::Routed,
             Some(end) if end <= now => InstanceAvailability::None,
@@ -424,19 +437,19 @@ impl StandInPort {
 
     /// Makes new clients block in `connect` while the listener is paused. If the kernel does not
     /// support that, their `connect` succeeds and they wait in the listen queue.
-    fn delay_connects(&mut self) {
+    fn ignore_connection_attempts(&mut self) {
         let OpenSocket::Tcp(socket) = &self.listener.socket else {
             return;
         };
         match (self.listener.is_paused(), self.ignores_connects) {
-            (true, false) => match drop_syns(socket.as_fd()) {
+            (true, false) => match start_dropping_syns(socket.as_fd()) {
                 Ok(()) => self.ignores_connects = true,
                 Err(error) => {
                     tracing::debug!(port = self.key.1, %error, "a stand-in completes connections without an instance");
                 }
             },
             (false, true) => {
-                accept_syns(socket.as_fd());
+                stop_dropping_syns(socket.as_fd());
                 self.ignores_connects = false;
             }
             (true, true) | (false, false) => {}
@@ -444,7 +457,7 @@ impl StandInPort {
     }
 }
 
-fn open_socket_from_fd(protocol: Protocol, socket: OwnedFd) -> Option<OpenSocket> {
+fn register_received_socket(protocol: Protocol, socket: OwnedFd) -> Option<OpenSocket> {
     Some(match protocol {
         Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::register_with_tokio(socket.into())?)),
         Protocol::Udp => OpenSocket::Udp(Arc::new(ServiceSocket::from_std(socket.into()).ok()?)),

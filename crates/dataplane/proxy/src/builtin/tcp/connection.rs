@@ -22,7 +22,7 @@ use super::copy;
 use crate::{
     builtin::{
         balance::SelectedEndpoint,
-        client_wait::{ClientWait, RetryableFailure},
+        client_wait::{ClientWaitTracker, RetryableFailure},
         link::{ProxyStream, Socket},
         metrics::{call::CallTracker, call_meter::CallMeter},
         proxy_state::{DESCRIPTOR_SHORTAGE_BACKOFF, ProxyState},
@@ -34,21 +34,21 @@ use crate::{
             source_ports::is_port_unavailable,
         },
     },
-    client_acl::{ClientAddress, PRIVATE_CLIENTS_SETTING},
+    client_acl::{ClientAddress, PRIVATE_CLIENTS_ENV_VAR},
     lock,
     lost_host_signs::is_host_unreachable,
 };
 
 /// The client of a connection: its address, and whether it has passed access control.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::builtin) struct Caller {
+pub(in crate::builtin) struct ConnectedClient {
     pub(in crate::builtin) address: SocketAddr,
     /// Whether the client has passed the access check of a private route. Other routes have no such
     /// check.
     pub(in crate::builtin) is_admitted: bool,
 }
 
-impl Caller {
+impl ConnectedClient {
     /// Returns whether the client may use the endpoint that was just selected. The route may have
     /// turned private since the connection was accepted.
     pub(in crate::builtin) fn passes_access_check(
@@ -60,17 +60,19 @@ impl Caller {
             address: self.address,
             arrival: None,
         };
-        self.is_admitted || !port.gate.is_private() || admit_private_client(origin, port, shared)
+        self.is_admitted
+            || !port.gate.is_private()
+            || check_private_route_access(origin, port, shared)
     }
 }
 
 /// Returns whether the private route of `port` admits a client, and records the rejection if not.
-pub(in crate::builtin) fn admit_private_client(
+pub(in crate::builtin) fn check_private_route_access(
     origin: ClientAddress,
     port: &ServedPort,
     shared: &ProxyState,
 ) -> bool {
-    if origin.is_local_by_address(port.address.ip()) {
+    if origin.is_evidently_on_this_host(port.address.ip()) {
         return true;
     }
     let host = *lock(&shared.host);
@@ -80,8 +82,8 @@ pub(in crate::builtin) fn admit_private_client(
     let is_first = port.gate.record_refusal(origin.ip());
     if is_first {
         tracing::warn!(
-            service = port.service(), port = port.address.port(), client = %origin.ip(),
-            remedy = format!("to admit it, add it to {PRIVATE_CLIENTS_SETTING}"),
+            service = port.service_name(), port = port.address.port(), client = %origin.ip(),
+            remedy = format!("to admit it, add it to {PRIVATE_CLIENTS_ENV_VAR}"),
             "a private service refuses another machine; further refusals at this port are only counted"
         );
     }
@@ -98,21 +100,24 @@ pub(in crate::builtin) struct ConnectFailure {
 /// `already_read` came from the client, and are forwarded first.
 pub(in crate::builtin) async fn serve_tcp(
     client: TcpStream,
-    caller: Caller,
+    caller: ConnectedClient,
     already_read: &[u8],
     port: &ServedPort,
     meter: &CallMeter,
     shared: &ProxyState,
 ) {
     let connecting = async {
-        let mut wait = ClientWait::for_connection();
+        let mut wait = ClientWaitTracker::for_connection();
         loop {
             let unserved = match connect_to_any_endpoint(caller, &mut wait, port, shared).await {
                 Ok(connected) => return Ok(connected),
                 Err(unserved) => unserved,
             };
             let decision = wait.decide_retry(RetryableFailure::NoEndpoint, Instant::now());
-            if !decision.wait(&port.availability_tx).await {
+            if !decision
+                .wait_until_retry_is_due(&port.availability_tx)
+                .await
+            {
                 return Err(unserved);
             }
         }
@@ -170,8 +175,8 @@ pub(in crate::builtin) async fn relay(
 /// # Errors
 /// When none accepts before the deadline, or the route no longer admits the client.
 pub(in crate::builtin) async fn connect_to_any_endpoint(
-    caller: Caller,
-    wait: &mut ClientWait,
+    caller: ConnectedClient,
+    wait: &mut ClientWaitTracker,
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Result<(ProxyStream, SelectedEndpoint), ConnectFailure> {
@@ -179,7 +184,7 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     let mut start = Instant::now();
     let mut tried = Vec::new();
     let mut last_tried = None;
-    let affinity = shared.affinity(caller.address.ip(), port);
+    let affinity = shared.sticky_session_affinity(caller.address.ip(), port);
     while start.elapsed() < limits.connect_deadline
         && let Some(selected) = port.pick_endpoint(affinity, &tried)
     {
@@ -198,7 +203,10 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
                 RetryableFailure::UnresponsiveHost(&selected),
                 Instant::now(),
             );
-            if decision.wait(&port.availability_tx).await {
+            if decision
+                .wait_until_retry_is_due(&port.availability_tx)
+                .await
+            {
                 tried.clear();
                 start = Instant::now();
             }
@@ -225,7 +233,7 @@ pub(in crate::builtin) async fn dial_endpoint(
     let connect_timeout = selected.connect_timeout(limits);
     let reachability = &selected.upstream().reachability;
     let began = Instant::now();
-    let was_untried = reachability.is_untried();
+    let was_untried = reachability.has_no_connect_result_yet();
     fail_if_host_unresponsive(reachability, began)?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
@@ -250,7 +258,7 @@ pub(in crate::builtin) async fn dial_endpoint(
             // Out of file descriptors: another endpoint would fail too, so wait for a free
             // descriptor and retry this one.
             Err(error) if is_resource_exhaustion(&error) && waited < limits.connect_deadline => {
-                shared.wait_for_descriptor().await;
+                shared.back_off_for_fd_shortage().await;
                 waited += DESCRIPTOR_SHORTAGE_BACKOFF;
             }
             attempt => break attempt,
@@ -260,7 +268,9 @@ pub(in crate::builtin) async fn dial_endpoint(
     // Treat a slow connect as a network outage only if the endpoint is also new or has left the
     // routes. Together, these signs suggest that this host was cut off from the cluster. A slow
     // connect alone may be caused by just one lost packet.
-    if now - began >= SLOW_CONNECT_THRESHOLD && (was_untried || selected.upstream().is_retired()) {
+    if now - began >= SLOW_CONNECT_THRESHOLD
+        && (was_untried || selected.upstream().is_removed_from_routes())
+    {
         reachability.record_connect_result(false, now);
     }
     reachability.record_connect_result(!attempt.as_ref().is_err_and(is_host_unreachable), now);
@@ -275,7 +285,7 @@ pub(in crate::builtin) async fn dial_endpoint(
     // host unresponsive, or the host may have just come back and not be ready for clients yet.
     fail_if_host_unresponsive(reachability, now)?;
     port.pool.record_success(selected);
-    selected.upstream().record_contact(now);
+    selected.upstream().record_sign_of_life(now);
     stream.set_options(user_timeout);
     Ok(stream)
 }
@@ -309,7 +319,7 @@ pub(in crate::builtin) async fn connect_directly(
     let range = shared.local_ports.range(Instant::now());
     let stream = instance
         .source_ports
-        .connect(&range, || create_socket(instance, shared))
+        .connect(&range, || create_socket_for_instance(instance, shared))
         .await?;
     // Check again that the container still has its IP address. It may have exited during the
     // connect, and another container may have accepted the connection.
@@ -323,7 +333,10 @@ pub(in crate::builtin) async fn connect_directly(
 }
 
 /// Creates a socket for a direct connection. Returns it with the address to connect it to.
-fn create_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSocket, SocketAddr)> {
+fn create_socket_for_instance(
+    instance: &Upstream,
+    shared: &ProxyState,
+) -> io::Result<(TcpSocket, SocketAddr)> {
     let Destination {
         address,
         address_ownership: residence,
@@ -368,13 +381,13 @@ pub(in crate::builtin) fn close_with_reset(stream: TcpStream) {
 
 /// Counts a connection as open until dropped.
 #[derive(Debug)]
-pub(in crate::builtin) struct ConnectionGuard {
+pub(in crate::builtin) struct OpenConnectionGuard {
     pub(in crate::builtin) port: Arc<ServedPort>,
     pub(in crate::builtin) meter: Arc<CallMeter>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl ConnectionGuard {
+impl OpenConnectionGuard {
     pub(in crate::builtin) fn new(
         port: Arc<ServedPort>,
         meter: Arc<CallMeter>,
@@ -389,7 +402,7 @@ impl ConnectionGuard {
     }
 }
 
-impl Drop for ConnectionGuard {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.port.counts.open.fetch_sub(1, Release);
     }

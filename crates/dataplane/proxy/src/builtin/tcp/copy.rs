@@ -23,7 +23,7 @@ use tokio::{task::coop, time::timeout};
 use crate::builtin::{
     link::Socket,
     metrics::{
-        call::{CallTracker, EARLY_HALF_CLOSE_WINDOW},
+        call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
         port_counters::PortCounters,
     },
     socket_options::{TCP_KEEPALIVE_SHORT, set_keepalive},
@@ -33,14 +33,14 @@ use crate::builtin::{
 
 /// After a write to the endpoint fails, the data that the endpoint has already sent gets this long
 /// to reach the client. The client's connection is then reset.
-const FINAL_DATA_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT_AFTER_WRITE_ERROR: Duration = Duration::from_secs(1);
 /// Time that an endpoint gets to respond or to close the connection after the client has given up.
 /// If the endpoint does neither, the call counts as failed.
-const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const ENDPOINT_GRACE_AFTER_CLIENT_EOF: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
 /// [`BYTES_PER_SYSCALL_MAX`]. There is one buffer per thread.
-const CHUNK_BYTES: usize = 64 * 1024;
+const COPY_CHUNK_BYTES: usize = 64 * 1024;
 
 thread_local! {
     static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BYTES_PER_SYSCALL_MAX].into_boxed_slice());
@@ -149,11 +149,11 @@ pub(in crate::builtin) async fn copy_bidirectional(
 ) -> io::Result<()> {
     let (to_endpoint, to_client) = byte_counters(counts, upstream);
     let (is_broken, wait) = (AtomicBool::new(false), ResponseWaitTimer::new());
-    let mut up = pin!(copy_one_way(client, endpoint, &is_broken, |count| {
+    let mut up = pin!(copy_until_eof(client, endpoint, &is_broken, |count| {
         to_endpoint.add(count);
         wait.begin();
     }));
-    let mut down = pin!(copy_one_way(endpoint, client, &is_broken, |count| {
+    let mut down = pin!(copy_until_eof(endpoint, client, &is_broken, |count| {
         to_client.add(count);
         wait.end();
     }));
@@ -168,18 +168,18 @@ pub(in crate::builtin) async fn copy_bidirectional(
                     // proxy wrote after the endpoint had closed the connection gracefully.
                     fail_call_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
                     is_broken.store(true, Relaxed);
-                    let _ = Box::pin(timeout(FINAL_DATA_FLUSH_TIMEOUT, down)).await;
+                    let _ = Box::pin(timeout(DRAIN_TIMEOUT_AFTER_WRITE_ERROR, down)).await;
                     Err(CopyError::To(error))
                 }
                 Err(error) => {
-                    fail_call_if(wait.exceeds(ENDPOINT_CLOSE_TIMEOUT), &mut call);
+                    fail_call_if(wait.exceeds(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call);
                     Err(error)
                 }
                 Ok(()) => {
-                    if call.is_some() && wait.exceeds(EARLY_HALF_CLOSE_WINDOW) {
-                        match Box::pin(timeout(ENDPOINT_CLOSE_TIMEOUT, &mut down)).await {
+                    if call.is_some() && wait.exceeds(HARMLESS_HALF_CLOSE_WINDOW) {
+                        match Box::pin(timeout(ENDPOINT_GRACE_AFTER_CLIENT_EOF, &mut down)).await {
                             Ok(received) => return received,
-                            Err(_) => fail_call_if(wait.exceeds(ENDPOINT_CLOSE_TIMEOUT), &mut call),
+                            Err(_) => fail_call_if(wait.exceeds(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call),
                         }
                     }
                     down.await
@@ -195,7 +195,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
     let lost = tokio::select! {
         biased;
         copied = copying => return Ok(copied?),
-        lost = detect_host_loss(endpoint, upstream) => lost,
+        lost = fail_on_host_loss(endpoint, upstream) => lost,
     };
     fail_call_if(lost.is_err(), &mut call);
     lost
@@ -209,7 +209,7 @@ fn fail_call_if(has_failed: bool, call: &mut Option<&mut CallTracker<'_>>) {
 
 /// Waits until the endpoint has left the routes and its host has stopped sending TCP ACKs, and then
 /// returns an error. A running host still sends ACKs, even if its agent or the instance has exited.
-async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
+async fn fail_on_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &TCP_KEEPALIVE_SHORT);
@@ -220,7 +220,7 @@ async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Resu
 
 /// Copies until EOF, and then forwards the EOF. If the connection `is_broken`, the EOF is not
 /// forwarded: after a write has reported a reset, reads return a false EOF.
-async fn copy_one_way(
+async fn copy_until_eof(
     from: Socket<'_>,
     to: Socket<'_>,
     is_broken: &AtomicBool,
@@ -246,7 +246,7 @@ pub(in crate::builtin) async fn copy_up_to(
     on_copied: impl Fn(usize),
 ) -> Result<(), CopyError> {
     let chunk_bytes = match (from, to) {
-        (Socket::Tcp(_), Socket::Tcp(_)) => CHUNK_BYTES,
+        (Socket::Tcp(_), Socket::Tcp(_)) => COPY_CHUNK_BYTES,
         _ => BYTES_PER_SYSCALL_MAX,
     };
     while *left > 0 {
@@ -262,7 +262,7 @@ pub(in crate::builtin) async fn copy_up_to(
         to.write(&rest).await.map_err(CopyError::To)?;
         on_copied(count);
         #[cfg(target_os = "linux")]
-        if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
+        if let (COPY_CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
             splice::splice_while_ready(from, to, left, &on_copied).await?;
         }
         // Yield to the thread's other connections, since two fast sockets may never return

@@ -31,7 +31,7 @@ impl CallTotals {
         holds: impl Fn(&SourceCallCounts) -> bool,
     ) -> Self {
         eventually("the calls", || {
-            let readout = rig.acceptor.0.meters.take_sample(false);
+            let readout = rig.acceptor.0.meters.take_call_sample(false);
             let sum = &mut self.service;
             (sum.open, sum.waiting) = Default::default();
             for calls in readout.calls {

@@ -156,7 +156,7 @@ async fn new_clients_replace_idle_sessions_and_leave_room_for_connections() {
     }
     let is_within = |port: &PortStatus| (port.connections_total, port.connections_open) == (41, 8);
     rig.port(is_within).await;
-    let has_counted = |status: &PlaneStatus| status.udp_sessions_evicted == 33;
+    let has_counted = |status: &BuiltinProxyStatus| status.udp_sessions_evicted == 33;
     rig.until("the evictions", has_counted).await;
     assert_eq!(query(&clients[0], "3").await, "A3");
 }

@@ -531,9 +531,9 @@ async fn kept_connections_make_room_for_waiting_clients() {
 #[tokio::test]
 async fn requests_are_written_to_the_access_log() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let options = BuiltinOptions {
+    let options = BuiltinProxyOptions {
         access_log: Some(file.path().to_owned()),
-        ..BuiltinOptions::default()
+        ..BuiltinProxyOptions::default()
     };
     let rig = Rig::at(free_address(), &options, None);
     let rig = rig.open(ProxyMode::Http, &[named("one").await]).await;
@@ -555,11 +555,11 @@ async fn idle_client_has_no_buffers() {
     let (listener, address) = listen().await;
     let port = Arc::new(ServedPort::new(address));
     port.apply_route(&route("web", ProxyMode::Tcp, &[named("one").await]));
-    let shared = Arc::new(ProxyState::new(&BuiltinOptions::default(), 1024));
+    let shared = Arc::new(ProxyState::new(&BuiltinProxyOptions::default(), 1024));
     let mut client = TcpStream::connect(address).await.unwrap();
     let (accepted, address) = listener.accept().await.unwrap();
     let meter = Box::leak(Box::default());
-    let caller = tcp::connection::Caller {
+    let caller = tcp::connection::ConnectedClient {
         address,
         is_admitted: false,
     };

@@ -2,8 +2,8 @@
 
 use std::os::fd::AsFd as _;
 
-use net::linux::stand_in::{Message, SOCKET_NAME, StandInChannel};
-use routes::{Availability, NamedService};
+use net::linux::stand_in::{Message, PROXY_SOCKET_FILE_NAME, StandInChannel};
+use routes::{Availability, ProjectServiceRoutes};
 use tempfile::TempDir;
 
 use super::*;
@@ -11,10 +11,10 @@ use super::*;
 const PORT: (Protocol, u16) = (Protocol::Tcp, 5432);
 
 async fn proxy(directory: &TempDir, endpoints: &[SocketAddr]) -> Rig {
-    let options = BuiltinOptions {
+    let options = BuiltinProxyOptions {
         stand_in_directory: Some(directory.path().to_owned()),
         limits: quick(),
-        ..BuiltinOptions::default()
+        ..BuiltinProxyOptions::default()
     };
     let mut rig = Rig::at(free_address(), &options, None);
     route_database(&mut rig, endpoints).await;
@@ -22,14 +22,14 @@ async fn proxy(directory: &TempDir, endpoints: &[SocketAddr]) -> Rig {
 }
 
 async fn route_database(rig: &mut Rig, endpoints: &[SocketAddr]) {
-    let service = NamedService {
+    let service = ProjectServiceRoutes {
         availability: if endpoints.is_empty() {
             Availability::Down
         } else {
             Availability::Routed
         },
         ports: vec![(PORT, route("shop/db", rig.mode, endpoints))],
-        ..NamedService::default()
+        ..ProjectServiceRoutes::default()
     };
     rig.change(|routes| routes.named = Arc::new([("shop/db".to_owned(), service.into())].into()))
         .await;
@@ -131,7 +131,7 @@ async fn client_waits_through_a_change_of_proxies_and_is_closed_with_the_stand_i
     let (mut server, _) = succeed("the client", instance.accept()).await;
     pass(&mut client, &mut server, "select").await;
 
-    within_timeout("the proxy's end", channel.shut_down_and_wait()).await;
+    within_timeout("the proxy's end", channel.shut_down_and_wait_for_peer()).await;
     assert!(read_to_end(&mut client).await.0.is_empty());
     assert!(read_to_end(&mut server).await.0.is_empty());
 }
@@ -147,7 +147,7 @@ async fn kill_of_the_other_stand_in_ends_connections_and_its_stop_does_not() {
 
     let stopped = hello(&directory, 1).await;
     assert_eq!(next(&stopped).await, Message::Open(PORT));
-    within_timeout("the proxy's end", stopped.shut_down_and_wait()).await;
+    within_timeout("the proxy's end", stopped.shut_down_and_wait_for_peer()).await;
     pass(&mut client, &mut server, "select").await;
 
     let killed = hello(&directory, 1).await;
@@ -176,7 +176,7 @@ async fn clients_of_a_service_that_stays_down_get_a_reset() {
 async fn removed_socket_returns_and_names_an_unknown_version() {
     let directory = TempDir::new().unwrap();
     let _rig = proxy(&directory, &[]).await;
-    let path = directory.path().join(SOCKET_NAME);
+    let path = directory.path().join(PROXY_SOCKET_FILE_NAME);
     std::fs::remove_file(&path).unwrap();
     eventually("the socket", || path.exists()).await;
     let refusal = next(&hello(&directory, 2).await).await;
@@ -195,7 +195,7 @@ async fn request_on_a_kept_connection_waits_for_the_next_instance() {
     route_database(&mut rig, &[free_address()]).await;
     let _channel = lend(&mut rig, &directory, &socket).await;
     let mut client = TcpStream::connect(address).await.unwrap();
-    let port = |status: &PlaneStatus| status.stand_ins.services[0].ports[0].1.clone();
+    let port = |status: &BuiltinProxyStatus| status.stand_ins.services[0].ports[0].1.clone();
     rig.until("the client", |status| port(status).connections_open == 1)
         .await;
     route_database(&mut rig, &[]).await;

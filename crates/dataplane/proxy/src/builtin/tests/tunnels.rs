@@ -6,7 +6,7 @@ mod firewall;
 use std::collections::BTreeSet;
 
 use catalog::{Fingerprint, GuestAccess, GuestScope, Timestamp, TunnelKey};
-use net::host_key::{KeyPair, derive_key};
+use net::host_key::{KeyPair, derive_proof_key};
 use routes::{Endpoint, GuestTarget, TunnelTarget, TunneledPort, Tunnels};
 
 use tokio_util::task::AbortOnDropHandle;
@@ -39,11 +39,11 @@ impl Host {
         let ip = free_address().ip();
         let listener = TcpListener::bind((ip, 0)).await.unwrap();
         let gossip = listener.local_addr().unwrap();
-        let options = BuiltinOptions {
+        let options = BuiltinProxyOptions {
             limits,
             gossip_port: gossip.port(),
             gossip_ip: Some(ip),
-            ..BuiltinOptions::default()
+            ..BuiltinProxyOptions::default()
         };
         let rig = Rig::at(free_port(ip), &options, handover);
         let acceptor = rig.acceptor.clone();
@@ -65,7 +65,7 @@ impl Host {
     }
 
     fn host_key(&self) -> TunnelKey {
-        derive_key(self.gossip.to_string().as_bytes())
+        derive_proof_key(self.gossip.to_string().as_bytes())
     }
 
     fn fingerprint(&self) -> Fingerprint {
@@ -91,7 +91,9 @@ impl Host {
     }
 
     async fn use_keys(&mut self, gossip_keys: &[&str]) {
-        let keys = gossip_keys.iter().map(|key| derive_key(key.as_bytes()));
+        let keys = gossip_keys
+            .iter()
+            .map(|key| derive_proof_key(key.as_bytes()));
         self.change(|tunnels| tunnels.keys = keys.collect()).await;
     }
 
@@ -128,7 +130,7 @@ impl Host {
     }
 
     async fn until(&mut self, holds: impl Fn(&TunnelStatus) -> bool) -> TunnelStatus {
-        let holds = |status: &PlaneStatus| status.tunnels.as_ref().is_some_and(&holds);
+        let holds = |status: &BuiltinProxyStatus| status.tunnels.as_ref().is_some_and(&holds);
         let status = self.rig.until("the status of the tunnels", holds).await;
         status.tunnels.clone().unwrap()
     }
@@ -397,7 +399,10 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
         Timestamp::from(std::time::SystemTime::now()),
     );
     let invite = |tunnels: &mut Tunnels, until| {
-        let (key, only) = (derive_key(b"passes"), GuestScope(vec!["shop".to_owned()]));
+        let (key, only) = (
+            derive_proof_key(b"passes"),
+            GuestScope(vec!["shop".to_owned()]),
+        );
         tunnels.trust.guests = [(fingerprint, GuestAccess { key, until, only })].into();
         tunnels.guest_targets = targets.clone().into();
     };
@@ -457,7 +462,7 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     let fingerprint = guest.fingerprint();
     let invited_for = |time| {
         let access = GuestAccess {
-            key: derive_key(b"passes"),
+            key: derive_proof_key(b"passes"),
             until: Timestamp::from(std::time::SystemTime::now()).plus(time),
             only: GuestScope::default(),
         };
@@ -486,7 +491,7 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     member
         .rig
         .acceptor
-        .apply_revocations(&catalog::TunnelTrust {
+        .apply_revocations(&catalog::TunnelAuthConfig {
             guests: invited_for(Duration::from_millis(300)),
             ..Default::default()
         });
@@ -539,7 +544,7 @@ async fn connect_timeout_applies_to_each_round_trip() {
 async fn unfinished_handshakes_lock_no_host_out() {
     let mut pair = Pair::start(ProxyMode::Tcp).await;
     let mut strangers = Vec::new();
-    for _ in 0..limits::client_capacity::handshakes_max(
+    for _ in 0..limits::client_capacity::inbound_handshakes_max(
         descriptors::open_files_limit() / IN_AGENT_FD_SHARE_DIVISOR,
     ) {
         let mut stranger = TcpStream::connect(pair.far.gossip).await.unwrap();
@@ -638,7 +643,7 @@ async fn udp_sessions_share_a_stream_and_skip_refusing_instances() {
     far.until(|status| status.streams_open == 1).await;
 
     near.rig.shutdown.cancel();
-    let is_idle = |status: &PlaneStatus| status.connections_open == 0;
+    let is_idle = |status: &BuiltinProxyStatus| status.connections_open == 0;
     far.rig.until("the end of all sessions", is_idle).await;
 }
 
@@ -661,8 +666,9 @@ async fn udp_session_that_the_receiver_evicts_goes_on_without_a_failure() {
         assert_eq!(datagrams::query(client, "1").await, "A1");
     }
     // Four sessions, and their stream.
-    let is_within =
-        |status: &PlaneStatus| (status.udp_sessions_evicted, status.connections_open) == (36, 5);
+    let is_within = |status: &BuiltinProxyStatus| {
+        (status.udp_sessions_evicted, status.connections_open) == (36, 5)
+    };
     far.rig.until("the evictions", is_within).await;
     let port = near.rig.port(|port| port.to_clients_bytes == 80).await;
     assert_eq!((port.connections_total, port.connect_failures), (20, 0));
@@ -696,7 +702,7 @@ async fn only_the_host_of_the_client_counts_a_failure_behind_a_tunnel() {
         .expect(&pair.near.rig, 1, "reset")
         .await;
     assert_eq!(
-        pair.far.rig.acceptor.0.meters.take_sample(false),
-        crate::calls::CallSample::default()
+        pair.far.rig.acceptor.0.meters.take_call_sample(false),
+        crate::calls::CallCountsSample::default()
     );
 }

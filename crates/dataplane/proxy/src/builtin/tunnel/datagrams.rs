@@ -29,9 +29,9 @@ use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// Reserved length value that marks the end of a session instead of a datagram.
 const CLOSE_MARKER_LENGTH: u16 = u16::MAX;
-const HEADER_BYTES: usize = 6;
+const MESSAGE_HEADER_BYTES: usize = 6;
 /// Maximum total size in bytes of the messages that are queued for sending on one stream.
-const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of replies that are queued for one session until its task reads them.
 const QUEUED_REPLIES_MAX: usize = 1024;
 /// Size in bytes of one read from the tunnel stream.
@@ -47,14 +47,14 @@ pub(in crate::builtin) struct TunnelUdpSession {
 
 /// Holds the stream that new UDP sessions with an endpoint share.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct DatagramStreamSlot(Mutex<Weak<DatagramStream>>);
+pub(in crate::builtin) struct SharedDatagramStream(Mutex<Weak<DatagramStream>>);
 
 /// Client side of a stream that carries UDP sessions.
 #[derive(Debug, Default)]
 struct DatagramStream {
     queue: MessageQueue,
     /// Sessions by number; `None` once the stream has ended.
-    sessions: Mutex<Option<HashMap<u32, SessionHandle>>>,
+    sessions: Mutex<Option<HashMap<u32, SessionReplySender>>>,
     next_number: AtomicU32,
     /// Whether this stream accepts no new sessions, so that they have to open another stream.
     is_retired: AtomicBool,
@@ -66,7 +66,7 @@ struct DatagramStream {
 /// The stream's handle to one session. Dropping it without cancelling `refused` makes the session
 /// restart on another stream.
 #[derive(Debug, Clone)]
-struct SessionHandle {
+struct SessionReplySender {
     replies_tx: mpsc::Sender<Vec<u8>>,
     refused: CancellationToken,
     has_reply: bool,
@@ -84,7 +84,7 @@ impl TunnelUdpSession {
     /// instance refuses a datagram, or if the tunnel fails. `user_timeout` is passed to
     /// [`set_socket_options`].
     pub(in crate::builtin) fn open(
-        slot: &DatagramStreamSlot,
+        slot: &SharedDatagramStream,
         (address, tag): (SocketAddr, u64),
         connect_timeout: Duration,
         refused: &CancellationToken,
@@ -92,7 +92,7 @@ impl TunnelUdpSession {
         user_timeout: Duration,
     ) -> Self {
         let (replies_tx, replies_rx) = mpsc::channel(QUEUED_REPLIES_MAX);
-        let handle = SessionHandle {
+        let handle = SessionReplySender {
             replies_tx,
             refused: refused.clone(),
             has_reply: false,
@@ -115,7 +115,7 @@ impl TunnelUdpSession {
                 ..DatagramStream::default()
             });
             *slot = Arc::downgrade(&carrier);
-            tokio::spawn(carrier.clone().run(
+            tokio::spawn(carrier.clone().connect_and_relay(
                 address,
                 tag,
                 connect_timeout,
@@ -159,7 +159,7 @@ impl Drop for TunnelUdpSession {
 }
 
 impl DatagramStream {
-    async fn run(
+    async fn connect_and_relay(
         self: Arc<Self>,
         address: SocketAddr,
         tag: u64,
@@ -170,9 +170,10 @@ impl DatagramStream {
         let carrying = async {
             let stream = tunnels.open_stream(address, tag, connect_timeout).await?;
             let channel = stream.channel();
-            set_socket_options(channel.tcp_for_options(), Some(user_timeout));
+            set_socket_options(channel.tcp_marking_options_changed(), Some(user_timeout));
             let deliver = |number, reply: Option<&[u8]>| {
-                self.is_retired.store(channel.is_retired(), Relaxed);
+                self.is_retired
+                    .store(channel.is_marked_not_reusable(), Relaxed);
                 let mut sessions = lock(&self.sessions);
                 match (
                     sessions.as_mut().and_then(|all| all.get_mut(&number)),
@@ -187,14 +188,15 @@ impl DatagramStream {
                 }
             };
             let is_done = || {
-                self.is_retired.store(channel.is_retired(), Relaxed);
+                self.is_retired
+                    .store(channel.is_marked_not_reusable(), Relaxed);
                 lock(&self.sessions)
                     .take_if(|sessions| sessions.is_empty())
                     .is_some()
             };
             tokio::select! {
                 exchanged = exchange_messages(channel, &self.queue, deliver, is_done) => exchanged,
-                () = self.migrate_if_blackholed(&stream, &tunnels) => Ok(()),
+                () = self.move_sessions_if_blackholed(&stream, &tunnels) => Ok(()),
             }
         };
         if let Err(error) = carrying.await {
@@ -211,7 +213,7 @@ impl DatagramStream {
     /// that have had a reply stay until the stream fails, because moving would cost them their
     /// socket at the instance, and the outage may be temporary. Completes when no session is left
     /// on this stream.
-    async fn migrate_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
+    async fn move_sessions_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
             if !stream.is_blackholed(tunnels).await {
@@ -258,7 +260,7 @@ pub(in crate::builtin) async fn exchange_messages(
         while let count @ 1.. = channel.read(&mut buffer).await? {
             bytes.extend_from_slice(&buffer[..count]);
             let mut rest = &bytes[..];
-            while let Some((number, datagram)) = next_message(&mut rest) {
+            while let Some((number, datagram)) = take_next_message(&mut rest) {
                 deliver(number, datagram);
                 // Yield now and then, so that the tasks of evicted sessions can close their
                 // sockets.
@@ -276,8 +278,8 @@ pub(in crate::builtin) async fn exchange_messages(
 }
 
 /// Removes the first message from `bytes`, if it is complete.
-pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
-    let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+pub(super) fn take_next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
+    let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<MESSAGE_HEADER_BYTES>()?;
     let length =
         Some(u16::from_be_bytes([high, low])).filter(|length| *length != CLOSE_MARKER_LENGTH);
     let (datagram, rest) = rest.split_at_checked(length.map_or(0, usize::from))?;
@@ -294,7 +296,7 @@ impl MessageQueue {
         let mut bytes = lock(&self.bytes);
         // Allow close messages to exceed the normal queue limit. If one were dropped, its session
         // would hold a socket at the server for as long as the stream lasts.
-        let most = QUEUE_BYTES_MAX * if datagram.is_some() { 1 } else { 2 };
+        let most = SEND_QUEUE_BYTES_MAX * if datagram.is_some() { 1 } else { 2 };
         let Some(length) = length.ok().filter(|_| bytes.len() < most) else {
             return false;
         };

@@ -1,8 +1,8 @@
 //! Fuzz target for tunnel frames, sent after a real TLS handshake. It checks these properties for
 //! any bytes that an authenticated peer sends, even if they are damaged in transit:
 //!
-//! - The streams and control frames match what [`decode`] finds, however the bytes are split into
-//!   TLS records and reads, and whatever the reader's buffer size.
+//! - The streams and control frames match what [`reference_decode_frames`] finds, however the bytes
+//!   are split into TLS records and reads, and whatever the reader's buffer size.
 //! - After damage, a stream is complete only if its end was in an intact record. No byte is
 //!   returned that was not sent.
 //! - A stream that is echoed back has the same data.
@@ -15,7 +15,7 @@ use std::{
     sync::LazyLock,
 };
 
-use super::{TlsChannel, datagrams::next_message, tls_config::Keyring};
+use super::{TlsChannel, datagrams::take_next_message, tls_config::Keyring};
 use crate::builtin::{
     fuzz_support::{
         input::FuzzInput,
@@ -29,7 +29,7 @@ use crate::builtin::{
 const RECORD_BYTES_MAX: usize = 16 * 1024;
 
 static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
-    Keyring::new(&[net::host_key::derive_key(b"fuzz")], None).expect("a valid key")
+    Keyring::new(&[net::host_key::derive_proof_key(b"fuzz")], None).expect("a valid key")
 });
 
 /// Decoded contents of a tunnel connection.
@@ -52,7 +52,7 @@ struct Peer<'a> {
 
 pub(in crate::builtin) async fn run(input: &FuzzInput) {
     let [damage, record_index, record, buffer_size] = input.choices;
-    let (near, far) = scripted_peer::connection();
+    let (near, far) = scripted_peer::connected_socket_pair();
     let (mut peer, channel) = Peer::connect(near, &far).await;
 
     let scale = input.text.len() / 256 + 1;
@@ -68,9 +68,10 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
 
     let mut wire = ScriptedPeer::new(&far, input.split_into_pieces(&encrypted));
     let mut buffer = vec![0; (usize::from(buffer_size) + 1) * scale];
-    let contents = echo(&channel, &mut wire, &mut peer, &mut buffer).await;
+    let contents = echo_streams(&channel, &mut wire, &mut peer, &mut buffer).await;
 
-    let expected = decode(&input.text[..input.text.len().min(intact * record_bytes)]);
+    let expected =
+        reference_decode_frames(&input.text[..input.text.len().min(intact * record_bytes)]);
     if intact * record_bytes >= input.text.len() {
         assert_eq!(contents, expected);
     } else {
@@ -82,9 +83,12 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
                 .starts_with(&contents.unfinished)
         );
     }
-    assert_eq!(decode(&peer.received).complete, contents.complete);
+    assert_eq!(
+        reference_decode_frames(&peer.received).complete,
+        contents.complete
+    );
     for stream in &contents.complete {
-        check_datagrams(stream);
+        assert_datagrams_round_trip(stream);
     }
 }
 
@@ -111,7 +115,7 @@ fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, record_index: u8) -> us
 }
 
 /// Reads streams until the connection fails, and sends each complete one back.
-async fn echo(
+async fn echo_streams(
     channel: &TlsChannel,
     wire: &mut ScriptedPeer<'_>,
     peer: &mut Peer<'_>,
@@ -133,21 +137,21 @@ async fn echo(
             polled
         });
         sending.await.expect("the peer reads");
-        let finishing = poll_fn(|cx| channel.poll_finish(cx));
+        let finishing = poll_fn(|cx| channel.poll_finish_stream(cx));
         finishing.await.expect("both sides have ended the stream");
         peer.receive();
         contents
             .complete
             .push(std::mem::take(&mut contents.unfinished));
     }
-    contents.is_last = channel.is_retired();
+    contents.is_last = channel.is_marked_not_reusable();
     contents.asks_acknowledgement = channel.take_quick_ack_request();
     contents
 }
 
 /// Reference decoder of frames, which gets all bytes at once. It hard-codes the constants of the
 /// released protocol.
-fn decode(mut plain: &[u8]) -> DecodedStreams {
+fn reference_decode_frames(mut plain: &[u8]) -> DecodedStreams {
     let mut contents = DecodedStreams::default();
     while let Some((&header, rest)) = plain.split_first_chunk() {
         plain = rest;
@@ -168,18 +172,18 @@ fn decode(mut plain: &[u8]) -> DecodedStreams {
     contents
 }
 
-fn check_datagrams(stream: &[u8]) {
+fn assert_datagrams_round_trip(stream: &[u8]) {
     let mut rest = stream;
     loop {
         let before = rest;
-        let Some((number, datagram)) = next_message(&mut rest) else {
+        let Some((number, datagram)) = take_next_message(&mut rest) else {
             return assert_eq!(rest, before);
         };
         let length = datagram.map_or(u16::MAX, |datagram| datagram.len() as u16);
         let (number, length) = (number.to_be_bytes(), length.to_be_bytes());
         let encoded = [&number[..], &length, datagram.unwrap_or_default()].concat();
         assert_eq!(encoded, before[..before.len() - rest.len()]);
-        assert_eq!(next_message(&mut &encoded[..encoded.len() - 1]), None);
+        assert_eq!(take_next_message(&mut &encoded[..encoded.len() - 1]), None);
     }
 }
 

@@ -43,7 +43,7 @@ impl Tunnels {
         both.is_some_and(|(access, target)| {
             access
                 .only
-                .allows_name(&target.service, !target.is_standalone)
+                .allows_service(&target.service, !target.is_standalone)
         })
     }
 
@@ -79,7 +79,7 @@ impl GuestTunnels {
     /// Call this after the machine has slept or changed networks. New clients then get new tunnel
     /// connections. Open connections that no longer work are closed, since their clients would
     /// otherwise wait for minutes.
-    pub fn recheck_connections(&self) {
+    pub fn recheck_after_network_change(&self) {
         let channels = self.0.open_channels();
         for channel in &channels {
             channel.mark_not_reusable();

@@ -3,7 +3,7 @@
 //! A slow handshake from a distant host looks like one that will never finish, so handshakes are
 //! not simply evicted by age. While all slots are taken, a new connection waits. It evicts a
 //! running handshake only if that one's client is misbehaving: see
-//! [`SlotTable::eviction_candidate`].
+//! [`RunningHandshakes::eviction_candidate`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -33,7 +33,7 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 2 * CONCURRENT_HANDSHAKES_MAX;
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct HandshakeSlots {
     count_max: usize,
-    state: Mutex<SlotTable>,
+    state: Mutex<RunningHandshakes>,
     freed: Notify,
 }
 
@@ -41,7 +41,7 @@ pub(in crate::builtin) struct HandshakeSlots {
 #[derive(Debug)]
 pub(in crate::builtin) struct HandshakeSlot {
     slots: Arc<HandshakeSlots>,
-    key: SlotKey,
+    key: HandshakeSortKey,
     pub(in crate::builtin) evicted: CancellationToken,
 }
 
@@ -55,11 +55,11 @@ pub(in crate::builtin) enum HandshakeStage {
 
 /// Sort key of a handshake: its stage, the time at which it reached that stage, and a unique
 /// number.
-type SlotKey = (HandshakeStage, Instant, u64);
+type HandshakeSortKey = (HandshakeStage, Instant, u64);
 
 #[derive(Debug, Default)]
-struct SlotTable {
-    running: BTreeMap<SlotKey, (IpAddr, CancellationToken)>,
+struct RunningHandshakes {
+    running: BTreeMap<HandshakeSortKey, (IpAddr, CancellationToken)>,
     counts: HashMap<IpAddr, usize>,
     next_number: u64,
     evicted_total: u64,
@@ -123,13 +123,13 @@ impl HandshakeSlots {
     }
 }
 
-impl SlotTable {
+impl RunningHandshakes {
     /// Selects a handshake to evict: the oldest one that is silent, has stalled, or comes from an
     /// address with too many handshakes.
     ///
     /// # Errors
     /// If there is none. The error is the time at which the oldest handshake counts as stalled.
-    fn eviction_candidate(&self, now: Instant) -> Result<SlotKey, Instant> {
+    fn eviction_candidate(&self, now: Instant) -> Result<HandshakeSortKey, Instant> {
         let first @ (stage, since, _) = *self
             .running
             .keys()
@@ -145,7 +145,7 @@ impl SlotTable {
         oldest.map(|(key, _)| *key).ok_or(stalled)
     }
 
-    fn remove(&mut self, key: SlotKey) -> Option<CancellationToken> {
+    fn remove(&mut self, key: HandshakeSortKey) -> Option<CancellationToken> {
         let (peer, evicted) = self.running.remove(&key)?;
         let count = self.counts.get_mut(&peer)?;
         *count -= 1;

@@ -59,7 +59,7 @@ pub(super) use self::{
 };
 use super::{
     TunnelStatus,
-    limits::{BuiltinOptions, client_capacity},
+    limits::{BuiltinProxyOptions, client_capacity},
     metrics::port_counters::PortCounters,
 };
 use crate::lock;
@@ -131,14 +131,14 @@ impl StreamRequest {
 }
 
 impl Tunnels {
-    pub(super) fn new(options: &BuiltinOptions, descriptors: usize) -> Self {
+    pub(super) fn new(options: &BuiltinProxyOptions, descriptors: usize) -> Self {
         Self {
             source: options.gossip_ip,
             gossip_port: options.gossip_port,
             idle_max: client_capacity::idle_tunnels_max(descriptors),
-            handshakes: Arc::new(HandshakeSlots::new(client_capacity::handshakes_max(
-                descriptors,
-            ))),
+            handshakes: Arc::new(HandshakeSlots::new(
+                client_capacity::inbound_handshakes_max(descriptors),
+            )),
             ..Self::default()
         }
     }
@@ -183,7 +183,7 @@ impl Tunnels {
     }
 
     /// Closes the idle connections to other hosts.
-    pub(super) fn close_idle(&self) {
+    pub(super) fn close_idle_connections(&self) {
         lock(&self.pools).values().for_each(|pool| pool.clear());
     }
 

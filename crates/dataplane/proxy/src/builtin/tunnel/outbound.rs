@@ -22,30 +22,28 @@ use super::{
     tls_channel::PeerIdentity,
 };
 use crate::{
-    builtin::socket_options::{
-        DEFAULT_KEEPALIVE_RESTORE_DELAY, set_socket_options, with_io_timeout,
-    },
+    builtin::socket_options::{IDLE_TIME_TO_RESET_KEEPALIVE, set_socket_options, with_io_timeout},
     lock,
 };
 
 /// Maximum time that an idle tunnel connection stays in the pool.
-pub(in crate::builtin) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
+pub(in crate::builtin) const POOLED_TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
 const IDLE_CONNECTIONS_PER_HOST_MAX: usize = 512;
 /// Maximum number of new connections to try for opening one stream. Retries are needed because an
 /// exiting agent or proxy closes the connections that it has just accepted.
-const CONNECT_ATTEMPTS_MAX: usize = 3;
+const CONNECTS_PER_STREAM_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that the tunnel server can always forward without waiting for the instance to
 /// read. It equals the smallest send buffer that Linux gives a socket.
-const SERVER_SEND_BUFFER_BYTES: usize = 16 * 1024;
+const SERVER_SEND_BUFFER_BYTES_MIN: usize = 16 * 1024;
 /// If a peer has not responded after this time, the connection is checked for missing TCP ACKs.
 /// Most responses arrive earlier, so the check rarely runs.
-const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
+const BLACKHOLE_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When a host turns out to have closed one pooled connection, its other idle connections are
 /// dropped too, except those used within this time.
-const TRUSTED_IDLE_AGE_MAX: Duration = Duration::from_secs(1);
+const ASSUMED_ALIVE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long a failed handshake is shown in the proxy's status. A successful handshake clears it
 /// earlier.
 const HANDSHAKE_FAILURE_TTL: Duration = Duration::from_secs(30);
@@ -111,7 +109,7 @@ impl Tunnels {
                 None => {
                     attempts += 1;
                     // Boxed, so that the handshake does not enlarge the task of every connection.
-                    Box::pin(self.connect_or_take_idle(address, &pool, step_timeout)).await
+                    Box::pin(self.connect_or_take_from_pool(address, &pool, step_timeout)).await
                 }
             };
             let requested = async {
@@ -141,15 +139,15 @@ impl Tunnels {
                     // Create the stream even after a rejection: dropping it returns its connection
                     // to the pool.
                     let stream = TunnelStream { channel, pool };
-                    return match rejection_error(response_code) {
+                    return match error_for_stream_response(response_code) {
                         Some(error) => Err(error),
                         None => Ok(stream),
                     };
                 }
-                Err(error) if is_closed_by_peer(&error) && attempts < CONNECT_ATTEMPTS_MAX => {
+                Err(error) if is_closed_by_peer(&error) && attempts < CONNECTS_PER_STREAM_MAX => {
                     // Drop the older pooled connections too: a firewall may reset each of them, and
                     // finding out would cost one round trip each.
-                    pool.close_older_than(TRUSTED_IDLE_AGE_MAX);
+                    pool.close_older_than(ASSUMED_ALIVE_IDLE_TIME_MAX);
                 }
                 Err(error) => {
                     // Close the pooled connections to this host, since they may be dead too. Keep
@@ -167,12 +165,12 @@ impl Tunnels {
     /// is unreachable.
     async fn is_blackholed(&self, channel: &TlsChannel, pool: &TunnelPool) -> bool {
         let sent = Instant::now();
-        tokio::time::sleep(ACK_CHECK_DELAY).await;
+        tokio::time::sleep(BLACKHOLE_CHECK_DELAY).await;
         let address = lock(&channel.peer).address;
         // Boxed, so that this rarely used future does not enlarge the task of every connection.
         let is_forgotten = Box::pin(async {
             has_overdue_acks(channel).await
-                && self.is_reachable(address, pool, sent).await
+                && self.has_been_reachable_since(address, pool, sent).await
                 && has_overdue_acks(channel).await
         });
         let is_forgotten = is_forgotten.await;
@@ -184,7 +182,12 @@ impl Tunnels {
 
     /// Returns whether the host has accepted a connection after `since`. Concurrent callers share
     /// one probe.
-    async fn is_reachable(&self, address: SocketAddr, pool: &TunnelPool, since: Instant) -> bool {
+    async fn has_been_reachable_since(
+        &self,
+        address: SocketAddr,
+        pool: &TunnelPool,
+        since: Instant,
+    ) -> bool {
         let mut reached = pool.last_reached.lock().await;
         if *reached < Some(since) {
             let start = Instant::now();
@@ -195,7 +198,7 @@ impl Tunnels {
 
     /// Opens a new connection, unless a pooled one becomes idle while this call waits behind other
     /// handshakes.
-    async fn connect_or_take_idle(
+    async fn connect_or_take_from_pool(
         &self,
         address: SocketAddr,
         pool: &TunnelPool,
@@ -246,7 +249,7 @@ impl Tunnels {
                 .await
             {
                 Ok(channel) => {
-                    let channel = self.register(channel)?;
+                    let channel = self.register_if_trusted(channel)?;
                     if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
                         self.send_key_proofs(&channel).await?;
                     }
@@ -278,7 +281,7 @@ impl Tunnels {
         request: StreamRequest,
     ) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
-        self.verify_key_proofs(channel).await?;
+        self.read_and_verify_key_proofs(channel).await?;
         let [response_code] = channel
             .read_array()
             .await?
@@ -297,7 +300,7 @@ async fn has_overdue_acks(channel: &TlsChannel) -> bool {
     false
 }
 
-fn rejection_error(response_code: u8) -> Option<io::Error> {
+fn error_for_stream_response(response_code: u8) -> Option<io::Error> {
     let reason = match response_code {
         _ if response_code == StreamResponse::Connected as u8 => return None,
         _ if response_code == StreamResponse::Unknown as u8 => "its host does not announce it",
@@ -335,8 +338,8 @@ impl Drop for TunnelStream {
         // would delay the next request on this connection. So open an extra, empty stream before
         // pooling the connection. The server ends that stream only when it has finished the long
         // one.
-        let is_long = self.channel.sent_bytes() > SERVER_SEND_BUFFER_BYTES;
-        let mut release = PendingPoolReturn {
+        let is_long = self.channel.sent_bytes() > SERVER_SEND_BUFFER_BYTES_MIN;
+        let mut release = ConnectionReturningToPool {
             channel: self.channel.clone(),
             pool: self.pool.clone(),
             streams: if is_long { 2 } else { 1 },
@@ -355,18 +358,18 @@ impl Drop for TunnelStream {
 
 /// A tunnel connection whose stream was dropped. It returns to the pool once the server has ended
 /// that stream too.
-struct PendingPoolReturn {
+struct ConnectionReturningToPool {
     channel: Arc<TlsChannel>,
     pool: Arc<TunnelPool>,
     /// Number of streams that still have to finish before the connection can be reused.
     streams: usize,
 }
 
-impl PendingPoolReturn {
+impl ConnectionReturningToPool {
     /// Completes when the connection is in the pool, or has failed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.streams > 0 {
-            let finished = std::task::ready!(self.channel.poll_finish(cx));
+            let finished = std::task::ready!(self.channel.poll_finish_stream(cx));
             if finished.is_err() {
                 return Poll::Ready(());
             }
@@ -403,7 +406,7 @@ impl TunnelPool {
         let mut idle = lock(&self.idle);
         let has_capacity = idle.len() < IDLE_CONNECTIONS_PER_HOST_MAX
             && IDLE_CONNECTION_COUNT.load(Relaxed) < self.idle_max;
-        if has_capacity && !channel.is_retired() {
+        if has_capacity && !channel.is_marked_not_reusable() {
             IDLE_CONNECTION_COUNT.fetch_add(1, Relaxed);
             let since = Instant::now();
             idle.push(IdleChannel { channel, since });
@@ -431,10 +434,11 @@ impl TunnelPool {
     pub(super) fn close_expired_connections(&self, now: Instant) -> bool {
         let mut idle = lock(&self.idle);
         idle.retain(|idle| {
-            now.saturating_duration_since(idle.since) < IDLE_TIME_MAX && idle.channel.is_reusable()
+            now.saturating_duration_since(idle.since) < POOLED_TUNNEL_IDLE_TIMEOUT
+                && idle.channel.is_reusable()
         });
         for IdleChannel { channel, since } in idle.iter() {
-            if now.saturating_duration_since(*since) < DEFAULT_KEEPALIVE_RESTORE_DELAY {
+            if now.saturating_duration_since(*since) < IDLE_TIME_TO_RESET_KEEPALIVE {
                 continue;
             }
             let had_other_options = channel.has_custom_options.swap(false, Relaxed);

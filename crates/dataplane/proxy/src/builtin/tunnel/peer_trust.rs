@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Fingerprint, TunnelKey, TunnelTrust};
+use catalog::{Fingerprint, TunnelAuthConfig, TunnelKey};
 use net::host_key::GossipKeyProof;
 use sys::backoff::Backoff;
 use tokio::time::{sleep_until, timeout};
@@ -48,7 +48,7 @@ enum PeerTrust {
 }
 
 impl Tunnels {
-    fn evaluate_identity(&self, identity: &PeerIdentity) -> PeerTrust {
+    fn trust_of_identity(&self, identity: &PeerIdentity) -> PeerTrust {
         let Some(keyring) = self.keyring() else {
             return PeerTrust::Unverified;
         };
@@ -63,7 +63,7 @@ impl Tunnels {
             // checked.
             PeerIdentity::Unproven(_) => true,
             PeerIdentity::Host(host, proofs) => keyring.accepts_key_proofs(*host, &lock(proofs)),
-            PeerIdentity::Guest(guest) if self.guest_key(*guest).is_none() => {
+            PeerIdentity::Guest(guest) if self.key_for_guest(*guest).is_none() => {
                 return PeerTrust::Expelled;
             }
             PeerIdentity::Guest(_) => true,
@@ -75,9 +75,9 @@ impl Tunnels {
         }
     }
 
-    fn evaluate_channel_peer(&self, channel: &TlsChannel) -> PeerTrust {
+    fn trust_of_channel_peer(&self, channel: &TlsChannel) -> PeerTrust {
         let identity = lock(&channel.peer).identity.clone();
-        self.evaluate_identity(&identity)
+        self.trust_of_identity(&identity)
     }
 
     fn is_expelled(&self, host: Fingerprint) -> bool {
@@ -86,7 +86,7 @@ impl Tunnels {
 
     /// Returns the key with which this host proves its identity to a guest; `None` if the guest's
     /// invitation is not valid.
-    fn guest_key(&self, guest: Fingerprint) -> Option<TunnelKey> {
+    fn key_for_guest(&self, guest: Fingerprint) -> Option<TunnelKey> {
         unexpired_guest_access(&lock(&self.settings), guest).map(|access| access.key.clone())
     }
 
@@ -94,7 +94,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if its peer is not trusted.
-    pub(super) fn register(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
+    pub(super) fn register_if_trusted(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
         // Check trust only after adding the connection to the list, so that no concurrent key
@@ -106,7 +106,7 @@ impl Tunnels {
     }
 
     fn require_trusted_peer(&self, channel: &TlsChannel) -> io::Result<()> {
-        match self.evaluate_channel_peer(channel) {
+        match self.trust_of_channel_peer(channel) {
             PeerTrust::Valid => Ok(()),
             PeerTrust::Unverified => Err(permission_denied("they have no common gossip key")),
             PeerTrust::Expelled => Err(permission_denied("the other host was expelled")),
@@ -121,7 +121,7 @@ impl Tunnels {
         &self,
         channel: TlsChannel,
     ) -> io::Result<Arc<TlsChannel>> {
-        match self.verify_key_proofs(&channel).await {
+        match self.read_and_verify_key_proofs(&channel).await {
             Ok(true) => self.send_key_proofs(&channel).await?,
             Ok(false) => {}
             Err(error) => {
@@ -132,14 +132,16 @@ impl Tunnels {
                 return Err(error);
             }
         }
-        self.register(channel)
+        self.register_if_trusted(channel)
     }
 
     /// Sends this host's proofs of a gossip key, preceded by their count.
     pub(super) async fn send_key_proofs(&self, channel: &TlsChannel) -> io::Result<()> {
         let identity = lock(&channel.peer).identity.clone();
         let proofs = self.keyring().map(|keyring| match identity {
-            PeerIdentity::Guest(guest) => keyring.key_proofs_for(self.guest_key(guest).as_slice()),
+            PeerIdentity::Guest(guest) => {
+                keyring.key_proofs_for(self.key_for_guest(guest).as_slice())
+            }
             _ => keyring.key_proofs(),
         });
         let proofs = proofs.unwrap_or_default();
@@ -154,7 +156,10 @@ impl Tunnels {
     /// # Errors
     /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the
     /// connection fails.
-    pub(super) async fn verify_key_proofs(&self, channel: &TlsChannel) -> io::Result<bool> {
+    pub(super) async fn read_and_verify_key_proofs(
+        &self,
+        channel: &TlsChannel,
+    ) -> io::Result<bool> {
         let PeerIdentity::Unproven(host) = lock(&channel.peer).identity else {
             return Ok(false);
         };
@@ -170,7 +175,7 @@ impl Tunnels {
         }
         // Only a client can be a guest, since guests serve nothing.
         let is_client = !lock(&channel.peer).is_server;
-        if is_client && self.guest_key(host).is_some() {
+        if is_client && self.key_for_guest(host).is_some() {
             lock(&channel.peer).identity = PeerIdentity::Guest(host);
             return Ok(true);
         }
@@ -201,7 +206,7 @@ impl Tunnels {
         let mut to_call = BTreeMap::<SocketAddr, Vec<Weak<TlsChannel>>>::new();
         for channel in self.open_channels() {
             let peer = lock(&channel.peer).clone();
-            match self.evaluate_identity(&peer.identity) {
+            match self.trust_of_identity(&peer.identity) {
                 PeerTrust::Expelled => channel.force_close(),
                 PeerTrust::Unverified => {
                     channel.mark_not_reusable();
@@ -224,7 +229,7 @@ impl Tunnels {
     /// Applies the expelled hosts and valid guests from `newer`, the trust settings of the proxy
     /// process that has replaced this one. The keys are not updated, since peers send proofs of new
     /// keys only to the newer proxy.
-    pub(in crate::builtin) fn apply_revocations(&self, newer: &TunnelTrust) {
+    pub(in crate::builtin) fn apply_revocations(&self, newer: &TunnelAuthConfig) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
         let has_expelled = !newer.expelled.is_subset(&trust.expelled);
@@ -237,7 +242,7 @@ impl Tunnels {
             // the shared key. That key does not identify the peer, so any of them may belong to the
             // expelled host.
             let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
-            if is_suspect || self.evaluate_identity(&identity) == PeerTrust::Expelled {
+            if is_suspect || self.trust_of_identity(&identity) == PeerTrust::Expelled {
                 channel.force_close();
             }
         }
@@ -253,7 +258,7 @@ impl Tunnels {
         let invalid = || {
             let open = unverified.iter().filter_map(Weak::upgrade);
             Vec::from_iter(
-                open.filter(|channel| self.evaluate_channel_peer(channel) != PeerTrust::Valid),
+                open.filter(|channel| self.trust_of_channel_peer(channel) != PeerTrust::Valid),
             )
         };
         let renewing = async {
@@ -262,12 +267,12 @@ impl Tunnels {
                 // Keep trying after a rejection, since the peer's proxy may receive the new keys in
                 // a moment.
                 if let Ok(identity) = self.probe_identity(address).await {
-                    self.assign_identity(&invalid(), &identity);
+                    self.set_identity_of_keyless_peers(&invalid(), &identity);
                     if invalid().is_empty() {
                         return;
                     }
                 }
-                sleep_until(retries.start_next_delay()).await;
+                sleep_until(retries.schedule_next_attempt()).await;
             }
         };
         // Whether or not this times out, the connections are checked below.
@@ -284,13 +289,13 @@ impl Tunnels {
     async fn probe_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
         let queue = HandshakeQueue::new();
         let channel = self.connect(address, &queue, REAUTH_TIMEOUT).await?;
-        self.verify_key_proofs(&channel).await?;
+        self.read_and_verify_key_proofs(&channel).await?;
         Ok(lock(&channel.peer).identity.clone())
     }
 
     /// Sets the peer identity of those `channels` whose peer has no host key. They get the identity
     /// `proved`, which the host at their address has just proved on a new connection.
-    fn assign_identity(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
+    fn set_identity_of_keyless_peers(&self, channels: &[Arc<TlsChannel>], proved: &PeerIdentity) {
         // Accept a host key as the identity of older connections, since their host may have been
         // upgraded from a proxy without one. Do not accept it once any host has been expelled: the
         // older connections could belong to the expelled host, and the new one to another host at

@@ -35,7 +35,7 @@ const FRAME_DATA_BYTES_MAX: usize = 64 * 1024;
 pub(in crate::builtin) const BYTES_PER_SYSCALL_MAX: usize = 4 * FRAME_DATA_BYTES_MAX;
 const FRAMES_PER_SYSCALL: usize = BYTES_PER_SYSCALL_MAX / FRAME_DATA_BYTES_MAX;
 /// Minimum size of a read from the socket.
-const READ_BYTES_MIN: usize = 4 * 1024;
+const SOCKET_READ_BYTES_MIN: usize = 4 * 1024;
 
 thread_local! {
     static CIPHERTEXT_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BYTES_PER_SYSCALL_MAX].into_boxed_slice());
@@ -180,7 +180,7 @@ impl TlsChannel {
 
     /// Like [`Self::tcp`], but records that the socket options may change, so that the next stream
     /// resets them.
-    pub(in crate::builtin) fn tcp_for_options(&self) -> &TcpStream {
+    pub(in crate::builtin) fn tcp_marking_options_changed(&self) -> &TcpStream {
         self.has_custom_options.store(true, Relaxed);
         &self.tcp
     }
@@ -192,7 +192,9 @@ impl TlsChannel {
         let mut count = unread.map_or(Ok(0), |unread| state.decrypt(&unread, buffer))?;
         while count == 0 && !state.frames.has_ended {
             count = CIPHERTEXT_BUFFER.with_borrow_mut(|encrypted| {
-                let read_limit = buffer.len().clamp(READ_BYTES_MIN, BYTES_PER_SYSCALL_MAX);
+                let read_limit = buffer
+                    .len()
+                    .clamp(SOCKET_READ_BYTES_MIN, BYTES_PER_SYSCALL_MAX);
                 match try_read(&self.tcp, &mut encrypted[..read_limit])? {
                     0 => Err(ErrorKind::ConnectionReset.into()),
                     received => state.decrypt(&encrypted[..received], buffer),
@@ -288,7 +290,7 @@ impl TlsChannel {
     }
 
     /// Marks the stream as aborted, so that it ends with a reset instead of a graceful close.
-    pub(in crate::builtin) fn abort(&self) {
+    pub(in crate::builtin) fn mark_stream_aborted(&self) {
         lock(&self.state).is_aborted = true;
     }
 
@@ -299,7 +301,7 @@ impl TlsChannel {
     /// Shuts the socket down from another task, so that the task that uses the connection gets an
     /// error.
     pub(super) fn force_close(&self) {
-        self.abort();
+        self.mark_stream_aborted();
         // Errors only mean that the connection has already failed.
         let _ = self.tcp.set_zero_linger();
         let _ = SockRef::from(&self.tcp).shutdown(Shutdown::Both);
@@ -318,13 +320,13 @@ impl TlsChannel {
         let _ = lock(&self.state).send_control_frame(ControlFrame::Last, &self.tcp);
     }
 
-    pub(in crate::builtin) fn is_retired(&self) -> bool {
+    pub(in crate::builtin) fn is_marked_not_reusable(&self) -> bool {
         lock(&self.state).frames.is_last
     }
 
     /// Returns whether the connection is open, is not retired, and has nothing to read.
     pub(in crate::builtin) fn is_reusable(&self) -> bool {
-        is_would_block(&self.try_read(&mut [0])) && !self.is_retired()
+        is_would_block(&self.try_read(&mut [0])) && !self.is_marked_not_reusable()
     }
 
     /// Asks the peer proxy to send the instance a TCP ACK at once. Further calls do nothing until
@@ -353,7 +355,10 @@ impl TlsChannel {
     /// # Errors
     /// Fails if the peer sends more data instead of ending the stream. The connection is then
     /// unusable, just as a closed TCP socket resets its connection when data arrives.
-    pub(in crate::builtin) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(in crate::builtin) fn poll_finish_stream(
+        &self,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         let ended = self.poll_read(cx, &mut [0])?;
         if let Poll::Ready(1..) = ended {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));

@@ -28,7 +28,8 @@ pub(super) const ALPN_HOST_KEY: &[u8] = b"sidecar-tunnel/2";
 const ALPN_SHARED_KEY: &[u8] = b"sidecar-tunnel/1";
 /// Hint by which a server asks for the client's host key: the CA name `CN=host` in DER, sent in the
 /// certificate request.
-const HOST_KEY_HINT_DER: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
+const HOST_KEY_REQUEST_CA_NAME_DER: &[u8] =
+    b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
 
 /// The TLS client and server configurations for this host's key and the valid gossip keys.
 #[derive(Debug)]
@@ -69,7 +70,7 @@ impl Keyring {
         let (protocols, hints): (&[&[u8]], _) = match host_key {
             Some(_) => (
                 &[ALPN_HOST_KEY, ALPN_SHARED_KEY],
-                vec![HOST_KEY_HINT_DER.to_vec().into()],
+                vec![HOST_KEY_REQUEST_CA_NAME_DER.to_vec().into()],
             ),
             None => (&[ALPN_SHARED_KEY], Vec::new()),
         };
@@ -155,7 +156,7 @@ impl ResolvesClientCert for ClientKeyResolver {
         let host = self
             .host
             .as_ref()
-            .filter(|_| hints.contains(&HOST_KEY_HINT_DER));
+            .filter(|_| hints.contains(&HOST_KEY_REQUEST_CA_NAME_DER));
         Some(host.unwrap_or(&self.shared).certified.clone())
     }
 

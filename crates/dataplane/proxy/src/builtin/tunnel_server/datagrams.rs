@@ -20,7 +20,8 @@ use crate::builtin::{
         datagrams::{MessageQueue, exchange_messages},
     },
     udp::{
-        connect_udp_socket, is_endpoint_unreachable, receive_reply, send_to_instance, take_error,
+        connect_udp_socket, is_endpoint_unreachable, receive_reply, send_to_instance,
+        take_socket_error,
     },
     upstream::Upstream,
 };
@@ -107,7 +108,7 @@ async fn relay_replies(
             .await
             .is_ok()
         {
-            match take_error(socket).and_then(|()| receive_reply(socket, pass)) {
+            match take_socket_error(socket).and_then(|()| receive_reply(socket, pass)) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => break,
                 _ => coop::consume_budget().await,
             }

@@ -19,7 +19,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::{
     link::{ProxyStream, Socket},
-    metrics::port_counters::{CountGuard, PortCounters},
+    metrics::port_counters::{GaugeGuard, PortCounters},
     proxy_state::{ProxyState, acquire_client_permit},
     socket_options::set_socket_options,
     tcp::{connection, copy},
@@ -40,7 +40,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLIENT_HELLO_BYTES_MIN: usize = 64;
 /// Maximum idle time of an inbound tunnel connection. Longer than the client's limit, so that the
 /// client closes first.
-const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration::from_secs(60));
+const INBOUND_TUNNEL_IDLE_TIMEOUT: Duration =
+    outbound::POOLED_TUNNEL_IDLE_TIMEOUT.saturating_add(Duration::from_secs(60));
 
 /// Passes connections that arrive at the gossip port to the built-in proxy's tunnel server.
 #[derive(Debug, Clone)]
@@ -87,7 +88,7 @@ impl TunnelAcceptor {
 
     /// Closes the tunnels of peers that `trust` no longer allows. Used by an old proxy that gets no
     /// further route updates.
-    pub fn apply_revocations(&self, trust: &catalog::TunnelTrust) {
+    pub fn apply_revocations(&self, trust: &catalog::TunnelAuthConfig) {
         self.0.tunnels.apply_revocations(trust);
     }
 }
@@ -144,7 +145,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
     let mut retiring = pin!(shared.retiring.cancelled());
     let mut cut_off = pin!(shared.force_close.cancelled());
     loop {
-        let idle = CountGuard::new(&tunnels.idle_inbound);
+        let idle = GaugeGuard::new(&tunnels.idle_inbound);
         let request = tokio::select! {
             biased;
             () = &mut retiring => return Ok(()),
@@ -152,7 +153,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
         };
         drop(idle);
         // A retired connection, such as one whose key is no longer valid, gets no further stream.
-        if channel.is_retired() {
+        if channel.is_marked_not_reusable() {
             return Ok(());
         }
         let mut stream = pin!(async {
@@ -164,7 +165,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
                 lock(&channel.peer).address.set_port(request.gossip_port);
                 serve_stream(channel, request.tag, shared).await?;
             }
-            poll_fn(|cx| channel.poll_finish(cx)).await
+            poll_fn(|cx| channel.poll_finish_stream(cx)).await
         });
         tokio::select! {
             biased;
@@ -182,7 +183,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
         if tunnels.idle_inbound.load(Relaxed) >= tunnels.idle_max as u64 {
             return Ok(());
         }
-        idle_timeout = IDLE_TIME_MAX;
+        idle_timeout = INBOUND_TUNNEL_IDLE_TIMEOUT;
     }
 }
 
@@ -219,7 +220,7 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
     let Ok(Ok((_permit, instance))) = timeout(connect_timeout, connecting).await else {
         return reject_stream(channel, counts, StreamResponse::Refused).await;
     };
-    let _open = CountGuard::new(&counts.open);
+    let _open = GaugeGuard::new(&counts.open);
     match instance {
         Some(instance) => relay(channel, &instance, &upstream, shared).await,
         None => {

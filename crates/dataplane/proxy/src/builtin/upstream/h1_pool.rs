@@ -14,7 +14,7 @@ use std::{
 
 use super::Upstream;
 use crate::{
-    builtin::{link::ProxyStream, socket_options::DEFAULT_KEEPALIVE_RESTORE_DELAY},
+    builtin::{link::ProxyStream, socket_options::IDLE_TIME_TO_RESET_KEEPALIVE},
     lock,
 };
 
@@ -22,27 +22,27 @@ use crate::{
 const IDLE_CONNECTIONS_MAX: usize = 1024;
 /// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s;
 /// the pool should close them earlier.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request that cannot be retried reuses only a connection that has been idle for less than this.
 /// No server closes an idle connection so soon, so the request cannot race with the close.
-const NON_RETRYABLE_IDLE_DEFAULT: Duration = Duration::from_millis(100);
+const RACE_FREE_IDLE_TIME_DEFAULT: Duration = Duration::from_millis(100);
 /// If the endpoint announces its idle timeout, half of that timeout is used instead of
-/// `NON_RETRYABLE_IDLE_DEFAULT`, but no more than this.
-const NON_RETRYABLE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
+/// `RACE_FREE_IDLE_TIME_DEFAULT`, but no more than this.
+const RACE_FREE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum idle time of a connection that a client has authenticated. Normally the client
 /// disconnects or the endpoint closes it before then.
-const AUTHENTICATED_IDLE_TIME_MAX: Duration = Duration::from_secs(3600);
+const AUTHENTICATED_CONN_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Connection-based authentication (NTLM, Negotiate) of a client at an endpoint. Only this client's
 /// requests use the connection, which is closed when this value is dropped.
 #[derive(Debug)]
-pub(in crate::builtin) struct ConnectionAuth {
+pub(in crate::builtin) struct ConnectionLogin {
     pub(in crate::builtin) upstream: Arc<Upstream>,
     pub(in crate::builtin) number: u64,
 }
 
-impl Drop for ConnectionAuth {
+impl Drop for ConnectionLogin {
     fn drop(&mut self) {
         let number = Some(self.number);
         self.upstream
@@ -76,15 +76,17 @@ impl IdleConnection {
     ) -> Self {
         // Cap the announced timeout, which may be any number, at the longest time that a connection
         // is ever kept.
-        let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTHENTICATED_IDLE_TIME_MAX));
+        let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTHENTICATED_CONN_IDLE_TIMEOUT));
         // Expire the connection before the endpoint's keep-alive timeout, since a request takes a
         // while to reach the endpoint.
         let idle_limit = match login {
-            None => kept.map_or(IDLE_TIME_MAX, |kept| (kept * 4 / 5).min(IDLE_TIME_MAX)),
-            Some(_) => AUTHENTICATED_IDLE_TIME_MAX,
+            None => kept.map_or(POOLED_CONNECTION_IDLE_TIMEOUT, |kept| {
+                (kept * 4 / 5).min(POOLED_CONNECTION_IDLE_TIMEOUT)
+            }),
+            Some(_) => AUTHENTICATED_CONN_IDLE_TIMEOUT,
         };
-        let safe_idle_limit = kept.map_or(NON_RETRYABLE_IDLE_DEFAULT, |kept| {
-            (kept / 2).min(NON_RETRYABLE_IDLE_TIME_MAX)
+        let safe_idle_limit = kept.map_or(RACE_FREE_IDLE_TIME_DEFAULT, |kept| {
+            (kept / 2).min(RACE_FREE_IDLE_TIME_MAX)
         });
         Self {
             stream,
@@ -94,7 +96,7 @@ impl IdleConnection {
             // peer is noticed. Such a connection is used for non-retryable requests however long it
             // has been idle.
             relax_keepalive_at: Some(
-                now + login.map_or(DEFAULT_KEEPALIVE_RESTORE_DELAY, |_| idle_limit),
+                now + login.map_or(IDLE_TIME_TO_RESET_KEEPALIVE, |_| idle_limit),
             ),
             login,
         }
@@ -154,8 +156,8 @@ impl H1Pool {
         drop(links);
         // Check again after adding the connection, since the endpoint may have left the routes in
         // the meantime.
-        if upstream.is_retired() {
-            self.clear_all();
+        if upstream.is_removed_from_routes() {
+            self.close_all();
         }
     }
 
@@ -166,7 +168,7 @@ impl H1Pool {
     }
 
     /// Closes all connections.
-    pub(in crate::builtin) fn clear_all(&self) {
+    pub(in crate::builtin) fn close_all(&self) {
         self.close_matching(|_| true);
     }
 
@@ -215,7 +217,7 @@ mod tests {
         links.put(stream, None, KeepAliveTimeout(None), now, &upstream);
         links.close_expired_connections(now);
         assert_eq!(probe_secs(), 5);
-        let later = now + DEFAULT_KEEPALIVE_RESTORE_DELAY;
+        let later = now + IDLE_TIME_TO_RESET_KEEPALIVE;
         links.close_expired_connections(later);
         assert_eq!(probe_secs(), 60);
         assert!(links.take(later, false, None, UNHEARD_MAX).is_some());

@@ -24,7 +24,7 @@ use super::Upstream;
 use crate::{builtin::limits::client_capacity::ClientCapacity, lock};
 
 /// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection after its client has disconnected. It is short because a
 /// firewall may lose its state for a connection that is idle for longer. The next request on that
 /// connection would be lost, and often could not be retried.
@@ -33,7 +33,7 @@ const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
 /// its locks.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct ConnectionOwner {
+pub(in crate::builtin) struct H2ClientHandle {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
     pub(in crate::builtin) connect_lock: tokio::sync::Mutex<()>,
     /// Locked while a request uses the one HTTP/1.1 endpoint connection that every client may have
@@ -43,19 +43,20 @@ pub(in crate::builtin) struct ConnectionOwner {
 
 /// Permit for an HTTP/1.1 connection to an endpoint. It is either the one that every HTTP/2 client
 /// has, or an additional one from the proxy's capacity.
-pub(in crate::builtin) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
+pub(in crate::builtin) type H1ConnectionPermit =
+    Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
-impl ConnectionOwner {
+impl H2ClientHandle {
     /// Waits until a request of the client may use an HTTP/1.1 connection. If no additional permit
     /// is free, the client's requests take turns on the one connection that it always has.
-    pub(in crate::builtin) async fn acquire_h1_permit(
+    pub(in crate::builtin) async fn acquire_h1_connection_permit(
         &self,
         capacity: &ClientCapacity,
-    ) -> H1Permit {
+    ) -> H1ConnectionPermit {
         tokio::select! {
             biased;
             first = self.own_permit.clone().lock_owned() => Either::Left(first),
-            Some(further) = capacity.acquire_extra_connection() => Either::Right(further),
+            Some(further) = capacity.acquire_extra_endpoint_permits() => Either::Right(further),
         }
     }
 }
@@ -78,7 +79,7 @@ struct H2Connection {
     sender: SendRequest<Bytes>,
     /// Number of requests in flight on this connection.
     requests: Arc<AtomicUsize>,
-    client: Weak<ConnectionOwner>,
+    client: Weak<H2ClientHandle>,
     used: Instant,
 }
 
@@ -132,7 +133,7 @@ impl H2Pool {
         &self,
         sender: Result<SendRequest<Bytes>, Duration>,
         requests: Arc<AtomicUsize>,
-        client: &Arc<ConnectionOwner>,
+        client: &Arc<H2ClientHandle>,
         upstream: &Upstream,
     ) -> Option<ReservedStream> {
         let now = Instant::now();
@@ -152,14 +153,14 @@ impl H2Pool {
         };
         let reserved = link.reserve_stream(now);
         // Do not pool the connection if the endpoint has left the routes in the meantime.
-        if !upstream.is_retired() {
+        if !upstream.is_removed_from_routes() {
             state.connections.push(link);
         }
         Some(reserved)
     }
 
     /// Looks for a connection for a request of `client`. Returns `None` if it has to open one.
-    pub(in crate::builtin) fn lookup(&self, client: &Arc<ConnectionOwner>) -> Option<PoolLookup> {
+    pub(in crate::builtin) fn lookup(&self, client: &Arc<H2ClientHandle>) -> Option<PoolLookup> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         if state.http1_only_until.is_some_and(|until| now < until) {
@@ -196,7 +197,7 @@ impl H2Pool {
             }
             let idle_max = match link.client.strong_count() {
                 0 => ORPHANED_CONNECTION_IDLE_MAX,
-                _ => IDLE_TIME_MAX,
+                _ => POOLED_CONNECTION_IDLE_TIMEOUT,
             };
             link.is_open() && (is_used || waited <= idle_max)
         });

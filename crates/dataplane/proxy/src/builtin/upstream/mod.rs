@@ -21,10 +21,10 @@ use self::{h1_pool::H1Pool, h2_pool::H2Pool};
 use self::{silence::Reachability, source_ports::SourcePorts};
 use super::{
     cancel_flag::CancelFlag,
-    metrics::{call_meter::CurrentInstance, requests::RequestMetrics},
-    tunnel::datagrams::DatagramStreamSlot,
+    metrics::{call_meter::MeteredInstance, requests::RequestMetrics},
+    tunnel::datagrams::SharedDatagramStream,
 };
-use crate::{calls::InstanceName, lock, lost_host_signs::is_host_silent};
+use crate::{calls::InstanceIdentifier, lock, lost_host_signs::probe_host_is_unresponsive};
 
 /// Latencies below this are treated as equal, so that one response delayed by a busy machine does
 /// not shift traffic to other endpoints.
@@ -52,13 +52,13 @@ pub(super) struct Upstream {
     pub(super) requests: RequestMetrics,
     /// The instance at this address, for which calls are counted. `None` on the server side of a
     /// tunnel, which counts no calls.
-    pub(super) instance: Mutex<Option<CurrentInstance>>,
+    pub(super) instance: Mutex<Option<MeteredInstance>>,
     /// Idle HTTP/1.1 connections.
     pub(super) h1_pool: H1Pool,
     /// HTTP/2 connections.
     pub(super) h2_pool: H2Pool,
     /// Stream for UDP sessions, if the endpoint is behind a tunnel.
-    pub(super) datagram_stream: DatagramStreamSlot,
+    pub(super) datagram_stream: SharedDatagramStream,
     pub(super) source_ports: SourcePorts,
     pub(super) reachability: Reachability,
     /// Hash that identifies the endpoint's instance. Set only if its route has
@@ -95,7 +95,7 @@ impl Upstream {
             instance: Mutex::default(),
             h1_pool: H1Pool::default(),
             h2_pool: H2Pool::default(),
-            datagram_stream: DatagramStreamSlot::default(),
+            datagram_stream: SharedDatagramStream::default(),
             source_ports: SourcePorts::default(),
             reachability: Reachability::default(),
             instance_token: AtomicU64::new(0),
@@ -111,7 +111,7 @@ impl Upstream {
 
     /// Returns whether the host neither accepts nor refuses a connection within `limit`. Concurrent
     /// callers share the result.
-    pub(super) async fn is_host_silent(&self, limit: Duration) -> bool {
+    pub(super) async fn probe_host_is_unresponsive(&self, limit: Duration) -> bool {
         let requested = Instant::now();
         let mut host = self.host_probe.lock().await;
         if let Some((tried, is_silent)) = *host
@@ -119,16 +119,16 @@ impl Upstream {
         {
             return is_silent;
         }
-        let is_silent = is_host_silent(self.destination.address, limit).await;
+        let is_silent = probe_host_is_unresponsive(self.destination.address, limit).await;
         *host = Some((Instant::now(), is_silent));
         is_silent
     }
 
     /// Marks the endpoint as removed from the routes, and closes its idle connections. Connections
     /// in use stay open until their request ends or the endpoint's host is lost.
-    pub(super) fn retire(&self) {
+    pub(super) fn mark_removed_from_routes(&self) {
         self.retired.cancel();
-        self.h1_pool.clear_all();
+        self.h1_pool.close_all();
         self.h2_pool.drain_connections();
     }
 
@@ -139,14 +139,14 @@ impl Upstream {
     }
 
     /// Attributes future calls to this endpoint to the instance `name`.
-    pub(super) fn set_instance(&self, name: InstanceName) {
+    pub(super) fn attribute_calls_to_instance(&self, name: InstanceIdentifier) {
         let mut holder = lock(&self.instance);
         if holder.as_ref().is_none_or(|holder| holder.name != name) {
-            *holder = Some(CurrentInstance { name, meter: None });
+            *holder = Some(MeteredInstance { name, meter: None });
         }
     }
 
-    pub(super) fn set_token_and_close_key(&self, token: u64, close_key: Option<u64>) {
+    pub(super) fn set_instance_hash_and_signal_key(&self, token: u64, close_key: Option<u64>) {
         self.instance_token.store(token, Relaxed);
         self.close_key.store(close_key.unwrap_or(0), Relaxed);
         if close_key.is_some() {
@@ -154,7 +154,7 @@ impl Upstream {
         }
     }
 
-    pub(super) fn instance_token(&self) -> u64 {
+    pub(super) fn instance_hash(&self) -> u64 {
         self.instance_token.load(Relaxed)
     }
 
@@ -164,25 +164,25 @@ impl Upstream {
         Some(self.close_key.load(Relaxed)).filter(|token| *token != 0)
     }
 
-    pub(super) fn is_retired(&self) -> bool {
+    pub(super) fn is_removed_from_routes(&self) -> bool {
         self.retired.is_cancelled()
     }
 
     /// Records a sign of life: an accepted connection or a response.
-    pub(super) fn record_contact(&self, now: Instant) {
+    pub(super) fn record_sign_of_life(&self, now: Instant) {
         self.last_contact_millis
             .store(millis_between(self.created, now), Relaxed);
     }
 
     /// Returns the time of the last accepted connection or response. If there was none, returns the
     /// time at which the endpoint was added, since its instance had just been found healthy then.
-    pub(super) fn last_contact(&self) -> Instant {
+    pub(super) fn last_sign_of_life(&self) -> Instant {
         self.created + Duration::from_millis(self.last_contact_millis.load(Relaxed))
     }
 
     /// Records a response's status and its `latency`: the time until its head arrived.
     pub(super) fn record_response(&self, status: u16, latency: Duration, now: Instant) {
-        self.record_contact(now);
+        self.record_sign_of_life(now);
         self.requests.record_response(status, latency);
         self.latency.record(latency, now);
     }
@@ -190,7 +190,7 @@ impl Upstream {
     /// Estimates how long the next request would take, to compare endpoints:
     /// `average latency * (1 + requests in flight / relative_weight)`. `relative_weight` is the
     /// endpoint's weight divided by the largest weight.
-    pub(super) fn load_cost(&self, relative_weight: f64, now: Instant) -> f64 {
+    pub(super) fn estimated_latency_under_load(&self, relative_weight: f64, now: Instant) -> f64 {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
         (waiting + 1.0) * self.latency.decayed_micros(now) as f64
     }
@@ -266,7 +266,7 @@ mod tests {
         const LIMIT: Duration = Duration::from_millis(200);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let upstream = Upstream::new(listener.local_addr().unwrap().into());
-        assert!(!upstream.is_host_silent(LIMIT).await);
+        assert!(!upstream.probe_host_is_unresponsive(LIMIT).await);
         // With a full accept queue the kernel drops SYNs.
         rustix::net::listen(&listener, 0).unwrap();
         let mut waiting = Vec::new();
@@ -275,9 +275,9 @@ mod tests {
         {
             waiting.push(stream);
         }
-        assert!(upstream.is_host_silent(LIMIT).await);
+        assert!(upstream.probe_host_is_unresponsive(LIMIT).await);
         drop(listener);
-        assert!(!upstream.is_host_silent(LIMIT).await);
+        assert!(!upstream.probe_host_is_unresponsive(LIMIT).await);
     }
 
     #[test]
@@ -308,9 +308,9 @@ mod tests {
     fn cost_grows_with_requests_in_flight_relative_to_the_weight() {
         let now = Instant::now();
         let upstream = Upstream::new(std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into());
-        let idle = upstream.load_cost(1.0, now);
+        let idle = upstream.estimated_latency_under_load(1.0, now);
         upstream.open.store(4, Relaxed);
-        assert_eq!(upstream.load_cost(1.0, now), idle * 5.0);
-        assert_eq!(upstream.load_cost(0.5, now), idle * 9.0);
+        assert_eq!(upstream.estimated_latency_under_load(1.0, now), idle * 5.0);
+        assert_eq!(upstream.estimated_latency_under_load(0.5, now), idle * 9.0);
     }
 }

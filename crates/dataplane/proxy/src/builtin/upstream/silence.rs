@@ -3,8 +3,8 @@
 //!
 //! If a service has a backup instance or `OnUnhealthy=close`, its primary and standby may have
 //! swapped roles during the outage. Its endpoints therefore get no connection for
-//! [`PRIMARY_ROLE_SYNC_DELAY`] after their host returns. Otherwise all waiting clients could write
-//! to the former primary.
+//! [`CONNECT_DELAY_AFTER_HOST_RETURNS`] after their host returns. Otherwise all waiting clients
+//! could write to the former primary.
 
 use std::{
     sync::{
@@ -20,13 +20,13 @@ use crate::lock;
 
 /// If no connection was attempted for this long, the next failed attempt counts as the start of a
 /// new outage.
-const OUTAGE_RESET_INTERVAL: Duration = Duration::from_secs(60);
+const GAP_BETWEEN_OUTAGES_MIN: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
 /// Time that a host needs after an outage to sync its service records with its peers and to run a
 /// health check again. Until then it may not know that its primary has become a standby, so clients
 /// of services with such roles may not connect.
-const PRIMARY_ROLE_SYNC_DELAY: Duration = Duration::from_secs(3);
+const CONNECT_DELAY_AFTER_HOST_RETURNS: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.
 #[derive(Debug, Default)]
@@ -76,7 +76,7 @@ impl Reachability {
         }
     }
 
-    pub(in crate::builtin) fn is_untried(&self) -> bool {
+    pub(in crate::builtin) fn has_no_connect_result_yet(&self) -> bool {
         *lock(&self.responsiveness) == HostResponsiveness::Untried
     }
 
@@ -86,7 +86,9 @@ impl Reachability {
         *state = match *state {
             // Ignore results just after the host's return: an attempt that began during the outage
             // may time out only now.
-            HostResponsiveness::Returned(at) if now < at + PRIMARY_ROLE_SYNC_DELAY => return,
+            HostResponsiveness::Returned(at) if now < at + CONNECT_DELAY_AFTER_HOST_RETURNS => {
+                return;
+            }
             HostResponsiveness::DeclaredUnresponsive => return,
             _ if !is_answered => HostResponsiveness::Missed(now),
             HostResponsiveness::Missed(at) if now < at + SILENT_HOST_GRACE_PERIOD => {
@@ -106,7 +108,7 @@ impl Reachability {
             | HostResponsiveness::Missed(_) => true,
             HostResponsiveness::DeclaredUnresponsive => false,
             HostResponsiveness::Returned(at) => {
-                now >= at + PRIMARY_ROLE_SYNC_DELAY || !self.has_roles.load(Relaxed)
+                now >= at + CONNECT_DELAY_AFTER_HOST_RETURNS || !self.has_roles.load(Relaxed)
             }
         }
     }
@@ -115,7 +117,7 @@ impl Reachability {
     pub(in crate::builtin) fn record_outage(&self, last_contact: Instant, now: Instant) -> Instant {
         let mut outage = lock(&self.outage);
         let ongoing = outage.filter(|outage| {
-            last_contact <= outage.first && now < outage.last + OUTAGE_RESET_INTERVAL
+            last_contact <= outage.first && now < outage.last + GAP_BETWEEN_OUTAGES_MIN
         });
         let first = ongoing.map_or(now, |outage| outage.first);
         *outage = Some(Outage { first, last: now });
@@ -138,7 +140,7 @@ mod tests {
             silence.apply_route_state(false, has_roles, now);
             silence.record_connect_result(true, now);
             assert_eq!(silence.allows_connect(now), !has_roles);
-            assert!(silence.allows_connect(now + PRIMARY_ROLE_SYNC_DELAY));
+            assert!(silence.allows_connect(now + CONNECT_DELAY_AFTER_HOST_RETURNS));
         }
     }
 }

@@ -22,7 +22,7 @@ use std::{
 
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::{builtin::limits::ephemeral_ports::PortRange, lock};
+use crate::{builtin::limits::ephemeral_ports::EphemeralPortRange, lock};
 
 /// Duration of TIME_WAIT on Linux.
 const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
 /// The share is small because the kernel's search for a free port gets slow once half of the range
 /// is used. Up to four such shares can be in TIME_WAIT at once: those of two periods, for both
 /// local clients and tunnels.
-const KERNEL_CHOSEN_PORTS_DIVISOR: usize = 8;
+const KERNEL_CHOSEN_PORT_SHARE_DIVISOR: usize = 8;
 /// Number of source ports that a connection tries to bind before it lets the kernel pick one.
 const BIND_ATTEMPTS_MAX: usize = 8;
 
@@ -41,14 +41,15 @@ pub(in crate::builtin) struct SourcePorts(Mutex<SourcePortState>);
 
 #[derive(Debug, Default)]
 struct SourcePortState {
-    period: Option<PortUsagePeriod>,
-    /// Index in [`PortRange::explicit_source_ports`] of the source port that was tried last.
+    period: Option<KernelChosenPortCount>,
+    /// Index in [`EphemeralPortRange::explicit_source_ports`] of the source port that was tried
+    /// last.
     next: usize,
 }
 
 /// Counts the connections in one period whose source port the kernel picked.
 #[derive(Debug)]
-struct PortUsagePeriod {
+struct KernelChosenPortCount {
     start: Instant,
     count: usize,
     /// Source address of the latest connection. Explicit source ports are bound on this IP, since
@@ -61,11 +62,11 @@ impl SourcePorts {
     /// returns a new socket and the address to connect it to.
     pub(in crate::builtin) async fn connect(
         &self,
-        range: &PortRange,
+        range: &EphemeralPortRange,
         create: impl Fn() -> io::Result<(TcpSocket, SocketAddr)>,
     ) -> io::Result<TcpStream> {
         for _ in 0..BIND_ATTEMPTS_MAX {
-            let Some(source) = lock(&self.0).next_source(range, Instant::now()) else {
+            let Some(source) = lock(&self.0).next_address_to_bind(range, Instant::now()) else {
                 break;
             };
             let (socket, destination) = create()?;
@@ -99,9 +100,13 @@ pub(in crate::builtin) fn is_port_unavailable(error: &io::Error) -> bool {
 
 impl SourcePortState {
     /// Returns the address to bind; `None` if the system is to choose.
-    fn next_source(&mut self, range: &PortRange, now: Instant) -> Option<SocketAddr> {
+    fn next_address_to_bind(
+        &mut self,
+        range: &EphemeralPortRange,
+        now: Instant,
+    ) -> Option<SocketAddr> {
         let period = self.current_period(now)?;
-        if period.count < range.count / KERNEL_CHOSEN_PORTS_DIVISOR {
+        if period.count < range.count / KERNEL_CHOSEN_PORT_SHARE_DIVISOR {
             return None;
         }
         let mut source = period.source;
@@ -115,15 +120,15 @@ impl SourcePortState {
         let (start, count) = self
             .current_period(now)
             .map_or((now, 0), |period| (period.start, period.count));
-        self.period = Some(PortUsagePeriod {
+        self.period = Some(KernelChosenPortCount {
             start,
             count: count + 1,
             source,
         });
     }
 
-    fn current_period(&self, now: Instant) -> Option<&PortUsagePeriod> {
-        let is_current = |period: &&PortUsagePeriod| {
+    fn current_period(&self, now: Instant) -> Option<&KernelChosenPortCount> {
+        let is_current = |period: &&KernelChosenPortCount| {
             now.saturating_duration_since(period.start) < TIME_WAIT_PERIOD
         };
         self.period.as_ref().filter(is_current)
@@ -136,18 +141,19 @@ mod tests {
 
     #[test]
     fn system_chooses_a_share_of_the_range_in_each_period() {
-        let range = PortRange {
-            count: 2 * KERNEL_CHOSEN_PORTS_DIVISOR,
+        let range = EphemeralPortRange {
+            count: 2 * KERNEL_CHOSEN_PORT_SHARE_DIVISOR,
             explicit_source_ports: vec![7, 5],
         };
         let (mut state, start) = (SourcePortState::default(), Instant::now());
         let at = |port| SocketAddr::from(([10, 0, 0, 1], port));
         for now in [start, start + TIME_WAIT_PERIOD] {
             for port in [2, 4] {
-                assert_eq!(state.next_source(&range, now), None);
+                assert_eq!(state.next_address_to_bind(&range, now), None);
                 state.count_kernel_chosen_port(at(port), now);
             }
-            let sources = [(); 4].map(|()| state.next_source(&range, now + TIME_WAIT_PERIOD / 2));
+            let sources =
+                [(); 4].map(|()| state.next_address_to_bind(&range, now + TIME_WAIT_PERIOD / 2));
             assert_eq!(sources, [5, 7, 5, 7].map(|port| Some(at(port))));
         }
     }
@@ -162,7 +168,7 @@ mod tests {
 
         // Outside the range of the system, so that no other test gets it.
         const OWN: u16 = 61_357;
-        let range = PortRange {
+        let range = EphemeralPortRange {
             count: 0,
             explicit_source_ports: vec![OWN],
         };

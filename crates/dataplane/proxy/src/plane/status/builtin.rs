@@ -15,7 +15,7 @@ use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
 /// Upper bounds of the latency histogram's buckets, in microseconds. They range from the latency of
 /// an in-memory cache to longer than any client waits. One more bucket, without a bound, holds all
 /// longer times.
-pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
+pub const LATENCY_BUCKET_BOUNDS_MICROS: [u64; 14] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
 ];
@@ -23,7 +23,7 @@ pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
 /// Status of the built-in proxy. Each port's counters are cumulative since its listener was opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PlaneStatus {
+pub struct BuiltinProxyStatus {
     /// Process ID of the data plane; `None` while it is unknown.
     pub process: Option<u32>,
     /// Status of each TCP port, by ServicePort.
@@ -61,7 +61,8 @@ pub struct PlaneStatus {
 pub struct StandInsStatus {
     /// Services with a connected stand-in.
     pub services: Vec<StandInStatus>,
-    /// Reason why stand-ins cannot connect. It is reported only while the cluster has a Compose project.
+    /// Reason why stand-ins cannot connect. It is reported only while the cluster has a Compose
+    /// project.
     pub failure: Option<String>,
 }
 
@@ -106,7 +107,7 @@ pub struct TunnelStatus {
     pub called: Vec<SocketAddr>,
 }
 
-impl PlaneStatus {
+impl BuiltinProxyStatus {
     /// Returns the statuses of the TCP ports or of the UDP ports.
     pub fn ports_of_protocol(&self, protocol: Protocol) -> &PortMap<PortStatus> {
         match protocol {
@@ -343,8 +344,8 @@ pub struct RequestStatus {
     /// Requests that were sent, at least in part, and got no response.
     pub failed: u64,
     /// Histogram of the time from the selection of the endpoint to the response head: one count for
-    /// each of [`BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
-    pub buckets: [u64; BUCKET_BOUNDS_MICROS.len() + 1],
+    /// each of [`LATENCY_BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
+    pub buckets: [u64; LATENCY_BUCKET_BOUNDS_MICROS.len() + 1],
     /// Sum of all response times in `buckets`, in microseconds.
     pub sum_micros: u64,
 }
@@ -447,7 +448,7 @@ impl ListenError {
             .fix(remedy)
     }
 
-    pub(crate) fn published_locally(address: SocketAddr) -> Self {
+    pub(crate) fn port_published_by_container(address: SocketAddr) -> Self {
         let reason = PUBLISHED_LOCALLY_REASON.to_owned();
         Self::Other { address, reason }
     }

@@ -26,7 +26,7 @@ pub struct EnvoyStatus {
     #[serde(skip_deserializing)]
     pub resources: BTreeMap<&'static str, usize>,
     /// Open streams, one for each Envoy.
-    pub streams: Vec<StreamStatus>,
+    pub streams: Vec<XdsStreamStatus>,
     /// Number of streams that were rejected because too many were open.
     pub streams_refused: u64,
     /// Resources that at least one Envoy rejects, at most 1,024 of them.
@@ -59,7 +59,8 @@ impl EnvoyStatus {
 /// Status of one Envoy's open xDS stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct StreamStatus {
+#[schemars(rename = "StreamStatus")]
+pub struct XdsStreamStatus {
     /// Node ID of the Envoy; empty until it has sent one.
     pub node: String,
     /// Variant of the xDS protocol: `sotw` (state of the world) or `delta`.

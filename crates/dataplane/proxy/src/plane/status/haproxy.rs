@@ -13,7 +13,7 @@ pub struct HaproxyStatus {
     #[serde(skip_deserializing)]
     pub mode: &'static str,
     /// Whether HAProxy runs the newest configuration.
-    pub state: State,
+    pub state: HaproxyConfigState,
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
     /// Current problem, with its remedy.
@@ -51,12 +51,13 @@ impl HaproxyStatus {
 /// Whether HAProxy runs the newest configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", rename = "HaproxyState")]
-pub enum State {
+pub enum HaproxyConfigState {
     /// There are no routes yet. A running HAProxy stays unchanged.
     #[default]
     Waiting,
     /// HAProxy runs the newest configuration.
     Applied,
-    /// A change failed. HAProxy runs the last applied configuration, and `trouble` gives the reason.
+    /// A change failed. HAProxy runs the last applied configuration, and `trouble` gives the
+    /// reason.
     Failed,
 }

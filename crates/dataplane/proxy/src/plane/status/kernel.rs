@@ -14,16 +14,17 @@ use crate::traffic::{EndpointTraffic, Traffic};
 pub struct KernelStatus {
     /// The kernel mechanism that sends connections to their endpoints.
     #[serde(skip_deserializing)]
-    pub mechanism: Mechanism,
+    pub mechanism: RedirectMechanism,
     /// Always empty. Kept for API compatibility.
     pub table: String,
     /// Whether the kernel's maps match the routes.
-    pub state: KernelState,
+    pub state: KernelSyncState,
     /// Current problem, as text; `None` if there is none.
     pub trouble: Option<String>,
     /// Remedy for the current problem, if one is known.
     pub remedy: Option<String>,
-    /// Whether connections to dead endpoints stay open, because the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+    /// Whether connections to dead endpoints stay open, because the kernel lacks
+    /// `CONFIG_INET_DIAG_DESTROY`.
     pub cannot_close: bool,
     /// Most recent problem; `None` if there was none.
     pub last_error: Option<String>,
@@ -54,7 +55,8 @@ pub struct KernelStatus {
     pub apply_total: Duration,
     /// Number of dead endpoints whose connections the agent closes.
     pub dead_endpoints: usize,
-    /// Services in tcp mode that the built-in proxy serves instead, by ServicePort, with the reason.
+    /// Services in tcp mode that the built-in proxy serves instead, by ServicePort, with the
+    /// reason.
     pub left_to_builtin: Arc<BTreeMap<u16, String>>,
     /// Services that the kernel serves, by ServicePort. May be a few seconds out of date.
     pub ports: Arc<BTreeMap<u16, KernelPort>>,
@@ -88,7 +90,7 @@ impl KernelStatus {
                 };
                 traffic
                     .port_entry(*number)
-                    .add_endpoint_and_total(endpoint, true);
+                    .add_endpoint_and_update_totals(endpoint, true);
             }
         }
     }
@@ -97,7 +99,8 @@ impl KernelStatus {
 /// The kernel mechanism that sends connections to their endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Mechanism {
+#[schemars(rename = "Mechanism")]
+pub enum RedirectMechanism {
     /// No programs are attached.
     #[default]
     None,
@@ -141,7 +144,8 @@ pub struct KernelEndpoint {
 /// Whether the kernel's maps match the routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum KernelState {
+#[schemars(rename = "KernelState")]
+pub enum KernelSyncState {
     /// There are no routes yet. Existing maps stay unchanged.
     #[default]
     Waiting,
@@ -149,6 +153,7 @@ pub enum KernelState {
     Applied,
     /// The kernel rejected a change. The built-in proxy serves the services concerned.
     Failed,
-    /// The kernel cannot be used, and `trouble` gives the reason. The built-in proxy serves everything.
+    /// The kernel cannot be used, and `trouble` gives the reason. The built-in proxy serves
+    /// everything.
     Unusable,
 }

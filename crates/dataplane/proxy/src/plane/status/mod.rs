@@ -14,9 +14,9 @@ use crate::traffic::Traffic;
 
 /// Status of one kind of data plane.
 #[derive(Debug, Clone)]
-pub enum PlaneDetail {
+pub enum PlaneSpecificStatus {
     /// Status of the built-in proxy.
-    Builtin(Arc<builtin::PlaneStatus>),
+    Builtin(Arc<builtin::BuiltinProxyStatus>),
     /// Status of the kernel (BPF) data plane.
     Kernel(Arc<kernel::KernelStatus>),
     /// Status of the HAProxy data plane.
@@ -25,7 +25,7 @@ pub enum PlaneDetail {
     Envoy(Arc<envoy::EnvoyStatus>),
 }
 
-impl PlaneDetail {
+impl PlaneSpecificStatus {
     /// Returns the problems that the control loop cannot fix by retrying.
     pub fn problems(&self) -> Vec<Problem> {
         match self {

@@ -16,7 +16,7 @@ use sys::text::format_list;
 
 use super::task::RolloutTask;
 use crate::{
-    deploy::effects::{Agent, Engine},
+    deploy::effects::{AgentApi, ContainerEngine},
     project::LocalContainer,
 };
 
@@ -24,49 +24,49 @@ use crate::{
 /// The number is limited because each one takes time to start.
 const PLACEHOLDER_CONTAINERS_MAX: usize = 32;
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Runs `task`, which replaces the containers of `services`, with placeholders in place so that
     /// the new containers get the old IP addresses.
-    pub(super) async fn with_preserved_addresses(
+    pub(super) async fn with_container_ips_preserved(
         &self,
         services: &[&str],
         task: Pin<Box<dyn Future<Output = Result<(), Error>> + '_>>,
     ) -> Result<(), Error> {
         let mut placeholders = Vec::new();
-        for (network, known) in self.cached_addresses_by_network(services) {
-            self.begin_action(
+        for (network, known) in self.caller_cached_ips_by_network(services) {
+            self.begin_progress_action(
                 &self.release.progress_label(services),
                 "reserve its IP address",
             );
             self.warn_if_failed(
-                self.reserve_lower_addresses(&network, &known, &mut placeholders)
+                self.occupy_free_addresses_below(&network, &known, &mut placeholders)
                     .await,
             );
         }
         let outcome = task.await;
         let ends = placeholders
             .into_iter()
-            .map(|one| self.engine.stop_placeholder(one));
+            .map(|one| self.engine.stop_ip_placeholder(one));
         join_all(ends).await;
         outcome
     }
 
     /// Stores the IP addresses of these containers in the release record, by service.
-    pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
+    pub(super) fn record_container_ips(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
-            if container.is_up() && self.release.should_record_addresses(&container.service) {
+            if container.is_up() && self.release.should_record_ip_addresses(&container.service) {
                 let addresses = present.entry(container.service.clone()).or_default();
                 addresses.extend(&container.addresses);
             }
         }
         let recorded = &mut self.release_record_mut().addresses;
-        recorded.retain(|name, _| self.release.should_record_addresses(name));
+        recorded.retain(|name, _| self.release.should_record_ip_addresses(name));
         recorded.extend(present);
     }
 
-    pub(super) fn has_cached_address(&self, container: &LocalContainer) -> bool {
-        let cached = self.changes().cached_addresses(&container.service);
+    pub(super) fn has_caller_cached_ip(&self, container: &LocalContainer) -> bool {
+        let cached = self.changes().ips_cached_by_callers(&container.service);
         container
             .addresses
             .iter()
@@ -85,30 +85,33 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let is_vacant =
             |address: &&IpAddr| !serving.iter().any(|one| one.addresses.contains(address));
         let vacant = changes
-            .networks_of(name)
+            .shared_networks_of(name)
             .map(|network| network.addresses.iter().filter(is_vacant).count());
         let permanent = serving
             .iter()
-            .filter(|one| self.has_cached_address(one))
+            .filter(|one| self.has_caller_cached_ip(one))
             .count();
         vacant
             .max()
             .unwrap_or(0)
-            .min(self.release.replicas(name).saturating_sub(permanent))
+            .min(self.release.replica_count(name).saturating_sub(permanent))
     }
 
     /// Returns, by network, the services' IP addresses that direct callers may have cached. Static
     /// addresses need no placeholders and are left out.
-    fn cached_addresses_by_network(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    fn caller_cached_ips_by_network(
+        &self,
+        services: &[&str],
+    ) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let changes = self.changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
         for name in services {
-            let containers = self.release.containers(name);
+            let containers = self.release.initial_containers(name);
             let is_fixed = |address: &IpAddr| {
                 let mut fixed = containers.clone().flat_map(|old| &old.fixed_addresses);
                 fixed.any(|fixed| fixed == address)
             };
-            for shared in changes.networks_of(name) {
+            for shared in changes.shared_networks_of(name) {
                 let Some(network) = &shared.bridge else {
                     continue;
                 };
@@ -122,22 +125,22 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         known
     }
 
-    async fn reserve_lower_addresses(
+    async fn occupy_free_addresses_below(
         &self,
         network: &str,
         known: &BTreeSet<IpAddr>,
-        placeholders: &mut Vec<E::Placeholder>,
+        placeholders: &mut Vec<E::IpPlaceholder>,
     ) -> Result<(), Error> {
         let is_below = |address: &IpAddr| {
             let mut above = known.range(address..);
             !known.contains(address) && above.any(|above| above.is_ipv4() == address.is_ipv4())
         };
         while placeholders.len() < PLACEHOLDER_CONTAINERS_MAX {
-            let (placeholder, addresses) = self.engine.start_placeholder(network).await?;
+            let (placeholder, addresses) = self.engine.start_ip_placeholder(network).await?;
             if !addresses.iter().any(is_below) {
                 // All lower addresses are taken now. Stop this last placeholder: if the old
                 // container is already gone, it may hold the very address that is wanted.
-                self.engine.stop_placeholder(placeholder).await;
+                self.engine.stop_ip_placeholder(placeholder).await;
                 break;
             }
             placeholders.push(placeholder);
@@ -161,12 +164,15 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 .any(|container| container.addresses.contains(address))
         };
         let misled = changes
-            .networks_of(name)
+            .shared_networks_of(name)
             .filter(|network| network.was_down || !network.addresses.iter().all(is_kept));
         let misled: BTreeSet<_> = misled.flat_map(|network| &network.neighbours).collect();
-        let change = if changes.networks_of(name).any(|network| network.was_down) {
+        let change = if changes
+            .shared_networks_of(name)
+            .any(|network| network.was_down)
+        {
             "was down, and may have a new IP address"
-        } else if self.release.has_port(name, &changes) {
+        } else if self.release.declares_or_listens_on_port(name, &changes) {
             "has a new IP address"
         } else {
             return;

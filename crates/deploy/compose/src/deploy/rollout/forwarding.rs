@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use catalog::Protocol;
-use discovery::docker::project::NAMED_PORTS_MAX;
+use discovery::docker::project::STAND_IN_PORTS_MAX;
 use problem::Error;
 use sys::text::format_list;
 
@@ -16,9 +16,9 @@ use super::task::RolloutTask;
 use crate::{
     deploy::{
         changes::SharedNetwork,
-        effects::{ActionOutcome, Agent, Engine},
+        effects::{ActionOutcome, AgentApi, ContainerEngine},
     },
-    engine::forwarder::Forwarder,
+    engine::forwarder::ForwarderSpec,
     project::LocalContainer,
 };
 
@@ -30,7 +30,7 @@ enum ForwardingOutcome {
     Lost,
 }
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Runs `replacement`, which uses temporary containers, and then forwards their IP addresses to
     /// the service. The caller must keep the lower free addresses occupied with placeholder
     /// containers meanwhile.
@@ -42,7 +42,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         // Create the forwarder image up front: that takes seconds the first time, and no address
         // should be unreachable for that long.
         self.warn_if_failed(self.engine.ensure_forwarder_image().await);
-        for network in self.shared_networks(name) {
+        for network in self.networks_shared_with_callers(name) {
             for id in &network.forwarders {
                 self.warn_if_failed(self.engine.remove(id).await);
             }
@@ -52,7 +52,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let mut serving = self.engine.containers(name).await.unwrap_or_default();
         serving.retain(LocalContainer::is_up);
         let mut misled = BTreeSet::new();
-        for network in self.shared_networks(name) {
+        for network in self.networks_shared_with_callers(name) {
             let forwarded = self.start_forwarders(&network, &serving).await;
             if forwarded != Ok(ForwardingOutcome::Kept) {
                 misled.extend(network.neighbours);
@@ -84,8 +84,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    fn shared_networks(&self, name: &str) -> Vec<SharedNetwork> {
-        self.changes().networks_of(name).cloned().collect()
+    fn networks_shared_with_callers(&self, name: &str) -> Vec<SharedNetwork> {
+        self.changes().shared_networks_of(name).cloned().collect()
     }
 
     async fn start_forwarders(
@@ -115,9 +115,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 other.forwarders_max = other.forwarders_max.saturating_sub(added);
             }
         }
-        self.begin_action(service, "forward the temporary IP address");
+        self.begin_progress_action(service, "forward the temporary IP address");
         while let Some(&address) = vacant.first() {
-            let forwarder = Forwarder {
+            let forwarder = ForwarderSpec {
                 service,
                 network: bridge,
                 address,
@@ -138,7 +138,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             vacant.retain(|address: &IpAddr| !started.addresses.contains(address));
         }
         self.end_action(ActionOutcome::Done);
-        let mut declared = self.release.plan.project.ports(service).into_iter();
+        let mut declared = self
+            .release
+            .plan
+            .project
+            .declared_and_implied_ports(service)
+            .into_iter();
         let has_udp = declared.any(|(protocol, _)| protocol != Protocol::Tcp);
         Ok(if has_udp {
             ForwardingOutcome::Lost
@@ -158,7 +163,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
         let mut ports = BTreeSet::new();
         for port in open.into_iter().chain(exposed) {
-            if ports.len() < NAMED_PORTS_MAX {
+            if ports.len() < STAND_IN_PORTS_MAX {
                 ports.insert(port);
             }
         }

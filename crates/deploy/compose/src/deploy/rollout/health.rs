@@ -9,22 +9,22 @@ use problem::{Error, Exit, Problem};
 use sys::text::{pluralize, values::format_duration};
 use tokio::time::{Instant, timeout};
 
-use super::task::{POLL_INTERVAL, RolloutTask};
+use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::{
-        effects::{ActionOutcome, Agent, Engine, HealthCheckResult},
+        effects::{ActionOutcome, AgentApi, ContainerEngine, HealthCheckResult},
         logs, ports,
-        release::progress_label_of,
+        release::progress_label_for_containers,
     },
     project::LocalContainer,
 };
 
 /// How long a deploy waits for a container without a `healthcheck` to become healthy, if
 /// `--timeout` is not given.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
+const BECOME_HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a dependency on another host to become healthy. That host may still be
 /// pulling its images.
-const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
+const DEPENDENCY_HEALTHY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A `healthcheck` interval of at least this length triggers a note about the slow first check.
 const SLOW_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,7 +50,7 @@ enum HealthIssue {
     Final(String),
 }
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Waits until containers are healthy and stay healthy for the watch period. The restart counts
     /// in `containers` are the baseline for detecting crashes.
     pub(super) async fn wait_until_stable(
@@ -58,14 +58,17 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         containers: &[LocalContainer],
         tolerance: RestartTolerance,
     ) -> Result<(), Error> {
-        let subject = progress_label_of(containers);
-        self.begin_action(&subject, "wait until healthy");
+        let subject = progress_label_for_containers(containers);
+        self.begin_progress_action(&subject, "wait until healthy");
         let deadline = self.health_deadline();
         loop {
             let healthy = self.await_health(containers, tolerance, deadline).await?;
-            let watch = self.watch_period(&healthy);
+            let watch = self.stability_watch_period(&healthy);
             if !watch.is_zero() {
-                self.begin_action(&subject, &format!("watch for {}", format_duration(watch)));
+                self.begin_progress_action(
+                    &subject,
+                    &format!("watch for {}", format_duration(watch)),
+                );
             }
             match self.watch_for_issue(&healthy, tolerance, watch).await? {
                 None => return Ok(()),
@@ -74,7 +77,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 {
                     self.end_action(ActionOutcome::Failed);
                     self.warn(&format!("{}: {reason}", container.name));
-                    self.begin_action(&subject, "wait until healthy again");
+                    self.begin_progress_action(&subject, "wait until healthy again");
                 }
                 Some((container, issue)) => {
                     return Err(self.health_error(&container, issue).await);
@@ -84,18 +87,24 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     pub(super) fn health_deadline(&self) -> Instant {
-        Instant::now() + self.changes().options.timeout.unwrap_or(HEALTH_TIMEOUT)
+        Instant::now()
+            + self
+                .changes()
+                .options
+                .timeout
+                .unwrap_or(BECOME_HEALTHY_TIMEOUT)
     }
 
-    pub(super) fn watch_period(&self, containers: &[LocalContainer]) -> Duration {
+    pub(super) fn stability_watch_period(&self, containers: &[LocalContainer]) -> Duration {
         let running = containers
             .iter()
             .filter(|container| container.is_up() && !container.is_stand_in);
         let times = running.map(|container| {
-            self.changes()
-                .options
-                .watch
-                .unwrap_or_else(|| self.release.service(&container.service).monitor_period())
+            self.changes().options.watch.unwrap_or_else(|| {
+                self.release
+                    .service(&container.service)
+                    .configured_monitor_period()
+            })
         });
         times.max().unwrap_or_default()
     }
@@ -112,7 +121,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let present = self.reinspect_containers(&known).await?;
             present
                 .iter()
-                .for_each(|container| self.explain_slow_check(container, began));
+                .for_each(|container| self.report_long_healthcheck_interval(container, began));
             let Some((container, issue)) =
                 self.worst_health_issue(&known, &present, tolerance).await
             else {
@@ -130,18 +139,18 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 HealthIssue::Pending(reason) | HealthIssue::Port(reason)
                     if Instant::now() < deadline =>
                 {
-                    self.show_detail(&reason);
+                    self.show_progress_detail(&reason);
                 }
                 issue => return Err(self.health_error(&container, issue).await),
             }
             known = present;
             Ok(None)
         };
-        self.wait_until(POLL_INTERVAL, healthy).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, healthy).await
     }
 
     /// Explains, once per service, that the deploy is waiting for a long `healthcheck` interval.
-    fn explain_slow_check(&self, container: &LocalContainer, began: Instant) {
+    fn report_long_healthcheck_interval(&self, container: &LocalContainer, began: Instant) {
         let name = &container.service;
         if let Some(interval) = container
             .first_check_after
@@ -169,7 +178,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 .await;
             Ok((issue.is_some() || Instant::now() >= until).then_some(issue))
         };
-        self.wait_until(POLL_INTERVAL, verdict).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, verdict).await
     }
 
     pub(super) async fn are_healthy(&self, containers: &[LocalContainer]) -> bool {
@@ -210,10 +219,10 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             let reason = self.describe_crash(container).await?;
             // A renamed service is not allowed to crash and restart, because the working container
             // that it replaces is down in the meantime.
-            let is_successor = !self.is_outdated(container)
+            let is_successor = !self.is_marked_for_replacement(container)
                 && self
                     .release
-                    .orphans()
+                    .orphan_containers()
                     .any(|orphan| orphan.is_up() && orphan.conflicts_with(container));
             return match tolerance {
                 _ if is_successor => Some(HealthIssue::Final(reason)),
@@ -222,7 +231,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 }
                 RestartTolerance::Restarts
                     if container.has_succeeded()
-                        && self.release.plan.project.may_exit(&container.service) =>
+                        && self
+                            .release
+                            .plan
+                            .project
+                            .may_run_to_completion(&container.service) =>
                 {
                     None
                 }
@@ -243,8 +256,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 let reason = format!("its health check failed: {output}");
                 // If the container passed an earlier deploy, a failed check may only mean that it
                 // is busy, so keep waiting.
-                let has_passed = !self.is_outdated(container)
-                    && !self.release.is_new(container)
+                let has_passed = !self.is_marked_for_replacement(container)
+                    && !self.release.is_created_by_this_run(container)
                     && !self
                         .release_record_mut()
                         .unfinished
@@ -283,7 +296,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 Some("the sidecar agent has not checked its health yet".to_owned())
             }
             Ok(HealthCheckResult::Fails(_))
-                if !self.must_pass_agent_check(container) || self.is_standby(container).await =>
+                if !self.must_pass_agent_check(container)
+                    || self.is_standby_of_remote_primary(container).await =>
             {
                 None
             }
@@ -313,7 +327,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     /// Runs `task`, and fails as soon as one of these containers exits.
-    pub(super) async fn fail_on_container_exit<T>(
+    pub(super) async fn run_failing_if_container_exits<T>(
         &self,
         containers: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
@@ -321,11 +335,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         let mut task = Box::pin(task);
         // Alternate between the task and the polls, since cancelling a poll would drop its
         // connection to Docker.
-        let finished = async || match timeout(POLL_INTERVAL, &mut task).await {
+        let finished = async || match timeout(CONTAINER_POLL_INTERVAL, &mut task).await {
             Ok(outcome) => outcome.map(Some),
             Err(_) => self.require_running(containers).await.map(|()| None),
         };
-        self.wait_until(Duration::ZERO, finished).await
+        self.poll_until_some(Duration::ZERO, finished).await
     }
 
     pub(super) async fn require_running(&self, containers: &[LocalContainer]) -> Result<(), Error> {
@@ -344,21 +358,24 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     pub(super) async fn await_dependencies(&self, services: &[&str]) -> Result<(), Error> {
         let of_all = services
             .iter()
-            .flat_map(|name| self.release.service(name).healthy_dependencies());
+            .flat_map(|name| self.release.service(name).dependencies_required_healthy());
         let dependencies: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
-        let mut containers = self.containers(&dependencies).await?;
+        let mut containers = self.list_service_containers(&dependencies).await?;
         containers.retain(|container| !container.health.is_passing());
         let subject = self.release.progress_label(services);
         let (began, timeout) = (Instant::now(), self.changes().options.timeout);
         for container in containers {
             let is_failing = container.health == HealthState::Unhealthy && !container.is_stand_in;
             let limit = timeout.unwrap_or(if is_failing {
-                HEALTH_TIMEOUT
+                BECOME_HEALTHY_TIMEOUT
             } else {
-                DEPENDENCY_TIMEOUT
+                DEPENDENCY_HEALTHY_TIMEOUT
             });
-            self.begin_action(&subject, &format!("wait for {}", container.service));
-            if self.await_dependency(&container.id, began + limit).await? {
+            self.begin_progress_action(&subject, &format!("wait for {}", container.service));
+            if self
+                .wait_for_healthy_dependency(&container.id, began + limit)
+                .await?
+            {
                 continue;
             }
             let limit = format_duration(limit);
@@ -387,16 +404,20 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     /// Waits for a dependency's container, and returns whether it became healthy before `deadline`.
-    async fn await_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Error> {
+    async fn wait_for_healthy_dependency(
+        &self,
+        id: &str,
+        deadline: Instant,
+    ) -> Result<bool, Error> {
         let began = Instant::now();
         let verdict = async || {
             let container = self.engine.inspect(id).await?;
-            self.explain_slow_check(&container, began);
+            self.report_long_healthcheck_interval(&container, began);
             if container.health.is_passing() {
                 return Ok(Some(true));
             }
             if container.is_stand_in {
-                self.show_detail(&no_healthy_instance_message(
+                self.show_progress_detail(&no_healthy_instance_message(
                     &self.release.qualified_name(&container.service),
                 ));
             } else if let Some(HealthIssue::Final(reason)) = self
@@ -407,11 +428,16 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             }
             Ok((Instant::now() >= deadline).then_some(false))
         };
-        self.wait_until(POLL_INTERVAL, verdict).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, verdict).await
     }
 
     async fn health_error(&self, container: &LocalContainer, issue: HealthIssue) -> Error {
-        let limit = format_duration(self.changes().options.timeout.unwrap_or(HEALTH_TIMEOUT));
+        let limit = format_duration(
+            self.changes()
+                .options
+                .timeout
+                .unwrap_or(BECOME_HEALTHY_TIMEOUT),
+        );
         let late = |reason| match container.restarts {
             0 => format!("not healthy after {limit}: {reason}"),
             count => format!(
@@ -466,7 +492,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         if self.is_restart_tolerated(container) {
             return None;
         }
-        let last_run = self.engine.last_run(&container.id).await;
+        let last_run = self.engine.container_last_run(&container.id).await;
         let has_port = !self.required_ports(container).is_empty();
         let baseline = self.baseline(&container.service).await;
         if baseline.classify_exit(&last_run, has_port) != ExitVerdict::Crash {

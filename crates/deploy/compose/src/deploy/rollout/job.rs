@@ -8,9 +8,9 @@ use docker::ContainerState;
 use problem::Error;
 use tokio::time::Instant;
 
-use super::task::{POLL_INTERVAL, RolloutTask};
+use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
 use crate::{
-    deploy::effects::{Agent, Engine, RecreatePolicy},
+    deploy::effects::{AgentApi, ContainerEngine, RecreatePolicy},
     files::DeployPhase,
     project::LocalContainer,
 };
@@ -18,18 +18,18 @@ use crate::{
 /// Interval between polls of the lock container's log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn run_job(&self, job: &str) -> Result<(), Error> {
         self.await_dependencies(&[job]).await?;
-        let earlier = self.containers(&[job]).await?;
+        let earlier = self.list_service_containers(&[job]).await?;
         if earlier.iter().any(LocalContainer::is_up) {
             // Wait for the job's earlier run, because Compose would kill a job that is still
             // running.
-            self.begin_action(job, "wait for the previous run to finish");
+            self.begin_progress_action(job, "wait for the previous run to finish");
             self.await_job_exit(job).await?;
         }
         self.start_job(job).await?;
-        self.begin_action(job, "run");
+        self.begin_progress_action(job, "run");
         let ended = self.await_job_exit(job).await?;
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
             return self
@@ -52,12 +52,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     async fn start_job(&self, job: &str) -> Result<(), Error> {
         let Some(lock) = self.release.job_lock_service(job) else {
-            self.begin_action(job, "start");
+            self.begin_progress_action(job, "start");
             return self
                 .compose_up(&[job], RecreatePolicy::ReplaceOutdated)
                 .await;
         };
-        self.begin_action(job, "acquire the job lock");
+        self.begin_progress_action(job, "acquire the job lock");
         let services = [&*lock, job];
         let started = tokio::select! {
             started = self.compose_up(&services, RecreatePolicy::ReplaceOutdated) => started,
@@ -91,11 +91,11 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                     .await
                     .pop()
                     .unwrap_or_default();
-                self.show_detail(line.trim_start_matches("sidecar: "));
+                self.show_progress_detail(line.trim_start_matches("sidecar: "));
             }
             Ok(None)
         };
-        self.wait_until(LOG_POLL_INTERVAL, show).await
+        self.poll_until_some(LOG_POLL_INTERVAL, show).await
     }
 
     /// Waits for a job to exit. A job may run for any length of time, and continues if the command
@@ -109,6 +109,6 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let containers = self.engine.containers(job).await?;
             Ok((!containers.iter().any(is_unfinished)).then_some(containers))
         };
-        self.wait_until(POLL_INTERVAL, ended).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, ended).await
     }
 }

@@ -34,9 +34,9 @@ use problem::{Error, Exit};
 
 use self::{health::RestartTolerance, task::RolloutTask};
 use super::{
-    changes::Changes,
-    effects::{ActionOutcome, Agent, Engine, Progress, RecreatePolicy},
-    release::{Release, Replacement, Step},
+    changes::DeployChanges,
+    effects::{ActionOutcome, AgentApi, ContainerEngine, ProgressReporter, RecreatePolicy},
+    release::{DeployStep, Release, Replacement},
 };
 use crate::{files::DeployPhase, project::LocalContainer, rules::verification::VerificationScope};
 
@@ -45,10 +45,10 @@ pub struct Rollout<'a, E, A> {
     pub release: Release<'a>,
     pub engine: &'a E,
     pub agent: &'a A,
-    pub progress: &'a dyn Progress,
+    pub progress: &'a dyn ProgressReporter,
     /// The outdated containers, the release record and the snapshots. The steps update them as they
     /// run.
-    pub changes: RefCell<Changes>,
+    pub changes: RefCell<DeployChanges>,
     /// Set by Ctrl-C. The next wait then returns an error, which rolls back the current step.
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.
@@ -63,12 +63,12 @@ impl<E, A> fmt::Debug for Rollout<'_, E, A> {
     }
 }
 
-impl<E: Engine, A: Agent> Rollout<'_, E, A> {
-    pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Error> {
+impl<E: ContainerEngine, A: AgentApi> Rollout<'_, E, A> {
+    pub async fn run(&self, steps: &[DeployStep<'_>]) -> Result<(), Error> {
         let task = RolloutTask::new(self, 0);
         task.record_ports_of_current_containers();
-        task.record_addresses(self.release.plan.containers);
-        let outcome = match Box::pin(task.execute_all(steps)).await {
+        task.record_container_ips(self.release.plan.containers);
+        let outcome = match Box::pin(task.execute_steps(steps)).await {
             Ok(()) => {
                 task.clear_pending_record_entries();
                 Ok(())
@@ -79,7 +79,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
         };
-        task.warn_if_failed(task.store_record().await);
+        task.warn_if_failed(task.save_record_and_prune_snapshots().await);
         let concluded = async {
             outcome?;
             task.finish_successful_run().await
@@ -88,7 +88,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
             return Ok(());
         };
         task.end_action(ActionOutcome::Failed);
-        Err(task.report_failure(error).await)
+        Err(task.report_failed_deploy(error).await)
     }
 
     /// Runs the replacements in parallel. Each succeeds or is rolled back independently. The first
@@ -110,28 +110,28 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     }
 }
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
-    async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Error> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
+    async fn execute_steps(&self, steps: &[DeployStep<'_>]) -> Result<(), Error> {
         for (position, step) in steps.iter().enumerate() {
             self.check_interrupted()?;
-            if position > 0 && matches!(step, Step::Replace(_) | Step::Remove { .. }) {
+            if position > 0 && matches!(step, DeployStep::Replace(_) | DeployStep::Remove { .. }) {
                 self.verify_stable(VerificationScope::Crashes).await?;
             }
             self.record_step_start(step).await?;
             match step {
-                Step::Start(services) => {
-                    self.hold_traffic_during_and_after(
-                        &self.incoming_services(),
+                DeployStep::Start(services) => {
+                    self.run_and_keep_traffic_withheld(
+                        &self.services_moving_to_this_host(),
                         &[],
                         Box::pin(self.start_services(services)),
                     )
                     .await?;
                 }
-                Step::Check(services) => self.check_health(services).await?,
-                Step::Job(job) => self.run_job(job).await?,
-                Step::Replace(replacements) => self.rollout.replace_all(replacements).await?,
-                Step::Retire(orphan) => self.stop_orphaned_service(orphan).await?,
-                Step::Remove { service, kept } => self.scale_down(service, *kept).await?,
+                DeployStep::Check(services) => self.check_health(services).await?,
+                DeployStep::Job(job) => self.run_job(job).await?,
+                DeployStep::Replace(replacements) => self.rollout.replace_all(replacements).await?,
+                DeployStep::Retire(orphan) => self.stop_orphaned_service(orphan).await?,
+                DeployStep::Remove { service, kept } => self.scale_down(service, *kept).await?,
             }
             self.end_action(ActionOutcome::Done);
         }
@@ -141,14 +141,14 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn start_services(&self, services: &[&str]) -> Result<(), Error> {
         self.await_dependencies(services).await?;
         let start = async {
-            self.begin_action(&self.release.progress_label(services), "start");
+            self.begin_progress_action(&self.release.progress_label(services), "start");
             self.compose_up(services, RecreatePolicy::ReplaceOutdated)
                 .await
         };
         // When a service moves between hosts, its container replaces its stand-in or the reverse,
         // and should get the same IP address.
         let outcome = self
-            .with_preserved_addresses(services, Box::pin(start))
+            .with_container_ips_preserved(services, Box::pin(start))
             .await;
         for name in services.iter().filter(|name| self.release.is_local(name)) {
             self.warn_of_lost_addresses(name).await;
@@ -161,26 +161,26 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
         self.engine
             .update_mounted_files(services, DeployPhase::Start)?;
-        let started = self.engine.up(services, existing).await;
+        let started = self.engine.compose_up(services, existing).await;
         for name in services {
             self.warn_if_failed(self.restore_container_names(name).await);
         }
-        started.map_err(|error| error.with_exit(Exit::Unhealthy))
+        started.map_err(|error| error.with_exit_code(Exit::Unhealthy))
     }
 
     async fn check_health(&self, services: &[&str]) -> Result<(), Error> {
-        let containers = self.containers(services).await?;
+        let containers = self.list_service_containers(services).await?;
         let stable = Box::pin(self.wait_until_stable(&containers, RestartTolerance::Restarts));
-        self.with_traffic_held(&self.incoming_services(), &[], stable)
+        self.with_traffic_withheld(&self.services_moving_to_this_host(), &[], stable)
             .await?;
         let mut running = self.reinspect_containers(&containers).await?;
         running.retain(LocalContainer::is_up);
         let routed = self
-            .fail_on_container_exit(&running, self.await_routes(&running))
+            .run_failing_if_container_exits(&running, self.await_routes(&running))
             .await;
         self.tolerate_unconfirmed_route(routed)?;
-        self.watch_incoming_services(&running).await?;
-        self.mark_passed(services, &running).await;
+        self.watch_incoming_error_rates(&running).await?;
+        self.record_services_passed_checks(services, &running).await;
         Ok(())
     }
 
@@ -189,8 +189,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn scale_down(&self, service: &str, kept: usize) -> Result<(), Error> {
         let mut containers = self.engine.containers(service).await?;
         containers.sort_by_key(|container| {
-            let is_good = container.is_up() && !self.is_outdated(container);
-            (!is_good, !self.has_cached_address(container))
+            let is_good = container.is_up() && !self.is_marked_for_replacement(container);
+            (!is_good, !self.has_caller_cached_ip(container))
         });
         self.drain_and_remove(containers.get(kept..).unwrap_or_default())
             .await

@@ -10,16 +10,16 @@ use problem::Error;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        effects::{Agent, Engine},
+        effects::{AgentApi, ContainerEngine},
         release::format_service_names,
     },
     options::StageKind,
     project::LocalContainer,
 };
 
-impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
+impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     /// Returns the services that this stage starts here while another host serves them.
-    pub(super) fn incoming_services(&self) -> Vec<&'a str> {
+    pub(super) fn services_moving_to_this_host(&self) -> Vec<&'a str> {
         let (release, changes) = (self.release, self.changes());
         let Some(stage) = changes
             .stage
@@ -33,7 +33,7 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
                 && !release.is_job(name)
                 && release.can_roll_back(&[name])
                 && release
-                    .containers(name)
+                    .initial_containers(name)
                     .all(|container| container.is_stand_in)
                 && release.plan.remote_instances(name).any(Instance::is_alive)
         };
@@ -42,12 +42,12 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
 
     /// Watches the error rate of services that start here while another host serves them, and of
     /// services that moved here with their data.
-    pub(super) async fn watch_incoming_services(
+    pub(super) async fn watch_incoming_error_rates(
         &self,
         running: &[LocalContainer],
     ) -> Result<(), Error> {
         let (newcomers, moving) = (
-            self.incoming_services(),
+            self.services_moving_to_this_host(),
             self.changes().stage.clone().unwrap_or_default().moving,
         );
         let mut watched = running.to_vec();
@@ -56,16 +56,19 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
             (newcomers.contains(&&**name) || moving.contains(name))
                 && !self.listens_on_no_port(container)
         });
-        Box::pin(self.watch_calls(&watched)).await
+        Box::pin(self.watch_error_rate(&watched)).await
     }
 
     /// Removes the services that were moving to this host but did not pass their checks. Adds the
     /// outcome to `error`.
     pub(super) async fn remove_failed_incoming_services(&self, error: Error) -> Error {
         self.begin_rollback();
-        let mut failed = self.incoming_services();
+        let mut failed = self.services_moving_to_this_host();
         failed.retain(|name| self.release_record_mut().unfinished.contains_key(*name));
-        let mut containers = self.containers(&failed).await.unwrap_or_default();
+        let mut containers = self
+            .list_service_containers(&failed)
+            .await
+            .unwrap_or_default();
         containers.retain(|container| !container.is_stand_in);
         if containers.is_empty() {
             return error;

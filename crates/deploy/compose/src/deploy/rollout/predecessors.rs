@@ -7,24 +7,24 @@ use problem::Error;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        effects::{ActionOutcome, Agent, Engine},
-        ports::{self, PortUse, Ports, RequiredPorts},
+        effects::{ActionOutcome, AgentApi, ContainerEngine},
+        ports::{self, Ports, ReleasePortUsage, RequiredPorts},
         record::ReleaseRecord,
-        release::{Step, Strategy},
+        release::{DeployStep, ReplacementStrategy},
     },
     files::DeployPhase,
     options::StageKind,
     project::LocalContainer,
 };
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) fn release_record_mut(&self) -> RefMut<'_, ReleaseRecord> {
         RefMut::map(self.changes_mut(), |changes| &mut changes.record)
     }
 
-    pub(super) fn is_predecessor(&self, container: &LocalContainer) -> bool {
+    pub(super) fn is_kept_for_rollback(&self, container: &LocalContainer) -> bool {
         self.release_record_mut()
-            .predecessors(&container.service)
+            .rollback_container_ids(&container.service)
             .contains(&container.id)
     }
 
@@ -37,7 +37,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .unwrap_or_default();
         // An outdated container was created from the previous Compose file, so use the ports that
         // were recorded for that file.
-        let declared = if self.is_outdated(container) {
+        let declared = if self.is_marked_for_replacement(container) {
             earlier.declared.clone()
         } else {
             self.release.declared_ports(&container.service)
@@ -54,7 +54,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 .listeners
                 .get(&container.id)
                 .map(|listeners| ports::reachable_ports(listeners));
-            let is_settled = !self.is_outdated(container)
+            let is_settled = !self.is_marked_for_replacement(container)
                 && !self
                     .release_record_mut()
                     .unfinished
@@ -65,9 +65,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    pub(super) async fn record_step_start(&self, step: &Step<'_>) -> Result<(), Error> {
+    pub(super) async fn record_step_start(&self, step: &DeployStep<'_>) -> Result<(), Error> {
         match step {
-            Step::Start(services) => {
+            DeployStep::Start(services) => {
                 for name in services.iter().filter(|name| self.release.is_local(name)) {
                     self.release_record_mut()
                         .unfinished
@@ -77,7 +77,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                     // listens on no port. The deploy may fail on another host before this service
                     // is checked, and the record would then be missing. The agent corrects the
                     // record as soon as the container listens.
-                    if self.release.plan.project.may_be_worker(name) {
+                    if self.release.plan.project.may_be_background_worker(name) {
                         self.release_record_mut()
                             .ports
                             .entry((*name).to_owned())
@@ -85,27 +85,30 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                     }
                 }
             }
-            Step::Replace(replacements) => {
+            DeployStep::Replace(replacements) => {
                 for replacement in replacements {
                     for name in &replacement.services {
-                        self.record_predecessors(name).await?;
-                        if replacement.strategy == Strategy::ViaTemporary {
+                        self.record_containers_for_rollback(name).await?;
+                        if replacement.strategy == ReplacementStrategy::ViaTemporary {
                             self.record_pending_addresses(name);
                         }
                     }
                 }
             }
-            Step::Retire(orphan) if self.release.can_roll_back(&[orphan]) => {
+            DeployStep::Retire(orphan) if self.release.can_roll_back(&[orphan]) => {
                 let ids = self
                     .release
-                    .containers(orphan)
+                    .initial_containers(orphan)
                     .map(|container| container.id.clone());
                 self.changes_mut().outdated.extend(ids);
-                self.record_predecessors(orphan).await?;
+                self.record_containers_for_rollback(orphan).await?;
             }
-            Step::Retire(_) | Step::Check(_) | Step::Job(_) | Step::Remove { .. } => {}
+            DeployStep::Retire(_)
+            | DeployStep::Check(_)
+            | DeployStep::Job(_)
+            | DeployStep::Remove { .. } => {}
         }
-        self.store_record().await
+        self.save_record_and_prune_snapshots().await
     }
 
     /// After a failed run, records which of the services that it started for the first time listen
@@ -135,14 +138,14 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     fn record_pending_addresses(&self, service: &str) {
-        let cached = self.changes().cached_addresses(service);
+        let cached = self.changes().ips_cached_by_callers(service);
         let mut record = self.release_record_mut();
         let earlier = record.pending_addresses.insert(service.to_owned(), cached);
         let names = record.pending_names.entry(service.to_owned()).or_default();
         // Keep the names that an unfinished run recorded, because the current containers may be
         // temporary ones with other names.
         if earlier.is_none() || names.is_empty() {
-            let old = self.release.containers(service);
+            let old = self.release.initial_containers(service);
             *names = old.map(|old| old.name.clone()).collect();
         }
     }
@@ -150,14 +153,16 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Records a service's old containers as its predecessors: the containers that a rollback
     /// restores. If an unfinished deploy has already recorded predecessors, those are kept, except
     /// when other healthy containers have replaced them since.
-    async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
+    async fn record_containers_for_rollback(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
-        old.retain(|container| container.is_up() && self.is_outdated(container));
+        old.retain(|container| container.is_up() && self.is_marked_for_replacement(container));
         let is_unfinished = self.release_record_mut().unfinished.contains_key(name);
         if is_unfinished {
             self.changes_mut().resumed.insert(name.to_owned());
-            let has_others =
-                !old.is_empty() && !old.iter().any(|container| self.is_predecessor(container));
+            let has_others = !old.is_empty()
+                && !old
+                    .iter()
+                    .any(|container| self.is_kept_for_rollback(container));
             if !has_others || !self.are_healthy(&old).await {
                 return Ok(());
             }
@@ -176,7 +181,11 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    async fn ports_of_old_containers(&self, name: &str, old: &[LocalContainer]) -> PortUse {
+    async fn ports_of_old_containers(
+        &self,
+        name: &str,
+        old: &[LocalContainer],
+    ) -> ReleasePortUsage {
         let recorded = self.release_record_mut().ports.get(name).cloned();
         // Prefer the recorded list of declared ports. Inspecting a container cannot tell the
         // Compose file's ports from the image's.
@@ -184,9 +193,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             Some(ports) => (ports.declared, ports.called),
             None => (self.release.declared_ports(name), Ports::new()),
         };
-        let mut ports = PortUse {
+        let mut ports = ReleasePortUsage {
             called,
-            ..PortUse::default()
+            ..ReleasePortUsage::default()
         };
         for container in old {
             ports
@@ -197,7 +206,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 self.release
                     .open_ports(container, self.engine.listening_sockets(container).as_ref()),
             );
-            let called = self.agent.called_ports(&container.id).await;
+            let called = self.agent.ports_that_received_calls(&container.id).await;
             ports.called.extend(called.unwrap_or_default());
         }
         ports
@@ -205,14 +214,18 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Records that these services passed their checks with these containers, and warns about
     /// suspicious ports.
-    pub(super) async fn mark_passed(&self, services: &[&str], containers: &[LocalContainer]) {
+    pub(super) async fn record_services_passed_checks(
+        &self,
+        services: &[&str],
+        containers: &[LocalContainer],
+    ) {
         self.end_action(ActionOutcome::Done);
-        self.report_passed(services).await;
+        self.report_passed_services(services).await;
         self.warn_if_failed(
             self.engine
                 .update_mounted_files(services, DeployPhase::Success),
         );
-        self.record_addresses(containers);
+        self.record_container_ips(containers);
         for name in services {
             self.release_record_mut().unfinished.remove(*name);
             let Some(container) = containers
@@ -271,7 +284,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             self.warn(&format!(
                 "{name} exposes {}, but so far {}",
                 ports::format_ports(meant),
-                ports::describe_listening(open)
+                ports::describe_listening_ports(open)
             ));
         }
     }
@@ -307,12 +320,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Stores the release record, and then deletes the snapshots of containers that a rollback no
     /// longer needs.
-    pub(super) async fn store_record(&self) -> Result<(), Error> {
+    pub(super) async fn save_record_and_prune_snapshots(&self) -> Result<(), Error> {
         let record = self.release_record_mut().clone();
-        self.engine.store_record(&record).await?;
+        self.engine.store_release_record(&record).await?;
         let snapshots = std::mem::take(&mut self.changes_mut().snapshots);
         for snapshot in snapshots {
-            if self.is_predecessor(&snapshot.container) {
+            if self.is_kept_for_rollback(&snapshot.container) {
                 self.changes_mut().snapshots.push(snapshot);
             } else {
                 self.warn_if_failed(self.engine.delete_snapshot(&snapshot).await);

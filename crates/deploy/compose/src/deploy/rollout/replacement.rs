@@ -6,33 +6,34 @@ use problem::Error;
 use super::{health::RestartTolerance, rollback::TakeSnapshot, task::RolloutTask};
 use crate::{
     deploy::{
-        effects::{ActionOutcome, Agent, Engine, RecreatePolicy},
-        release::{Replacement, Strategy},
+        effects::{ActionOutcome, AgentApi, ContainerEngine, RecreatePolicy},
+        release::{Replacement, ReplacementStrategy},
     },
-    output::StopFirst,
+    output::StopFirstNotice,
     project::LocalContainer,
     rules::verification::VerificationScope,
 };
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
         self.end_action(ActionOutcome::Done);
         let attempt = Box::pin(async {
             let attempt = Box::pin(self.replace_or_roll_back(replacement));
-            if replacement.strategy == Strategy::ViaTemporary {
+            if replacement.strategy == ReplacementStrategy::ViaTemporary {
                 self.with_address_forwarding(name, attempt).await
             } else {
                 attempt.await
             }
         });
-        self.announce_stop_first(replacement);
-        let outcome = if replacement.strategy == Strategy::StartFirst {
+        self.print_stop_first_notice(replacement);
+        let outcome = if replacement.strategy == ReplacementStrategy::StartFirst {
             attempt.await
         } else {
-            let attempt = Box::pin(self.with_preserved_addresses(&replacement.services, attempt));
-            self.with_lock(name, attempt).await
+            let attempt =
+                Box::pin(self.with_container_ips_preserved(&replacement.services, attempt));
+            self.with_deploy_lock(name, attempt).await
         };
         if outcome.is_ok() {
             self.release_record_mut().pending_addresses.remove(name);
@@ -44,16 +45,19 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn replace_or_roll_back(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let (services, name) = (&replacement.services, replacement.services[0]);
         let outcome = match replacement.strategy {
-            Strategy::StartFirst | Strategy::ViaTemporary => self.replace_start_first(name).await,
-            Strategy::StopFirst(_) => self.replace_stop_first(services).await,
+            ReplacementStrategy::StartFirst | ReplacementStrategy::ViaTemporary => {
+                self.replace_start_first(name).await
+            }
+            ReplacementStrategy::StopFirst(_) => self.replace_stop_first(services).await,
         };
         match outcome {
             Ok(new) => {
-                self.mark_passed(services, &new).await;
-                if replacement.strategy == Strategy::ViaTemporary {
+                self.record_services_passed_checks(services, &new).await;
+                if replacement.strategy == ReplacementStrategy::ViaTemporary {
                     Box::pin(self.replace_temporary_containers(name)).await?;
                 }
-                self.scale_down(name, self.release.replicas(name)).await
+                self.scale_down(name, self.release.replica_count(name))
+                    .await
             }
             Err(error) => Err(self.roll_back(replacement, error).await),
         }
@@ -71,11 +75,11 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             // again.
             self.drain_and_stop(&stopped, &[], TakeSnapshot::Yes)
                 .await?;
-            self.remove(&stopped).await?;
+            self.remove_containers(&stopped).await?;
 
             let old: Vec<_> = running
                 .iter()
-                .filter(|container| self.is_outdated(container))
+                .filter(|container| self.is_marked_for_replacement(container))
                 .cloned()
                 .collect();
             let (batch, later) = old.split_at(old.len().min(service.update_parallelism()));
@@ -84,10 +88,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let new = self
                 .start_and_verify(&[name], RecreatePolicy::ScaleTo(scale), &running)
                 .await?;
-            self.fail_on_container_exit(&new, self.await_routes(&new))
+            self.run_failing_if_container_exits(&new, self.await_routes(&new))
                 .await?;
-            self.watch_calls(&new).await?;
-            self.fail_on_container_exit(
+            self.watch_error_rate(&new).await?;
+            self.run_failing_if_container_exits(
                 &new,
                 self.verify_stable(VerificationScope::Peers(&[name])),
             )
@@ -103,10 +107,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn replace_stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
         self.verify_stable(VerificationScope::Peers(services))
             .await?;
-        let before = self.containers(services).await?;
+        let before = self.list_service_containers(services).await?;
         self.check_interrupted()?;
-        let existing = if before.iter().any(|container| self.is_outdated(container)) {
-            self.drain_and_stop(&before, &[], self.snapshot_unless_stateful(services))
+        let existing = if before
+            .iter()
+            .any(|container| self.is_marked_for_replacement(container))
+        {
+            self.drain_and_stop(&before, &[], self.snapshot_policy_for(services))
                 .await?;
             RecreatePolicy::ReplaceAll
         } else {
@@ -116,12 +123,15 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         self.check_interrupted()?;
         let new = self.start_and_verify(services, existing, &before).await?;
         let routed = self
-            .fail_on_container_exit(&new, self.await_routes(&new))
+            .run_failing_if_container_exits(&new, self.await_routes(&new))
             .await;
         self.tolerate_unconfirmed_route(routed)?;
-        self.watch_calls(&new).await?;
-        self.fail_on_container_exit(&new, self.verify_stable(VerificationScope::Peers(services)))
-            .await?;
+        self.watch_error_rate(&new).await?;
+        self.run_failing_if_container_exits(
+            &new,
+            self.verify_stable(VerificationScope::Peers(services)),
+        )
+        .await?;
         self.require_running(&new).await?;
         Ok(new)
     }
@@ -134,15 +144,15 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         existing: RecreatePolicy,
         before: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {
-        self.begin_action(
+        self.begin_progress_action(
             &self.release.progress_label(services),
             "start the new container",
         );
         let proof = async {
             let started = self.compose_up(services, existing).await;
-            let mut new = self.containers(services).await?;
+            let mut new = self.list_service_containers(services).await?;
             self.record_temporary_addresses(&new);
-            new.retain(|container| !self.is_outdated(container));
+            new.retain(|container| !self.is_marked_for_replacement(container));
             if let Err(error) = started {
                 // Prefer to report an exited container: its failure may be why another container
                 // could not join its namespaces.
@@ -160,13 +170,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             Ok(new)
         };
         let new = self
-            .with_traffic_held(services, before, Box::pin(proof))
+            .with_traffic_withheld(services, before, Box::pin(proof))
             .await?;
         // If an earlier deploy was killed, it may have left an existing container drained, so
         // undrain those containers.
         for container in new
             .iter()
-            .filter(|container| self.release.instance(container).is_some())
+            .filter(|container| self.release.catalog_instance(container).is_some())
         {
             self.undrain(container).await?;
         }
@@ -176,12 +186,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Replaces the temporary containers with permanent ones, which get the IP addresses of the old
     /// containers. If the permanent containers fail, the temporary ones keep serving.
     async fn replace_temporary_containers(&self, name: &str) -> Result<(), Error> {
-        self.begin_finishing();
+        self.enter_finishing_phase();
         let containers = self.engine.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(LocalContainer::is_up);
         // Remove the stopped containers: Compose would start them, and their names are needed.
-        self.remove(&stopped).await?;
+        self.remove_containers(&stopped).await?;
         let missing = self.vacant_cached_address_count(name, &serving);
         if missing == 0 {
             self.transfer_container_names(name, &[], &serving).await;
@@ -206,21 +216,21 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         serving: &[LocalContainer],
         count: usize,
     ) -> Result<(), Error> {
-        self.begin_action(name, "start again at the old IP address");
+        self.begin_progress_action(name, "start again at the old IP address");
         let start = async {
             self.engine
-                .up(&[name], RecreatePolicy::ScaleTo(serving.len() + count))
+                .compose_up(&[name], RecreatePolicy::ScaleTo(serving.len() + count))
                 .await?;
             let added = self.added_containers(name, serving).await?;
             self.await_health(&added, RestartTolerance::None, self.health_deadline())
                 .await
         };
         let added = self
-            .with_traffic_held(&[name], serving, Box::pin(start))
+            .with_traffic_withheld(&[name], serving, Box::pin(start))
             .await?;
         self.transfer_container_names(name, &added, serving).await;
         self.tolerate_unconfirmed_route(
-            self.fail_on_container_exit(&added, self.await_routes(&added))
+            self.run_failing_if_container_exits(&added, self.await_routes(&added))
                 .await,
         )
     }
@@ -243,7 +253,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let is_vacant = |name: &&String| added.iter().chain(serving).all(|one| one.name != **name);
         // A temporary container that got one of the old IP addresses is kept, so it needs one of
         // the old names too.
-        let staying = serving.iter().filter(|one| self.has_cached_address(one));
+        let staying = serving.iter().filter(|one| self.has_caller_cached_ip(one));
         let unnamed = staying
             .chain(added)
             .filter(|one| !names.contains(&one.name));
@@ -252,12 +262,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    /// Gives recreated containers the names that [`RolloutTask::transfer_container_names`] gave their
-    /// predecessors. Compose would otherwise name each one after its replica number.
+    /// Gives recreated containers the names that [`RolloutTask::transfer_container_names`] gave
+    /// their predecessors. Compose would otherwise name each one after its replica number.
     pub(super) async fn restore_container_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
         let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));
-        let renamed = Vec::from_iter(self.release.containers(service).filter(is_renamed));
+        let renamed = Vec::from_iter(self.release.initial_containers(service).filter(is_renamed));
         if renamed.is_empty() || self.release.service(service).container_name.is_some() {
             return Ok(());
         }
@@ -288,13 +298,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Tells the user that a service will stop before it is replaced, unless the command already
     /// said so. This only happens in a stage of `sidecar up`, which may discover such a service
     /// after the deploy has begun.
-    fn announce_stop_first(&self, replacement: &Replacement<'_>) {
+    fn print_stop_first_notice(&self, replacement: &Replacement<'_>) {
         let Some(stage) = &self.release.plan.stage else {
             return;
         };
         let stop = self.release.stop_first_notice(replacement);
         let unannounced = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
-        for (_, text) in StopFirst::summarize_by_reason(&unannounced) {
+        for (_, text) in StopFirstNotice::summarize_by_reason(&unannounced) {
             self.info(&text);
         }
     }

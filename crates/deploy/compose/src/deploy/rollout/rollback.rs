@@ -12,8 +12,10 @@ use problem::{Error, Exit};
 use super::{health::RestartTolerance, task::RolloutTask};
 use crate::{
     deploy::{
-        effects::{ActionOutcome, Agent, Engine},
-        release::{Replacement, Strategy, format_container_names, progress_label_of},
+        effects::{ActionOutcome, AgentApi, ContainerEngine},
+        release::{
+            Replacement, ReplacementStrategy, format_container_names, progress_label_for_containers,
+        },
         snapshots::Snapshot,
     },
     files::DeployPhase,
@@ -45,9 +47,9 @@ impl Predecessor {
     }
 }
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Decides whether to snapshot the services' old containers before they are removed.
-    pub(super) fn snapshot_unless_stateful(&self, services: &[&str]) -> TakeSnapshot {
+    pub(super) fn snapshot_policy_for(&self, services: &[&str]) -> TakeSnapshot {
         if self.release.can_roll_back(services) {
             TakeSnapshot::Yes
         } else {
@@ -66,11 +68,11 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         save: TakeSnapshot,
     ) -> Result<(), Error> {
         let mut saved = containers.to_vec();
-        saved.retain(|container| save == TakeSnapshot::Yes && self.is_predecessor(container));
+        saved.retain(|container| save == TakeSnapshot::Yes && self.is_kept_for_rollback(container));
         for container in &saved {
             // If the container's image is gone, the snapshot may fail. Try it now, while the
             // container is still serving and the deploy can stop without harm.
-            if !self.engine.has_image_of(container).await
+            if !self.engine.is_container_image_present(container).await
                 && let Err(mut error) = self.save_snapshot(container).await
             {
                 error.problem.what += ", whose image was removed by a build or prune";
@@ -78,7 +80,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             }
         }
         let drained = self
-            .fail_on_container_exit(successors, self.drain(containers))
+            .run_failing_if_container_exits(successors, self.drain(containers))
             .await;
         if self.is_rolling_back() {
             self.warn_if_failed(drained);
@@ -102,8 +104,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .rev();
         for batch in services.flat_map(|of_service| of_service.chunks(PARALLEL_STOPS_MAX)) {
             let name = &batch[0].service;
-            self.begin_action(
-                &progress_label_of(batch),
+            self.begin_progress_action(
+                &progress_label_for_containers(batch),
                 &format!("stop {}", format_container_names(batch)),
             );
             let service = self.release.project.services.get(name);
@@ -122,8 +124,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     async fn save_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
-        self.begin_action(
-            &progress_label_of(slice::from_ref(container)),
+        self.begin_progress_action(
+            &progress_label_for_containers(slice::from_ref(container)),
             &format!("snapshot {name}"),
         );
         let snapshot = self
@@ -142,7 +144,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(snapshot)
     }
 
-    pub(super) async fn remove(&self, containers: &[LocalContainer]) -> Result<(), Error> {
+    pub(super) async fn remove_containers(
+        &self,
+        containers: &[LocalContainer],
+    ) -> Result<(), Error> {
         for container in containers {
             self.engine.remove(&container.id).await?;
         }
@@ -155,7 +160,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         containers: &[LocalContainer],
     ) -> Result<(), Error> {
         Box::pin(self.drain_and_stop(containers, &[], TakeSnapshot::No)).await?;
-        self.remove(containers).await
+        self.remove_containers(containers).await
     }
 
     /// Stops an orphan (a service removed from the Compose file) to free its port, data or
@@ -170,9 +175,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 .drain_and_stop(&containers, &[], TakeSnapshot::No)
                 .await;
         }
-        self.drain_and_stop(&containers, &[], self.snapshot_unless_stateful(&[name]))
+        self.drain_and_stop(&containers, &[], self.snapshot_policy_for(&[name]))
             .await?;
-        self.remove(&containers).await
+        self.remove_containers(&containers).await
     }
 
     /// Rolls back a failed replacement, and adds the outcome of the rollback to `error`.
@@ -193,13 +198,13 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Replacement { services, strategy }: &Replacement<'_>,
     ) -> Result<String, Error> {
         let name = services[0];
-        let mut others = self.containers(services).await?;
+        let mut others = self.list_service_containers(services).await?;
         let old = self.predecessors(services, &others);
-        others.retain(|container| !self.is_predecessor(container));
-        let starts_first = !matches!(strategy, Strategy::StopFirst(_));
-        let has_run = others
-            .iter()
-            .any(|container| !self.is_outdated(container) && container.last_run.is_some());
+        others.retain(|container| !self.is_kept_for_rollback(container));
+        let starts_first = !matches!(strategy, ReplacementStrategy::StopFirst(_));
+        let has_run = others.iter().any(|container| {
+            !self.is_marked_for_replacement(container) && container.last_run.is_some()
+        });
         if !starts_first && !self.release.can_roll_back(services) && (has_run || old.is_empty()) {
             return Ok(format!(
                 "{name} was not rolled back, because the new version may have changed its data; \
@@ -210,8 +215,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         if !old.iter().any(|old| old.container.service == name) {
             // Remove the failed containers, or each retry of the deploy would leave one more
             // behind.
-            let (earlier, failed): (Vec<_>, Vec<_>) =
-                others.into_iter().partition(|one| self.is_outdated(one));
+            let (earlier, failed): (Vec<_>, Vec<_>) = others
+                .into_iter()
+                .partition(|one| self.is_marked_for_replacement(one));
             if starts_first && earlier.iter().any(LocalContainer::is_up) {
                 self.drain_and_remove(&failed).await?;
             }
@@ -220,7 +226,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             ));
         }
         let has_old_address = |new: &LocalContainer| {
-            *strategy == Strategy::ViaTemporary && self.has_cached_address(new)
+            *strategy == ReplacementStrategy::ViaTemporary && self.has_caller_cached_ip(new)
         };
         // Remove first only the new containers that conflict with the old ones. The other new
         // containers keep serving until the old ones are restored.
@@ -271,7 +277,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Error> {
         let old = self.predecessors(&[name], &self.engine.containers(name).await?);
         let services: Vec<_> = self.release.services().collect();
-        let mut successors = self.containers(&services).await?;
+        let mut successors = self.list_service_containers(&services).await?;
         successors.retain(|new| conflicts_with_predecessors(new, &old));
         let has_passed = |new: &LocalContainer| {
             !new.is_stand_in
@@ -311,7 +317,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         };
         services
             .iter()
-            .flat_map(|name| changes.record.predecessors(name))
+            .flat_map(|name| changes.record.rollback_container_ids(name))
             .filter_map(find)
             .collect()
     }
@@ -354,7 +360,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn resume_traffic(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         for container in containers {
             self.undrain_unless_user_drained(container).await?;
-            self.end_traffic_holds(&[&container.service]).await?;
+            self.stop_withholding_traffic(&[&container.service]).await?;
         }
         Ok(())
     }
@@ -370,8 +376,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             snapshot,
         } in stopped
         {
-            self.begin_action(
-                &progress_label_of(slice::from_ref(container)),
+            self.begin_progress_action(
+                &progress_label_for_containers(slice::from_ref(container)),
                 &format!("restore {}", container.name),
             );
             let id = match snapshot {
@@ -386,7 +392,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
-        self.begin_action(&progress_label_of(&started), "wait until healthy");
+        self.begin_progress_action(
+            &progress_label_for_containers(&started),
+            "wait until healthy",
+        );
         Ok(started)
     }
 

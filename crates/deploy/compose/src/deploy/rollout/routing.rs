@@ -12,11 +12,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::task::{POLL_INTERVAL, RolloutTask};
+use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::{
-        effects::{Agent, Engine, is_agent_unavailable},
-        release::{format_container_names, progress_label_of},
+        effects::{AgentApi, ContainerEngine, is_agent_unavailable},
+        release::{format_container_names, progress_label_for_containers},
     },
     project::LocalContainer,
 };
@@ -29,14 +29,14 @@ const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a drain waits for open connections to close if no other instance can take over the
 /// service. The time is short because the connections may be idle, and new connections have to wait
 /// meanwhile.
-const LAST_INSTANCE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_INSTANCE_CONNECTION_DRAIN_TIME: Duration = Duration::from_secs(1);
 /// How long a drain waits for HTTP responses in progress if no other instance can take over the
 /// service. A limit is needed because event streams and WebSockets never finish.
-const LAST_INSTANCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const LAST_INSTANCE_RESPONSE_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// The longest time that a drain waits for unanswered requests if no other instance can take over
 /// the service. New requests wait at most 30 s, which must cover both this drain and the start of
 /// the next container.
-const LAST_INSTANCE_REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+const LAST_INSTANCE_REQUEST_DRAIN_MAX: Duration = Duration::from_secs(20);
 /// The longest time that a drain may wait for open calls. The agent accepts no higher value.
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Time added to the expected duration of a drain to get its expiry time. The agent ends a drain
@@ -45,7 +45,7 @@ const DRAIN_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 /// Interval at which traffic holds and deploy locks are renewed, so that they do not expire.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Takes containers out of the routes of all hosts, and lets their open calls end.
     pub(super) async fn drain(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut containers = containers.to_vec();
@@ -53,34 +53,37 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         if containers.is_empty() || self.release.plan.cluster.is_guest {
             return Ok(());
         }
-        self.begin_action(
-            &progress_label_of(&containers),
+        self.begin_progress_action(
+            &progress_label_for_containers(&containers),
             &format!("drain {}", format_container_names(&containers)),
         );
         let drains = containers
             .iter()
-            .map(|container| self.drain_one(container, &containers));
+            .map(|container| self.drain_container(container, &containers));
         join_all(drains).await.into_iter().collect()
     }
 
-    async fn drain_one(
+    async fn drain_container(
         &self,
         container: &LocalContainer,
         all: &[LocalContainer],
     ) -> Result<(), Error> {
-        let grace_period = self.release.grace_period(&container.service);
+        let grace_period = self.release.drain_grace_period(&container.service);
         let is_drained =
             |instance: &Instance| all.iter().any(|container| container.id == instance.id);
-        let instances = self.instances(&container.service).await.unwrap_or_default();
+        let instances = self
+            .fetch_cluster_instances(&container.service)
+            .await
+            .unwrap_or_default();
         let has_substitute = instances
             .iter()
-            .any(|other| !is_drained(other) && self.can_take_over(other));
+            .any(|other| !is_drained(other) && self.can_take_over_traffic(other));
         let mut idle = grace_period.min(if has_substitute {
             DRAIN_TIMEOUT_MAX
         } else if container.is_http {
-            LAST_INSTANCE_RESPONSE_TIMEOUT
+            LAST_INSTANCE_RESPONSE_DRAIN_TIME
         } else {
-            LAST_INSTANCE_CONNECTION_TIMEOUT
+            LAST_INSTANCE_CONNECTION_DRAIN_TIME
         });
         let timeout = ROUTE_CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_EXPIRY_MARGIN;
         let drain = |idle| {
@@ -95,14 +98,14 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         };
         let unconfirmed = drain_result.applied.take().unwrap_or_default().unconfirmed;
         while unconfirmed.is_empty()
-            && idle < grace_period.min(LAST_INSTANCE_REQUEST_TIMEOUT_MAX)
+            && idle < grace_period.min(LAST_INSTANCE_REQUEST_DRAIN_MAX)
             && drain_result.connections.is_some_and(|count| count > 0)
             && self.has_unanswered_requests(container).await
         {
             drain_result = self
-                .retry_agent_request(|| drain(LAST_INSTANCE_CONNECTION_TIMEOUT))
+                .retry_agent_request(|| drain(LAST_INSTANCE_CONNECTION_DRAIN_TIME))
                 .await?;
-            idle += LAST_INSTANCE_CONNECTION_TIMEOUT;
+            idle += LAST_INSTANCE_CONNECTION_DRAIN_TIME;
         }
         let name = &container.name;
 
@@ -157,7 +160,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     ) -> Result<(), Error> {
         let was_drained = self
             .release
-            .instance(container)
+            .catalog_instance(container)
             .is_some_and(Instance::is_draining);
         let was_retired = self.changes().resumed.contains(&container.service);
         if was_drained && !was_retired {
@@ -169,23 +172,23 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Runs `task`, and withholds traffic from the instances that it starts until it succeeds. A
     /// release that crashes at startup then loses no requests. If `task` fails, traffic stays
     /// withheld until these instances are drained, and the hold then expires.
-    pub(super) async fn with_traffic_held<T>(
+    pub(super) async fn with_traffic_withheld<T>(
         &self,
         services: &[&str],
         earlier: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let outcome = self
-            .hold_traffic_during_and_after(services, earlier, task)
+            .run_and_keep_traffic_withheld(services, earlier, task)
             .await?;
-        self.end_traffic_holds(services).await?;
+        self.stop_withholding_traffic(services).await?;
         Ok(outcome)
     }
 
     /// Runs `task` while withholding traffic from the instances that it starts. Unlike
-    /// [`RolloutTask::with_traffic_held`], this does not release the traffic when `task` succeeds,
-    /// but leaves that to the next step.
-    pub(super) async fn hold_traffic_during_and_after<T>(
+    /// [`RolloutTask::with_traffic_withheld`], this does not release the traffic when `task`
+    /// succeeds, but leaves that to the next step.
+    pub(super) async fn run_and_keep_traffic_withheld<T>(
         &self,
         services: &[&str],
         earlier: &[LocalContainer],
@@ -196,8 +199,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .map(|container| container.id.as_str())
             .collect();
         let hold = async || {
-            for service in self.announced_names(services) {
-                self.agent.hold_traffic(&service, &earlier).await?;
+            for service in self.announced_cluster_names(services) {
+                self.agent
+                    .pause_routing_to_local_instances(&service, &earlier)
+                    .await?;
             }
             Ok(())
         };
@@ -211,10 +216,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         with_lease_renewal(hold, task).await
     }
 
-    pub(super) async fn end_traffic_holds(&self, services: &[&str]) -> Result<(), Error> {
-        for service in self.announced_names(services) {
+    pub(super) async fn stop_withholding_traffic(&self, services: &[&str]) -> Result<(), Error> {
+        for service in self.announced_cluster_names(services) {
             ignore_not_found(
-                self.retry_agent_request(|| self.agent.end_traffic_hold(&service))
+                self.retry_agent_request(|| self.agent.resume_routing_to_service(&service))
                     .await,
             )?;
         }
@@ -222,10 +227,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     /// Returns the cluster-wide names of those `services` that are announced.
-    fn announced_names(&self, services: &[&str]) -> Vec<String> {
+    fn announced_cluster_names(&self, services: &[&str]) -> Vec<String> {
         let announced = services
             .iter()
-            .filter(|name| self.release.is_announced(name));
+            .filter(|name| self.release.is_announced_to_cluster(name));
         announced
             .map(|name| self.release.qualified_name(name))
             .collect()
@@ -234,7 +239,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Whether the agent announces the container to the cluster. A container that plain Compose
     /// started is not announced, even if the container that replaces it will be.
     pub(super) fn is_announced_instance(&self, container: &LocalContainer) -> bool {
-        container.has_labels && self.release.is_announced(&container.service)
+        container.has_labels && self.release.is_announced_to_cluster(&container.service)
     }
 
     /// Waits until all hosts route to these healthy containers.
@@ -245,8 +250,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 && (self.must_pass_agent_check(container) || !self.listens_on_no_port(container))
         });
         if !containers.is_empty() {
-            self.begin_action(
-                &progress_label_of(&containers),
+            self.begin_progress_action(
+                &progress_label_for_containers(&containers),
                 "wait until all hosts route to it",
             );
         }
@@ -258,7 +263,10 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     async fn await_route(&self, container: &LocalContainer) -> Result<(), Error> {
         let name = &container.name;
-        let instances = self.instances(&container.service).await.unwrap_or_default();
+        let instances = self
+            .fetch_cluster_instances(&container.service)
+            .await
+            .unwrap_or_default();
         let own = instances
             .iter()
             .find(|instance| instance.id == container.id);
@@ -325,7 +333,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     /// Runs a task while no other host replaces this service.
-    pub(super) async fn with_lock(
+    pub(super) async fn with_deploy_lock(
         &self,
         service: &str,
         task: impl Future<Output = Result<(), Error>>,
@@ -334,15 +342,15 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             return task.await;
         }
         let name = self.release.qualified_name(service);
-        self.begin_action(service, "acquire the deploy lock");
+        self.begin_progress_action(service, "acquire the deploy lock");
         self.await_lock(&name).await?;
         let outcome = with_lease_renewal(
-            async || self.agent.acquire_lock(&name).await.map(drop),
+            async || self.agent.try_acquire_deploy_lock(&name).await.map(drop),
             task,
         )
         .await;
         // If releasing the lock fails, it expires on its own.
-        let _ = self.agent.release_lock(&name).await;
+        let _ = self.agent.release_deploy_lock(&name).await;
         outcome
     }
 
@@ -352,7 +360,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let mut deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         let granted = async || {
             let lock_reply = self
-                .retry_agent_request(|| self.agent.acquire_lock(name))
+                .retry_agent_request(|| self.agent.try_acquire_deploy_lock(name))
                 .await?;
             let reason = lock_reply.reason.unwrap_or_default();
             match lock_reply.outcome {
@@ -361,16 +369,19 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                 _ if Instant::now() < deadline => {}
                 _ => return Err(Error::msg(reason)),
             }
-            self.show_detail(&reason);
+            self.show_progress_detail(&reason);
             Ok(None)
         };
-        self.wait_until(POLL_INTERVAL, granted).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, granted).await
     }
 
     /// Whether the container is a standby: its health check passes only on the primary, and the
     /// primary is on another host.
-    pub(super) async fn is_standby(&self, container: &LocalContainer) -> bool {
-        let instances = self.instances(&container.service).await.unwrap_or_default();
+    pub(super) async fn is_standby_of_remote_primary(&self, container: &LocalContainer) -> bool {
+        let instances = self
+            .fetch_cluster_instances(&container.service)
+            .await
+            .unwrap_or_default();
         let host = &self.release.plan.cluster.hostname;
         instances
             .iter()
@@ -382,13 +393,14 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Whether `instance` can take over the traffic of an instance on this host. A stateful
     /// instance on another host cannot, because it has its own copy of the data.
-    fn can_take_over(&self, instance: &Instance) -> bool {
+    fn can_take_over_traffic(&self, instance: &Instance) -> bool {
         let is_here = instance.hostname == self.release.plan.cluster.hostname;
         let is_stateful = instance.project.as_ref().is_some_and(|part| part.data);
-        instance.is_alive() && (is_here || !(is_stateful || instance.lacks_tunnel()))
+        instance.is_alive()
+            && (is_here || !(is_stateful || instance.has_untunnelled_private_port()))
     }
 
-    async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
+    async fn fetch_cluster_instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         self.agent
             .instances(&self.release.qualified_name(service))
             .await
@@ -402,12 +414,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         let attempt = async || match request().await {
             Err(error) if is_agent_unavailable(&error) && Instant::now() < deadline => {
-                self.show_detail(&error.to_string());
+                self.show_progress_detail(&error.to_string());
                 Ok(None)
             }
             outcome => outcome.map(Some),
         };
-        self.wait_until(POLL_INTERVAL, attempt).await
+        self.poll_until_some(CONTAINER_POLL_INTERVAL, attempt).await
     }
 }
 
@@ -456,7 +468,7 @@ fn unrouted_reason(own: &Instance, all: &[Instance]) -> Option<&'static str> {
         )
     } else if own.closes && !own.is_alive() {
         Some("gets no traffic: another instance is the primary")
-    } else if own.lacks_tunnel() {
+    } else if own.has_untunnelled_private_port() {
         Some(
             "gets no traffic from other hosts: the agent on its host has no gossip key to encrypt \
              it",

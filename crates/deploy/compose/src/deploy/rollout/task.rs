@@ -11,15 +11,15 @@ use tokio::time::sleep;
 use super::Rollout;
 use crate::{
     deploy::{
-        changes::Changes,
-        effects::{ActionOutcome, Agent, Engine},
+        changes::DeployChanges,
+        effects::{ActionOutcome, AgentApi, ContainerEngine},
         release::Release,
     },
     project::LocalContainer,
 };
 
 /// Interval between polls of a container.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct RolloutTask<'a, E, A> {
     pub(super) rollout: &'a Rollout<'a, E, A>,
@@ -39,7 +39,7 @@ enum TaskPhase {
     RollingBack,
 }
 
-impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
+impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     pub(super) fn new(rollout: &'a Rollout<'a, E, A>, number: usize) -> Self {
         Self {
             rollout,
@@ -51,24 +51,28 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
         }
     }
 
-    pub(super) fn changes(&self) -> Ref<'a, Changes> {
+    pub(super) fn changes(&self) -> Ref<'a, DeployChanges> {
         self.rollout.changes.borrow()
     }
 
-    pub(super) fn changes_mut(&self) -> RefMut<'a, Changes> {
+    pub(super) fn changes_mut(&self) -> RefMut<'a, DeployChanges> {
         self.rollout.changes.borrow_mut()
     }
 
-    pub(super) fn begin_action(&self, subject: &str, action: &str) {
-        self.rollout.progress.begin(self.number, subject, action);
+    pub(super) fn begin_progress_action(&self, subject: &str, action: &str) {
+        self.rollout
+            .progress
+            .begin_action(self.number, subject, action);
     }
 
-    pub(super) fn show_detail(&self, detail: &str) {
-        self.rollout.progress.show_detail(self.number, detail);
+    pub(super) fn show_progress_detail(&self, detail: &str) {
+        self.rollout
+            .progress
+            .show_waiting_reason(self.number, detail);
     }
 
     pub(super) fn end_action(&self, outcome: ActionOutcome<'_>) {
-        self.rollout.progress.end(self.number, outcome);
+        self.rollout.progress.end_action(self.number, outcome);
     }
 
     pub(super) fn warn(&self, text: &str) {
@@ -89,7 +93,7 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
     }
 
     /// Calls `poll` until it returns `Some` or fails, or the user interrupts the command.
-    pub(super) async fn wait_until<T>(
+    pub(super) async fn poll_until_some<T>(
         &self,
         interval: Duration,
         mut poll: impl AsyncFnMut() -> Result<Option<T>, Error>,
@@ -110,7 +114,7 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
         Ok(())
     }
 
-    pub(super) fn begin_finishing(&self) {
+    pub(super) fn enter_finishing_phase(&self) {
         self.phase.set(TaskPhase::Finishing);
     }
 
@@ -124,7 +128,10 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
     }
 
     /// The containers of these services, in their order.
-    pub(super) async fn containers(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
+    pub(super) async fn list_service_containers(
+        &self,
+        services: &[&str],
+    ) -> Result<Vec<LocalContainer>, Error> {
         let mut containers = Vec::new();
         for service in services {
             containers.extend(self.engine.containers(service).await?);
@@ -144,7 +151,7 @@ impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
         Ok(present)
     }
 
-    pub(super) fn is_outdated(&self, container: &LocalContainer) -> bool {
+    pub(super) fn is_marked_for_replacement(&self, container: &LocalContainer) -> bool {
         self.changes().outdated.contains(&container.id)
     }
 }

@@ -10,18 +10,18 @@ use tokio::time::Instant;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        effects::{ActionOutcome, Agent, Engine, InstanceCallStats},
-        release::progress_label_of,
+        effects::{ActionOutcome, AgentApi, ContainerEngine, InstanceCallStats},
+        release::progress_label_for_containers,
     },
     output::{NO_REQUESTS_REASON, WATCH_CALLS_ACTION},
     project::LocalContainer,
     rules::verification::{
-        ErrorRateVerdict, INCONCLUSIVE_CALLS_TIMEOUT, describe_calls, sum_calls,
+        ErrorRateVerdict, INCONCLUSIVE_CALLS_TIMEOUT, describe_failed_call_count, sum_calls,
     },
 };
 
 /// Maximum interval between queries to all hosts for their call counts.
-const STATS_POLL_INTERVAL: Duration = Duration::from_millis(1250);
+const CALL_STATS_POLL_INTERVAL: Duration = Duration::from_millis(1250);
 /// The amount by which a new instance's error rate must exceed that of the old instances to fail
 /// the deploy. The limit is relative to the old instances because a service may already be failing,
 /// and the deploy that fixes it must pass.
@@ -34,18 +34,24 @@ struct CallTally {
     inconclusive_reason: Option<String>,
 }
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Watches the containers' error rate for half of the watch period. Containers that listen on
     /// no port are skipped. If some calls fail but there are too few to judge, the watch is
     /// extended to collect more.
-    pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
+    pub(super) async fn watch_error_rate(
+        &self,
+        containers: &[LocalContainer],
+    ) -> Result<(), Error> {
         let mut callable = containers.to_vec();
         callable.retain(|container| !container.is_stand_in && !self.listens_on_no_port(container));
-        let time = self.watch_period(&callable) / 2;
+        let time = self.stability_watch_period(&callable) / 2;
         if time.is_zero() {
             return Ok(());
         }
-        self.begin_action(&progress_label_of(&callable), WATCH_CALLS_ACTION);
+        self.begin_progress_action(
+            &progress_label_for_containers(&callable),
+            WATCH_CALLS_ACTION,
+        );
         let until = Instant::now() + time;
         let peers = self
             .agent
@@ -53,8 +59,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .await
             .unwrap_or_default();
         let count = async || {
-            let tally = self.evaluate_calls(&callable, &peers).await?;
-            self.show_detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
+            let tally = self.check_error_rates(&callable, &peers).await?;
+            self.show_progress_detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
             let end = if tally.inconclusive_reason.is_some() {
                 until + INCONCLUSIVE_CALLS_TIMEOUT
             } else {
@@ -63,9 +69,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             Ok((Instant::now() >= end).then_some(tally))
         };
         let tally = self
-            .fail_on_container_exit(
+            .run_failing_if_container_exits(
                 containers,
-                self.wait_until(STATS_POLL_INTERVAL.min(time), count),
+                self.poll_until_some(CALL_STATS_POLL_INTERVAL.min(time), count),
             )
             .await?;
         let is_published = callable
@@ -90,7 +96,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    async fn evaluate_calls(
+    async fn check_error_rates(
         &self,
         containers: &[LocalContainer],
         peers: &[ServiceStatus],
@@ -132,12 +138,12 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
                     match ErrorRateVerdict::from_calls(calls) {
                         ErrorRateVerdict::Failing => {
                             return Err(self
-                                .fail_with_logs(container, &describe_calls(calls))
+                                .fail_with_logs(container, &describe_failed_call_count(calls))
                                 .await);
                         }
                         ErrorRateVerdict::Doubtful => {
                             tally.inconclusive_reason =
-                                Some(describe_calls(calls) + ", too few to decide");
+                                Some(describe_failed_call_count(calls) + ", too few to decide");
                         }
                         ErrorRateVerdict::Acceptable => {}
                     }

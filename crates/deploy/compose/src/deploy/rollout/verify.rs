@@ -1,18 +1,18 @@
 //! Reports deploy events to the agent, and rechecks the services that have already passed.
 
 use api_types::PreDeployBehaviour;
-use deploy_state::{Baseline, DeployEvent};
+use deploy_state::{DeployEvent, PreDeployBaseline};
 use problem::Error;
 use tokio::time::Instant;
 
 use super::task::RolloutTask;
 use crate::{
-    deploy::effects::{ActionOutcome, Agent, Engine},
+    deploy::effects::{ActionOutcome, AgentApi, ContainerEngine},
     options::StageKind,
-    rules::verification::{self, Verification, VerificationScope, add_other_failures},
+    rules::verification::{self, StabilityVerification, VerificationScope, add_other_failures},
 };
 
-impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
+impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Sends a deploy event to the agent. Errors are ignored: a lost event only weakens later
     /// checks, and the command has already warned if the agent rejects all events.
     pub(super) async fn report_event(&self, event: DeployEvent) {
@@ -23,7 +23,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    pub(super) async fn report_passed(&self, services: &[&str]) {
+    pub(super) async fn report_passed_services(&self, services: &[&str]) {
         let limits = services
             .iter()
             .filter_map(|name| self.changes().error_limits.get(*name).copied());
@@ -38,7 +38,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     /// Returns how a service ran before this deploy. If the agent has no record of that, a service
     /// with an old container is assumed to have run steadily.
-    pub(super) async fn baseline(&self, service: &str) -> Baseline {
+    pub(super) async fn baseline(&self, service: &str) -> PreDeployBaseline {
         let mut statuses = Vec::new();
         if self.rollout.is_tracked {
             let compared = self
@@ -52,10 +52,14 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             Some(baseline) if !matches!(baseline.behaviour, PreDeployBehaviour::Other(_)) => {
                 baseline
             }
-            _ if self.release_record_mut().predecessors(service).is_empty() => {
+            _ if self
+                .release_record_mut()
+                .rollback_container_ids(service)
+                .is_empty() =>
+            {
                 PreDeployBehaviour::Absent.into()
             }
-            _ => Baseline {
+            _ => PreDeployBaseline {
                 is_replaced: true,
                 ..PreDeployBehaviour::Steady.into()
             },
@@ -93,7 +97,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         if !self.rollout.is_tracked || (asks_peers && self.changes().stage.is_none()) {
             return Ok(());
         }
-        let mut verification = Verification::new(scope, self.changes().options.timeout);
+        let mut verification = StabilityVerification::new(scope, self.changes().options.timeout);
         let (began, mut is_waiting) = (Instant::now(), false);
         let verdict = async || {
             let compare = || {
@@ -103,20 +107,22 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             let mut statuses = self.retry_agent_request(compare).await?;
             statuses
                 .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
-            let Some(wait_reason) = verification.evaluate(&statuses, began.elapsed())? else {
+            let Some(wait_reason) = verification.evaluate_statuses(&statuses, began.elapsed())?
+            else {
                 return Ok(Some(statuses));
             };
             if !std::mem::replace(&mut is_waiting, true) {
-                self.begin_action(
+                self.begin_progress_action(
                     &wait_reason.status.service,
                     &format!("wait until it is stable on {}", wait_reason.status.host),
                 );
             }
-            self.show_detail(&wait_reason.reason);
+            self.show_progress_detail(&wait_reason.reason);
             Ok(None)
         };
         self.end_action(ActionOutcome::Done);
-        let statuses = Box::pin(self.wait_until(verification::VERIFY_INTERVAL, verdict)).await?;
+        let statuses =
+            Box::pin(self.poll_until_some(verification::VERIFY_INTERVAL, verdict)).await?;
         self.end_action(ActionOutcome::Done);
         if matches!(scope, VerificationScope::All) {
             for (warning, container) in verification::restart_warnings(&statuses) {
@@ -130,7 +136,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Reports the failed deploy to the agent, adds any other failed services to `error`, and shows
     /// their logs. In a stage of `sidecar up`, this only reports to the agent, because `up` does
     /// the rest.
-    pub(super) async fn report_failure(&self, mut error: Error) -> Error {
+    pub(super) async fn report_failed_deploy(&self, mut error: Error) -> Error {
         if !self.rollout.is_tracked {
             return error;
         }

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use api_types::{Home, Homes};
 use catalog::{HomeReason, Timestamp};
-use discovery::docker::{inventory::Inventory, placement::DataService};
+use discovery::docker::{inventory::ProjectDataInventory, placement::StatefulService};
 
 use super::*;
 use crate::{
     data::{
-        data_warnings::find_warnings,
-        homes::{new_homes, record_forced_copies},
-        local::{current_mount_records, record_mounts},
+        data_warnings::find_data_warnings,
+        homes::{record_forced_duplicate_services, services_gaining_home_here},
+        local::{current_mount_records, record_mounts_in_placement},
     },
     engine::{store, volumes},
     options::Stage,
-    override_file::unmanaged::is_stray_container,
+    override_file::unmanaged::is_unplanned_stateful_container,
     plan,
     project::MountRecord,
-    rules::{DataCopyMode, data::decide_data_placement},
+    rules::{DataMoveMode, data::decide_data_placement},
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
@@ -104,7 +104,7 @@ impl View {
         );
         plan.stage = stage;
         let mut planned = self.containers.clone();
-        planned.retain(|container| !is_stray_container(&plan, container));
+        planned.retain(|container| !is_unplanned_stateful_container(&plan, container));
         (plan, planned)
     }
 }
@@ -220,19 +220,18 @@ impl ClusterModel {
             ..Stage::default()
         };
         let plans = Vec::from_iter(views.iter().map(|view| view.plan(Some(stage.clone()))));
-        let facts = Vec::from_iter(
-            plans
-                .iter()
-                .map(|(plan, containers)| preflight::data_facts(plan, self.name, containers)),
-        );
+        let facts =
+            Vec::from_iter(plans.iter().map(|(plan, containers)| {
+                preflight::service_data_facts(plan, self.name, containers)
+            }));
         let copying = if flag == UpFlag::MoveData {
-            DataCopyMode::Requested
+            DataMoveMode::Requested
         } else {
-            DataCopyMode::No
+            DataMoveMode::No
         };
         let decision = decide_data_placement(self.name, &facts, copying, FixWording::Up);
         for check in &decision.failed_checks {
-            assert!(check.is_about_data() && !check.problem.to_string().contains("SidecarData"));
+            assert!(check.is_data_check() && !check.problem.to_string().contains("SidecarData"));
         }
         if !decision.failed_checks.is_empty() || decision.conflict.is_some() {
             return false;
@@ -247,7 +246,7 @@ impl ClusterModel {
             self.deploy(host, host == target, false, Some(stage.clone()))
                 .is_ok()
         });
-        self.has_warned = !find_warnings(&plans[0].0).is_empty();
+        self.has_warned = !find_data_warnings(&plans[0].0).is_empty();
         has_passed
     }
 
@@ -310,10 +309,10 @@ impl ClusterModel {
         {
             return Err(check.id.code);
         }
-        self.has_warned = names_database && !find_warnings(&plan).is_empty();
-        record_forced_copies(&mut plan);
-        record_mounts(&mut plan);
-        for (_, reason) in new_homes(&plan) {
+        self.has_warned = names_database && !find_data_warnings(&plan).is_empty();
+        record_forced_duplicate_services(&mut plan);
+        record_mounts_in_placement(&mut plan);
+        for (_, reason) in services_gaining_home_here(&plan) {
             self.decide(host, reason);
             self.hosts[1 - host].plain_place = None;
         }
@@ -513,11 +512,11 @@ impl ClusterModel {
         let scripts = json!({ "type": "bind", "source": SCRIPTS, "target": "/init" });
         let mut project = project(json!({ "web": {}, self.name: { "volumes": [scripts, data] } }));
         let previous = self.hosts[host].placement.as_ref();
-        let wanted = volumes::sources_to_scan(
+        let wanted = volumes::mount_sources_to_scan(
             &project,
             chosen,
             previous,
-            &plan::mount_records(previous, containers),
+            &plan::known_data_mount_records(previous, containers),
         );
         project.scan.at = Some(at(self.clock));
         let checkout = MountContents {
@@ -588,8 +587,8 @@ impl ClusterModel {
         cluster
     }
 
-    fn inventory(&self, host: &Host, name: &str) -> Inventory {
-        let service = |database: &Database| DataService {
+    fn inventory(&self, host: &Host, name: &str) -> ProjectDataInventory {
+        let service = |database: &Database| StatefulService {
             service: database.name.into(),
             is_running: database.is_running,
             last_run: Some(at(database.last_run)),
@@ -597,7 +596,11 @@ impl ClusterModel {
             directory_paths: Vec::new(),
         };
         let mut services: Vec<_> = host.databases.iter().map(service).collect();
-        services.extend(host.placement.iter().flat_map(store::data_services));
+        services.extend(
+            host.placement
+                .iter()
+                .flat_map(store::data_inventory_entries),
+        );
         let mut volumes = Vec::new();
         for (number, data) in host.places.iter().enumerate() {
             if let (MountSource::Volume(volume), Some(Data { is_copy: false, .. }), None) =
@@ -606,7 +609,7 @@ impl ClusterModel {
                 volumes.push(volume);
             }
         }
-        Inventory {
+        ProjectDataInventory {
             chosen: host
                 .placement
                 .iter()

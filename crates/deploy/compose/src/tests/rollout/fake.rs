@@ -16,7 +16,7 @@ use api_types::{
     WaitOutcome, WaitResponse,
 };
 use catalog::Timestamp;
-use deploy_state::{DeployEvent, Difference, ServiceStatus};
+use deploy_state::{DeployEvent, ServiceStatus, StateDifference};
 use docker::{ContainerState, LastRun};
 use problem::Error;
 use serde_json::json;
@@ -25,13 +25,13 @@ use tokio::{sync::Notify, task::yield_now, time::Instant};
 use crate::{
     deploy::{
         effects::{
-            ActionOutcome, Agent, Engine, HealthCheckResult, InstanceCallStats, Progress,
-            RecreatePolicy,
+            ActionOutcome, AgentApi, ContainerEngine, HealthCheckResult, InstanceCallStats,
+            ProgressReporter, RecreatePolicy,
         },
         record::ReleaseRecord,
         snapshots::Snapshot,
     },
-    engine::forwarder::Forwarder,
+    engine::forwarder::ForwarderSpec,
     files::DeployPhase,
     project::{ComposeService, LocalContainer, Project},
 };
@@ -300,8 +300,8 @@ impl<'a> Fake<'a> {
     }
 }
 
-impl Engine for Fake<'_> {
-    type Placeholder = IpAddr;
+impl ContainerEngine for Fake<'_> {
+    type IpPlaceholder = IpAddr;
 
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error> {
         Ok(self.call("containers").await?.of(service))
@@ -322,7 +322,7 @@ impl Engine for Fake<'_> {
             .then(|| ports.iter().map(|port| ([0; 4], *port).into()).collect())
     }
 
-    async fn last_run(&self, _: &str) -> LastRun {
+    async fn container_last_run(&self, _: &str) -> LastRun {
         LastRun::default()
     }
 
@@ -330,7 +330,7 @@ impl Engine for Fake<'_> {
         Vec::new()
     }
 
-    async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
+    async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
         for name in services {
             let goes = |container: &LocalContainer| {
                 existing == RecreatePolicy::ReplaceAll
@@ -400,12 +400,12 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn has_image_of(&self, container: &LocalContainer) -> bool {
+    async fn is_container_image_present(&self, container: &LocalContainer) -> bool {
         container.image_id != "lost"
     }
 
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
-        if !self.has_image_of(container).await {
+        if !self.is_container_image_present(container).await {
             return Err(Error::msg("the image is lost"));
         }
         let mut world = self.call("save").await?;
@@ -449,14 +449,14 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn start_placeholder(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Error> {
+    async fn start_ip_placeholder(&self, _: &str) -> Result<(IpAddr, Vec<IpAddr>), Error> {
         let mut world = self.call("occupy").await?;
         let address = world.lowest_free_address();
         world.placeholders.insert(address);
         Ok((address, vec![address]))
     }
 
-    async fn stop_placeholder(&self, address: IpAddr) {
+    async fn stop_ip_placeholder(&self, address: IpAddr) {
         self.world.borrow_mut().placeholders.remove(&address);
     }
 
@@ -464,7 +464,10 @@ impl Engine for Fake<'_> {
         self.call("prepare_forwarders").await.map(drop)
     }
 
-    async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {
+    async fn start_forwarder(
+        &self,
+        forwarder: &ForwarderSpec<'_>,
+    ) -> Result<LocalContainer, Error> {
         let mut world = self.call("start_forwarder").await?;
         let address = world.lowest_free_address();
         world.forwarders.insert(address, forwarder.targets.to_vec());
@@ -481,13 +484,13 @@ impl Engine for Fake<'_> {
         Ok(())
     }
 
-    async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
+    async fn store_release_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
         self.call("store").await?.record = record.clone();
         Ok(())
     }
 }
 
-impl Agent for Fake<'_> {
+impl AgentApi for Fake<'_> {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
         let mut instances = self.call("instances").await?.instances();
         instances.retain(|instance| instance.name == service);
@@ -523,7 +526,7 @@ impl Agent for Fake<'_> {
             .collect())
     }
 
-    async fn called_ports(&self, _: &str) -> Result<BTreeSet<u16>, Error> {
+    async fn ports_that_received_calls(&self, _: &str) -> Result<BTreeSet<u16>, Error> {
         self.call("called_ports").await.map(|_| BTreeSet::new())
     }
 
@@ -564,7 +567,11 @@ impl Agent for Fake<'_> {
         })
     }
 
-    async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error> {
+    async fn pause_routing_to_local_instances(
+        &self,
+        service: &str,
+        except: &[&str],
+    ) -> Result<(), Error> {
         let exempt = except.iter().map(ToString::to_string).collect();
         self.call("hold")
             .await?
@@ -573,7 +580,7 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn end_traffic_hold(&self, service: &str) -> Result<(), Error> {
+    async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error> {
         self.call("end_hold").await?.holds.remove(service);
         Ok(())
     }
@@ -593,9 +600,9 @@ impl Agent for Fake<'_> {
             host: "peer".into(),
             service: service.clone(),
             progress: DeployProgress::Passed,
-            difference: Some(Difference {
+            difference: Some(StateDifference {
                 kind: DifferenceKind::Stopped,
-                ..Difference::default()
+                ..StateDifference::default()
             }),
             ..ServiceStatus::default()
         };
@@ -608,26 +615,26 @@ impl Agent for Fake<'_> {
             .collect())
     }
 
-    async fn acquire_lock(&self, _: &str) -> Result<DeployLockResponse, Error> {
+    async fn try_acquire_deploy_lock(&self, _: &str) -> Result<DeployLockResponse, Error> {
         self.call("take_turn").await.map(|_| DeployLockResponse {
             outcome: DeployLockOutcome::Granted,
             reason: None,
         })
     }
 
-    async fn release_lock(&self, _: &str) -> Result<(), Error> {
+    async fn release_deploy_lock(&self, _: &str) -> Result<(), Error> {
         self.call("end_turn").await.map(drop)
     }
 }
 
-impl Progress for Fake<'_> {
-    fn begin(&self, _: usize, subject: &str, action: &str) {
+impl ProgressReporter for Fake<'_> {
+    fn begin_action(&self, _: usize, subject: &str, action: &str) {
         self.warn(&format!("{subject}: {action}"));
     }
 
-    fn show_detail(&self, _: usize, _: &str) {}
+    fn show_waiting_reason(&self, _: usize, _: &str) {}
 
-    fn end(&self, _: usize, ending: ActionOutcome<'_>) {
+    fn end_action(&self, _: usize, ending: ActionOutcome<'_>) {
         if let ActionOutcome::Inconclusive(reason) = ending {
             self.warn(reason);
         }
@@ -641,7 +648,7 @@ impl Progress for Fake<'_> {
         self.warn(text);
     }
 
-    fn shows_details_live(&self) -> bool {
+    fn shows_waiting_reasons_live(&self) -> bool {
         false
     }
 

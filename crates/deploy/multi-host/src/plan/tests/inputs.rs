@@ -2,7 +2,7 @@ use super::{
     moves::{moving, separate_disks},
     *,
 };
-use crate::messages::{HostFiles, MountAccess, MountDigest, MountInput};
+use crate::messages::{HostOwnedFiles, MountAccess, MountDigest, MountInput};
 
 /// `web` runs on the first host, which has files for it, and comes to the second.
 fn with_input(stays: bool, change: fn(&mut MountInput, &mut MountInput)) -> Vec<Host> {
@@ -12,12 +12,12 @@ fn with_input(stays: bool, change: fn(&mut MountInput, &mut MountInput)) -> Vec<
     };
     let mut new = MountInput {
         mount,
-        host_files: HostFiles::None,
+        host_files: HostOwnedFiles::None,
         ..MountInput::default()
     };
     let mut old = MountInput {
         is_in_use: true,
-        host_files: HostFiles::Some(Some(1)),
+        host_files: HostOwnedFiles::Some(Some(1)),
         ..new.clone()
     };
     change(&mut old, &mut new);
@@ -74,7 +74,7 @@ fn host_that_may_work_as_it_is_gets_at_most_a_warning() {
     assert_eq!(outcome(|_, new| new.is_in_use = true), "warning");
     assert_eq!(outcome(|_, new| new.is_sent = true), "warning");
     assert_eq!(
-        outcome(|_, new| new.host_files = HostFiles::Some(Some(2))),
+        outcome(|_, new| new.host_files = HostOwnedFiles::Some(Some(2))),
         "warning"
     );
     assert_eq!(
@@ -82,18 +82,18 @@ fn host_that_may_work_as_it_is_gets_at_most_a_warning() {
         "nothing"
     );
     assert_eq!(
-        outcome(|old, _| old.host_files = HostFiles::None),
+        outcome(|old, _| old.host_files = HostOwnedFiles::None),
         "nothing"
     );
     assert_eq!(
-        outcome(|_, new| new.host_files = HostFiles::Unknown),
+        outcome(|_, new| new.host_files = HostOwnedFiles::Unknown),
         "nothing"
     );
 }
 
 #[test]
 fn copy_without_a_hash_is_compared_and_never_assumed_equal() {
-    let hosts = with_input(false, |_, new| new.host_files = HostFiles::Some(None));
+    let hosts = with_input(false, |_, new| new.host_files = HostOwnedFiles::Some(None));
     let digest = |listing: &str, contents: Option<&str>| {
         Some(MountDigest {
             listing: listing.into(),
@@ -117,7 +117,7 @@ fn copy_without_a_hash_is_compared_and_never_assumed_equal() {
     ] {
         let mut disks = separate_disks(0);
         disks.digests = [old, new, None];
-        let problems = all_problems(data::plan(
+        let problems = all_problems(data::plan_data_transfers(
             &hosts,
             "shop",
             &UpOptions::default(),
@@ -156,9 +156,9 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
                 access,
                 is_in_use: index == 0,
                 host_files: if index == 0 {
-                    HostFiles::Some(Some(1))
+                    HostOwnedFiles::Some(Some(1))
                 } else {
-                    HostFiles::None
+                    HostOwnedFiles::None
                 },
                 ..MountInput::default()
             });
@@ -170,7 +170,10 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
 #[test]
 fn reader_of_moving_data_gets_no_copy_and_starts_after_the_move() {
     let mut hosts = with_reader(1, 1);
-    hosts[1].work.actions.push(("proxy".into(), Action::Start));
+    hosts[1]
+        .work
+        .actions
+        .push(("proxy".into(), ServiceAction::Start));
     let plan = data_plan(&hosts, true);
     let steps = schedule::schedule_steps(&hosts, &plan.moves, &UpOptions::default());
     let [RunStep::Release(preparation), RunStep::Move(_), ..] = &steps[..] else {

@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     messages::{Container, DiskUsage, MountDigest, PlannedBackup, ProtocolRevision, ServiceImage},
     plan::{
-        moves::{self, HostStorage, MountLocation, Move},
+        moves::{self, DataMove, HostStorage, MountLocation},
         rollback::FailedRun,
     },
 };
@@ -37,7 +37,7 @@ pub(super) fn separate_disks(used_bytes: u64) -> Disks {
 }
 
 impl HostStorage for Disks {
-    fn measure(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error> {
+    fn measure_disk_usage(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error> {
         Ok(if location.host == 0 {
             extent(3_000_000)
         } else {
@@ -49,7 +49,7 @@ impl HostStorage for Disks {
         self.digests[location.host].clone()
     }
 
-    fn is_shared(&mut self, _: MountLocation<'_>, _: MountLocation<'_>) -> Option<bool> {
+    fn is_same_storage(&mut self, _: MountLocation<'_>, _: MountLocation<'_>) -> Option<bool> {
         self.is_shared
     }
 }
@@ -82,13 +82,16 @@ pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
         });
         hosts[1].listed.push(name.into());
         hosts[1].placement.push(name.into());
-        hosts[1].work.actions.push((name.into(), Action::Start));
+        hosts[1]
+            .work
+            .actions
+            .push((name.into(), ServiceAction::Start));
     }
     hosts
 }
 
-fn plan(hosts: &[Host], mut disks: Disks) -> (Vec<Move>, String) {
-    let plan = data::plan(hosts, "shop", &with_move_data(true), &mut disks);
+fn plan(hosts: &[Host], mut disks: Disks) -> (Vec<DataMove>, String) {
+    let plan = data::plan_data_transfers(hosts, "shop", &with_move_data(true), &mut disks);
     (
         plan.moves.clone(),
         all_problems(plan).iter().map(ToString::to_string).collect(),
@@ -171,7 +174,10 @@ fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<RunStep>) {
         is_unmanaged,
         ..Service::default()
     });
-    hosts[0].work.actions.push(("web".into(), Action::Replace));
+    hosts[0]
+        .work
+        .actions
+        .push(("web".into(), ServiceAction::Replace));
     let (planned, _) = plan(&hosts, separate_disks(0));
     let steps = schedule::schedule_steps(&hosts, &planned, &UpOptions::default());
     (hosts, steps)
@@ -218,8 +224,9 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
             completed: &steps[..failed],
             failed: Some(&steps[failed]),
         };
-        let repairs =
-            [0, 1].map(|host| run.repair_stage(&hosts, host, &run.unconfirmed_moves(&hosts)));
+        let repairs = [0, 1].map(|host| {
+            run.stage_after_reverted_moves(&hosts, host, &run.moves_not_yet_healthy(&hosts))
+        });
         repairs.map(|stage| {
             stage.map_or_else(|| "unchanged".to_owned(), |stage| stage.services.join(" "))
         })
@@ -289,7 +296,7 @@ fn lone_new_server_reports_that_it_has_no_data_to_move() {
     let severity = |hosts, moves_data, skipped: &[String]| {
         let options = with_move_data(moves_data);
         Some(
-            placement::check_starts_without_data(
+            placement::check_stateful_services_have_data(
                 hosts,
                 &UpOptions {
                     skip: skipped.to_vec(),

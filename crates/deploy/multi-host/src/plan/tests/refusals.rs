@@ -5,7 +5,7 @@ mod page;
 
 use std::{fs, path::Path};
 
-use compose::files::{Environment, ProjectMount, ScratchDirectory, Upload};
+use compose::files::{ForwardedVariables, ProjectMount, ScratchDirectory, Upload};
 
 use self::page::section;
 use super::{
@@ -13,10 +13,10 @@ use super::{
     *,
 };
 use crate::{
-    messages::{HostFiles, MountInput},
+    messages::{HostOwnedFiles, MountInput},
     name,
     plan::{self, variables},
-    project::{Checkout, ComposeReferences, Settings},
+    project::{Checkout, ComposeReferences, SidecarYamlSettings},
     run::comparison::MountComparison,
     transport::login_error,
 };
@@ -140,7 +140,7 @@ fn settings() -> String {
     ];
     texts
         .map(|text| {
-            let settings = Settings::parse("sidecar.yaml", text);
+            let settings = SidecarYamlSettings::parse("sidecar.yaml", text);
             let unknown = settings.unknown_service_errors(&["web", "db"]);
             section(
                 &format!("sidecar.yaml: {text:?}"),
@@ -157,13 +157,13 @@ fn members() -> String {
             host.description.name = "debian".into();
         }
     });
-    let mut problems = membership::name_conflicts(&hosts);
-    membership::plan(&hosts, &mut problems);
+    let mut problems = membership::duplicate_hostname_errors(&hosts);
+    membership::plan_cluster_joins(&hosts, &mut problems);
     section("Membership: same hostname, no key, two clusters", problems)
 }
 
 fn placements() -> String {
-    let settings = |text| Settings::parse("sidecar.yaml", text);
+    let settings = |text| SidecarYamlSettings::parse("sidecar.yaml", text);
     let hosts = shop(|hosts| {
         db(&mut hosts[0]).is_active = true;
         hosts[0].report.found_files.push(".env".into());
@@ -178,7 +178,11 @@ fn placements() -> String {
     [
         section(
             "Placement: a clone with another name",
-            placement::check_renamed_project(&hosts, "shop2", &settings("hosts: {a: [db]}")),
+            placement::check_not_running_under_other_name(
+                &hosts,
+                "shop2",
+                &settings("hosts: {a: [db]}"),
+            ),
         ),
         section(
             "Placement: an unlisted service",
@@ -190,7 +194,7 @@ fn placements() -> String {
         ),
         section(
             "Placement: the old host is skipped",
-            placement::check_starts_without_data(&hosts[1..], &options),
+            placement::check_stateful_services_have_data(&hosts[1..], &options),
         ),
         section(
             "Placement: after `docker compose down`",
@@ -235,7 +239,9 @@ fn upload(checkout: &Checkout, existing: &str, has_git: bool) -> Vec<Problem> {
         is_writable: true,
         ..ProjectMount::default()
     };
-    let conflicts = upload.plan_changes(&[mount], &["db"], &["db"]).into_iter();
+    let conflicts = upload
+        .plan_file_changes(&[mount], &["db"], &["db"])
+        .into_iter();
     conflicts.map(|conflict| conflict.problem).collect()
 }
 
@@ -251,9 +257,9 @@ fn files() -> String {
     let input = MountInput {
         project_path: Some("data/seed".into()),
         is_missing: true,
-        ..media(HostFiles::None)
+        ..media(HostOwnedFiles::None)
     };
-    let local = checkout.local_source(&input);
+    let local = checkout.find_local_mount_source(&input);
     [
         section(
             "Files: the host has its own .env",
@@ -296,14 +302,14 @@ fn shell_variables() -> String {
     ];
     let mut references = ComposeReferences::default();
     references.used_variables.insert("PORT".into());
-    let shell = Environment(shell.map(|(name, value)| (name.to_owned(), value)).into());
+    let shell = ForwardedVariables(shell.map(|(name, value)| (name.to_owned(), value)).into());
     section(
         "Variables: unset or empty",
-        variables::check(&hosts, &shell, &references),
+        variables::check_forwarded_variables(&hosts, &shell, &references),
     )
 }
 
-fn media(host_files: HostFiles) -> MountInput {
+fn media(host_files: HostOwnedFiles) -> MountInput {
     let mount = DataMount {
         service: "db".into(),
         source: "/srv/media".into(),
@@ -318,20 +324,20 @@ fn media(host_files: HostFiles) -> MountInput {
 
 fn read_only_mounts() -> String {
     [
-        ("is missing", HostFiles::None),
-        ("differs", HostFiles::Some(Some(2))),
+        ("is missing", HostOwnedFiles::None),
+        ("differs", HostOwnedFiles::Some(Some(2))),
     ]
     .map(|(title, files)| {
         let hosts = shop(|hosts| {
             hosts[0].report.inputs.push(MountInput {
                 is_in_use: true,
-                ..media(HostFiles::Some(Some(1)))
+                ..media(HostOwnedFiles::Some(Some(1)))
             });
             hosts[1].report.inputs.push(media(files));
             db(&mut hosts[1]).is_local = true;
         });
         let mut failed = Vec::new();
-        plan::inputs::plan(
+        plan::inputs::plan_mount_copies(
             &hosts,
             &UpOptions::default(),
             &mut separate_disks(0),
@@ -347,7 +353,7 @@ fn read_only_mounts() -> String {
 }
 
 fn move_errors(hosts: &[Host], options: &UpOptions, existing_bytes: u64) -> Vec<Problem> {
-    all_problems(data::plan(
+    all_problems(data::plan_data_transfers(
         hosts,
         "shop",
         options,

@@ -1,7 +1,7 @@
-use compose::files::Environment;
+use compose::files::ForwardedVariables;
 
 use super::*;
-use crate::plan::versions::{VersionComparison, VersionInputs};
+use crate::plan::versions::{VersionComparison, VersionComparisonInputs};
 
 /// One host, where `TAG` selects the image of `web`, and `PG` that of the stateful `db`.
 struct Site {
@@ -29,7 +29,7 @@ impl Site {
     /// Runs a successful deploy. Commits are in alphabetical order.
     fn up(&mut self, commit: &str, shell: &[(&str, &str)]) -> VersionComparison {
         let history = &mut self.host.image_history;
-        let mut environment = Environment::default();
+        let mut environment = ForwardedVariables::default();
         for &(name, value) in shell {
             environment.0.insert(name.into(), Some(value.into()));
             if history.values.insert(name.into(), value.into()).as_deref() != Some(value) {
@@ -37,7 +37,7 @@ impl Site {
             }
         }
         self.host.report.services[1].image = history.values.get("PG").cloned();
-        let run = VersionInputs {
+        let run = VersionComparisonInputs {
             hosts: std::slice::from_ref(&self.host),
             options: &UpOptions {
                 commit: Some(commit.into()),

@@ -10,7 +10,7 @@ use std::{
 use catalog::Timestamp;
 use compose::{
     options::{Stage, StageKind},
-    rules::{Action, DataState},
+    rules::{DataState, ServiceAction},
 };
 use deploy_state::containers::{DeployedContainer, RunState};
 use deploy_state::{
@@ -22,7 +22,7 @@ use sys::lock;
 use crate::{
     messages::{
         Container, DataMount, DiskUsage, HostDescription, HostReport, ImageHistory,
-        PendingHostWork, ProtocolRevision, Request, Service, Teardown,
+        PendingHostWork, ProtocolRevision, Request, Service, TeardownPlan,
     },
     transport::{
         Frame, Session,
@@ -218,11 +218,11 @@ impl FakeCluster {
                 let host = &mut self.hosts[index];
                 host.session.is_prepared = true;
                 host.session.removes_volumes = removes_volumes;
-                return Frame::from_message(&Teardown {
+                return Frame::from_message(&TeardownPlan {
                     is_managed: true,
                     services: host.running.keys().cloned().collect(),
                     dependencies,
-                    ..Teardown::default()
+                    ..TeardownPlan::default()
                 });
             }
             Request::RemoveServices(names) => {
@@ -305,9 +305,9 @@ impl FakeCluster {
     fn work(&self, index: usize) -> PendingHostWork {
         let host = &self.hosts[index];
         let action = |name: &String| match host.running.get(name) {
-            None => Some((name.clone(), Action::Start)),
+            None => Some((name.clone(), ServiceAction::Start)),
             Some(version) => (*version != self.version || host.broken.contains_key(name))
-                .then(|| (name.clone(), Action::Replace)),
+                .then(|| (name.clone(), ServiceAction::Replace)),
         };
         PendingHostWork {
             actions: host.session.checked.iter().filter_map(action).collect(),
@@ -397,7 +397,7 @@ impl FakeHost {
     pub(super) fn compare(&self, name: &str, is_deploying: bool) -> Vec<ServiceStatus> {
         let record = self.record.as_ref();
         record
-            .map(|record| record.compare(name, &self.containers(), is_deploying))
+            .map(|record| record.compare_with_containers(name, &self.containers(), is_deploying))
             .unwrap_or_default()
     }
 

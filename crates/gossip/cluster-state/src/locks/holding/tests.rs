@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use catalog::{HomeDecisionMetadata, HomeReason, Homes, Timestamp};
 use discovery::docker::jobs::{Job, Jobs};
-use routes::View;
+use routes::RoutingView;
 
 use super::*;
 
@@ -27,7 +27,7 @@ impl Rig {
         homes
             .record_decision("shop/db", Some("b"), occasion)
             .unwrap();
-        let mut view = View::empty("a", "lab");
+        let mut view = RoutingView::empty("a", "lab");
         view.is_routing = true;
         Arc::make_mut(&mut view.host).homes = Arc::new(homes);
         let seen = LockContext {
@@ -106,7 +106,7 @@ fn silent_grantor_delays_no_unrelated_lock() {
     let outcome = rig.attempt("blog/build", "blog/cache").try_recv();
     assert!(matches!(outcome, Ok(LockOutcome::Granted(None))));
     let renewal = rig.seen.lock_request("blog/build");
-    assert_eq!(rig.pass(RENEW_INTERVAL), [renewal]);
+    assert_eq!(rig.pass(LOCK_RENEW_INTERVAL), [renewal]);
     let ended = Job {
         starts: 1,
         ..Job::default()
@@ -126,14 +126,14 @@ fn silent_grantor_delays_no_unrelated_lock() {
 #[test]
 fn requests_during_a_round_wait_for_its_end_and_are_bounded() {
     let mut rig = Rig::new();
-    let attempts = (0..=QUEUED_REQUESTS_MAX).map(|_| rig.attempt("shop/migrate", "shop/db"));
+    let attempts = (0..=QUEUED_API_REQUESTS_MAX).map(|_| rig.attempt("shop/migrate", "shop/db"));
     let _waiting: Vec<_> = attempts.collect();
     assert_eq!(rig.questions.len(), 1);
     for _ in ["grant", "renewal"] {
-        assert!(!rig.holding.has_capacity());
+        assert!(!rig.holding.can_queue_request());
         rig.answer_of_home(Ok(GrantorResponse::default()));
     }
-    assert!(rig.holding.has_capacity());
+    assert!(rig.holding.can_queue_request());
 }
 
 #[test]

@@ -1,5 +1,5 @@
 use catalog::Status::{self, Alive, Draining, Unhealthy};
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 
 use super::*;
 use crate::{
@@ -14,24 +14,24 @@ fn web(host: &str, id: &str, status: Status) -> Service {
     let mut record = service(host, id, 100, status);
     record.name = WEB.to_owned();
     record.ports = None;
-    record.tags.set_project("web");
+    record.tags.set_project_services("web");
     record
 }
 
 fn find(replica: &mut Replica, id: &str, status: Status) {
-    let update = LocalUpdate::Present {
+    let update = LocalInstanceUpdate::Present {
         service: web("me", id, status),
         checked: true,
         can_serve: status == Draining,
         container_names: Vec::new(),
     };
     replica.handle_local_update(update, now(100));
-    replica.reevaluate_holds(now(100));
+    replica.reevaluate_traffic_holds(now(100));
 }
 
 fn take(replica: &mut Replica, service: &str, second: u64) -> Result<(), TooManyHolds> {
     let except = vec!["old".to_owned()];
-    replica.apply_hold_command(service, HoldOperation::Take { except }, now(second))
+    replica.apply_traffic_hold_command(service, TrafficHoldOperation::Take { except }, now(second))
 }
 
 /// A replica with the healthy instances `old` and `new`, where `new` has started under a hold.
@@ -45,7 +45,7 @@ fn holding() -> Replica {
 }
 
 fn status_at(replica: &mut Replica, second: u64) -> Status {
-    replica.reevaluate_holds(now(second));
+    replica.reevaluate_traffic_holds(now(second));
     replica.record("me", "new").unwrap().status
 }
 
@@ -67,7 +67,7 @@ fn held_instance_serves_when_no_other_can_and_then_goes_on() {
     for end in [Unhealthy, Draining] {
         let mut replica = holding();
         let mut copy = web("b", "copy", Alive);
-        copy.tags.set_has_data();
+        copy.tags.mark_as_storing_data();
         replica.merge_remote(copy, now(100));
         replica.merge_remote(web("c", "other", Alive), now(100));
         find(&mut replica, "old", end);
@@ -94,7 +94,7 @@ fn hold_and_drain_do_not_end_each_other() {
     assert_eq!(undrained.unwrap().status, Draining);
     replica.apply_drain_command("new", DRAIN, now(101));
     replica
-        .apply_hold_command(WEB, HoldOperation::End, now(101))
+        .apply_traffic_hold_command(WEB, TrafficHoldOperation::End, now(101))
         .unwrap();
     assert_eq!(status_at(&mut replica, 101), Draining);
     replica.apply_drain_command("new", DrainOperation::Undrain, now(102));
@@ -117,7 +117,7 @@ fn next_agent_without_stored_drains_restores_a_drain_but_no_hold() {
 #[test]
 fn full_table_refuses_only_further_services() {
     let mut replica = holding();
-    for number in 1..HOLDS_MAX {
+    for number in 1..TRAFFIC_HOLDS_MAX {
         take(&mut replica, &number.to_string(), 100).unwrap();
     }
     assert_eq!(take(&mut replica, "further", 100), Err(TooManyHolds));

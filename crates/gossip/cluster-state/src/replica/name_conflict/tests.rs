@@ -4,11 +4,11 @@
 use catalog::Status;
 
 use discovery::SourceName;
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 
 use super::super::{Kind, ReplicaEffects, tests::TestReplica};
 use super::*;
-use crate::test_cluster::{checked_update, now, service};
+use crate::test_cluster::{health_checked_update, now, service};
 
 /// Three replicas that receive all of each other's records. The first two are both named `twin`.
 struct NameConflictCluster {
@@ -44,7 +44,7 @@ impl NameConflictCluster {
         for id in instances {
             self.announce(host, id);
         }
-        let listed = LocalUpdate::Listed(SourceName::Docker);
+        let listed = LocalInstanceUpdate::Listed(SourceName::Docker);
         let effects = self.replicas[host].local(listed, now(self.at));
         self.deliver(host, effects);
     }
@@ -54,7 +54,7 @@ impl NameConflictCluster {
         let mut service = service(name, id, 0, Status::Alive);
         // The two hosts named `twin` run different containers, even with the same ID.
         service.image = format!("of-{host}");
-        let effects = self.replicas[host].local(checked_update(service), now(self.at));
+        let effects = self.replicas[host].local(health_checked_update(service), now(self.at));
         self.deliver(host, effects);
     }
 
@@ -199,7 +199,7 @@ fn stale_records_are_kept_during_a_name_conflict() {
     replica.name_conflict_confirmed(now(1000));
     replica.remote(service("twin", "old", 900, Status::Alive), now(1000));
     replica.joined(now(1000));
-    let listed = LocalUpdate::Listed(SourceName::Docker);
+    let listed = LocalInstanceUpdate::Listed(SourceName::Docker);
     assert!(replica.local(listed, now(1000)).broadcasts.is_empty());
     assert_eq!(replica.next_deadline(), Some(now(1300).monotonic));
     let effects = replica.tick(now(1300));
@@ -210,7 +210,7 @@ fn stale_records_are_kept_during_a_name_conflict() {
 fn forgotten_tombstones_are_written_again() {
     let mut replica = started("twin", 100);
     replica.joined(now(100));
-    replica.local(LocalUpdate::Listed(SourceName::Docker), now(100));
+    replica.local(LocalInstanceUpdate::Listed(SourceName::Docker), now(100));
     let late = 4 * 3600;
     let effects = replica.remote(service("twin", "old", 200, Status::Alive), now(late));
     assert_eq!(effects.broadcasts[0].status, Status::Tombstone);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use catalog::{ProxyMode, Service, Status, Timestamp};
 use discovery::SourceName;
-use health::LocalUpdate;
+use health::LocalInstanceUpdate;
 use memberlist::Event;
 use proptest::prelude::*;
 use rand::SeedableRng as _;
@@ -14,7 +14,7 @@ use routes::Routes;
 use crate::{
     drains::DrainOperation,
     state_machine::ClusterMachine,
-    test_cluster::{TIME_STEP, TestCluster, checked_update, member, service},
+    test_cluster::{TIME_STEP, TestCluster, health_checked_update, member, service},
 };
 
 const PORT: u16 = 5432;
@@ -75,7 +75,7 @@ impl PortCluster {
         self.lab.apply_local_update(host, unchecked(&record));
         self.run_steps(2);
         self.lab
-            .apply_local_update(host, checked_update(record.clone()));
+            .apply_local_update(host, health_checked_update(record.clone()));
         self.containers.insert(record.id.clone(), (host, record));
     }
 
@@ -83,7 +83,7 @@ impl PortCluster {
         let (host, record) = self.containers.get_mut(id).unwrap();
         record.status = status;
         self.lab
-            .apply_local_update(*host, checked_update(record.clone()));
+            .apply_local_update(*host, health_checked_update(record.clone()));
     }
 
     fn remove(&mut self, id: &str) {
@@ -116,7 +116,7 @@ impl PortCluster {
                 self.lab.apply_local_update(host, unchecked(record));
             }
             self.lab
-                .apply_local_update(host, LocalUpdate::Listed(SourceName::Static));
+                .apply_local_update(host, LocalInstanceUpdate::Listed(SourceName::Static));
             let other = all.clone().find(|other| *other != host);
             if let Some(through) = seed.or(other) {
                 self.lab.rejoin(host, through);
@@ -130,7 +130,7 @@ impl PortCluster {
             let own = self.containers.values().filter(|(at, _)| *at == host);
             for (_, record) in own {
                 self.lab
-                    .apply_local_update(host, checked_update(record.clone()));
+                    .apply_local_update(host, health_checked_update(record.clone()));
             }
         }
         self.run(7);
@@ -152,7 +152,7 @@ impl PortCluster {
         for _ in 0..steps {
             let versions = self.versions();
             self.lab.shuffle_messages(&mut self.rng);
-            self.lab.run(TIME_STEP);
+            self.lab.advance_time(TIME_STEP);
             if self.forbidden.is_some() && versions != self.versions() {
                 let owners = self.owners();
                 assert!(
@@ -180,7 +180,7 @@ impl PortCluster {
             let is_ready = self.lab.hosts[host]
                 .core
                 .replica()
-                .pending_steps()
+                .pending_startup_steps()
                 .is_empty();
             let routes = is_ready.then(|| self.routes(host))?;
             Some(routes.by_port.get(&PORT)?.service.clone())
@@ -195,8 +195,8 @@ impl PortCluster {
     }
 }
 
-fn unchecked(record: &Service) -> LocalUpdate {
-    LocalUpdate::Present {
+fn unchecked(record: &Service) -> LocalInstanceUpdate {
+    LocalInstanceUpdate::Present {
         service: Service {
             status: Status::Unknown,
             ..record.clone()
@@ -307,7 +307,7 @@ fn crashed_owner_keeps_the_port_for_a_minute() {
     for (shown_for, owner) in [(10, None), (70, Some("wiki"))] {
         let mut world = PortCluster::new(&[0, 0], 0);
         world.start(0, "shop-1", 1, Status::Alive);
-        let crashed = LocalUpdate::Crashed {
+        let crashed = LocalInstanceUpdate::Crashed {
             service: world.container(0, "shop-1", 1, Status::Unhealthy),
             ended: Timestamp::EPOCH,
         };
@@ -324,7 +324,7 @@ fn crashed_owner_keeps_the_port_for_a_minute() {
 #[test]
 fn owner_in_a_restart_loop_keeps_the_port_from_an_earlier_claim() {
     let mut world = PortCluster::contested(&[0, 0], 0);
-    let crashed = LocalUpdate::Crashed {
+    let crashed = LocalInstanceUpdate::Crashed {
         service: world.container(0, "shop-1", 100, Status::Unhealthy),
         ended: Timestamp::EPOCH.plus(Duration::from_secs(200)),
     };
@@ -344,13 +344,15 @@ fn owner_that_announces_no_port_keeps_it_until_a_minute_after_its_end() {
     };
     world
         .lab
-        .apply_local_update(0, checked_update(portless.clone()));
+        .apply_local_update(0, health_checked_update(portless.clone()));
     world.run(150);
     world.check("shop-1", Status::Alive);
     world.run(1);
     world.expect(Some("shop"));
 
-    world.lab.apply_local_update(0, checked_update(portless));
+    world
+        .lab
+        .apply_local_update(0, health_checked_update(portless));
     world.run(100);
     world.remove("shop-1");
     world.run(58);
@@ -417,9 +419,10 @@ fn age_decides_against_an_agent_that_never_waits() {
     world
         .lab
         .receive(0, catalog::json::encode_service(&record).into());
-    world
-        .lab
-        .apply_local_update(0, checked_update(world.containers["shop-1"].1.clone()));
+    world.lab.apply_local_update(
+        0,
+        health_checked_update(world.containers["shop-1"].1.clone()),
+    );
     world
         .lab
         .with_machine(0, ClusterMachine::first_join_attempted);

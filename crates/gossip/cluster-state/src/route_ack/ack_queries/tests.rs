@@ -54,23 +54,23 @@ fn version_applied(version: u64) -> AppliedRoutes {
     }
 }
 
-fn own(id: &str) -> AckSubject {
-    AckSubject::OwnRecord(id.into())
+fn own(id: &str) -> RouteAckSubject {
+    RouteAckSubject::OwnRecord(id.into())
 }
 
 fn inquire(
-    route_acks: &mut RouteAcks,
+    route_acks: &mut RouteAckTracker,
     number: u64,
-    subject: AckSubject,
+    subject: RouteAckSubject,
     snapshot: &Snapshot,
     supports: fn(&str) -> bool,
     now: Instant,
 ) {
-    let peers = AckPeers::from_members(snapshot, &subject, supports);
+    let peers = RouteAckPeers::from_members(snapshot, &subject, supports);
     route_acks.start_query(number, subject, 30 * SECOND, "us", peers, now);
 }
 
-fn poll(route_acks: &mut RouteAcks, snapshot: &Snapshot, now: Instant) -> Vec<AckOutput> {
+fn poll(route_acks: &mut RouteAckTracker, snapshot: &Snapshot, now: Instant) -> Vec<AckOutput> {
     let settled = |_: &str| version(stamp(7)).pop();
     route_acks.poll(snapshot, settled, |_| stored(stamp(7)), now)
 }
@@ -84,7 +84,7 @@ fn recipients(outputs: &[AckOutput]) -> Vec<String> {
 }
 
 /// Result of a confirmation query, which must be the only output.
-fn result(outputs: &[AckOutput], inquiry: u64) -> &AckResult {
+fn result(outputs: &[AckOutput], inquiry: u64) -> &RouteAckResult {
     match outputs {
         [
             AckOutput::Done {
@@ -99,7 +99,7 @@ fn result(outputs: &[AckOutput], inquiry: u64) -> &AckResult {
 #[test]
 fn requests_are_sent_in_bursts_and_repeated() {
     let snapshot = cluster(150);
-    let mut route_acks = RouteAcks::default();
+    let mut route_acks = RouteAckTracker::default();
     let mut now = Instant::now();
     inquire(&mut route_acks, 9, own("1"), &snapshot, |_| false, now);
     let mut all = BTreeSet::new();
@@ -135,11 +135,11 @@ fn requests_are_sent_in_bursts_and_repeated() {
 fn request_is_confirmed_once_routes_include_the_record() {
     let mut snapshot = cluster(2);
     snapshot.version = 4;
-    let mut route_acks = RouteAcks::default();
+    let mut route_acks = RouteAckTracker::default();
     let now = Instant::now();
     route_acks.set_applied_routes(version_applied(4));
     let newest = Cell::new(stamp(6));
-    let poll = |route_acks: &mut RouteAcks, snapshot: &Snapshot, now| {
+    let poll = |route_acks: &mut RouteAckTracker, snapshot: &Snapshot, now| {
         route_acks.poll(snapshot, |_| None, |_| stored(newest.get()), now)
     };
     route_acks.handle_request("h001", 9, version(stamp(7)), now);
@@ -164,12 +164,12 @@ fn request_is_confirmed_once_routes_include_the_record() {
 #[test]
 fn requests_and_inquiries_are_bounded() {
     let snapshot = cluster(2);
-    let mut route_acks = RouteAcks::default();
+    let mut route_acks = RouteAckTracker::default();
     let now = Instant::now();
     for number in 0..2000 {
         route_acks.handle_request("h001", number, version(stamp(99)), now);
     }
-    assert_eq!(route_acks.pending_acks.len(), PENDING_ACKS_MAX);
+    assert_eq!(route_acks.pending_acks.len(), PENDING_PEER_REQUESTS_MAX);
     for number in 0..=64 {
         inquire(&mut route_acks, number, own("1"), &snapshot, |_| false, now);
     }
@@ -184,7 +184,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     let now = Instant::now();
 
     let confirms = |is_routed, stored: Option<RecordRoutingState>| {
-        let mut route_acks = RouteAcks::default();
+        let mut route_acks = RouteAckTracker::default();
         route_acks.set_applied_routes(version_applied(snapshot.version));
         let request = vec![expected(stamp(7), Some(is_routed))];
         route_acks.handle_request("h001", 9, request, now);
@@ -221,8 +221,14 @@ fn unserved_ports_are_not_confirmed() {
             is_excluded_from_route: false,
             are_ports_served: has_ports,
         };
-        assert!(expected.is_met(Some(stored(true))), "{is_routed:?}");
-        assert!(!expected.is_met(Some(stored(false))), "{is_routed:?}");
+        assert!(
+            expected.is_satisfied_by(Some(stored(true))),
+            "{is_routed:?}"
+        );
+        assert!(
+            !expected.is_satisfied_by(Some(stored(false))),
+            "{is_routed:?}"
+        );
     }
 }
 
@@ -230,8 +236,8 @@ fn unserved_ports_are_not_confirmed() {
 fn unsupported_agents_are_listed_and_skipped() {
     let snapshot = cluster(3);
     let now = Instant::now();
-    let mut route_acks = RouteAcks::default();
-    let subject = AckSubject::Routing(ExpectedRouting {
+    let mut route_acks = RouteAckTracker::default();
+    let subject = RouteAckSubject::Routing(ExpectedRouting {
         records: [].into(),
         is_routed: true,
     });
@@ -250,14 +256,14 @@ fn unsupported_agents_are_listed_and_skipped() {
 
 #[test]
 fn hosts_that_die_meanwhile_are_not_awaited() {
-    let routing = AckSubject::Routing(ExpectedRouting {
+    let routing = RouteAckSubject::Routing(ExpectedRouting {
         records: [].into(),
         is_routed: true,
     });
     for subject in [routing, own("1")] {
         let mut snapshot = cluster(3);
         let now = Instant::now();
-        let mut route_acks = RouteAcks::default();
+        let mut route_acks = RouteAckTracker::default();
         route_acks.set_applied_routes(version_applied(snapshot.version));
         inquire(&mut route_acks, 9, subject, &snapshot, |_| true, now);
         assert_eq!(
@@ -275,7 +281,7 @@ fn hosts_that_die_meanwhile_are_not_awaited() {
 #[test]
 fn repeated_request_outlasts_a_slow_data_plane() {
     let snapshot = cluster(2);
-    let mut route_acks = RouteAcks::default();
+    let mut route_acks = RouteAckTracker::default();
     let now = Instant::now();
     for seconds in [0, 8, 16] {
         let now = now + seconds * SECOND;
@@ -293,11 +299,11 @@ fn distinguishes_unserved_ports_from_excluded_instances() {
     let record = crate::test_cluster::service("a", "1", 1, Status::Alive);
     let port = record.port_list()[0].service_port;
     let mut routed = AppliedRoutes::default();
-    assert!(routed.serves_ports(&record) && !routed.excludes_instance(&record));
+    assert!(routed.serves_all_ports_of(&record) && !routed.excludes_instance(&record));
     routed.excluded_instances = Arc::new([("a".to_owned(), "1".to_owned())].into());
-    assert!(routed.serves_ports(&record) && routed.excludes_instance(&record));
+    assert!(routed.serves_all_ports_of(&record) && routed.excludes_instance(&record));
     routed.excluded_instances = Arc::new([("b".to_owned(), "1".to_owned())].into());
     assert!(!routed.excludes_instance(&record));
     routed.unserved_ports = Arc::new([(catalog::Protocol::Tcp, port)].into());
-    assert!(!routed.serves_ports(&record));
+    assert!(!routed.serves_all_ports_of(&record));
 }

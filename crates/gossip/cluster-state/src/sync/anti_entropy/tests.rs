@@ -115,7 +115,8 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
         let replica = if to_other { &mut *other } else { &mut *one };
         let answers = match message {
             Message::Offer { buckets, records } => {
-                let better = replica.merge_offer(&from, &buckets, records_in(&records), now(200));
+                let better =
+                    replica.merge_offered_buckets(&from, &buckets, records_in(&records), now(200));
                 encode_record_batches(
                     &MessageHeader::from_snapshot(replica.snapshot(), clock()),
                     &better,
@@ -132,7 +133,9 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
             Message::HostDigests(outline) => {
                 respond_to_host_digests(replica.snapshot(), &outline, clock())
             }
-            Message::WantHosts(hosts) => respond_to_want_hosts(replica.snapshot(), hosts, clock()),
+            Message::WantHosts(hosts) => {
+                respond_to_host_records_request(replica.snapshot(), hosts, clock())
+            }
             message => panic!("{message:?}"),
         };
         let answers = cost.of(answers);
@@ -143,7 +146,7 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
 }
 
 fn root(replica: &Replica) -> u64 {
-    replica.snapshot().digest.root()
+    replica.snapshot().digest.root_hash()
 }
 
 #[test]
@@ -305,7 +308,7 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     let (one, mut other) = pair_with(2);
     let greeting = hello_message(one.snapshot(), clock());
     let text = std::str::from_utf8(&greeting).expect("JSON");
-    let read = |text| json::decode_state(text).map(|records| records.len());
+    let read = |text| json::decode_state_records(text).map(|records| records.len());
     // The hello contains no records of other hosts.
     assert_eq!(read(text.as_bytes()).ok(), Some(0));
     let plain = json::encode_push_pull_state(one.snapshot());
@@ -381,11 +384,14 @@ fn go_sidecar_receives_the_whole_state() {
 #[test]
 fn messages_of_other_programs_are_not_decoded() {
     for kind in 0..=16_u8 {
-        assert!(!Message::has_magic(&[kind, b'R']), "a message of Serf");
+        assert!(
+            !Message::starts_with_magic_byte(&[kind, b'R']),
+            "a message of Serf"
+        );
     }
-    assert!(!Message::has_magic(b"{\"Servers\":{}}"));
+    assert!(!Message::starts_with_magic_byte(b"{\"Servers\":{}}"));
     let same = Message::Same { members: Same };
-    assert!(Message::has_magic(&same.encode(&head())));
+    assert!(Message::starts_with_magic_byte(&same.encode(&head())));
 }
 
 #[test]
@@ -524,7 +530,7 @@ fn confirmation_request_encoding_is_stable() {
         (Some(false), b'V', &[0]),
         (Some(true), b'V', &[1]),
     ] {
-        let message = build_confirm_request(7, is_routed, &[]);
+        let message = build_route_ack_request(7, is_routed, &[]);
         let expected = [
             &[MAGIC_BYTE, kind, 1, b'a'][..],
             &[0; 8],

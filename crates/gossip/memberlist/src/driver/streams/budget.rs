@@ -10,18 +10,18 @@ use crate::wire::DECOMPRESSED_STREAM_BYTES_MAX;
 
 /// Memory limit shared by all streams, in KiB. It also covers received data that the application
 /// has not dropped yet.
-const MEMORY_BUDGET_KIB: usize = 128 * 1024;
+const STREAM_MEMORY_BUDGET_KIB: usize = 128 * 1024;
 /// Memory for decoding, in KiB: two copies of the largest message, one inflated and one parsed.
 pub(super) const DECODING_BUDGET_KIB: usize = 2 * DECOMPRESSED_STREAM_BYTES_MAX / 1024;
 /// Part of the budget for received data; the rest is for decoding messages.
-pub(super) const RECEIVE_BUDGET_KIB: usize = MEMORY_BUDGET_KIB - DECODING_BUDGET_KIB;
+pub(super) const RECEIVE_BUDGET_KIB: usize = STREAM_MEMORY_BUDGET_KIB - DECODING_BUDGET_KIB;
 
 /// Memory that a stream has reserved from the shared budget; released when dropped.
-pub(super) struct Reservation(OwnedSemaphorePermit);
+pub(super) struct MemoryReservation(OwnedSemaphorePermit);
 
-impl Reservation {
+impl MemoryReservation {
     /// Creates an empty reservation.
-    pub(super) fn new(budget: &Arc<Semaphore>) -> Self {
+    pub(super) fn empty(budget: &Arc<Semaphore>) -> Self {
         let nothing = budget.clone().try_acquire_many_owned(0);
         Self(nothing.expect("invariant: the budget is never closed"))
     }
@@ -53,7 +53,7 @@ impl Reservation {
 /// Data for the application that keeps its share of the budget until it is dropped.
 struct ReservedBytes {
     bytes: Bytes,
-    _reserved: Reservation,
+    _reserved: MemoryReservation,
 }
 
 impl AsRef<[u8]> for ReservedBytes {
@@ -64,7 +64,7 @@ impl AsRef<[u8]> for ReservedBytes {
 
 /// Wraps `bytes` so that their memory stays reserved until they are dropped. Any excess in
 /// `reserved` is released at once.
-pub(super) fn with_reservation(bytes: Bytes, mut reserved: Reservation) -> Bytes {
+pub(super) fn attach_reservation(bytes: Bytes, mut reserved: MemoryReservation) -> Bytes {
     // Release the part of the reservation that exceeds the length of `bytes`.
     drop(reserved.split_off(bytes.len()));
     Bytes::from_owner(ReservedBytes {
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn reserved_memory_is_released_with_the_last_reference() {
         let budget = Arc::new(Semaphore::new(10));
-        let mut reserved = Reservation::new(&budget);
+        let mut reserved = MemoryReservation::empty(&budget);
         reserved.grow_to(1).unwrap();
         reserved.grow_to(8 * 1024 + 1).unwrap();
         assert_eq!(budget.available_permits(), 1);
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(budget.available_permits(), 1);
         reserved.resize(5 * 1024).unwrap();
         assert_eq!(budget.available_permits(), 5);
-        let bytes = with_reservation(vec![7; 3000].into(), reserved);
+        let bytes = attach_reservation(vec![7; 3000].into(), reserved);
         assert_eq!(budget.available_permits(), 7);
         let part = bytes.slice(1..2);
         drop(bytes);

@@ -4,22 +4,22 @@ use std::io;
 use std::time::Duration;
 
 use crate::driver::decode_errors;
-use crate::node::{MergeError, OtherClusterError};
+use crate::node::{IncompatibleVersionError, OtherClusterError};
 use crate::wire::{SealError, WireError, error::EncryptionProblem};
 
 /// Error of a failed exchange with one peer. Nothing changed; a retry helps once the cause is gone.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct JoinError {
+pub struct PeerRequestError {
     /// Machine-readable cause.
-    pub kind: JoinErrorKind,
+    pub kind: PeerRequestErrorKind,
     /// Human-readable description.
     pub reason: String,
 }
 
-/// Cause of a [`JoinError`].
+/// Cause of a [`PeerRequestError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JoinErrorKind {
+pub enum PeerRequestErrorKind {
     /// The connection could not be opened, or broke.
     Unreachable,
     /// The host accepted the connection, and reset it.
@@ -48,21 +48,21 @@ pub enum JoinErrorKind {
     Local,
 }
 
-impl JoinError {
+impl PeerRequestError {
     /// Creates an error.
-    pub fn new(kind: JoinErrorKind, reason: &str) -> Self {
+    pub fn new(kind: PeerRequestErrorKind, reason: &str) -> Self {
         let reason = reason.to_owned();
         Self { kind, reason }
     }
 
     /// Whether the cause may be that the two nodes have no common gossip key.
     pub fn suggests_key_mismatch(&self) -> bool {
-        use JoinErrorKind::{Encryption, NoResponse, Plaintext, Refused};
+        use PeerRequestErrorKind::{Encryption, NoResponse, Plaintext, Refused};
         matches!(self.kind, Encryption | Plaintext | Refused | NoResponse)
     }
 }
 
-impl From<&StreamError> for JoinError {
+impl From<&StreamError> for PeerRequestError {
     fn from(error: &StreamError) -> Self {
         Self {
             kind: error.kind(),
@@ -91,7 +91,7 @@ pub(in crate::driver) enum StreamError {
     #[error(transparent)]
     Seal(#[from] SealError),
     #[error(transparent)]
-    Merge(#[from] MergeError),
+    Merge(#[from] IncompatibleVersionError),
     #[error(transparent)]
     OtherCluster(#[from] OtherClusterError),
     #[error("this is the address of this node itself")]
@@ -129,27 +129,27 @@ impl StreamError {
         ))
     }
 
-    fn kind(&self) -> JoinErrorKind {
+    fn kind(&self) -> PeerRequestErrorKind {
         match self {
-            Self::Io(_) if self.is_reset() => JoinErrorKind::Reset,
-            Self::Connect(_) | Self::Io(_) => JoinErrorKind::Unreachable,
-            Self::Timeout(..) => JoinErrorKind::Timeout,
-            Self::NoResponse => JoinErrorKind::NoResponse,
-            Self::Refused(_) => JoinErrorKind::Refused,
+            Self::Io(_) if self.is_reset() => PeerRequestErrorKind::Reset,
+            Self::Connect(_) | Self::Io(_) => PeerRequestErrorKind::Unreachable,
+            Self::Timeout(..) => PeerRequestErrorKind::Timeout,
+            Self::NoResponse => PeerRequestErrorKind::NoResponse,
+            Self::Refused(_) => PeerRequestErrorKind::Refused,
             Self::Wire(WireError::Encryption(EncryptionProblem::Plaintext)) => {
-                JoinErrorKind::Plaintext
+                PeerRequestErrorKind::Plaintext
             }
-            Self::Wire(WireError::Encryption(_)) | Self::NoKeys => JoinErrorKind::Encryption,
-            Self::Wire(WireError::Label(_)) => JoinErrorKind::Label,
-            Self::Wire(WireError::ClusterMismatch { .. }) => JoinErrorKind::ClusterName,
-            Self::Wire(_) | Self::Unexpected(_) => JoinErrorKind::Malformed,
-            Self::OtherCluster(_) => JoinErrorKind::OtherCluster,
+            Self::Wire(WireError::Encryption(_)) | Self::NoKeys => PeerRequestErrorKind::Encryption,
+            Self::Wire(WireError::Label(_)) => PeerRequestErrorKind::Label,
+            Self::Wire(WireError::ClusterMismatch { .. }) => PeerRequestErrorKind::ClusterName,
+            Self::Wire(_) | Self::Unexpected(_) => PeerRequestErrorKind::Malformed,
+            Self::OtherCluster(_) => PeerRequestErrorKind::OtherCluster,
             Self::Seal(_)
             | Self::Merge(_)
             | Self::Ourselves
             | Self::Budget
             | Self::Busy
-            | Self::Stopped => JoinErrorKind::Local,
+            | Self::Stopped => PeerRequestErrorKind::Local,
         }
     }
 

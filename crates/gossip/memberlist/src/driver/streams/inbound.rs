@@ -7,21 +7,22 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::budget::{Reservation, with_reservation};
+use super::budget::{MemoryReservation, attach_reservation};
 use super::reading::ReceivedMessage;
-use super::{ConnectionPermit, ExchangeParams, ExchangeRole, StreamError, Streams};
+use super::{ConnectionPermit, ExchangeParams, ExchangeRole, StreamContext, StreamError};
 use crate::driver::core::CoreTask;
 use crate::node::Event;
 use crate::wire::error::EncryptionProblem;
 use crate::wire::message::{Ack, PushPull, StreamMessage};
 use crate::wire::{StreamEncryption, StreamSide, WireError};
 
-/// Maximum number of unread bytes that are discarded after an error reply, within `UNREAD_INPUT_DRAIN_TIMEOUT`.
+/// Maximum number of unread bytes that are discarded after an error reply, within
+/// `UNREAD_INPUT_DRAIN_TIMEOUT`.
 const UNREAD_INPUT_DRAIN_BYTES_MAX: u64 = 256 * 1024;
 const UNREAD_INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Streams {
-    pub(super) async fn serve(
+impl StreamContext {
+    pub(super) async fn serve_connection(
         &self,
         mut stream: TcpStream,
         peer: SocketAddr,
@@ -32,7 +33,7 @@ impl Streams {
             if self.is_encrypted_query_from_member(&error, peer).await {
                 tracing::debug!(%peer, %error, "a member asks for gossip keys");
             } else {
-                self.record_error(peer, &error);
+                self.record_stream_failure(peer, &error);
             }
         }
     }
@@ -49,7 +50,10 @@ impl Streams {
             let us = &core.node.config().name;
             members.any(|member| member.name != *us && member.addr.ip() == peer.ip())
         };
-        self.core.call(is_member).await.unwrap_or_default()
+        self.core
+            .run_on_core_task(is_member)
+            .await
+            .unwrap_or_default()
     }
 
     async fn handle_request(
@@ -62,7 +66,7 @@ impl Streams {
             message,
             reserved,
             protection,
-        } = match self.read(stream, StreamSide::Dialling).await {
+        } = match self.read_message(stream, StreamSide::Dialling).await {
             Ok(read) => read,
             // The client only checked whether the port is open.
             Err(StreamError::NoResponse) => return Ok(()),
@@ -73,9 +77,12 @@ impl Streams {
             }
             Err(error) => return Err(error),
         };
-        let refuses =
-            move |core: &mut CoreTask, now| core.node.rejects_stream(now, peer.ip().to_canonical());
-        if !matches!(message, StreamMessage::PushPull(_)) && self.core.call(refuses).await? {
+        let refuses = move |core: &mut CoreTask, now| {
+            core.node.drops_streams_from(now, peer.ip().to_canonical())
+        };
+        if !matches!(message, StreamMessage::PushPull(_))
+            && self.core.run_on_core_task(refuses).await?
+        {
             return Ok(());
         }
         match message {
@@ -85,7 +92,7 @@ impl Streams {
                         seq_no: ping.seq_no,
                         payload: Bytes::new(),
                     };
-                    let encode = self.encoder(&protection);
+                    let encode = self.reply_encoder(&protection);
                     let ack = encode(&StreamMessage::Ack(ack), StreamSide::Accepting)?;
                     self.write(stream, &ack).await?;
                     self.stats.update(|stats| stats.stream_pings_answered += 1);
@@ -96,7 +103,7 @@ impl Streams {
                 Ok(())
             }
             StreamMessage::PushPull(remote) => {
-                let hold = self.delegate.long_poll(&remote.user_state);
+                let hold = self.delegate.long_poll_wait(&remote.user_state);
                 let is_fetch = hold.is_some();
                 if let Some(hold) = hold {
                     // Release the permit before waiting: many detached nodes may share an address
@@ -104,7 +111,7 @@ impl Streams {
                     drop(permit);
                     let request = remote.user_state.clone();
                     let is_banned = move |core: &mut CoreTask, _| core.node.is_banned(&request);
-                    if !hold.await || self.core.call(is_banned).await? {
+                    if !hold.await || self.core.run_on_core_task(is_banned).await? {
                         return Ok(());
                     }
                 }
@@ -113,7 +120,7 @@ impl Streams {
             }
             StreamMessage::User(payload) => {
                 if !payload.is_empty() {
-                    let message = Event::Message(with_reservation(payload, reserved));
+                    let message = Event::Message(attach_reservation(payload, reserved));
                     let deliver = |core: &mut CoreTask, _| core.deliver_event(message);
                     self.core.send(deliver).await?;
                 }
@@ -135,7 +142,7 @@ impl Streams {
             return Ok(());
         };
         let reply = StreamMessage::Error(reason.to_owned());
-        let reply = self.encoder(&StreamEncryption::None)(&reply, StreamSide::Accepting)?;
+        let reply = self.reply_encoder(&StreamEncryption::None)(&reply, StreamSide::Accepting)?;
         self.write(stream, &reply).await?;
         stream.shutdown().await?;
         // Read and discard the rest of the request. Closing a socket with unread input sends a TCP
@@ -152,7 +159,7 @@ impl Streams {
         &self,
         stream: &mut TcpStream,
         remote: PushPull,
-        reserved: Reservation,
+        reserved: MemoryReservation,
         protection: StreamEncryption,
         is_fetch: bool,
     ) -> Result<(), StreamError> {
@@ -160,20 +167,28 @@ impl Streams {
         // through its member table.
         let needs_member =
             !remote.join && !self.delegate.responds_when_detached(&remote.user_state);
-        if needs_member && self.core.call(|core, _| core.node.is_detached()).await? {
+        if needs_member
+            && self
+                .core
+                .run_on_core_task(|core, _| core.node.is_detached())
+                .await?
+        {
             return Ok(());
         }
         let _permit = self
             .inbound_exchanges
             .try_acquire()
             .map_err(|_| StreamError::Busy)?;
-        let admit =
-            |core: &mut CoreTask, now| core.node.admit_request(now, &remote).map(|()| remote);
-        let remote = match self.core.call(admit).await? {
+        let admit = |core: &mut CoreTask, now| {
+            core.node
+                .check_request_cluster(now, &remote)
+                .map(|()| remote)
+        };
+        let remote = match self.core.run_on_core_task(admit).await? {
             Ok(remote) => remote,
             Err(mut rejection) => {
                 if let Some(reply) = rejection.reply.take().map(StreamMessage::PushPull) {
-                    let reply = self.encoder(&protection)(&reply, StreamSide::Accepting)?;
+                    let reply = self.reply_encoder(&protection)(&reply, StreamSide::Accepting)?;
                     self.write(stream, &reply).await?;
                 }
                 return Err(rejection.into());
@@ -193,10 +208,10 @@ impl Streams {
                 protection,
             },
         };
-        let ours = self.encode_own_state(exchange).await?;
+        let ours = self.encode_push_pull(exchange).await?;
         // Count the reply against the memory budget while it is being written, since a slow peer
         // may keep it in memory for a long time.
-        let mut reply_reservation = Reservation::new(&self.budget);
+        let mut reply_reservation = MemoryReservation::empty(&self.budget);
         reply_reservation.grow_to(ours.len())?;
         self.write(stream, &ours).await?;
         drop((ours, reply_reservation));

@@ -14,15 +14,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Streams;
+use super::StreamContext;
 use crate::driver::sockets;
 
 /// Maximum number of incoming connections, in total and per address.
 pub(super) const INBOUND_CONNECTIONS_MAX: usize = 256;
-const INBOUND_PER_ADDRESS_MAX: usize = 16;
+const CONNECTIONS_PER_SOURCE_IP_MAX: usize = 16;
 /// Maximum number of connections on a shared port that may wait `FIRST_BYTE_TIMEOUT` for their
 /// first byte. A connection that sends nothing in time is treated as gossip.
-const AWAITING_FIRST_BYTE_MAX: usize = 512;
+const CONNECTIONS_AWAITING_DATA_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
@@ -31,12 +31,12 @@ const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 pub const APP_CONNECTION_FIRST_BYTE: u8 = b'S';
 /// Initial backoff after a failed accept. Doubles each time, up to one second. Also the brief wait
 /// for a first byte when too many connections are already waiting.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
+const ACCEPT_ERROR_BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 
 /// Channels that hand non-gossip connections to the application. A connection is closed if its
 /// channel is full.
 #[derive(Debug, Clone)]
-pub struct AppChannels {
+pub struct AppConnectionSenders {
     /// Receives the connections that begin with a TLS handshake, unread.
     pub tls_tx: mpsc::Sender<TcpStream>,
     /// Receives the connections that begin with [`APP_CONNECTION_FIRST_BYTE`], unread.
@@ -58,19 +58,19 @@ pub struct AppConnection {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     _total: OwnedSemaphorePermit,
-    _address: ConnectionSlot,
+    _address: PerAddressConnectionGuard,
 }
 
 /// Counts one connection against its source address's limit until dropped.
 #[derive(Debug)]
-struct ConnectionSlot {
-    streams: Arc<Streams>,
+struct PerAddressConnectionGuard {
+    streams: Arc<StreamContext>,
     address: IpAddr,
 }
 
-impl Drop for ConnectionSlot {
+impl Drop for PerAddressConnectionGuard {
     fn drop(&mut self) {
-        let mut connections_by_ip = self.streams.connections_by_ip();
+        let mut connections_by_ip = self.streams.lock_connection_counts();
         if let Some(open) = connections_by_ip.get_mut(&self.address) {
             *open -= 1;
             if *open == 0 {
@@ -81,16 +81,16 @@ impl Drop for ConnectionSlot {
 }
 
 /// Accepts connections until cancelled.
-pub(in crate::driver) async fn accept(
-    streams: Arc<Streams>,
+pub(in crate::driver) async fn run_accept_loop(
+    streams: Arc<StreamContext>,
     listener: TcpListener,
-    app_channels: Option<AppChannels>,
+    app_channels: Option<AppConnectionSenders>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
-    let mut backoff = ACCEPT_BACKOFF;
+    let mut backoff = ACCEPT_ERROR_BACKOFF_INITIAL;
     let mut is_logged = false;
-    let first_byte_permits = Arc::new(Semaphore::new(AWAITING_FIRST_BYTE_MAX));
+    let first_byte_permits = Arc::new(Semaphore::new(CONNECTIONS_AWAITING_DATA_MAX));
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -98,7 +98,7 @@ pub(in crate::driver) async fn accept(
         };
         match accepted {
             Ok((stream, peer)) => {
-                backoff = ACCEPT_BACKOFF;
+                backoff = ACCEPT_ERROR_BACKOFF_INITIAL;
                 is_logged = false;
                 let peer = sockets::canonical_addr(peer);
                 if !streams.config.allows_ip(peer.ip()) {
@@ -150,14 +150,14 @@ pub(in crate::driver) async fn accept(
 async fn peek_first_byte(stream: &TcpStream, permit: Option<OwnedSemaphorePermit>) -> u8 {
     let timeout = permit
         .as_ref()
-        .map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
+        .map_or(ACCEPT_ERROR_BACKOFF_INITIAL, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
     // Ignore an error here: the next read reports it again.
     let _ = tokio::time::timeout(timeout, stream.peek(&mut first)).await;
     first[0]
 }
 
-impl Streams {
+impl StreamContext {
     /// Hands a connection to the application. Counts it as refused if it is `None` or the channel
     /// is full.
     fn hand_to_app<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: Option<T>) {
@@ -180,10 +180,10 @@ impl Streams {
             return None;
         };
         let streams = self.clone();
-        Some(async move { streams.serve(stream, peer, admitted).await })
+        Some(async move { streams.serve_connection(stream, peer, admitted).await })
     }
 
-    fn connections_by_ip(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
+    fn lock_connection_counts(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
         self.connections_by_ip
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -192,9 +192,9 @@ impl Streams {
     fn try_acquire_permit(self: &Arc<Self>, peer: SocketAddr) -> Option<ConnectionPermit> {
         let permit = self.inbound.clone().try_acquire_owned().ok()?;
         let address = peer.ip().to_canonical();
-        let mut connections_by_ip = self.connections_by_ip();
+        let mut connections_by_ip = self.lock_connection_counts();
         let open = connections_by_ip.entry(address).or_default();
-        if *open >= INBOUND_PER_ADDRESS_MAX {
+        if *open >= CONNECTIONS_PER_SOURCE_IP_MAX {
             return None;
         }
         *open += 1;
@@ -202,7 +202,7 @@ impl Streams {
         let streams = self.clone();
         Some(ConnectionPermit {
             _total: permit,
-            _address: ConnectionSlot { streams, address },
+            _address: PerAddressConnectionGuard { streams, address },
         })
     }
 }

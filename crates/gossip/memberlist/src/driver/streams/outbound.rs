@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::net::TcpStream;
 
-use super::budget::{Reservation, with_reservation};
-use super::{ExchangeParams, ExchangeRole, StreamError, Streams};
+use super::budget::{MemoryReservation, attach_reservation};
+use super::{ExchangeParams, ExchangeRole, StreamContext, StreamError};
 use crate::driver::core::CoreTask;
 use crate::driver::sockets;
 use crate::driver::stats::micros;
@@ -19,12 +19,12 @@ use crate::wire::{Envelope, StreamEncryption, StreamSide};
 /// member. The timeout leaves time for Linux to retransmit a lost SYN, which it does after 1 s.
 const FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-impl Streams {
+impl StreamContext {
     /// Carries out a request of the node and reports the outcome.
-    pub(in crate::driver) async fn execute(&self, request: StreamRequest) {
+    pub(in crate::driver) async fn execute_request(&self, request: StreamRequest) {
         match request {
             StreamRequest::PushPull { to, join, full } => {
-                if let Err(error) = self.exchange(to, join, full).await {
+                if let Err(error) = self.exchange_states_and_record_stats(to, join, full).await {
                     tracing::debug!(%to, %error, "exchanging states");
                 }
             }
@@ -34,7 +34,7 @@ impl Streams {
                 let _ = tokio::time::timeout(timeout, self.ping(to, ping)).await;
             }
             StreamRequest::User { to, payload } => {
-                if let Err(error) = self.send_user(to, payload).await {
+                if let Err(error) = self.send_user_message(to, payload).await {
                     tracing::debug!(%to, %error, "sending a message by stream");
                 }
             }
@@ -43,14 +43,14 @@ impl Streams {
 
     /// Exchanges states with the node at `to`; both sides send their member tables if `full` is
     /// set.
-    pub(in crate::driver) async fn exchange(
+    pub(in crate::driver) async fn exchange_states_and_record_stats(
         &self,
         to: SocketAddr,
         join: bool,
         full: bool,
     ) -> Result<(), StreamError> {
         let started = Instant::now();
-        let result = self.try_exchange(to, join, full).await;
+        let result = self.exchange_states(to, join, full).await;
         match &result {
             Ok(()) => {
                 let took = micros(started.elapsed());
@@ -64,12 +64,12 @@ impl Streams {
                 // Count the failure, but not as malformed input: the peer is probably just down.
                 self.stats.update(|stats| stats.streams_failed += 1);
             }
-            Err(error) => self.record_error(to, error),
+            Err(error) => self.record_stream_failure(to, error),
         }
         result
     }
 
-    async fn try_exchange(
+    async fn exchange_states(
         &self,
         to: SocketAddr,
         join: bool,
@@ -77,10 +77,10 @@ impl Streams {
     ) -> Result<(), StreamError> {
         let own_address = |core: &mut CoreTask, _| {
             let config = core.node.config();
-            let address = SocketAddr::new(config.advertise, config.port());
+            let address = SocketAddr::new(config.advertise, config.advertised_port());
             (address, core.node.is_detached())
         };
-        let (own_address, is_detached) = self.core.call(own_address).await?;
+        let (own_address, is_detached) = self.core.run_on_core_task(own_address).await?;
         if to == self.config.bind || to == own_address {
             return Err(StreamError::Ourselves);
         }
@@ -100,15 +100,17 @@ impl Streams {
             is_fetch: false,
             role: ExchangeRole::Initiator(to),
         };
-        let ours = self.encode_own_state(exchange).await?;
+        let ours = self.encode_push_pull(exchange).await?;
         self.write(&mut stream, &ours).await?;
         let envelope = self.security.envelope();
         let (remote, reserved) = self.read_push_pull(&mut stream, envelope).await?;
         drop(stream);
         let admit = move |core: &mut CoreTask, now| {
-            core.node.admit_reply(now, to, &remote).map(|()| remote)
+            core.node
+                .check_reply_cluster(now, to, &remote)
+                .map(|()| remote)
         };
-        let remote = self.core.call(admit).await??;
+        let remote = self.core.run_on_core_task(admit).await??;
         self.merge_remote_state(remote, join, reserved).await
     }
 
@@ -128,11 +130,11 @@ impl Streams {
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let stream = self.dial(to).await?;
         let (remote, reserved) = self.exchange_without_table(stream, query, envelope).await?;
-        Ok(with_reservation(remote.user_state, reserved))
+        Ok(attach_reservation(remote.user_state, reserved))
     }
 
     /// Fetches a peer's state; see [`Handle::fetch_state`](crate::Handle::fetch_state).
-    pub(in crate::driver) async fn fetch(
+    pub(in crate::driver) async fn fetch_state(
         &self,
         to: SocketAddr,
         request: Bytes,
@@ -143,19 +145,19 @@ impl Streams {
         let (mut remote, reserved) = self
             .exchange_without_table(stream, request, self.security.envelope())
             .await?;
-        let state = with_reservation(std::mem::take(&mut remote.user_state), reserved);
+        let state = attach_reservation(std::mem::take(&mut remote.user_state), reserved);
         if remote.nodes.is_empty() {
             return Ok((state, None));
         }
         let copy = move |core: &mut CoreTask, now| {
-            core.node.admit_reply(now, to, &remote)?;
+            core.node.check_reply_cluster(now, to, &remote)?;
             let digest = core.node.apply_fetched_table(now, remote.nodes);
             // Deliver the membership events first: the application must know the members before it
             // gets their state.
             core.deliver_events();
             Ok::<_, StreamError>(digest)
         };
-        Ok((state, Some(self.core.call(copy).await??)))
+        Ok((state, Some(self.core.run_on_core_task(copy).await??)))
     }
 
     /// Sends application state without a member table, and returns the reply.
@@ -164,7 +166,7 @@ impl Streams {
         mut stream: TcpStream,
         query: Bytes,
         envelope: Envelope,
-    ) -> Result<(PushPull, Reservation), StreamError> {
+    ) -> Result<(PushPull, MemoryReservation), StreamError> {
         let query = StreamMessage::PushPull(PushPull {
             user_state: query,
             ..PushPull::default()
@@ -178,7 +180,7 @@ impl Streams {
         &self,
         stream: &mut TcpStream,
         envelope: Envelope,
-    ) -> Result<(PushPull, Reservation), StreamError> {
+    ) -> Result<(PushPull, MemoryReservation), StreamError> {
         let reply = self
             .read_with_envelope(stream, StreamSide::Accepting, envelope)
             .await?;
@@ -202,20 +204,22 @@ impl Streams {
             report(TcpOutcome::Reached).await?;
         }
         let mut stream = dialled?;
-        let encode = self.encoder(&StreamEncryption::None);
+        let encode = self.reply_encoder(&StreamEncryption::None);
         let ping = encode(&StreamMessage::Ping(ping), StreamSide::Dialling)?;
         self.write(&mut stream, &ping).await?;
-        let reply = self.read(&mut stream, StreamSide::Accepting).await?;
+        let reply = self
+            .read_message(&mut stream, StreamSide::Accepting)
+            .await?;
         match reply.message {
             StreamMessage::Ack(ack) if ack.seq_no == seq_no => report(TcpOutcome::Answered).await,
             _ => Err(StreamError::Unexpected("answer to a ping")),
         }
     }
 
-    async fn send_user(&self, to: SocketAddr, payload: Bytes) -> Result<(), StreamError> {
+    async fn send_user_message(&self, to: SocketAddr, payload: Bytes) -> Result<(), StreamError> {
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let mut stream = self.dial(to).await?;
-        let encode = self.encoder(&StreamEncryption::None);
+        let encode = self.reply_encoder(&StreamEncryption::None);
         let message = encode(&StreamMessage::User(payload), StreamSide::Dialling)?;
         self.write(&mut stream, &message).await
     }

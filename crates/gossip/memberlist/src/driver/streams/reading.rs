@@ -8,9 +8,9 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::budget::{DECODING_BUDGET_KIB, Reservation};
-use super::{StreamError, Streams};
-use crate::wire::message::{PushNode, StreamMessage};
+use super::budget::{DECODING_BUDGET_KIB, MemoryReservation};
+use super::{StreamContext, StreamError};
+use crate::wire::message::{PushPullEntry, StreamMessage};
 use crate::wire::{
     DECOMPRESSED_STREAM_BYTES_MAX, Envelope, StreamDecoder, StreamEncryption, StreamProgress,
     StreamSide,
@@ -64,19 +64,19 @@ impl DecodeLimiter {
 pub(super) struct ReceivedMessage {
     pub(super) message: StreamMessage,
     /// The message's share of the memory budget.
-    pub(super) reserved: Reservation,
+    pub(super) reserved: MemoryReservation,
     pub(super) protection: StreamEncryption,
 }
 
 /// A partially received message.
-struct MessageReader {
+struct PartialMessageReader {
     decoder: StreamDecoder,
-    reserved: Reservation,
+    reserved: MemoryReservation,
     /// Bytes passed to the decoder.
     fed: usize,
 }
 
-impl MessageReader {
+impl PartialMessageReader {
     /// Returns how many of the next `available` bytes can be decoded without much work.
     fn cheaply_decodable_len(&self, available: usize) -> usize {
         if self.fed < INLINE_DECODE_BYTES_MAX {
@@ -102,9 +102,10 @@ impl MessageReader {
     }
 }
 
-impl Streams {
-    /// Reads the one message that `side` sends. Returns [`StreamError::NoResponse`] if there is none.
-    pub(super) async fn read(
+impl StreamContext {
+    /// Reads the one message that `side` sends. Returns [`StreamError::NoResponse`] if there is
+    /// none.
+    pub(super) async fn read_message(
         &self,
         stream: &mut TcpStream,
         side: StreamSide,
@@ -113,7 +114,7 @@ impl Streams {
             .await
     }
 
-    /// Like [`Self::read`], but uses the given `envelope` instead of the current one.
+    /// Like [`Self::read_message`], but uses the given `envelope` instead of the current one.
     pub(super) async fn read_with_envelope(
         &self,
         stream: &mut TcpStream,
@@ -121,23 +122,23 @@ impl Streams {
         envelope: Envelope,
     ) -> Result<ReceivedMessage, StreamError> {
         self.with_timeout("reading", async {
-            let filter = self.config.cluster_filter();
-            let mut reader = MessageReader {
+            let filter = self.config.cluster_name_filter();
+            let mut reader = PartialMessageReader {
                 decoder: StreamDecoder::with_envelope(filter, envelope, side),
-                reserved: Reservation::new(&self.budget),
+                reserved: MemoryReservation::empty(&self.budget),
                 fed: 0,
             };
             let mut buffer = vec![0; READ_BUFFER_BYTES];
             loop {
                 let length = stream.read(&mut buffer).await?;
                 if length == 0 {
-                    reader.decoder.finish_at_eof()?;
+                    reader.decoder.check_complete_at_eof()?;
                     return Err(StreamError::NoResponse);
                 }
                 let mut bytes = &buffer[..length];
                 while !bytes.is_empty() {
                     let message;
-                    (reader, message, bytes) = self.feed(reader, bytes).await?;
+                    (reader, message, bytes) = self.decode_next_chunk(reader, bytes).await?;
                     if let Some(message) = message {
                         self.count_skipped_entries(&reader.decoder);
                         return Ok(ReceivedMessage {
@@ -155,11 +156,11 @@ impl Streams {
     /// Feeds the next part of `bytes` to `reader`. Cheap decoding runs on this thread, and
     /// expensive decoding on a blocking one. Returns the reader, the message if it is complete, and
     /// the bytes not fed yet.
-    async fn feed<'a>(
+    async fn decode_next_chunk<'a>(
         &self,
-        mut reader: MessageReader,
+        mut reader: PartialMessageReader,
         bytes: &'a [u8],
-    ) -> Result<(MessageReader, Option<StreamMessage>, &'a [u8]), StreamError> {
+    ) -> Result<(PartialMessageReader, Option<StreamMessage>, &'a [u8]), StreamError> {
         let total = reader.fed + bytes.len();
         // Reserve memory for both the received bytes and their decoded form.
         reader.reserved.grow_to(2 * total)?;
@@ -189,8 +190,8 @@ impl Streams {
     }
 
     fn count_skipped_entries(&self, decoder: &StreamDecoder) {
-        if let Some(error) = decoder.first_skipped_entry() {
-            let skipped = decoder.skipped_entries();
+        if let Some(error) = decoder.first_skipped_entry_error() {
+            let skipped = decoder.skipped_entry_count();
             tracing::debug!(skipped, first = %error, "entries of a state exchange");
             self.stats
                 .update(|stats| stats.entries_skipped += skipped as u64);
@@ -202,7 +203,9 @@ impl Streams {
 fn message_memory_bytes(message: &StreamMessage) -> usize {
     match message {
         StreamMessage::PushPull(table) => {
-            let entry = |node: &PushNode| size_of::<PushNode>() + node.name.len() + node.meta.len();
+            let entry = |node: &PushPullEntry| {
+                size_of::<PushPullEntry>() + node.name.len() + node.meta.len()
+            };
             table.user_state.len() + table.nodes.iter().map(entry).sum::<usize>()
         }
         StreamMessage::User(payload) => payload.len(),

@@ -15,7 +15,7 @@ fn node_with_probe_interval(count: u8, probe_interval: Duration) -> TestNode {
         config.tcp_pings = false;
     });
     for id in 2..=count {
-        bench.announce(alive(id, 5));
+        bench.announce(alive_for_numbered_node(id, 5));
     }
     bench
 }
@@ -43,11 +43,14 @@ fn accused_member_is_suspected_only_if_silent() {
             bench.merge(vec![push_node(2, incarnation, state)]);
             // Other tables repeat the row.
             bench.merge(vec![push_node(2, incarnation, state)]);
-            assert_eq!(direct_accusations(&mut bench), [(address(2), incarnation)]);
+            assert_eq!(
+                direct_accusations(&mut bench),
+                [(numbered_node_address(2), incarnation)]
+            );
             assert_eq!(bench.state("n2"), Some((NodeState::Alive, 5)));
             assert!(!bench.queued("n2"), "not gossiped");
             if answers {
-                bench.announce(alive(2, incarnation + 1));
+                bench.announce(alive_for_numbered_node(2, incarnation + 1));
             }
             bench.advance_with_acks(SECOND, |_| true);
             let expected = if answers {
@@ -89,7 +92,7 @@ fn with_dead_members(since: Duration) -> TestNode {
     // hours.
     let mut bench = node_with_probe_interval(21, Duration::ZERO);
     for id in 2..=20 {
-        bench.receive(&dead(&format!("n{id}"), 5, "n21"));
+        bench.receive(&dead_message(&format!("n{id}"), 5, "n21"));
     }
     bench.sent_within(since);
     bench
@@ -123,7 +126,7 @@ fn long_dead_members_are_revived_after_three_returns() {
         );
         for id in 2..2 + returned {
             assert_eq!(state(&bench, id), Some(NodeState::Dead), "{row}");
-            bench.announce(alive(id, 6));
+            bench.announce(alive_for_numbered_node(id, 6));
         }
         bench.now += SECOND * ago_s;
         let expected = if accepted {
@@ -131,9 +134,9 @@ fn long_dead_members_are_revived_after_three_returns() {
         } else {
             NodeState::Dead
         };
-        bench.announce(alive(20, 5));
+        bench.announce(alive_for_numbered_node(20, 5));
         assert_eq!(state(&bench, 20), Some(expected), "{row}: an announcement");
-        bench.announce(alive(19, 4));
+        bench.announce(alive_for_numbered_node(19, 4));
         assert_eq!(
             state(&bench, 19),
             Some(NodeState::Dead),
@@ -157,13 +160,14 @@ fn long_dead_members_are_revived_after_three_returns() {
 fn accuser_receives_the_refutation_first() {
     let mut bench = node_with_members(4);
     bench.transmits();
-    for (message, accuser, incarnation) in
-        [(suspect("us", 3, "n2"), 2, 4), (dead("us", 9, "n3"), 3, 10)]
-    {
+    for (message, accuser, incarnation) in [
+        (suspect_message("us", 3, "n2"), 2, 4),
+        (dead_message("us", 9, "n3"), 3, 10),
+    ] {
         bench.receive(&message);
         let refutation = Message::Alive(us_at(1, incarnation));
         let sent = bench.transmits();
-        assert_eq!(sent[0], (address(accuser), vec![refutation]));
+        assert_eq!(sent[0], (numbered_node_address(accuser), vec![refutation]));
     }
 }
 
@@ -180,10 +184,10 @@ fn reached_member_has_one_interval_to_refute_its_death() {
         bench.advance_with_acks(SECOND * 10, |_| true);
         bench.receive(&death);
         bench.receive(&death);
-        assert_eq!(direct_accusations(bench), [(address(2), 5)]);
+        assert_eq!(direct_accusations(bench), [(numbered_node_address(2), 5)]);
         assert_eq!(bench.state("n2"), Some((NodeState::Alive, 5)));
     }
-    refuting.announce(alive(2, 6));
+    refuting.announce(alive_for_numbered_node(2, 6));
     refuting.advance_with_acks(SECOND, |_| true);
     assert_eq!(refuting.state("n2"), Some((NodeState::Alive, 6)));
     silent.advance_with_acks(SECOND, |_| true);

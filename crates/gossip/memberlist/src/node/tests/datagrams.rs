@@ -23,7 +23,7 @@ fn sent_packets_have_at_most_127_parts() {
     let distinct: BTreeSet<_> = sent
         .iter()
         .flat_map(|(_, parts)| parts)
-        .map(encode)
+        .map(encode_for_default_cluster)
         .collect();
     assert_eq!(distinct.len(), 300);
 }
@@ -59,8 +59,8 @@ fn packets_exceed_the_budget_by_at_most_seven_bytes() {
 #[test]
 fn checksums_go_only_to_peers_that_verify_them() {
     let mut bench = gossiping(2, |_| {});
-    let mut old = alive(3, 1);
-    old.versions = Versions([1, 4, 2, 0, 0, 0]);
+    let mut old = alive_for_numbered_node(3, 1);
+    old.versions = ProtocolVersions([1, 4, 2, 0, 0, 0]);
     bench.announce(old);
     bench.sent_within(MS * 5000);
     bench.broadcast("news");
@@ -68,7 +68,13 @@ fn checksums_go_only_to_peers_that_verify_them() {
     let sent = bench.datagrams();
     let mut heads: Vec<_> = sent.iter().map(|sent| (sent.to, sent.bytes[0])).collect();
     heads.sort();
-    assert_eq!(heads, [(address(2), 12), (address(3), 8)]);
+    assert_eq!(
+        heads,
+        [
+            (numbered_node_address(2), 12),
+            (numbered_node_address(3), 8)
+        ]
+    );
     // A reply never has a checksum, since the requester may not be a member.
     bench.receive(&ping(7, "us"));
     assert_ne!(bench.datagrams()[0].bytes[0], 12);
@@ -80,7 +86,7 @@ fn round_sends_each_message_once_to_all_targets() {
     for number in 0..40 {
         bench.broadcast(format!("{number:0>300}"));
     }
-    bench.announce(alive(10, 1));
+    bench.announce(alive_for_numbered_node(10, 1));
     bench.advance(MS * 200);
     let sent = bench.datagrams();
     let targets: BTreeSet<_> = sent.iter().map(|transmit| transmit.to).collect();
@@ -95,15 +101,19 @@ fn round_sends_each_message_once_to_all_targets() {
         assert!(copies[0].bytes.len() <= 1400 + 7);
         parts.extend(bench.decode(&copies[0]));
     }
-    assert_eq!(parts[0], Message::Alive(alive(10, 1)), "membership first");
-    let distinct: BTreeSet<_> = parts.iter().map(encode).collect();
+    assert_eq!(
+        parts[0],
+        Message::Alive(alive_for_numbered_node(10, 1)),
+        "membership first"
+    );
+    let distinct: BTreeSet<_> = parts.iter().map(encode_for_default_cluster).collect();
     assert_eq!(distinct.len(), parts.len());
     assert!(parts.len() >= 4 * 4);
 }
 
 #[test]
 fn probes_carry_broadcasts_except_to_suspects() {
-    let news = user(b"news");
+    let news = user_message(b"news");
     let with_news = |members, probe_interval| {
         let mut bench = TestNode::only(|config| config.probe_interval = probe_interval);
         bench.fill(members);
@@ -138,10 +148,13 @@ fn probes_carry_broadcasts_except_to_suspects() {
     assert!(sent[0].1.contains(&news));
     // A suspect receives the suspicion, and no other gossip.
     let mut bench = with_news(2, SECOND);
-    bench.receive(&suspect("n2", 1, "n9"));
+    bench.receive(&suspect_message("n2", 1, "n9"));
     let (to, _, parts) = bench.next_ping();
     assert_eq!(
         (to, &parts[1..]),
-        (address(2), &[suspect("n2", 1, "us")][..])
+        (
+            numbered_node_address(2),
+            &[suspect_message("n2", 1, "us")][..]
+        )
     );
 }

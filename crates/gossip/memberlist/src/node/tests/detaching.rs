@@ -6,7 +6,7 @@ fn detached() -> TestNode {
     let mut bench = TestNode::with(|_| {});
     bench.fill(3);
     bench.events();
-    bench.node.detach(bench.now);
+    bench.node.enter_detached_mode(bench.now);
     bench
 }
 
@@ -25,7 +25,7 @@ fn detached_node_leaves_and_is_silent_until_it_attaches() {
     assert_eq!(bench.node.poll_timeout(), None);
     assert!(bench.transmits().is_empty() && bench.events().is_empty());
 
-    bench.node.attach(bench.now);
+    bench.node.exit_detached_mode(bench.now);
     let back = Message::Alive(us_at(1, 3));
     assert_eq!(receivers(&bench.transmits(), &back).len(), 2);
     assert_eq!(bench.requests().len(), 1);
@@ -35,7 +35,7 @@ fn detached_node_leaves_and_is_silent_until_it_attaches() {
 fn copy_of_a_table_has_its_members_and_its_digest() {
     let mut member = TestNode::only(|config| config.name = "other".to_owned());
     member.fill(2);
-    member.announce(alive(4, 7));
+    member.announce(alive_for_numbered_node(4, 7));
     let mut rows = member.node.local_push_pull_state(false).nodes;
     rows.push(push_node(3, 1, NodeState::Dead));
     let mut bench = detached();

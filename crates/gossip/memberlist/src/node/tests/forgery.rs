@@ -5,8 +5,11 @@ use super::super::Counters;
 use super::*;
 
 /// Returns a live entry for `name` at 10.0.0.`last`.
-fn at(name: &str, last: u8, incarnation: u32) -> PushNode {
-    table_entry(alive_at(name, address(last), incarnation), NodeState::Alive)
+fn at(name: &str, last: u8, incarnation: u32) -> PushPullEntry {
+    table_entry(
+        alive_at(name, numbered_node_address(last), incarnation),
+        NodeState::Alive,
+    )
 }
 
 /// Announcement of a member that does not exist.
@@ -42,7 +45,7 @@ fn forged_tables_cannot_remove_a_live_node() {
     assert_eq!(states, [NodeState::Alive; 3]);
     assert_eq!(bench.events(), []);
     // There is still only one announcement to gossip, however often the node was suspected.
-    assert!(bench.node.membership_queue_len() <= 3);
+    assert!(bench.node.queued_membership_message_count() <= 3);
 }
 
 #[test]
@@ -52,7 +55,7 @@ fn accusations_by_table_cause_one_announcement() {
         bench.merge(vec![table_entry(us_at(1, incarnation), NodeState::Dead)]);
     }
     assert_eq!(bench.node.counters().refutations, 1000);
-    assert_eq!(bench.node.membership_queue_len(), 1);
+    assert_eq!(bench.node.queued_membership_message_count(), 1);
     let datagrams = bench.sent_within(SECOND * 5).len();
     // Four transmits times log10 of five, to three members: no more for a thousand suspicions than
     // for one.
@@ -83,7 +86,7 @@ fn forged_members_are_reaped_at_the_usual_rate() {
         assert!(sent <= 10 * 8 + 15 * 3, "{sent} datagrams in a second");
         // A connection request in each round, and nine that test the silence.
         assert!(bench.requests().len() <= 10 * 10 + 1);
-        assert!(bench.node.membership_queue_len() <= 1001);
+        assert!(bench.node.queued_membership_message_count() <= 1001);
     }
     assert!(most > 0);
     let left = bench.events();
@@ -102,7 +105,7 @@ fn at_most_256_reaped_members_are_contacted() {
     });
     for member in (0..1000).map(phantom) {
         bench.announce(member.clone());
-        bench.receive(&dead(&member.node, 1, "n3"));
+        bench.receive(&dead_message(&member.node, 1, "n3"));
     }
     bench.advance(500 * MS);
     assert_eq!(
@@ -144,9 +147,12 @@ fn conflicts_keep_the_owner_and_are_rate_limited() {
     bench.advance_with_acks(2 * SECOND, |_| true);
     assert_eq!(conflicts(&mut bench), ["n2", "us"]);
     let first = bench.node.member("n2").unwrap();
-    assert_eq!((first.addr, first.incarnation), (address(2), 1));
+    assert_eq!(
+        (first.addr, first.incarnation),
+        (numbered_node_address(2), 1)
+    );
     let us = bench.node.member("us").unwrap();
-    assert_eq!(us.addr, address(1));
+    assert_eq!(us.addr, numbered_node_address(1));
     bench.merge(vec![at("n2", 5, 1)]);
     bench.advance_with_acks(5 * SECOND, |_| true);
     assert_eq!(conflicts(&mut bench), Vec::<String>::new());
@@ -181,16 +187,26 @@ fn queued_announcements_are_bounded() {
     for number in (0..MESSAGES).step_by(4) {
         let name = format!("phantom-{number}");
         let (suspicion, announcement) = (
-            suspect(&name, 1, "n2"),
-            Message::Alive(alive_at(&name, address(2), 1)),
+            suspect_message(&name, 1, "n2"),
+            Message::Alive(alive_at(&name, numbered_node_address(2), 1)),
         );
-        for message in [&suspicion, &announcement, &suspicion, &dead(&name, 1, "n2")] {
+        for message in [
+            &suspicion,
+            &announcement,
+            &suspicion,
+            &dead_message(&name, 1, "n2"),
+        ] {
             bench.receive(message);
         }
         // Datagrams go only to the address that the members announced.
-        assert!(bench.datagrams().iter().all(|sent| sent.to == address(2)));
+        assert!(
+            bench
+                .datagrams()
+                .iter()
+                .all(|sent| sent.to == numbered_node_address(2))
+        );
         bench.events();
-        assert!(bench.node.membership_queue_len() <= MEMBERS_MAX);
+        assert!(bench.node.queued_membership_message_count() <= MEMBERS_MAX);
         if number % 4000 == 0 {
             bench.advance(200 * MS);
         }
@@ -208,30 +224,46 @@ fn each_protocol_violation_has_its_own_counter() {
         bench.events();
         let (mut expected, members) = (*bench.node.counters(), bench.node.members());
         *counter(&mut expected) += 1;
-        bench.receive_from(address(99), &datagram);
+        bench.receive_from(numbered_node_address(99), &datagram);
         expected.pings_answered = bench.node.counters().pings_answered;
         assert_eq!(*bench.node.counters(), expected);
         assert_eq!((bench.node.members(), bench.events()), (members, vec![]));
         let sent = bench.datagrams().into_iter().map(|transmit| transmit.to);
         assert!(
-            sent.eq(replies.iter().copied().map(address)),
+            sent.eq(replies.iter().copied().map(numbered_node_address)),
             "{expected:?}"
         );
     };
-    check(encode(&ping(1, "n2")), |all| &mut all.pings_for_others, &[]);
-    let pings = compound(&[&encode(&ping(1, "us"))[..]; 5]);
+    check(
+        encode_for_default_cluster(&ping(1, "n2")),
+        |all| &mut all.pings_for_others,
+        &[],
+    );
+    let pings = compound(&[&encode_for_default_cluster(&ping(1, "us"))[..]; 5]);
     check(pings, |all| &mut all.requests_over_limit, &[99; 4]);
-    check(encode(&ack(1)), |all| &mut all.acks_unknown, &[]);
-    check(encode(&nack(1)), |all| &mut all.acks_unknown, &[]);
-    let stray = encode(&indirect_ping(1, 66, true));
+    check(
+        encode_for_default_cluster(&ack(1)),
+        |all| &mut all.acks_unknown,
+        &[],
+    );
+    check(
+        encode_for_default_cluster(&nack(1)),
+        |all| &mut all.acks_unknown,
+        &[],
+    );
+    let stray = encode_for_default_cluster(&indirect_ping(1, 66, true));
     check(stray, |all| &mut all.relays_refused, &[99]);
-    for accuse in [suspect, dead] {
-        let irrefutable = encode(&accuse("n2", u32::MAX, "n3"));
+    for accuse in [suspect_message, dead_message] {
+        let irrefutable = encode_for_default_cluster(&accuse("n2", u32::MAX, "n3"));
         check(irrefutable, |all| &mut all.irrefutable_refused, &[]);
     }
-    let newcomer = encode(&Message::Alive(alive(3, 1)));
+    let newcomer = encode_for_default_cluster(&Message::Alive(alive_for_numbered_node(3, 1)));
     check(newcomer, |all| &mut all.members_refused, &[]);
     // The claim is forwarded to the owner of the name, and both addresses are pinged.
-    let claim = encode(&Message::Alive(alive_at("n2", address(77), 9)));
+    let claim = encode_for_default_cluster(&Message::Alive(alive_at(
+        "n2",
+        numbered_node_address(77),
+        9,
+    )));
     check(claim, |all| &mut all.conflicts, &[2, 2, 77]);
 }

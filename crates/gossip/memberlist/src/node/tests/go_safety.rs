@@ -14,7 +14,7 @@ use crate::wire::encode_stream;
 #[derive(Debug, Clone)]
 enum Input {
     Receive(Message),
-    Merge(PushNode),
+    Merge(PushPullEntry),
     Broadcast(usize),
     SendError(u8),
     Pass(u32),
@@ -27,7 +27,7 @@ fn member(id: u8, incarnation: u32) -> Alive {
     let mut member = if id == 1 {
         us_at(1, incarnation)
     } else {
-        alive(id, incarnation)
+        alive_for_numbered_node(id, incarnation)
     };
     if id.is_multiple_of(2) {
         member.addr = ipv4_mapped_address(id);
@@ -42,11 +42,15 @@ fn any_input() -> impl Strategy<Value = Input> {
         (1..8_u8, incarnation).prop_map(|(id, incarnation)| member(id, incarnation))
     };
     let accusations = (any::<bool>(), members(), members()).prop_map(|(is_dead, node, from)| {
-        let accuse = if is_dead { dead } else { suspect };
+        let accuse = if is_dead {
+            dead_message
+        } else {
+            suspect_message
+        };
         accuse(&node.node, node.incarnation, &from.node)
     });
     let relay_requests = members().prop_map(|target| {
-        let mut request = relay_request(9, 2, true);
+        let mut request = indirect_ping_body(9, 2, true);
         (request.target, request.node) = (target.addr, target.node);
         Message::IndirectPing(request)
     });
@@ -104,7 +108,7 @@ proptest! {
                 Input::Receive(message) => bench.receive(&message),
                 Input::Merge(node) => bench.merge(vec![node]),
                 Input::Broadcast(length) => bench.broadcast(vec![b'x'; length]),
-                Input::SendError(id) => bench.node.handle_send_error(bench.now, address(id)),
+                Input::SendError(id) => bench.node.handle_send_error(bench.now, numbered_node_address(id)),
                 Input::Pass(ms) => bench.advance(MS * ms),
                 Input::Leave => bench.node.leave(bench.now),
             }

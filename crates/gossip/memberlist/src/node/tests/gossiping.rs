@@ -1,7 +1,7 @@
 //! Broadcasts, rounds, leaving and state exchanges.
 
 use super::super::gossip::EAGER_BROADCASTS_MAX;
-use super::super::sync::push_pull_scale;
+use super::super::sync::push_pull_interval_factor;
 use super::*;
 use crate::wire::{Key, Keyring};
 
@@ -14,7 +14,7 @@ fn gossiping() -> TestNode {
 fn state_exchanges_are_less_frequent_in_larger_clusters() {
     let scales: Vec<u32> = [1, 32, 33, 64, 65, 128, 129, 256, 257]
         .into_iter()
-        .map(push_pull_scale)
+        .map(push_pull_interval_factor)
         .collect();
     assert_eq!(scales, [1, 1, 2, 2, 3, 3, 4, 4, 5]);
 }
@@ -23,14 +23,14 @@ fn state_exchanges_are_less_frequent_in_larger_clusters() {
 fn broadcast_is_sent_at_once_and_repeated_in_rounds() {
     let mut bench = TestNode::gossiping(9, |_| {});
     bench.broadcast("news");
-    let (sent, news) = (bench.transmits(), user(b"news"));
+    let (sent, news) = (bench.transmits(), user_message(b"news"));
     // Sent to twice the usual three members while traffic is low.
     assert_eq!(count_bare(&sent, &news), 6);
     assert_eq!(BTreeSet::from_iter(receivers(&sent, &news)).len(), 6);
-    assert_eq!(bench.node.user_queue_len(), 1);
+    assert_eq!(bench.node.queued_user_broadcast_count(), 1);
     // Nine members: four transmits, one per round, to three members each.
     assert_eq!(count_bare(&bench.sent_within(SECOND * 5), &news), 4 * 3);
-    assert_eq!(bench.node.user_queue_len(), 0);
+    assert_eq!(bench.node.queued_user_broadcast_count(), 0);
 }
 
 #[test]
@@ -40,10 +40,13 @@ fn node_without_peers_has_no_rounds_until_a_member_joins() {
     assert_eq!(bench.sent_within(SECOND * 10), []);
     assert_eq!(bench.node.poll_timeout(), None);
     // The broadcasts are still queued, as no transmit was counted.
-    assert_eq!((bench.node.user_queue_len(), bench.queued("us")), (1, true));
+    assert_eq!(
+        (bench.node.queued_user_broadcast_count(), bench.queued("us")),
+        (1, true)
+    );
     bench.fill(2);
     let sent = bench.sent_within(SECOND);
-    assert!(receivers(&sent, &user(b"news")).contains(&address(2)));
+    assert!(receivers(&sent, &user_message(b"news")).contains(&numbered_node_address(2)));
 }
 
 #[test]
@@ -54,11 +57,15 @@ fn newer_broadcast_of_a_key_replaces_the_older() {
         bench.node.broadcast(Some("key".to_owned()), payload.into());
         bench.broadcast(payload);
     }
-    assert_eq!(bench.node.user_queue_len(), 3);
+    assert_eq!(bench.node.queued_user_broadcast_count(), 3);
     bench.transmits();
     let sent = bench.sent_within(SECOND * 5);
     let parts = || sent.iter().flat_map(|(_, parts)| parts);
-    let count = |payload| parts().filter(|part| **part == user(payload)).count();
+    let count = |payload| {
+        parts()
+            .filter(|part| **part == user_message(payload))
+            .count()
+    };
     // The old broadcast without a key is not replaced.
     assert_eq!((count(b"old"), count(b"new")), (4 * 3, 2 * 4 * 3));
 }
@@ -71,7 +78,7 @@ fn eager_datagrams_stop_at_the_budget_of_the_interval() {
     }
     // A datagram of a thousand bytes to six members, and one to three.
     assert_eq!(bench.transmits().len(), 9);
-    assert_eq!(bench.node.user_queue_len(), 100);
+    assert_eq!(bench.node.queued_user_broadcast_count(), 100);
     bench.sent_within(MS * 200);
     bench.broadcast("next");
     assert_eq!(bench.transmits().len(), 6, "a new interval");
@@ -81,11 +88,11 @@ fn eager_datagrams_stop_at_the_budget_of_the_interval() {
 fn repeated_accusations_queue_one_refutation() {
     let mut bench = TestNode::quiet();
     for incarnation in 1..5000 {
-        bench.receive(&suspect("us", incarnation, "n9"));
+        bench.receive(&suspect_message("us", incarnation, "n9"));
     }
     assert_eq!(bench.node.counters().refutations, 4999);
     assert_eq!(bench.node.eager.len(), EAGER_BROADCASTS_MAX);
-    assert_eq!(bench.node.membership_queue_len(), 1);
+    assert_eq!(bench.node.queued_membership_message_count(), 1);
 }
 
 #[test]
@@ -121,9 +128,9 @@ fn without_broadcasts_no_gossip_timer_is_armed() {
     bench.fill(9);
     assert!(bench.node.poll_timeout().is_some());
     bench.advance(SECOND * 5);
-    assert_eq!(bench.node.membership_queue_len(), 0);
+    assert_eq!(bench.node.queued_membership_message_count(), 0);
     assert_eq!(bench.node.poll_timeout(), None);
-    bench.receive(&suspect("n2", 1, "n9"));
+    bench.receive(&suspect_message("n2", 1, "n9"));
     let rounds = bench.node.timers.iter();
     let rounds = rounds.filter(|(_, timer)| **timer == Timer::Gossip).count();
     assert_eq!(rounds, 1);
@@ -175,26 +182,26 @@ fn round_armed_with_an_old_time_does_not_count_as_a_pause() {
 fn gossip_reaches_suspects() {
     // The suspicion lasts, and no ping carries the broadcast.
     let mut bench = TestNode::gossiping(2, |config| config.probe_interval = SECOND * 3600);
-    bench.receive(&suspect("n2", 1, "n9"));
+    bench.receive(&suspect_message("n2", 1, "n9"));
     bench.broadcast("news");
     // The eager datagram is no part of a round.
     bench.transmits();
     let sent = bench.sent_within(SECOND);
-    assert!(receivers(&sent, &user(b"news")).contains(&address(2)));
+    assert!(receivers(&sent, &user_message(b"news")).contains(&numbered_node_address(2)));
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));
 }
 
 #[test]
 fn gossip_reaches_dead_members_but_not_left_ones() {
     let mut bench = gossiping();
-    bench.announce(alive(2, 1));
-    bench.announce(alive(3, 1));
-    bench.receive(&dead("n2", 1, "n9"));
-    bench.receive(&dead("n3", 1, "n3"));
+    bench.announce(alive_for_numbered_node(2, 1));
+    bench.announce(alive_for_numbered_node(3, 1));
+    bench.receive(&dead_message("n2", 1, "n9"));
+    bench.receive(&dead_message("n3", 1, "n3"));
     bench.transmits();
     bench.advance(SECOND * 29);
     let to: BTreeSet<SocketAddr> = bench.transmits().iter().map(|(to, _)| *to).collect();
-    assert_eq!(to, BTreeSet::from([address(2)]));
+    assert_eq!(to, BTreeSet::from([numbered_node_address(2)]));
     bench.advance(SECOND * 2);
     bench.broadcast("news");
     assert_eq!(bench.sent_within(SECOND * 2), []);
@@ -209,7 +216,7 @@ fn long_broadcasts_go_by_stream_or_are_dropped() {
         let mut bench = TestNode::quiet();
         bench.fill(3);
         bench.broadcast(vec![0; length]);
-        assert_eq!(bench.node.user_queue_len(), queued, "{length}");
+        assert_eq!(bench.node.queued_user_broadcast_count(), queued, "{length}");
         assert_eq!(bench.requests().len() as u64, 2 * by_stream, "{length}");
         assert_eq!(bench.node.counters().broadcasts_by_stream, by_stream);
         assert_eq!(bench.node.counters().broadcasts_too_long, too_long);
@@ -222,15 +229,15 @@ fn leave_is_announced_and_waits_for_its_transmission() {
     bench.events();
     bench.node.leave(bench.now);
     bench.node.leave(bench.now);
-    let goodbye = dead("us", 1, "us");
+    let goodbye = dead_message("us", 1, "us");
     let sent = bench.transmits();
     let notified = BTreeSet::from_iter(receivers(&sent, &goodbye));
     assert_eq!(notified.len(), 5, "all members of a small cluster");
-    assert!(bench.node.leave_pending());
+    assert!(bench.node.is_leave_message_pending());
     assert!(matches!(&bench.events()[..], [Event::Left(us)] if us.state == NodeState::Left));
     let rounds = (0..20).position(|_| {
         bench.advance(MS * 200);
-        !bench.node.leave_pending()
+        !bench.node.is_leave_message_pending()
     });
     assert_eq!(rounds, Some(3), "four transmits");
     // The node still answers until the shutdown.
@@ -243,7 +250,7 @@ fn leave_is_announced_and_waits_for_its_transmission() {
 fn leave_without_peers_completes_at_once() {
     let mut bench = TestNode::with(|_| {});
     bench.node.leave(bench.now);
-    assert!(!bench.node.leave_pending());
+    assert!(!bench.node.is_leave_message_pending());
 }
 
 #[test]
@@ -252,7 +259,10 @@ fn seeds_are_tried_again_until_one_answers() {
         config.probe_interval = Duration::ZERO;
         config.push_pull_interval = Duration::ZERO;
     });
-    bench.node.add_seeds(bench.now, &[address(2), address(1)]);
+    bench.node.add_seeds(
+        bench.now,
+        &[numbered_node_address(2), numbered_node_address(1)],
+    );
     bench.advance(SECOND * 3);
     assert_eq!(bench.requests(), [exchange(2, true, true)], "not itself");
     bench.advance(SECOND * 300);
@@ -261,7 +271,7 @@ fn seeds_are_tried_again_until_one_answers() {
         (25..=38).contains(&attempts),
         "about every ten seconds: {attempts}"
     );
-    bench.announce(alive(2, 1));
+    bench.announce(alive_for_numbered_node(2, 1));
     bench.advance(SECOND * 300);
     assert_eq!(bench.requests(), [], "the seed is a member now");
 }
@@ -270,8 +280,8 @@ fn seeds_are_tried_again_until_one_answers() {
 fn reaped_member_is_contacted() {
     let mut bench = TestNode::with(|config| config.push_pull_interval = Duration::ZERO);
     bench.fill(3);
-    bench.receive(&dead("n2", 1, "n9"));
-    bench.receive(&dead("n3", 1, "n3"));
+    bench.receive(&dead_message("n2", 1, "n9"));
+    bench.receive(&dead_message("n3", 1, "n3"));
     bench.advance(SECOND * 120);
     assert_eq!(
         (bench.state("n2"), bench.state("n3")),
@@ -284,7 +294,7 @@ fn reaped_member_is_contacted() {
         let StreamRequest::Ping { to, .. } = request else {
             panic!("{request:?}")
         };
-        assert_eq!(to, address(2), "not the one that left");
+        assert_eq!(to, numbered_node_address(2), "not the one that left");
     }
 }
 
@@ -300,13 +310,15 @@ fn burst_delays_other_sources_by_at_most_one_round() {
             urgent,
             brief: None,
         };
-        bench.node.broadcast_with(Some(key), content, &priority);
+        bench
+            .node
+            .broadcast_with_priority(Some(key), content, &priority);
     }
     let sent = bench.sent_within(bench.node.config.gossip_interval);
     let count = |prefix: &[u8]| {
         let parts = sent.iter().flat_map(|(_, parts)| parts);
         parts
-            .filter(|part| encode(part)[1..].starts_with(prefix))
+            .filter(|part| encode_for_default_cluster(part)[1..].starts_with(prefix))
             .count()
     };
     assert!(count(b"") < 1000, "a round has no room for the burst");
@@ -319,10 +331,10 @@ fn burst_delays_other_sources_by_at_most_one_round() {
 fn full_queue_keeps_the_announcement_of_this_node() {
     let mut bench = TestNode::quiet();
     for number in 0..3000 {
-        bench.announce(alive_at(&format!("m{number}"), address(7), 1));
+        bench.announce(alive_at(&format!("m{number}"), numbered_node_address(7), 1));
     }
     let counters = bench.node.counters();
-    let queued = bench.node.membership_queue_len() as u64;
+    let queued = bench.node.queued_membership_message_count() as u64;
     assert_eq!(queued + counters.announcements_overflowed, 3001);
     assert!(queued < 1500);
     assert!(bench.queued("us"));

@@ -11,7 +11,7 @@ fn longest() -> Alive {
         addr: RawIp::V16([0xfd; 16]),
         port: u16::MAX,
         meta: Bytes::from(vec![b'm'; META_BYTES_MAX]),
-        versions: Versions::SUPPORTED,
+        versions: ProtocolVersions::SUPPORTED,
     }
 }
 
@@ -22,7 +22,7 @@ fn settings(cluster: usize, label: usize, key: usize) -> Config {
         label: "l".repeat(label),
         keyring: Key::new(&vec![1; key]).ok().map(Keyring::new),
         compression: false,
-        ..Config::lan("us", address(1).ip())
+        ..Config::lan("us", numbered_node_address(1).ip())
     }
 }
 
@@ -44,7 +44,7 @@ fn longest_announcement_fits_the_smallest_datagram() {
             panic!("{config:?}");
         };
         let encoded = encode_message(&announcement, &config.cluster_name);
-        let overhead = config.envelope().packet_overhead();
+        let overhead = config.envelope().packet_overhead_bytes();
         let needed = 2 + 2 + encoded.len() + overhead;
         // The header of a short name is two bytes shorter.
         let spare = if cluster < 32 { 2 } else { 0 };
@@ -55,7 +55,7 @@ fn longest_announcement_fits_the_smallest_datagram() {
         config.validate().expect("enough");
 
         let mut bench = TestNode::with(|settings| *settings = config);
-        bench.receive_from(address(99), &encoded);
+        bench.receive_from(numbered_node_address(99), &encoded);
         bench.advance(SECOND);
         let sent = bench.datagrams();
         assert!(

@@ -37,7 +37,7 @@ struct TestNode {
 
 impl TestNode {
     fn with(change: impl FnOnce(&mut Config)) -> Self {
-        let mut config = Config::lan("us", address(1).ip());
+        let mut config = Config::lan("us", numbered_node_address(1).ip());
         change(&mut config);
         let now = Instant::now();
         let mut node = Node::new(config, now).expect("valid settings");
@@ -77,7 +77,10 @@ impl TestNode {
 
     /// Passes a message to the node as a datagram from 10.0.0.99.
     fn receive(&mut self, message: &Message) {
-        self.receive_from(address(99), &encode(message));
+        self.receive_from(
+            numbered_node_address(99),
+            &encode_for_default_cluster(message),
+        );
     }
 
     fn receive_from(&mut self, sender: SocketAddr, datagram: &[u8]) {
@@ -92,14 +95,16 @@ impl TestNode {
     /// discards the resulting datagrams.
     fn fill(&mut self, count: u8) {
         for id in 2..=count {
-            self.announce(alive(id, 1));
+            self.announce(alive_for_numbered_node(id, 1));
         }
         self.transmits();
     }
 
     /// Merges the table of a peer.
-    fn merge(&mut self, nodes: Vec<PushNode>) {
-        let merged = self.node.merge(self.now, table(false, nodes, ""), false);
+    fn merge(&mut self, nodes: Vec<PushPullEntry>) {
+        let merged =
+            self.node
+                .merge_push_pull(self.now, push_pull_message(false, nodes, ""), false);
         merged.expect("compatible versions");
     }
 
@@ -201,16 +206,16 @@ impl TestNode {
 
 /// Announcement of `us` at 10.0.0.`last`.
 fn us_at(last: u8, incarnation: u32) -> Alive {
-    alive_at("us", address(last), incarnation)
+    alive_at("us", numbered_node_address(last), incarnation)
 }
 
-fn push_node(id: u8, incarnation: u32, state: NodeState) -> PushNode {
-    table_entry(alive(id, incarnation), state)
+fn push_node(id: u8, incarnation: u32, state: NodeState) -> PushPullEntry {
+    table_entry(alive_for_numbered_node(id, incarnation), state)
 }
 
 /// Request for a state exchange with `n{id}`.
 fn exchange(id: u8, join: bool, full: bool) -> StreamRequest {
-    let to = address(id);
+    let to = numbered_node_address(id);
     StreamRequest::PushPull { to, join, full }
 }
 

@@ -7,13 +7,18 @@ use super::*;
 
 fn accusation() -> impl Strategy<Value = Message> {
     (any::<bool>(), 1..8_u32, 0..3).prop_map(|(is_dead, incarnation, accuser)| {
-        let accuse = if is_dead { dead } else { suspect };
+        let accuse = if is_dead {
+            dead_message
+        } else {
+            suspect_message
+        };
         accuse("n2", incarnation, &format!("accuser-{accuser}"))
     })
 }
 
 fn announcements() -> impl Strategy<Value = Vec<Message>> {
-    let announcement = (1..8_u32).prop_map(|incarnation| Message::Alive(alive(2, incarnation)));
+    let announcement =
+        (1..8_u32).prop_map(|incarnation| Message::Alive(alive_for_numbered_node(2, incarnation)));
     prop::collection::vec(announcement, 0..6)
 }
 
@@ -49,7 +54,7 @@ proptest! {
         accusations in prop::collection::vec(accusation(), 0..6),
     ) {
         let mut bench = node_after(&accusations);
-        bench.announce(alive(2, 9));
+        bench.announce(alive_for_numbered_node(2, 9));
         prop_assert_eq!(bench.state("n2"), Some((NodeState::Alive, 9)));
     }
 
@@ -71,7 +76,7 @@ proptest! {
             let mut counters = *bench.node.counters();
             // A suspicion may be repeated to the suspect once, and an outdated one answered.
             counters.accusations_repeated = 0;
-            (bench.state("n2"), counters, bench.node.membership_queue_len())
+            (bench.state("n2"), counters, bench.node.queued_membership_message_count())
         };
         let before = observe(&bench);
         bench.now += MS;

@@ -32,8 +32,8 @@ fn refuse_connections(bench: &mut TestNode) {
 #[test]
 fn every_live_member_is_probed_once_per_cycle_in_changing_order() {
     let mut bench = probing(10);
-    bench.receive(&dead("n4", 1, "n9"));
-    bench.receive(&dead("n5", 1, "n5"));
+    bench.receive(&dead_message("n4", 1, "n9"));
+    bench.receive(&dead_message("n5", 1, "n5"));
     let mut cycle = || -> Vec<SocketAddr> {
         (0..7)
             .map(|_| {
@@ -48,7 +48,7 @@ fn every_live_member_is_probed_once_per_cycle_in_changing_order() {
     for cycle in [&first_cycle, &second_cycle] {
         let mut probed = cycle.clone();
         probed.sort();
-        assert_eq!(probed, [2, 3, 6, 7, 8, 9, 10].map(address));
+        assert_eq!(probed, [2, 3, 6, 7, 8, 9, 10].map(numbered_node_address));
     }
     assert_ne!(first_cycle, second_cycle);
 }
@@ -114,10 +114,10 @@ fn unanswered_ping_is_repeated_until_the_round_ends() {
 #[test]
 fn silent_target_is_probed_through_relays_and_by_stream() {
     let mut bench = probing(9);
-    let mut old = alive(3, 2);
-    old.versions = Versions([1, 3, 2, 0, 0, 0]);
+    let mut old = alive_for_numbered_node(3, 2);
+    old.versions = ProtocolVersions([1, 3, 2, 0, 0, 0]);
     bench.announce(old);
-    bench.receive(&dead("n4", 1, "x"));
+    bench.receive(&dead_message("n4", 1, "x"));
     let (target, seq_no, _) = bench.next_ping();
     let began = bench.now;
     bench.advance(MS * 500);
@@ -127,13 +127,17 @@ fn silent_target_is_probed_through_relays_and_by_stream() {
             panic!("{parts:?}")
         };
         assert_eq!((request.seq_no, request.target.ip()), (seq_no, target.ip()));
-        assert_eq!(request.nack, to != address(3), "needs version 4");
+        assert_eq!(
+            request.nack,
+            to != numbered_node_address(3),
+            "needs version 4"
+        );
         relays.push(to);
     }
     relays.sort();
     relays.dedup();
     assert_eq!(relays.len(), 3);
-    for excluded in [target, address(1), address(4)] {
+    for excluded in [target, numbered_node_address(1), numbered_node_address(4)] {
         assert!(!relays.contains(&excluded), "{excluded}");
     }
     let requests = bench.requests();
@@ -235,7 +239,7 @@ fn ping_that_cannot_be_sent_starts_indirect_probes_at_once() {
 #[test]
 fn unreachable_suspect_is_reminded_until_it_refutes() {
     let mut bench = suspecting(3);
-    bench.receive(&suspect("n3", 1, "n9"));
+    bench.receive(&suspect_message("n3", 1, "n9"));
     bench.transmits();
     // The local round with n2 fails; reminding n3 is the task of another member.
     bench.node.start_probe(bench.now, "n2".to_owned());
@@ -244,13 +248,16 @@ fn unreachable_suspect_is_reminded_until_it_refutes() {
     bench.advance(MS * 500);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));
     bench.transmits();
-    let reminder = (address(2), vec![suspect("n2", 1, "us")]);
+    let reminder = (
+        numbered_node_address(2),
+        vec![suspect_message("n2", 1, "us")],
+    );
     for _ in 0..3 {
         assert_eq!(bench.sent_within(MS * 999), []);
         assert_eq!(bench.sent_within(MS), std::slice::from_ref(&reminder));
     }
     assert_eq!(bench.node.counters().suspects_reminded, 3);
-    bench.announce(alive(2, 2));
+    bench.announce(alive_for_numbered_node(2, 2));
     bench.transmits();
     assert_eq!(bench.sent_within(MS * 1100), [], "cleared");
 }
@@ -272,16 +279,28 @@ fn number_of_reminded_suspects_is_bounded() {
 
 #[test]
 fn ack_goes_to_the_sender_or_its_known_address() {
-    let at = |last| SocketAddr::new(address(last).ip(), 7000);
+    let at = |last| SocketAddr::new(numbered_node_address(last).ip(), 7000);
     // The datagram comes from 10.0.0.99:7946; n2 is a member at 10.0.0.2:7946.
     for (target, source, expected) in [
-        ("us", None, Some(address(99))),
-        ("", None, Some(address(99))),
+        ("us", None, Some(numbered_node_address(99))),
+        ("", None, Some(numbered_node_address(99))),
         ("other", None, None),
         ("us", reply_address(at(99), ""), Some(at(99))),
-        ("us", reply_address(at(66), "n2"), Some(address(99))),
-        ("us", reply_address(at(2), "n2"), Some(address(99))),
-        ("us", reply_address(address(2), "n2"), Some(address(2))),
+        (
+            "us",
+            reply_address(at(66), "n2"),
+            Some(numbered_node_address(99)),
+        ),
+        (
+            "us",
+            reply_address(at(2), "n2"),
+            Some(numbered_node_address(99)),
+        ),
+        (
+            "us",
+            reply_address(numbered_node_address(2), "n2"),
+            Some(numbered_node_address(2)),
+        ),
     ] {
         let message = Message::Ping(Ping {
             source,
@@ -298,8 +317,8 @@ fn ack_goes_to_the_sender_or_its_known_address() {
 #[test]
 fn one_datagram_gets_four_replies() {
     let mut bench = TestNode::quiet();
-    let request = encode(&ping(7, "us"));
-    bench.receive_from(address(99), &compound(&[&request[..]; 50]));
+    let request = encode_for_default_cluster(&ping(7, "us"));
+    bench.receive_from(numbered_node_address(99), &compound(&[&request[..]; 50]));
     assert_eq!(bench.transmits().len(), 4);
     assert_eq!(bench.node.counters().requests_over_limit, 46);
 }
@@ -318,11 +337,14 @@ fn relay_forwards_one_ack_or_sends_a_nack() {
         bench.fill(2);
         bench.receive(&indirect_ping(42, 2, wants_nack));
         let (target, relayed) = bench.pings().remove(0);
-        assert_eq!(target, address(2));
+        assert_eq!(target, numbered_node_address(2));
         bench.advance(MS * delay);
         bench.receive(&ack(relayed.seq_no));
         let sent = bench.sent_within(SECOND * 2);
-        assert!(sent.iter().all(|(to, _)| *to == address(99)), "{sent:?}");
+        assert!(
+            sent.iter().all(|(to, _)| *to == numbered_node_address(99)),
+            "{sent:?}"
+        );
         let first = sent.into_iter().map(|(_, mut parts)| parts.remove(0));
         assert_eq!(Vec::from_iter(first), replies, "after {delay} ms");
         assert_eq!(bench.node.timers.len(), 0);
@@ -335,7 +357,10 @@ fn relays_serve_only_members_and_are_bounded() {
     bench.receive(&indirect_ping(42, 66, true));
     let sent = bench.transmits();
     assert_eq!(sent.len(), 1);
-    assert_eq!((sent[0].0, &sent[0].1[0]), (address(99), &nack(42)));
+    assert_eq!(
+        (sent[0].0, &sent[0].1[0]),
+        (numbered_node_address(99), &nack(42))
+    );
     bench.fill(2);
     for seq_no in 0..1100 {
         bench.receive(&indirect_ping(seq_no, 2, true));
@@ -362,7 +387,7 @@ fn confirmations_shorten_the_suspicion_and_are_relayed_once() {
     ];
     for (from, deadline, passed_on) in rows {
         bench.node.membership.remove(&"n2".to_owned());
-        bench.receive(&suspect("n2", 1, from));
+        bench.receive(&suspect_message("n2", 1, from));
         assert_eq!(
             bench.node.poll_timeout(),
             Some(began + MS * deadline),
@@ -379,11 +404,11 @@ fn confirmations_shorten_the_suspicion_and_are_relayed_once() {
 #[test]
 fn late_confirmations_do_not_count_as_a_pause() {
     let mut bench = suspecting(10);
-    bench.receive(&suspect("n2", 1, "a"));
+    bench.receive(&suspect_message("n2", 1, "a"));
     bench.advance(SECOND * 20);
     bench.events();
     for from in ["b", "c", "d"] {
-        bench.receive(&suspect("n2", 1, from));
+        bench.receive(&suspect_message("n2", 1, from));
     }
     assert_eq!(bench.node.poll_timeout(), Some(bench.now), "expired");
     bench.step();
@@ -395,11 +420,11 @@ fn late_confirmations_do_not_count_as_a_pause() {
 #[test]
 fn refutation_cancels_the_suspicion_timer() {
     let mut bench = suspecting(3);
-    bench.receive(&suspect("n2", 1, "a"));
+    bench.receive(&suspect_message("n2", 1, "a"));
     bench.advance(MS * 4000);
-    bench.announce(alive(2, 2));
+    bench.announce(alive_for_numbered_node(2, 2));
     assert_eq!(bench.node.timers.len(), 0);
-    bench.receive(&suspect("n2", 2, "a"));
+    bench.receive(&suspect_message("n2", 2, "a"));
     bench.advance(MS * 4999);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 2)));
     bench.advance(MS);
@@ -409,7 +434,7 @@ fn refutation_cancels_the_suspicion_timer() {
 #[test]
 fn pause_delays_suspicions_and_accuses_no_member() {
     let mut bench = probing(3);
-    bench.receive(&suspect("n2", 1, "a"));
+    bench.receive(&suspect_message("n2", 1, "a"));
     bench.next_ping();
     // The process is stopped for twenty seconds, with a round in flight and a suspicion of five
     // seconds.
@@ -433,7 +458,7 @@ fn pause_delays_suspicions_and_accuses_no_member() {
 #[test]
 fn dead_members_are_reaped_at_the_end_of_a_probe_cycle() {
     let mut bench = probing(4);
-    bench.receive(&dead("n2", 1, "n9"));
+    bench.receive(&dead_message("n2", 1, "n9"));
     let died = bench.now;
     while bench.state("n2").is_some() {
         let (_, seq_no, _) = bench.next_ping();
@@ -463,8 +488,8 @@ fn pings_by_stream_go_only_to_peers_that_support_them() {
     for (version, enabled, pings) in [(2, true, 0), (3, true, 1), (3, false, 0)] {
         let mut bench = probing(1);
         bench.node.config.tcp_pings = enabled;
-        let mut target = alive(2, 1);
-        target.versions = Versions([1, version, 2, 0, 0, 0]);
+        let mut target = alive_for_numbered_node(2, 1);
+        target.versions = ProtocolVersions([1, version, 2, 0, 0, 0]);
         bench.announce(target);
         bench.next_ping();
         bench.advance(MS * 500);

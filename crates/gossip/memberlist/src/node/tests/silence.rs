@@ -16,8 +16,8 @@ fn pass(bench: &mut TestNode, time: Duration, silent: &[u8], outcome: Option<Tcp
     while bench.now < end {
         bench.advance(MS * 5);
         for (to, ping) in bench.pings() {
-            if !silent.iter().any(|id| address(*id) == to) {
-                bench.receive_from(to, &encode(&ack(ping.seq_no)));
+            if !silent.iter().any(|id| numbered_node_address(*id) == to) {
+                bench.receive_from(to, &encode_for_default_cluster(&ack(ping.seq_no)));
             }
         }
         for request in bench.requests() {
@@ -34,7 +34,7 @@ fn time_to_death(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Du
     let begin = bench.now;
     let accuse = |bench: &mut TestNode, by: &str| {
         for id in accused {
-            bench.receive(&suspect(&format!("n{id}"), 1, by));
+            bench.receive(&suspect_message(&format!("n{id}"), 1, by));
         }
     };
     accuse(&mut bench, "a");
@@ -126,7 +126,7 @@ fn neighbour_is_probed_every_interval() {
         bench.advance(MS * 10);
         for (to, ping) in bench.pings() {
             // The watched neighbour is `n10`: the ring wraps from `us` to the lowest name.
-            pings += u32::from(to == address(10));
+            pings += u32::from(to == numbered_node_address(10));
             bench.receive(&ack(ping.seq_no));
         }
     }
@@ -140,11 +140,14 @@ fn neighbour_is_probed_only_if_its_own_heartbeat_is_late() {
         let mut pings = 0;
         for step in 0..1000 {
             if step % 100 == 0 {
-                bench.receive_from(address(from), &encode(&ack(heartbeat_seq_no(name))));
+                bench.receive_from(
+                    numbered_node_address(from),
+                    &encode_for_default_cluster(&ack(heartbeat_seq_no(name))),
+                );
             }
             bench.advance(MS * 10);
             for (to, ping) in bench.pings() {
-                pings += u32::from(to == address(10));
+                pings += u32::from(to == numbered_node_address(10));
                 bench.receive(&ack(ping.seq_no));
             }
         }
@@ -176,7 +179,7 @@ fn heartbeats_go_to_the_previous_name_if_it_is_an_agent() {
                 }
             }
         }
-        assert_eq!(receivers, vec![address(5); count]);
+        assert_eq!(receivers, vec![numbered_node_address(5); count]);
     }
 }
 
@@ -208,7 +211,10 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
     }
     assert_eq!(exchanges, 2, "one in half a second");
 
-    bench.receive_from(address(2), &encode(&Message::Alive(alive(2, 1))));
+    bench.receive_from(
+        numbered_node_address(2),
+        &encode_for_default_cluster(&Message::Alive(alive_for_numbered_node(2, 1))),
+    );
     assert!(
         bench.node.tcp_only_members()[0].is_heard,
         "one direction only"
@@ -251,5 +257,8 @@ fn first_ack_by_udp_resumes_gossip() {
     pass(&mut bench, SECOND * 2, &[], None);
     assert_eq!(bench.node.tcp_only_members(), []);
     bench.broadcast("news");
-    assert_eq!(receivers(&bench.transmits(), &user(b"news")), [address(2)]);
+    assert_eq!(
+        receivers(&bench.transmits(), &user_message(b"news")),
+        [numbered_node_address(2)]
+    );
 }

@@ -1,6 +1,6 @@
 //! State exchanges: schedule, merge and digest.
 
-use super::super::SharedTable;
+use super::super::SharedMemberTable;
 use super::*;
 
 /// A node that only exchanges states.
@@ -32,7 +32,7 @@ fn assert_spread(mut moments: Vec<f64>, period: f64) {
 fn exchanges_are_spread_after_a_simultaneous_start() {
     let mut other = exchanging(0);
     other.fill(200);
-    let rows = SharedTable::new(other.node.shared_rows());
+    let rows = SharedMemberTable::new(other.node.shared_rows());
     let first = |seed| {
         let mut bench = exchanging(seed);
         bench.node.prefill_table(bench.now, &rows);
@@ -66,7 +66,7 @@ fn growth_within_period_does_not_reschedule_next_exchange() {
 fn acquainted_nodes_have_equal_tables() {
     let mut other = exchanging(0);
     other.fill(50);
-    let rows = SharedTable::new(other.node.shared_rows());
+    let rows = SharedMemberTable::new(other.node.shared_rows());
     // For a node that starts alone, and for one that starts with a table.
     for members in [1, 7] {
         let mut bench = exchanging(1);
@@ -74,7 +74,7 @@ fn acquainted_nodes_have_equal_tables() {
         bench.node.prefill_table(bench.now, &rows);
         assert_eq!(bench.node.members(), other.node.members());
         assert_eq!(bench.node.table_digest(), other.node.table_digest());
-        let news = Message::Alive(alive(51, 1));
+        let news = Message::Alive(alive_for_numbered_node(51, 1));
         bench.receive(&news);
         assert_eq!(bench.state("n51"), Some((NodeState::Alive, 1)));
         assert_ne!(bench.node.table_digest(), other.node.table_digest());
@@ -91,19 +91,25 @@ fn digest_of(messages: &[Message]) -> u64 {
 
 #[test]
 fn digest_is_the_same_on_every_machine_and_version() {
-    let mut named = alive(2, 7);
+    let mut named = alive_for_numbered_node(2, 7);
     named.meta = Bytes::from_static(b"meta");
-    let doubted = suspect("n3", 1, "n9");
-    let messages = [Message::Alive(named), Message::Alive(alive(3, 1)), doubted];
+    let doubted = suspect_message("n3", 1, "n9");
+    let messages = [
+        Message::Alive(named),
+        Message::Alive(alive_for_numbered_node(3, 1)),
+        doubted,
+    ];
     assert_eq!(digest_of(&messages), 13_770_757_038_565_068_972);
 }
 
 #[test]
 fn equal_tables_have_equal_digests_in_any_order() {
-    let news: Vec<Message> = (2..=40).map(|id| Message::Alive(alive(id, 1))).collect();
+    let news: Vec<Message> = (2..=40)
+        .map(|id| Message::Alive(alive_for_numbered_node(id, 1)))
+        .collect();
     let backwards: Vec<Message> = news.iter().rev().cloned().collect();
     assert_eq!(digest_of(&news), digest_of(&backwards));
-    let mut long_form = alive(2, 1);
+    let mut long_form = alive_for_numbered_node(2, 1);
     long_form.addr = ipv4_mapped_address(2);
     assert_eq!(
         digest_of(&[Message::Alive(long_form)]),
@@ -115,7 +121,7 @@ fn equal_tables_have_equal_digests_in_any_order() {
 #[test]
 fn digest_covers_all_fields_of_live_members() {
     let changed = |change: &dyn Fn(&mut Alive)| {
-        let mut announcement = alive(2, 5);
+        let mut announcement = alive_for_numbered_node(2, 5);
         change(&mut announcement);
         Message::Alive(announcement)
     };
@@ -123,7 +129,9 @@ fn digest_covers_all_fields_of_live_members() {
     let others = [
         vec![],
         vec![changed(&|alive| alive.node = "n3".to_owned())],
-        vec![changed(&|alive| alive.addr = RawIp::from(address(3).ip()))],
+        vec![changed(&|alive| {
+            alive.addr = RawIp::from(numbered_node_address(3).ip());
+        })],
         vec![changed(&|alive| alive.port = 7947)],
         vec![changed(&|alive| alive.incarnation = 6)],
         vec![changed(&|alive| alive.meta = Bytes::from_static(b"x"))],
@@ -133,8 +141,8 @@ fn digest_covers_all_fields_of_live_members() {
             alive.node = "n".to_owned();
             alive.meta = Bytes::from_static(b"2");
         })],
-        vec![plain.clone(), suspect("n2", 5, "n9")],
-        vec![plain.clone(), Message::Alive(alive(3, 1))],
+        vec![plain.clone(), suspect_message("n2", 5, "n9")],
+        vec![plain.clone(), Message::Alive(alive_for_numbered_node(3, 1))],
     ];
     let mut digests: Vec<u64> = others.iter().map(|messages| digest_of(messages)).collect();
     digests.push(digest_of(std::slice::from_ref(&plain)));
@@ -146,9 +154,9 @@ fn digest_covers_all_fields_of_live_members() {
 
 #[test]
 fn digest_excludes_dead_members() {
-    let [two, three] = [2, 3].map(|id| Message::Alive(alive(id, 1)));
+    let [two, three] = [2, 3].map(|id| Message::Alive(alive_for_numbered_node(id, 1)));
     let without = digest_of(std::slice::from_ref(&two));
-    for gone in [dead("n3", 1, "n9"), dead("n3", 1, "n3")] {
+    for gone in [dead_message("n3", 1, "n9"), dead_message("n3", 1, "n3")] {
         assert_eq!(digest_of(&[two.clone(), three.clone(), gone]), without);
     }
 }
@@ -163,17 +171,17 @@ fn digest_follows_every_change() {
         assert!(!seen.contains(&digest), "{message:?}");
         seen.push(digest);
     };
-    changed(&mut bench, &Message::Alive(alive(2, 1)));
-    changed(&mut bench, &suspect("n2", 1, "n9"));
-    changed(&mut bench, &Message::Alive(alive(2, 2)));
+    changed(&mut bench, &Message::Alive(alive_for_numbered_node(2, 1)));
+    changed(&mut bench, &suspect_message("n2", 1, "n9"));
+    changed(&mut bench, &Message::Alive(alive_for_numbered_node(2, 2)));
     // The accused node refutes.
-    changed(&mut bench, &suspect("us", 1, "n9"));
-    changed(&mut bench, &dead("us", 2, "n9"));
-    changed(&mut bench, &dead("n2", 2, "n9"));
+    changed(&mut bench, &suspect_message("us", 1, "n9"));
+    changed(&mut bench, &dead_message("us", 2, "n9"));
+    changed(&mut bench, &dead_message("n2", 2, "n9"));
     let before = bench.node.table_digest();
     // The local suspicion expires.
-    bench.announce(alive(3, 1));
-    bench.receive(&suspect("n3", 1, "n9"));
+    bench.announce(alive_for_numbered_node(3, 1));
+    bench.receive(&suspect_message("n3", 1, "n9"));
     bench.advance(SECOND * 60);
     assert_eq!(bench.state("n3"), Some((NodeState::Dead, 1)));
     assert_eq!(bench.node.table_digest(), before);
@@ -183,15 +191,20 @@ fn digest_follows_every_change() {
 fn exchange_without_a_table_brings_only_the_state() {
     let mut bench = TestNode::quiet();
     // Add a member whose protocol version makes every table merge fail.
-    let mut odd = alive(2, 1);
+    let mut odd = alive_for_numbered_node(2, 1);
     odd.versions.0[..3].copy_from_slice(&[1, 1, 1]);
     bench.announce(odd);
     bench.events();
     let own_table = bench.node.local_push_pull_state(false);
-    assert!(bench.node.merge(bench.now, own_table, false).is_err());
+    assert!(
+        bench
+            .node
+            .merge_push_pull(bench.now, own_table, false)
+            .is_err()
+    );
     let before = bench.node.table_digest();
-    let brief = table(false, Vec::new(), "state");
-    let merged = bench.node.merge(bench.now, brief, false);
+    let brief = push_pull_message(false, Vec::new(), "state");
+    let merged = bench.node.merge_push_pull(bench.now, brief, false);
     assert_eq!(merged, Ok(()));
     let state = Event::RemoteState {
         state: Bytes::from_static(b"state"),
@@ -217,8 +230,11 @@ fn partner_of_an_exchange_is_found_by_its_address() {
     }
     let last = bench.node.push_pull_partner.clone().unwrap();
     let addr = bench.node.member(&last).expect("a member").addr;
-    bench.receive(&dead(&last, 1, "n99"));
+    bench.receive(&dead_message(&last, 1, "n99"));
     assert_eq!(bench.node.member_at(addr), None, "dead");
-    let member = bench.node.last_member_at(addr).expect("remembered");
+    let member = bench
+        .node
+        .live_or_former_member_at(addr)
+        .expect("remembered");
     assert_eq!((member.name, member.state), (last, NodeState::Dead));
 }

@@ -1,6 +1,6 @@
 //! Table transitions by state, message and incarnation, with the resulting events and gossip.
 
-use super::super::Profile;
+use super::super::MemberlistVariant;
 use super::*;
 use NodeState::{Alive as A, Dead as D, Left as L, Suspect as S};
 
@@ -14,10 +14,10 @@ enum Claim {
 
 fn claim(kind: Claim, incarnation: u32) -> Message {
     match kind {
-        Claim::Alive => Message::Alive(alive(2, incarnation)),
-        Claim::Suspect => suspect("n2", incarnation, "n9"),
-        Claim::Dead => dead("n2", incarnation, "n9"),
-        Claim::Leave => dead("n2", incarnation, "n2"),
+        Claim::Alive => Message::Alive(alive_for_numbered_node(2, incarnation)),
+        Claim::Suspect => suspect_message("n2", incarnation, "n9"),
+        Claim::Dead => dead_message("n2", incarnation, "n9"),
+        Claim::Leave => dead_message("n2", incarnation, "n2"),
     }
 }
 
@@ -27,7 +27,7 @@ fn with_n2_in(state: NodeState) -> TestNode {
     bench.receive(&claim(Claim::Alive, 5));
     match state {
         A => {}
-        S => bench.receive(&suspect("n2", 5, "n8")),
+        S => bench.receive(&suspect_message("n2", 5, "n8")),
         D => bench.receive(&claim(Claim::Dead, 5)),
         L => bench.receive(&claim(Claim::Leave, 5)),
     }
@@ -118,7 +118,7 @@ fn only_an_announcement_adds_a_member() {
 #[test]
 fn new_metadata_is_an_update_once() {
     let mut bench = with_n2_in(A);
-    let mut announcement = alive(2, 6);
+    let mut announcement = alive_for_numbered_node(2, 6);
     announcement.meta = Bytes::from_static(b"new");
     bench.announce(announcement.clone());
     assert!(matches!(&bench.events()[..], [Event::Updated(member)] if member.meta == "new"));
@@ -134,18 +134,18 @@ fn current_accusations_of_this_node_are_refuted() {
         Message::Alive(alive)
     };
     // `us` is at incarnation 1. Outdated reports are not refuted, but get a reply.
-    let outdated = [suspect("us", 0, "n9"), dead("us", 0, "n9")];
+    let outdated = [suspect_message("us", 0, "n9"), dead_message("us", 0, "n9")];
     let rows = [
-        (suspect("us", 0, "n9"), 1),
-        (suspect("us", 1, "n9"), 2),
-        (suspect("us", 7, "n9"), 8),
-        (dead("us", 0, "n9"), 1),
-        (dead("us", 1, "n9"), 2),
-        (dead("us", 7, "us"), 8),
+        (suspect_message("us", 0, "n9"), 1),
+        (suspect_message("us", 1, "n9"), 2),
+        (suspect_message("us", 7, "n9"), 8),
+        (dead_message("us", 0, "n9"), 1),
+        (dead_message("us", 1, "n9"), 2),
+        (dead_message("us", 7, "us"), 8),
         (ourselves(1, ""), 1),
         (ourselves(1, "other"), 2),
         (ourselves(7, ""), 8),
-        (suspect("us", u32::MAX, "n9"), u32::MAX),
+        (suspect_message("us", u32::MAX, "n9"), u32::MAX),
     ];
     for (message, after) in rows {
         let mut bench = TestNode::quiet();
@@ -163,11 +163,11 @@ fn current_accusations_of_this_node_are_refuted() {
 
 #[test]
 fn missed_refutation_is_repeated_at_a_limited_rate() {
-    for accuse in [suspect, dead] {
+    for accuse in [suspect_message, dead_message] {
         let mut bench = TestNode::quiet();
         bench.node.config.gossip_interval = MS * 200;
         bench.fill(3);
-        bench.receive(&suspect("us", 1, "n2"));
+        bench.receive(&suspect_message("us", 1, "n2"));
         bench.transmits();
         bench.node.membership.remove(&"us".to_owned());
         let old = accuse("us", 1, "n2");
@@ -176,7 +176,7 @@ fn missed_refutation_is_repeated_at_a_limited_rate() {
             bench.receive(&old);
             assert_eq!(bench.node.counters().old_accusations_answered, expected);
         }
-        let refutation = (address(2), vec![Message::Alive(us_at(1, 2))]);
+        let refutation = (numbered_node_address(2), vec![Message::Alive(us_at(1, 2))]);
         assert_eq!(bench.transmits(), vec![refutation; 2]);
         assert!(bench.queued("us"), "also gossiped");
         assert_eq!(bench.node.counters().refutations, 1);
@@ -188,7 +188,7 @@ fn missed_refutation_is_repeated_at_a_limited_rate() {
 fn own_incarnation_saturates() {
     let mut bench = TestNode::quiet();
     for _ in 0..3 {
-        bench.receive(&suspect("us", u32::MAX, "n9"));
+        bench.receive(&suspect_message("us", u32::MAX, "n9"));
         assert_eq!(bench.state("us"), Some((A, u32::MAX)));
     }
     assert_eq!(bench.node.counters().far_accusations, 1);
@@ -203,8 +203,8 @@ fn leaving_node_is_not_announced_again() {
 
     for message in [
         Message::Alive(us_at(1, 9)),
-        suspect("us", 9, "n9"),
-        dead("us", 9, "n9"),
+        suspect_message("us", 9, "n9"),
+        dead_message("us", 9, "n9"),
     ] {
         bench.receive(&message);
         assert_eq!(bench.state("us"), Some((L, 1)), "{message:?}");
@@ -230,7 +230,7 @@ fn irrefutable_accusations_are_dropped() {
 fn mapped_address_is_equal_and_passed_on_unchanged() {
     let mut bench = TestNode::gossiping(3, |_| {});
     bench.events();
-    let mut announcement = alive(2, 6);
+    let mut announcement = alive_for_numbered_node(2, 6);
     announcement.addr = ipv4_mapped_address(2);
     bench.announce(announcement.clone());
     assert_eq!((bench.state("n2"), bench.events()), (Some((A, 6)), vec![]));
@@ -260,7 +260,10 @@ fn death_in_the_table_of_a_peer_is_only_a_suspicion() {
 
 #[test]
 fn left_state_is_encoded_by_profile() {
-    for (profile, written) in [(Profile::GoSidecar, D), (Profile::HashiCorp, L)] {
+    for (profile, written) in [
+        (MemberlistVariant::GoSidecar, D),
+        (MemberlistVariant::HashiCorp, L),
+    ] {
         let mut bench = with_n2_in(L);
         bench.node.config.profile = profile;
         let ours = bench.node.local_push_pull_state(true);
@@ -284,9 +287,9 @@ fn incompatible_versions_reject_the_exchange() {
     for (versions, merges) in rows {
         let mut bench = TestNode::quiet();
         let mut node = push_node(2, 1, A);
-        node.versions = Versions(versions);
-        let remote = table(false, vec![node], "state");
-        let result = bench.node.merge(bench.now, remote, false);
+        node.versions = ProtocolVersions(versions);
+        let remote = push_pull_message(false, vec![node], "state");
+        let result = bench.node.merge_push_pull(bench.now, remote, false);
         assert_eq!(result.is_ok(), merges, "{versions:?}: {result:?}");
         assert_eq!(
             bench.events().len(),
@@ -296,10 +299,11 @@ fn incompatible_versions_reject_the_exchange() {
     }
     let mut bench = TestNode::quiet();
     let mut node = push_node(2, 1, D);
-    node.versions = Versions([1, 5, 0, 0, 0, 0]);
-    let refused = bench
-        .node
-        .merge(bench.now, table(false, vec![node], ""), false);
+    node.versions = ProtocolVersions([1, 5, 0, 0, 0, 0]);
+    let refused =
+        bench
+            .node
+            .merge_push_pull(bench.now, push_pull_message(false, vec![node], ""), false);
     let error = refused.expect_err("even a dead node counts").to_string();
     assert!(error.contains("version 0 of node \"n2\""), "{error}");
     assert_eq!(bench.node.counters().merges_refused, 1);
@@ -309,19 +313,22 @@ fn incompatible_versions_reject_the_exchange() {
 fn stale_announcement_is_answered_at_a_limited_rate() {
     let mut bench = TestNode::with(|config| config.eager_bytes_per_interval = 0);
     bench.fill(2);
-    bench.receive(&dead("n2", 4, "n9"));
+    bench.receive(&dead_message("n2", 4, "n9"));
     bench.transmits();
     let directly = |bench: &mut TestNode| {
-        let accusation = (address(2), vec![suspect("n2", 4, "us")]);
+        let accusation = (
+            numbered_node_address(2),
+            vec![suspect_message("n2", 4, "us")],
+        );
         let sent = bench.transmits();
         sent.iter().filter(|sent| **sent == accusation).count()
     };
-    bench.announce(alive(2, 1));
-    bench.announce(alive(2, 1));
+    bench.announce(alive_for_numbered_node(2, 1));
+    bench.announce(alive_for_numbered_node(2, 1));
     assert_eq!(directly(&mut bench), 1, "rate limited");
     bench.now += SECOND;
-    bench.announce(alive(2, 4));
+    bench.announce(alive_for_numbered_node(2, 4));
     assert_eq!(directly(&mut bench), 1);
-    bench.announce(alive(2, 5));
+    bench.announce(alive_for_numbered_node(2, 5));
     assert_eq!(bench.state("n2"), Some((A, 5)), "refuted");
 }

@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 
 use super::Result;
 use crate::wire::{
-    ClusterFilter,
+    ClusterNameFilter,
     error::{MsgpackProblem, StreamProblem, WireError, quote_for_log},
     limits::NAME_BYTES_MAX,
-    message::{RawIp, Versions},
-    msgpack::{self, Value},
+    message::{ProtocolVersions, RawIp},
+    msgpack::{self, MsgpackValue},
 };
 
 /// One field of a received msgpack map. `structure` and `key` identify it in error messages.
@@ -18,7 +18,7 @@ pub(super) struct Field<'a> {
     structure: &'static str,
     key: &'static str,
     /// The field's value; `None` if the key is missing.
-    value: Option<Value<'a>>,
+    value: Option<MsgpackValue<'a>>,
 }
 
 /// Reads the fields with these keys from the structure at the start of `input`. If a key is
@@ -33,7 +33,7 @@ pub(super) fn read_fields<'a, const N: usize>(
         key,
         value: None,
     });
-    msgpack::read_structure(input, |key, value| {
+    msgpack::visit_map_entries(input, |key, value| {
         if let Some(field) = fields.iter_mut().find(|field| field.key.as_bytes() == key) {
             field.value = Some(value);
         }
@@ -45,8 +45,8 @@ pub(super) fn read_fields<'a, const N: usize>(
 impl<'a> Field<'a> {
     pub(super) fn bytes(self) -> Result<&'a [u8]> {
         match self.value {
-            None | Some(Value::Nil) => Ok(&[]),
-            Some(Value::Raw(bytes)) => Ok(bytes),
+            None | Some(MsgpackValue::Nil) => Ok(&[]),
+            Some(MsgpackValue::Raw(bytes)) => Ok(bytes),
             _ => Err(self.wrong_type_error("a string")),
         }
     }
@@ -58,8 +58,11 @@ impl<'a> Field<'a> {
     pub(super) fn bool(self) -> Result<bool> {
         // Go also reads the numbers 0 and 1 as booleans.
         match self.value {
-            None | Some(Value::Nil | Value::Bool(false) | Value::Unsigned(0)) => Ok(false),
-            Some(Value::Bool(true) | Value::Unsigned(1)) => Ok(true),
+            None
+            | Some(MsgpackValue::Nil | MsgpackValue::Bool(false) | MsgpackValue::Unsigned(0)) => {
+                Ok(false)
+            }
+            Some(MsgpackValue::Bool(true) | MsgpackValue::Unsigned(1)) => Ok(true),
             _ => Err(self.wrong_type_error("a bool")),
         }
     }
@@ -67,9 +70,9 @@ impl<'a> Field<'a> {
     /// Reads the field as an integer. Any encoded width is accepted if the value fits into `T`.
     pub(super) fn integer<T: TryFrom<u64> + TryFrom<i64> + Default>(self) -> Result<T> {
         let integer = match self.value {
-            None | Some(Value::Nil) => Some(T::default()),
-            Some(Value::Unsigned(number)) => T::try_from(number).ok(),
-            Some(Value::Negative(number)) => T::try_from(number).ok(),
+            None | Some(MsgpackValue::Nil) => Some(T::default()),
+            Some(MsgpackValue::Unsigned(number)) => T::try_from(number).ok(),
+            Some(MsgpackValue::Negative(number)) => T::try_from(number).ok(),
             _ => None,
         };
         integer.ok_or_else(|| self.wrong_type_error(std::any::type_name::<T>()))
@@ -121,7 +124,7 @@ impl<'a> Field<'a> {
         Ok(addr)
     }
 
-    pub(super) fn versions(self) -> Result<Versions> {
+    pub(super) fn versions(self) -> Result<ProtocolVersions> {
         let bytes = self.bytes()?;
         let Some(&six @ [minimum, maximum, current, ..]) = bytes.first_chunk::<6>() else {
             return Err(self.invalid_size_error(bytes, "6 bytes"));
@@ -130,10 +133,10 @@ impl<'a> Field<'a> {
             let expected = "1 <= minimum <= current <= maximum protocol version";
             return Err(self.invalid_value_error(format!("{six:?}"), expected));
         }
-        Ok(Versions(six))
+        Ok(ProtocolVersions(six))
     }
 
-    pub(super) fn incarnation(self, is_alive: bool) -> Result<u32> {
+    pub(super) fn as_incarnation(self, is_alive: bool) -> Result<u32> {
         match self.integer()? {
             0 if is_alive => Err(self.invalid_value_error(0, "at least 1 for a live node")),
             incarnation => Ok(incarnation),
@@ -141,7 +144,7 @@ impl<'a> Field<'a> {
     }
 
     /// Checks that `filter` accepts the cluster name in this field, which may be absent.
-    pub(super) fn check_cluster(self, filter: &ClusterFilter) -> Result<()> {
+    pub(super) fn check_cluster(self, filter: &ClusterNameFilter) -> Result<()> {
         let name = self.value.and(Some(self.bytes()?));
         if filter.accepts(name) {
             return Ok(());
@@ -171,7 +174,7 @@ impl<'a> Field<'a> {
 
     fn wrong_type_error(self, expected: &'static str) -> WireError {
         let (structure, field) = (self.structure, self.key);
-        let found = self.value.unwrap_or(Value::Nil).describe();
+        let found = self.value.unwrap_or(MsgpackValue::Nil).describe_for_error();
         let problem = MsgpackProblem::Type {
             field,
             found,

@@ -8,7 +8,7 @@ use super::{
     field::{Field, read_fields},
 };
 use crate::wire::{
-    ClusterFilter,
+    ClusterNameFilter,
     error::{CompressionProblem, WireError, quote_for_log},
     limits::*,
     message::*,
@@ -73,7 +73,7 @@ pub(in crate::wire) fn decode_nack(input: &[u8]) -> Result<Nack> {
 pub(in crate::wire) fn decode_failure_report<'a>(
     structure: &'static str,
     input: &'a [u8],
-    filter: &ClusterFilter,
+    filter: &ClusterNameFilter,
 ) -> Result<FailureReport<&'a str>> {
     let keys = ["ClusterName", "From", "Incarnation", "Node"];
     let [cluster, from, incarnation, node] = read_fields(structure, input, keys)?;
@@ -87,7 +87,7 @@ pub(in crate::wire) fn decode_failure_report<'a>(
 
 pub(in crate::wire) fn decode_alive<'a>(
     input: &'a [u8],
-    filter: &ClusterFilter,
+    filter: &ClusterNameFilter,
 ) -> Result<Alive<&'a str, &'a [u8]>> {
     let keys = [
         "Addr",
@@ -102,7 +102,7 @@ pub(in crate::wire) fn decode_alive<'a>(
         read_fields("alive", input, keys)?;
     cluster.check_cluster(filter)?;
     Ok(Alive {
-        incarnation: incarnation.incarnation(true)?,
+        incarnation: incarnation.as_incarnation(true)?,
         node: node.as_node_name()?,
         addr: addr.unicast_ip()?,
         port: port.integer()?,
@@ -113,19 +113,19 @@ pub(in crate::wire) fn decode_alive<'a>(
 
 pub(in crate::wire) fn decode_push_pull_header(
     input: &[u8],
-    filter: &ClusterFilter,
+    filter: &ClusterNameFilter,
 ) -> Result<PushPullHeader> {
     let keys = ["ClusterName", "Join", "Nodes", "UserStateLen"];
     let [cluster, join, nodes, user_state] = read_fields("pushPullHeader", input, keys)?;
     cluster.check_cluster(filter)?;
     Ok(PushPullHeader {
         join: join.bool()?,
-        nodes: nodes.as_length(PUSH_NODES_MAX)?,
+        nodes: nodes.as_length(PUSH_PULL_ENTRIES_MAX)?,
         user_state_bytes: user_state.as_length(USER_STATE_BYTES_MAX)?,
     })
 }
 
-pub(in crate::wire) fn decode_push_node(input: &[u8]) -> Result<PushNode> {
+pub(in crate::wire) fn decode_push_pull_entry(input: &[u8]) -> Result<PushPullEntry> {
     let keys = [
         "Addr",
         "Incarnation",
@@ -144,8 +144,8 @@ pub(in crate::wire) fn decode_push_node(input: &[u8]) -> Result<PushNode> {
         3 => NodeState::Left,
         other => return Err(state.invalid_value_error(other, "0 to 3")),
     };
-    Ok(PushNode {
-        incarnation: incarnation.incarnation(state == NodeState::Alive)?,
+    Ok(PushPullEntry {
+        incarnation: incarnation.as_incarnation(state == NodeState::Alive)?,
         name: name.as_node_name()?.to_owned(),
         addr: addr.unicast_ip()?,
         port: port.integer()?,
@@ -156,7 +156,7 @@ pub(in crate::wire) fn decode_push_node(input: &[u8]) -> Result<PushNode> {
 }
 
 /// Returns the length of the application message that follows on the stream, in bytes.
-pub(in crate::wire) fn decode_user_header(input: &[u8]) -> Result<usize> {
+pub(in crate::wire) fn decode_user_message_header(input: &[u8]) -> Result<usize> {
     let [bytes] = read_fields("userMsgHeader", input, ["UserMsgLen"])?;
     bytes.as_length(USER_MESSAGE_BYTES_MAX)
 }
@@ -174,7 +174,7 @@ pub(in crate::wire) fn decode_error(input: &[u8]) -> Result<String> {
 }
 
 /// Decodes the wrapper of a compressed message, and returns its payload, still compressed.
-pub(in crate::wire) fn decode_compress(input: &[u8]) -> Result<&[u8]> {
+pub(in crate::wire) fn decode_compression_wrapper(input: &[u8]) -> Result<&[u8]> {
     let [algorithm, data] = read_fields("compress", input, ["Algo", "Buf"])?;
     match algorithm.integer()? {
         0 => data.bytes(),

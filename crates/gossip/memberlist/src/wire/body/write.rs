@@ -4,7 +4,8 @@
 use super::{
     super::{
         message::{
-            Ack, Alive, FailureReport, IndirectPing, Nack, NodeState, Ping, PushNode, ReplyAddress,
+            Ack, Alive, FailureReport, IndirectPing, Nack, NodeState, Ping, PushPullEntry,
+            ReplyAddress,
         },
         msgpack::MsgpackWriter,
     },
@@ -129,7 +130,7 @@ pub(in crate::wire) fn encode_push_pull_header(
     writer.write_uint_field("UserStateLen", header.user_state_bytes as u64);
 }
 
-pub(in crate::wire) fn encode_push_node(out: &mut Vec<u8>, node: &PushNode) {
+pub(in crate::wire) fn encode_push_pull_entry(out: &mut Vec<u8>, node: &PushPullEntry) {
     debug_assert!(
         node.incarnation > 0 || node.state != NodeState::Alive,
         "{} alive at incarnation 0",
@@ -155,7 +156,7 @@ pub(in crate::wire) fn encode_push_node(out: &mut Vec<u8>, node: &PushNode) {
     writer.write_bytes_field("Vsn", &node.versions.0);
 }
 
-pub(in crate::wire) fn encode_user_header(out: &mut Vec<u8>, bytes: usize) {
+pub(in crate::wire) fn encode_user_message_header(out: &mut Vec<u8>, bytes: usize) {
     MsgpackWriter(out)
         .write_map_header(1)
         .write_uint_field("UserMsgLen", bytes as u64);
@@ -167,7 +168,7 @@ pub(in crate::wire) fn encode_error(out: &mut Vec<u8>, text: &str) {
         .write_text_field("Error", text);
 }
 
-pub(in crate::wire) fn encode_compress(out: &mut Vec<u8>, data: &[u8]) {
+pub(in crate::wire) fn encode_compression_wrapper(out: &mut Vec<u8>, data: &[u8]) {
     MsgpackWriter(out)
         .write_map_header(2)
         .write_uint_field("Algo", 0)
@@ -175,8 +176,8 @@ pub(in crate::wire) fn encode_compress(out: &mut Vec<u8>, data: &[u8]) {
 }
 
 /// Returns how many bytes the wrapper around `data` bytes of compressed content takes: the type
-/// byte and what [`encode_compress`] adds.
-pub(in crate::wire) fn compress_header_bytes(data: usize) -> usize {
+/// byte and what [`encode_compression_wrapper`] adds.
+pub(in crate::wire) fn compression_overhead_bytes(data: usize) -> usize {
     match data {
         0..=31 => 13,
         32..=0xffff => 15,

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::wire::message::StreamMessage;
-use crate::wire::testing::{filter, golden_bytes, ping_body};
+use crate::wire::testing::{cluster_name_filter, golden_bytes, ping_body};
 use crate::wire::{StreamDecoder, StreamProgress};
 
 const NONCE: Nonce = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11];
@@ -46,7 +46,7 @@ fn seal_in_blocks(key: &Key, aad: &[u8], message: &[u8]) -> Vec<u8> {
 /// Seals an envelope of version 0 with arbitrary padding.
 fn seal_padded(key: &Key, aad: &[u8], padded: &[u8]) -> Vec<u8> {
     let mut buffer = padded.to_vec();
-    let tag = key.seal(&NONCE, aad, &mut buffer);
+    let tag = key.encrypt_in_place(&NONCE, aad, &mut buffer);
     [&[0][..], &NONCE, &buffer, &tag].concat()
 }
 
@@ -56,7 +56,8 @@ fn read(
     side: StreamSide,
     bytes: &[u8],
 ) -> Result<Option<StreamMessage>, WireError> {
-    let decoder = || StreamDecoder::with_envelope(filter("default"), envelope.clone(), side);
+    let decoder =
+        || StreamDecoder::with_envelope(cluster_name_filter("default"), envelope.clone(), side);
     let mut slow = decoder();
     let mut steps = bytes.iter().map(|byte| slow.feed(&[*byte]));
     let last = steps.find(|step| *step != Ok(StreamProgress::NeedMore));
@@ -85,7 +86,7 @@ fn packets_match_golden_bytes() {
         assert_eq!(seal_packet(&envelope, &ping), golden_bytes(name));
         assert_eq!(*envelope.open_packet(&golden_bytes(name)).unwrap(), ping);
         assert_eq!(
-            envelope.packet_overhead(),
+            envelope.packet_overhead_bytes(),
             golden_bytes(name).len() - ping.len()
         );
     }
@@ -100,11 +101,11 @@ fn packets_match_golden_bytes() {
         *only_labelled.open_packet(&golden_bytes("label")).unwrap(),
         ping
     );
-    assert_eq!(only_labelled.packet_overhead(), 6);
+    assert_eq!(only_labelled.packet_overhead_bytes(), 6);
     let plain = Envelope::default();
     assert_eq!(seal_packet(&plain, &ping), ping);
     assert_eq!(*plain.open_packet(&ping).unwrap(), ping);
-    assert_eq!(plain.packet_overhead(), 0);
+    assert_eq!(plain.packet_overhead_bytes(), 0);
 }
 
 #[test]
@@ -187,18 +188,21 @@ fn labels_are_compared() {
         for label in ["", "blue"] {
             assert_eq!(refused_packet(&ours(label), cut), malformed());
             let read = read(&ours(label), StreamSide::Dialling, cut);
-            let mut decoder =
-                StreamDecoder::with_envelope(filter("default"), ours(label), StreamSide::Dialling);
+            let mut decoder = StreamDecoder::with_envelope(
+                cluster_name_filter("default"),
+                ours(label),
+                StreamSide::Dialling,
+            );
             assert_eq!(read, Ok(None), "incomplete");
             decoder.feed(cut).unwrap();
-            assert!(decoder.finish_at_eof().is_err());
+            assert!(decoder.check_complete_at_eof().is_err());
         }
     }
     // A second label, and a label before a reply, are rejected.
     let twice = [b"\xf4\x04blue", &framed(b"blue")[..]].concat();
     let inner = ours("blue");
     let inner = inner.open_packet(&twice).unwrap();
-    let decoded = crate::wire::decode_packet(&inner, &filter("default"));
+    let decoded = crate::wire::decode_packet(&inner, &cluster_name_filter("default"));
     assert_eq!(decoded.errors, [LabelProblem::Second.into()]);
     for (side, bytes) in [
         (StreamSide::Dialling, &twice),
@@ -297,12 +301,12 @@ fn every_wrong_padding_is_refused() {
 fn authentic_empty_message_is_rejected() {
     let key = counting_key(16);
     let keyed = envelope("", [key.clone()]);
-    let tag = key.seal(&NONCE, b"", &mut []);
+    let tag = key.encrypt_in_place(&NONCE, b"", &mut []);
     let sealed = [&[1][..], &NONCE, &tag].concat();
     let expected = WireError::from(EncryptionProblem::Empty);
     assert_eq!(refused_packet(&keyed, &sealed), expected);
     let header = stream_header(29);
-    let tag = key.seal(&NONCE, &header, &mut []);
+    let tag = key.encrypt_in_place(&NONCE, &header, &mut []);
     let sealed = [&header[..], &[1], &NONCE, &tag].concat();
     assert_eq!(read(&keyed, StreamSide::Dialling, &sealed), Err(expected));
 }
@@ -361,7 +365,7 @@ fn outgoing_traffic_is_plaintext_while_encryption_is_off() {
     let side = StreamSide::Dialling;
     assert_eq!(seal_stream(&envelope, &message, side), message);
     // The overhead stays reserved, so that toggling encryption does not change the packet budget.
-    assert_eq!(envelope.packet_overhead(), ENVELOPE_OVERHEAD_BYTES);
+    assert_eq!(envelope.packet_overhead_bytes(), ENVELOPE_OVERHEAD_BYTES);
 }
 
 #[test]
@@ -372,12 +376,12 @@ fn messages_without_nonce_or_above_limit_are_not_sealed() {
     let side = StreamSide::Dialling;
     let sealed = keyed.seal_stream(b"m".to_vec(), side, none);
     assert_eq!(sealed, Err(SealError::NoNonce));
-    let longest = SEALED_STREAM_BYTES_MAX - ENVELOPE_OVERHEAD_BYTES;
+    let longest = ENCRYPTED_STREAM_BYTES_MAX - ENVELOPE_OVERHEAD_BYTES;
     let nonce = || Some(NONCE);
     // The length is checked first, and encrypting this many bytes takes seconds in a debug build.
     let sealed = keyed.seal_stream(vec![8; longest], side, none);
     assert_eq!(sealed, Err(SealError::NoNonce));
-    let bytes = SEALED_STREAM_BYTES_MAX + 1;
+    let bytes = ENCRYPTED_STREAM_BYTES_MAX + 1;
     let sealed = keyed.seal_stream(vec![8; longest + 1], side, nonce);
     assert_eq!(sealed, Err(SealError::TooLarge { bytes }));
 }
@@ -386,16 +390,19 @@ fn messages_without_nonce_or_above_limit_are_not_sealed() {
 fn declared_envelope_length_is_checked_at_once() {
     let keyed = envelope("", [counting_key(16)]);
     let head = |length: u32| {
-        let mut decoder =
-            StreamDecoder::with_envelope(filter("default"), keyed.clone(), StreamSide::Dialling);
+        let mut decoder = StreamDecoder::with_envelope(
+            cluster_name_filter("default"),
+            keyed.clone(),
+            StreamSide::Dialling,
+        );
         decoder.feed(&stream_header(length))
     };
     for (length, accepted) in [
         (0, false),
         (28, false),
         (29, true),
-        (SEALED_STREAM_BYTES_MAX as u32, true),
-        (SEALED_STREAM_BYTES_MAX as u32 + 1, false),
+        (ENCRYPTED_STREAM_BYTES_MAX as u32, true),
+        (ENCRYPTED_STREAM_BYTES_MAX as u32 + 1, false),
         (u32::MAX, false),
     ] {
         match head(length) {

@@ -13,9 +13,9 @@ fn written(
 }
 
 /// Returns every field of a structure, or its first error.
-fn fields(input: &[u8]) -> Result<Vec<(&[u8], Value<'_>)>, MsgpackProblem> {
+fn fields(input: &[u8]) -> Result<Vec<(&[u8], MsgpackValue<'_>)>, MsgpackProblem> {
     let mut fields = Vec::new();
-    read_structure(input, |key, value| fields.push((key, value)))?;
+    visit_map_entries(input, |key, value| fields.push((key, value)))?;
     Ok(fields)
 }
 
@@ -30,9 +30,9 @@ fn with_value(value: &[u8]) -> Vec<u8> {
 
 /// Asserts that the reader and the scanner continue with the next field after `value`.
 #[track_caller]
-fn assert_reads(value: &[u8], expected: Value<'_>) {
+fn assert_reads(value: &[u8], expected: MsgpackValue<'_>) {
     let input = [b"\x82\xa1k", value, b"\xa1z\x07"].concat();
-    let expected = vec![(&b"k"[..], expected), (b"z", Value::Unsigned(7))];
+    let expected = vec![(&b"k"[..], expected), (b"z", MsgpackValue::Unsigned(7))];
     assert_eq!(fields(&input), Ok(expected), "{value:02x?}");
     assert_eq!(
         scan(&input),
@@ -80,40 +80,43 @@ fn integers_are_written_shortest() {
     ] {
         let field = written(|out| out.write_uint_field("k", value));
         assert_eq!(field, [b"\xa1k", expected].concat());
-        assert_reads(expected, Value::Unsigned(value));
+        assert_reads(expected, MsgpackValue::Unsigned(value));
     }
 }
 
 #[test]
 fn scalars_are_read_in_every_form() {
     for (input, expected) in [
-        (&b"\xc0"[..], Value::Nil),
-        (b"\xc2", Value::Bool(false)),
-        (b"\xc3", Value::Bool(true)),
-        (b"\xd0\x7f", Value::Unsigned(127)),
-        (b"\xd1\x00\xc8", Value::Unsigned(200)),
-        (b"\xd2\x00\x01\x11\x70", Value::Unsigned(70_000)),
-        (b"\xd3\x00\x00\x00\x00\x00\x00\x00\x05", Value::Unsigned(5)),
-        (b"\xff", Value::Negative(-1)),
-        (b"\xe0", Value::Negative(-32)),
-        (b"\xd0\x80", Value::Negative(-128)),
-        (b"\xd1\xff\xff", Value::Negative(-1)),
-        (b"\xd2\xff\xff\xff\xff", Value::Negative(-1)),
-        (b"\xd3\x80\0\0\0\0\0\0\0", Value::Negative(i64::MIN)),
+        (&b"\xc0"[..], MsgpackValue::Nil),
+        (b"\xc2", MsgpackValue::Bool(false)),
+        (b"\xc3", MsgpackValue::Bool(true)),
+        (b"\xd0\x7f", MsgpackValue::Unsigned(127)),
+        (b"\xd1\x00\xc8", MsgpackValue::Unsigned(200)),
+        (b"\xd2\x00\x01\x11\x70", MsgpackValue::Unsigned(70_000)),
+        (
+            b"\xd3\x00\x00\x00\x00\x00\x00\x00\x05",
+            MsgpackValue::Unsigned(5),
+        ),
+        (b"\xff", MsgpackValue::Negative(-1)),
+        (b"\xe0", MsgpackValue::Negative(-32)),
+        (b"\xd0\x80", MsgpackValue::Negative(-128)),
+        (b"\xd1\xff\xff", MsgpackValue::Negative(-1)),
+        (b"\xd2\xff\xff\xff\xff", MsgpackValue::Negative(-1)),
+        (b"\xd3\x80\0\0\0\0\0\0\0", MsgpackValue::Negative(i64::MIN)),
         (
             b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff",
-            Value::Unsigned(u64::MAX),
+            MsgpackValue::Unsigned(u64::MAX),
         ),
-        (b"\xa2ab", Value::Raw(b"ab")),
-        (b"\xa2\xff\xfe", Value::Raw(b"\xff\xfe")),
-        (b"\xd9\x02ab", Value::Raw(b"ab")),
-        (b"\xda\x00\x02ab", Value::Raw(b"ab")),
-        (b"\xdb\x00\x00\x00\x02ab", Value::Raw(b"ab")),
-        (b"\xc4\x02ab", Value::Raw(b"ab")),
-        (b"\xc5\x00\x02ab", Value::Raw(b"ab")),
-        (b"\xc6\x00\x00\x00\x02ab", Value::Raw(b"ab")),
-        (b"\xca\x00\x00\x00\x00", Value::Other("a float")),
-        (b"\xcb\0\0\0\0\0\0\0\0", Value::Other("a float")),
+        (b"\xa2ab", MsgpackValue::Raw(b"ab")),
+        (b"\xa2\xff\xfe", MsgpackValue::Raw(b"\xff\xfe")),
+        (b"\xd9\x02ab", MsgpackValue::Raw(b"ab")),
+        (b"\xda\x00\x02ab", MsgpackValue::Raw(b"ab")),
+        (b"\xdb\x00\x00\x00\x02ab", MsgpackValue::Raw(b"ab")),
+        (b"\xc4\x02ab", MsgpackValue::Raw(b"ab")),
+        (b"\xc5\x00\x02ab", MsgpackValue::Raw(b"ab")),
+        (b"\xc6\x00\x00\x00\x02ab", MsgpackValue::Raw(b"ab")),
+        (b"\xca\x00\x00\x00\x00", MsgpackValue::Other("a float")),
+        (b"\xcb\0\0\0\0\0\0\0\0", MsgpackValue::Other("a float")),
     ] {
         assert_reads(input, expected);
     }
@@ -123,7 +126,10 @@ fn scalars_are_read_in_every_form() {
 fn map_headers_of_every_width_and_extra_bytes_are_accepted() {
     for head in [&b"\x81"[..], b"\xde\x00\x01", b"\xdf\x00\x00\x00\x01"] {
         let input = [head, b"\xa1k\x05", b"trailing"].concat();
-        assert_eq!(fields(&input), Ok(vec![(&b"k"[..], Value::Unsigned(5))]));
+        assert_eq!(
+            fields(&input),
+            Ok(vec![(&b"k"[..], MsgpackValue::Unsigned(5))])
+        );
         assert_eq!(scan(&input), Ok(ScanProgress::End(head.len() + 3)));
     }
 }
@@ -149,7 +155,7 @@ fn unknown_values_of_every_kind_are_skipped() {
         ("an extension", b"\xc8\x00\x03\x00abc"),
         ("an extension", b"\xc9\x00\x00\x00\x03\x00abc"),
     ] {
-        assert_reads(value, Value::Other(kind));
+        assert_reads(value, MsgpackValue::Other(kind));
     }
 }
 

@@ -25,7 +25,7 @@ fn bad(error: impl Into<WireError>) -> DecodedPacket {
 }
 
 fn decode(datagram: &[u8]) -> DecodedPacket {
-    decode_packet(datagram, &filter("default"))
+    decode_packet(datagram, &cluster_name_filter("default"))
 }
 
 fn crc(message: &[u8]) -> Vec<u8> {
@@ -51,7 +51,7 @@ fn misplaced_message_types_are_rejected() {
 #[test]
 fn checksums_are_checked_when_present() {
     let mut datagram = crc(b"\x08hi");
-    assert_eq!(decode(&datagram), good(vec![user(b"hi")]));
+    assert_eq!(decode(&datagram), good(vec![user_message(b"hi")]));
     datagram[6] ^= 1;
     let [declared, computed] = [&b"\x08hi"[..], &datagram[5..]].map(crc32fast::hash);
     let mismatch = FramingProblem::CrcMismatch { declared, computed };
@@ -65,7 +65,7 @@ fn compounds_of_any_count_are_read() {
     for count in [0, 1, 2, 127, 128, 255] {
         let parts: Vec<_> = (0..count).map(|index| vec![8, index as u8]).collect();
         let parts: Vec<_> = parts.iter().map(Vec::as_slice).collect();
-        let expected: Vec<_> = parts.iter().map(|part| user(&part[1..])).collect();
+        let expected: Vec<_> = parts.iter().map(|part| user_message(&part[1..])).collect();
         let mut datagram = compound(&parts);
         assert_eq!(decode(&datagram), good(expected.clone()), "{count} parts");
         datagram.extend_from_slice(b"trailing");
@@ -77,7 +77,7 @@ fn compounds_of_any_count_are_read() {
 fn truncated_compound_keeps_its_complete_parts() {
     let whole = compound(&[b"\x08one", b"\x08two", b"\x08three"]);
     let packet = decode(&whole[..whole.len() - 7]);
-    assert_eq!(packet.messages, [user(b"one")]);
+    assert_eq!(packet.messages, [user_message(b"one")]);
     let (lost, missing) = (2, 1);
     assert_eq!(
         packet.errors,
@@ -110,7 +110,10 @@ fn invalid_part_does_not_affect_the_others() {
         (&golden_bytes("suspect-without-cluster"), "another cluster"),
     ] {
         let packet = decode(&compound(&[b"\x08one", part, b"\x08two"]));
-        assert_eq!(packet.messages, [user(b"one"), user(b"two")]);
+        assert_eq!(
+            packet.messages,
+            [user_message(b"one"), user_message(b"two")]
+        );
         assert_eq!(packet.errors.len(), 1, "{packet:?}");
         assert!(packet.errors[0].to_string().contains(reason), "{packet:?}");
     }
@@ -120,17 +123,24 @@ fn invalid_part_does_not_affect_the_others() {
 fn nesting_allows_three_containers_and_one_compression() {
     let message = b"\x08hi";
     let wrap = |inner: &[u8]| compound(&[inner]);
-    let three = compress(&wrap(&wrap(message)));
+    let three = wrap_as_compressed_message(&wrap(&wrap(message)));
     for allowed in [&three, &crc(&three), &wrap(&wrap(&wrap(message)))] {
-        assert_eq!(decode(allowed), good(vec![user(b"hi")]));
+        assert_eq!(decode(allowed), good(vec![user_message(b"hi")]));
     }
-    let once = compress(message);
-    for too_deep in [wrap(&three), compress(&once), compress(&wrap(&once))] {
+    let once = wrap_as_compressed_message(message);
+    for too_deep in [
+        wrap(&three),
+        wrap_as_compressed_message(&once),
+        wrap_as_compressed_message(&wrap(&once)),
+    ] {
         assert_eq!(decode(&too_deep), bad(WireError::Nesting));
     }
     // Containers side by side are not nested.
     let twice = compound(&[&once, &once]);
-    assert_eq!(decode(&twice), good(vec![user(b"hi"), user(b"hi")]));
+    assert_eq!(
+        decode(&twice),
+        good(vec![user_message(b"hi"), user_message(b"hi")])
+    );
 }
 
 #[test]
@@ -144,8 +154,8 @@ fn compression_must_be_lzw_and_whole() {
         let datagram = message_with_fields(9, &[("Algo", algorithm), ("Buf", data)]);
         assert_eq!(decode(&datagram), bad(WireError::Compression(problem)));
     }
-    let whole = compress(b"\x08hello");
-    assert_eq!(decode(&whole), good(vec![user(b"hello")]));
+    let whole = wrap_as_compressed_message(b"\x08hello");
+    assert_eq!(decode(&whole), good(vec![user_message(b"hello")]));
     let (structure, problem) = ("compress", MsgpackProblem::Truncated);
     let truncated = WireError::Msgpack { structure, problem };
     assert_eq!(decode(&whole[..whole.len() - 1]), bad(truncated));
@@ -154,15 +164,18 @@ fn compression_must_be_lzw_and_whole() {
 #[test]
 fn inflated_bytes_are_capped_for_the_whole_datagram() {
     let content = vec![8; DECOMPRESSED_PACKET_BYTES_MAX];
-    assert_eq!(decode(&compress(&content)), good(vec![user(&content[1..])]));
+    assert_eq!(
+        decode(&wrap_as_compressed_message(&content)),
+        good(vec![user_message(&content[1..])])
+    );
     let too_large = |max| WireError::Compression(CompressionProblem::TooLarge { max });
-    let longer = compress(&[&content[..], b"x"].concat());
+    let longer = wrap_as_compressed_message(&[&content[..], b"x"].concat());
     assert_eq!(decode(&longer), bad(too_large(content.len())));
     // A bomb after a valid part does not affect that part.
-    let half = compress(&content[..content.len() / 2]);
+    let half = wrap_as_compressed_message(&content[..content.len() / 2]);
     let packet = decode(&compound(&[&half, &half, &half, b"\x08hi"]));
     assert_eq!(packet.messages.len(), 3);
-    assert_eq!(packet.messages[2], user(b"hi"));
+    assert_eq!(packet.messages[2], user_message(b"hi"));
     assert_eq!(packet.errors, [too_large(0)]);
 }
 
@@ -208,14 +221,14 @@ fn builder_rejects_messages_that_peers_misread() {
         assert_eq!(builder.len(), count);
         let bytes = if count == 1 { 3 } else { 2 + 5 * count };
         assert_eq!(builder.size_bytes(), bytes);
-        assert_eq!(builder.clone().finish(false, false).len(), bytes);
+        assert_eq!(builder.clone().build_datagram(false, false).len(), bytes);
     }
     assert!(!builder.push(b"\x08hi"));
     assert_eq!(
-        decode(&builder.finish(true, true)).messages.len(),
+        decode(&builder.build_datagram(true, true)).messages.len(),
         COMPOUND_PARTS_MAX
     );
-    assert_eq!(PacketBuilder::new().finish(true, true), b"");
+    assert_eq!(PacketBuilder::new().build_datagram(true, true), b"");
 }
 
 #[test]
@@ -223,26 +236,29 @@ fn builder_compresses_only_if_shorter() {
     let packet = |message: &[u8], compress| {
         let mut builder = PacketBuilder::new();
         assert!(builder.push(message));
-        builder.finish(compress, false)
+        builder.build_datagram(compress, false)
     };
     assert_eq!(packet(b"\x08hi", true), b"\x08hi");
     let long = vec![8; 200];
     assert_eq!(packet(&long, false), long);
     let compressed = packet(&long, true);
     assert!(compressed[0] == 9 && compressed.len() < 200);
-    assert_eq!(decode(&compressed), good(vec![user(&long[1..])]));
+    assert_eq!(decode(&compressed), good(vec![user_message(&long[1..])]));
     // A message that would keep its length is not compressed.
     let even = (1..200)
         .map(|length| vec![8; length])
-        .find(|m| compress(m).len() == m.len());
+        .find(|m| wrap_as_compressed_message(m).len() == m.len());
     assert_eq!(packet(&even.clone().unwrap(), true), even.unwrap());
 }
 
 #[test]
 #[cfg(debug_assertions)]
 fn messages_that_harm_go_peers_are_not_written() {
-    encode_message(&dead("n", u32::MAX, "n"), "");
-    for message in [dead("n", u32::MAX, "f"), Message::Alive(alive(2, 0))] {
+    encode_message(&dead_message("n", u32::MAX, "n"), "");
+    for message in [
+        dead_message("n", u32::MAX, "f"),
+        Message::Alive(alive_for_numbered_node(2, 0)),
+    ] {
         assert!(std::panic::catch_unwind(|| encode_message(&message, "")).is_err());
     }
 }

@@ -14,7 +14,7 @@ use crate::wire::{
 
 /// Feeds the whole stream at once and expects the message, then byte by byte and expects completion
 /// exactly at the last one.
-fn decode(stream: &[u8], filter: &ClusterFilter) -> StreamMessage {
+fn decode(stream: &[u8], filter: &ClusterNameFilter) -> StreamMessage {
     let Ok(StreamProgress::Complete(message)) = StreamDecoder::new(filter.clone()).feed(stream)
     else {
         panic!("not complete: {stream:02x?}");
@@ -26,39 +26,39 @@ fn decode(stream: &[u8], filter: &ClusterFilter) -> StreamMessage {
                 assert!(index + 1 < stream.len(), "all bytes and no message");
                 let available = index + 1;
                 let truncated = WireError::Stream(StreamProblem::Truncated { available });
-                assert_eq!(decoder.finish_at_eof(), Err(truncated));
+                assert_eq!(decoder.check_complete_at_eof(), Err(truncated));
             }
             StreamProgress::Complete(again) => {
                 assert_eq!((index + 1, &again), (stream.len(), &message));
             }
         }
     }
-    assert_eq!(decoder.finish_at_eof(), Ok(()));
+    assert_eq!(decoder.check_complete_at_eof(), Ok(()));
     message
 }
 
 /// Returns the error for a stream, and asserts that feeding it byte by byte gives the same error.
 fn refused(stream: &[u8]) -> WireError {
     let error = feed(stream).unwrap_err();
-    let mut decoder = StreamDecoder::new(filter(""));
+    let mut decoder = StreamDecoder::new(cluster_name_filter(""));
     let again = stream.iter().find_map(|byte| decoder.feed(&[*byte]).err());
     assert_eq!(again, Some(error.clone()));
     error
 }
 
-fn node(name: &str) -> PushNode {
-    let mut alive = alive_at(name, address(1), 1);
+fn node(name: &str) -> PushPullEntry {
+    let mut alive = alive_at(name, numbered_node_address(1), 1);
     alive.meta = r#"{"ClusterName":"default","State":"Running"}"#.into();
     table_entry(alive, NodeState::Alive)
 }
 
-fn push_pull(nodes: Vec<PushNode>, state: &'static str) -> StreamMessage {
-    StreamMessage::PushPull(table(true, nodes, state))
+fn push_pull(nodes: Vec<PushPullEntry>, state: &'static str) -> StreamMessage {
+    StreamMessage::PushPull(push_pull_message(true, nodes, state))
 }
 
 /// Feeds a whole stream to a new decoder.
 fn feed(stream: &[u8]) -> Result<StreamProgress, WireError> {
-    StreamDecoder::new(filter("")).feed(stream)
+    StreamDecoder::new(cluster_name_filter("")).feed(stream)
 }
 
 /// Bytes checked against the Go encoders, and whether they are compressed.
@@ -83,7 +83,7 @@ fn messages_match_go_byte_for_byte() {
         ("stream-compressed-ack", true, stream_ack(42)),
     ] {
         assert_eq!(
-            decode(&golden_bytes(name), &filter("default")),
+            decode(&golden_bytes(name), &cluster_name_filter("default")),
             message,
             "{name}"
         );
@@ -105,14 +105,16 @@ fn headers_and_entries_of_go_are_decoded() {
         (header(true, 1, 200), "push-pull-header-signed"),
         (header(false, 130, 70_000), "push-pull-header-signed-large"),
     ] {
-        let header =
-            body::decode_push_pull_header(&golden_bytes(bytes), &lenient_filter("default"));
+        let header = body::decode_push_pull_header(
+            &golden_bytes(bytes),
+            &lenient_cluster_name_filter("default"),
+        );
         assert_eq!(header, Ok(expected));
     }
     let bytes = golden_bytes("push-node");
-    assert_eq!(body::decode_push_node(&bytes), Ok(node("node-a")));
+    assert_eq!(body::decode_push_pull_entry(&bytes), Ok(node("node-a")));
     assert_eq!(
-        body::decode_user_header(&golden_bytes("user-header-signed")),
+        body::decode_user_message_header(&golden_bytes("user-header-signed")),
         Ok(200)
     );
 }
@@ -121,10 +123,10 @@ fn headers_and_entries_of_go_are_decoded() {
 fn each_state_is_written_as_its_number() {
     use NodeState::{Alive, Dead, Left, Suspect};
     for (number, state) in (0..).zip([Alive, Suspect, Dead, Left]) {
-        let message = push_pull(vec![PushNode { state, ..node("n") }], "");
+        let message = push_pull(vec![PushPullEntry { state, ..node("n") }], "");
         let stream = encode_stream(&message, "", false);
-        assert_eq!(decode(&stream, &filter("")), message);
-        let entry = body::decode_push_node(&node_map_with_field("State", &[number]));
+        assert_eq!(decode(&stream, &cluster_name_filter("")), message);
+        let entry = body::decode_push_pull_entry(&node_map_overriding_field("State", &[number]));
         assert_eq!(entry.unwrap().state, state);
     }
 }
@@ -135,7 +137,7 @@ fn bytes_after_the_message_are_ignored() {
     for compress in [false, true] {
         let mut stream = encode_stream(&message, "", compress);
         stream.extend_from_slice(b"trailing");
-        let mut decoder = StreamDecoder::new(filter(""));
+        let mut decoder = StreamDecoder::new(cluster_name_filter(""));
         assert_eq!(
             decoder.feed(&stream),
             Ok(StreamProgress::Complete(message.clone()))
@@ -147,21 +149,26 @@ fn bytes_after_the_message_are_ignored() {
 
 #[test]
 fn empty_stream_is_no_error() {
-    let mut decoder = StreamDecoder::new(filter(""));
-    assert_eq!(decoder.finish_at_eof(), Ok(()));
+    let mut decoder = StreamDecoder::new(cluster_name_filter(""));
+    assert_eq!(decoder.check_complete_at_eof(), Ok(()));
     assert_eq!(decoder.feed(b""), Ok(StreamProgress::NeedMore));
-    assert_eq!(decoder.finish_at_eof(), Ok(()));
+    assert_eq!(decoder.check_complete_at_eof(), Ok(()));
 }
 
 #[test]
 fn misplaced_message_types_are_rejected_at_the_first_byte() {
     for type_id in [1, 3, 4, 5, 7, 11, 12, 14, 255] {
-        for stream in [vec![type_id], packet::compress(&[type_id])] {
+        for stream in [
+            vec![type_id],
+            packet::wrap_as_compressed_message(&[type_id]),
+        ] {
             assert_eq!(refused(&stream), WireError::UnknownType { type_id });
         }
     }
     assert_eq!(refused(&[244, 0]), LabelProblem::Malformed.into());
-    let twice = packet::compress(&packet::compress(b"\x0d\x81\xa5Error\xa0"));
+    let twice = packet::wrap_as_compressed_message(&packet::wrap_as_compressed_message(
+        b"\x0d\x81\xa5Error\xa0",
+    ));
     assert_eq!(refused(&twice), WireError::Nesting);
     let empty = golden_bytes("compress-nothing");
     assert_eq!(refused(&empty), WireError::EmptyMessage);
@@ -185,14 +192,14 @@ fn truncated_compressed_message_is_an_error() {
     let message = push_pull(vec![node("a"), node("b")], "some state");
     let plain = encode_stream(&message, "", false);
     for cut in 1..plain.len() {
-        match feed(&packet::compress(&plain[..cut])).unwrap_err() {
+        match feed(&packet::wrap_as_compressed_message(&plain[..cut])).unwrap_err() {
             WireError::Stream(StreamProblem::Truncated { available }) => assert_eq!(available, cut),
             WireError::Stream(StreamProblem::Length { field: "Nodes", .. }) => {}
             other => panic!("{cut}: {other}"),
         }
     }
-    let whole = packet::compress(&[&plain[..], b"trailing"].concat());
-    assert_eq!(decode(&whole, &filter("")), message);
+    let whole = packet::wrap_as_compressed_message(&[&plain[..], b"trailing"].concat());
+    assert_eq!(decode(&whole, &cluster_name_filter("")), message);
 }
 
 #[test]
@@ -205,17 +212,20 @@ fn other_cluster_is_refused_at_the_head() {
         (nameless, "no name"),
     ] {
         let (last, rest) = head.split_last().unwrap();
-        let mut decoder = StreamDecoder::new(filter("lab"));
+        let mut decoder = StreamDecoder::new(cluster_name_filter("lab"));
         assert_eq!(decoder.feed(rest), Ok(StreamProgress::NeedMore));
         let error = decoder.feed(&[*last]).unwrap_err().to_string();
         assert_eq!(error, format!("pushPullHeader of another cluster: {name}"));
     }
-    let nameless = decode(&push_pull_header(b"\x00", b"\x00"), &lenient_filter("lab"));
+    let nameless = decode(
+        &push_pull_header(b"\x00", b"\x00"),
+        &lenient_cluster_name_filter("lab"),
+    );
     assert_eq!(nameless, StreamMessage::PushPull(PushPull::default()));
     // Pings pass regardless of the cluster.
     let ping = StreamMessage::Ping(ping_body(1, "a"));
     let stream = encode_stream(&ping, "other", true);
-    assert_eq!(decode(&stream, &filter("lab")), ping);
+    assert_eq!(decode(&stream, &cluster_name_filter("lab")), ping);
 }
 
 #[test]
@@ -238,26 +248,26 @@ fn bad_entries_are_skipped_one_by_one() {
         ("Vsn", b"\xc0"),
         ("Vsn", b"\xa3\x01\x05\x02"),
     ] {
-        let longest_name = node_map_with_field("Name", &msgpack_string(&[b'n'; 255]));
-        let longest_meta = node_map_with_field("Meta", &msgpack_string(&[0; 512]));
+        let longest_name = node_map_overriding_field("Name", &msgpack_string(&[b'n'; 255]));
+        let longest_meta = node_map_overriding_field("Meta", &msgpack_string(&[0; 512]));
         let entries = [
             longest_name,
-            node_map_with_field(field, value),
+            node_map_overriding_field(field, value),
             vec![0x80],
             longest_meta,
         ]
         .concat();
         let plain = [push_pull_header(b"\x04", b"\x02"), entries, b"ok".to_vec()].concat();
-        for stream in [packet::compress(&plain), plain] {
-            let mut decoder = StreamDecoder::new(filter(""));
+        for stream in [packet::wrap_as_compressed_message(&plain), plain] {
+            let mut decoder = StreamDecoder::new(cluster_name_filter(""));
             let Ok(StreamProgress::Complete(StreamMessage::PushPull(table))) =
                 decoder.feed(&stream)
             else {
                 panic!("{field} {value:02x?}");
             };
             assert_eq!((table.nodes.len(), table.user_state), (2, "ok".into()));
-            assert_eq!(decoder.skipped_entries(), 2);
-            let error = decoder.first_skipped_entry().unwrap().to_string();
+            assert_eq!(decoder.skipped_entry_count(), 2);
+            let error = decoder.first_skipped_entry_error().unwrap().to_string();
             assert!(error.contains(field), "{error}");
         }
     }
@@ -285,7 +295,7 @@ fn error_text_is_capped_and_printable() {
         |reason: &str| message_with_fields(13, &[("Error", &msgpack_string(reason.as_bytes()))]);
     let longest = "x".repeat(ERROR_TEXT_BYTES_MAX);
     for (sent, expected) in [("no\x1b[2Jkey\n", "no [2Jkey "), (&longest, &longest)] {
-        let message = decode(&reply(sent), &filter(""));
+        let message = decode(&reply(sent), &cluster_name_filter(""));
         assert_eq!(message, StreamMessage::Error(expected.to_owned()));
     }
     let error = refused(&reply(&(longest + "x"))).to_string();
@@ -295,5 +305,8 @@ fn error_text_is_capped_and_printable() {
 #[test]
 fn empty_user_message_round_trips() {
     let empty = StreamMessage::User(Bytes::new());
-    assert_eq!(decode(&encode_stream(&empty, "", true), &filter("")), empty);
+    assert_eq!(
+        decode(&encode_stream(&empty, "", true), &cluster_name_filter("")),
+        empty
+    );
 }

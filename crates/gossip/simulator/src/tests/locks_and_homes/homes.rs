@@ -3,7 +3,7 @@
 use catalog::{HomeReason, Homes};
 use cluster_state::{
     data_homes::{
-        Action, HomeDecision, HomeSync, HomesContext, HomesQuery, HomesTable, TableExchange,
+        Action, HomeDecision, HomeSync, HomesContext, HomesQuery, HomesTable, HomesTableExchange,
         homes_file::{self, StoredHomes},
     },
     peer_query::PeerQuery as _,
@@ -39,7 +39,7 @@ impl HostHomes {
     }
 
     fn store(&mut self) {
-        if let Some(current) = self.table.pending_write(&self.file, None) {
+        if let Some(current) = self.table.contents_to_store_if_changed(&self.file, None) {
             self.file = current;
         }
     }
@@ -73,7 +73,7 @@ impl LockSimulation {
         HomesContext {
             view: self.agent(id).view.clone(),
             members: self.agent(id).members.clone(),
-            address: Some(self.machines.network.addr(id).ip()),
+            address: Some(self.machines.network.host_addr(id).ip()),
             is_detached: false,
             now: self.machines.clock.now(self.now()),
         }
@@ -93,7 +93,7 @@ impl LockSimulation {
             self.count("rounds");
             self.exchange(id, exchange, Purpose::Round);
         } else if has_changed {
-            agreement.handle_change(&own.table, &seen);
+            agreement.start_round_early_if_needed(&own.table, &seen);
         }
     }
 
@@ -105,12 +105,15 @@ impl LockSimulation {
             reason: HomeReason::Command,
             client: None,
         };
-        let exchange =
-            TableExchange::with_decision(decision, &self.homes[id].table, &self.observe_homes(id));
+        let exchange = HomesTableExchange::with_decision(
+            decision,
+            &self.homes[id].table,
+            &self.observe_homes(id),
+        );
         self.exchange(id, exchange, Purpose::Decision);
     }
 
-    fn exchange(&mut self, id: HostId, mut exchange: TableExchange, purpose: Purpose) {
+    fn exchange(&mut self, id: HostId, mut exchange: HomesTableExchange, purpose: Purpose) {
         let latency = self.latency();
         match exchange.poll() {
             Action::Ask(members, question) => self.agent_after(id, latency, move |world| {
@@ -119,7 +122,7 @@ impl LockSimulation {
             Action::Store => self.agent_after(id, latency, move |world| {
                 let (seen, own) = (world.observe_homes(id), &mut world.homes[id]);
                 own.store();
-                exchange.handle_stored(true, &own.table, &seen);
+                exchange.handle_store_result(true, &own.table, &seen);
                 let stored = Purpose::Stored(Homes::clone(own.table.homes()));
                 world.exchange(id, exchange, stored);
             }),
@@ -132,7 +135,7 @@ impl LockSimulation {
         id: HostId,
         members: Vec<Member>,
         question: &HomesQuery,
-        mut exchange: TableExchange,
+        mut exchange: HomesTableExchange,
         purpose: Purpose,
     ) {
         let (mut results, mut delay) = (Vec::new(), self.latency());
@@ -161,7 +164,7 @@ impl LockSimulation {
             Purpose::Round => {
                 let agreement = own.agreement.as_mut().unwrap();
                 agreement.handle_exchange_result(unconfirmed, &mut own.table, &seen);
-                agreement.handle_change(&own.table, &seen);
+                agreement.start_round_early_if_needed(&own.table, &seen);
                 own.has_compared = true;
             }
             Purpose::Decision => self.fail("a decision was reported before it was stored"),

@@ -24,8 +24,8 @@ use catalog::{Port, PortAccess, Protocol, Service};
 use docker::{Container, HostAddress, PublishedPort, without_brackets};
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK_LABEL, SERVICE_PORT_LABEL_PREFIX, has_network_label,
-    ignored_label_diagnostic, is_unpublished, parse_port_suffix, remedy,
+    ContainerConversionContext, HOST_NETWORK, NETWORK_LABEL, SERVICE_PORT_LABEL_PREFIX,
+    has_network_label, ignored_label_diagnostic, is_unpublished, parse_port_suffix, remedy,
 };
 use crate::{Diagnostic, binding::PublishedTcpPort, docker::project};
 
@@ -55,13 +55,13 @@ pub(super) fn collect_public_ports(
     if let Some(network) = container.label(NETWORK_LABEL) {
         match address_in_network(container, network, advertise_ip) {
             Some(ip) => {
-                ports.add_container_ports(container, &ip);
+                ports.add_ports_at_container_ip(container, &ip);
                 return ports.sorted();
             }
             None => warnings.push(unknown_network_diagnostic(container, network)),
         }
     }
-    ports.add_published(container, advertise_ip, warnings);
+    ports.add_published_ports(container, advertise_ip, warnings);
     ports.sorted()
 }
 
@@ -71,7 +71,7 @@ pub(in crate::docker) fn private_ports(
     observed: &[(u16, Protocol)],
 ) -> BTreeSet<(u16, Protocol)> {
     let mut ports = unpublished_ports(container);
-    ports.extend(project::named_ports(container, observed));
+    ports.extend(project::ports_forwarded_by_stand_ins(container, observed));
     ports
 }
 
@@ -94,7 +94,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
             .ports()
             .iter()
             .filter(|listed| listed.container_port() == port);
-        let mut protocols = exposed.filter_map(|listed| Protocol::parse(listed.kind()));
+        let mut protocols = exposed.filter_map(|listed| Protocol::parse(listed.protocol_name()));
         private.insert((port, protocols.next().unwrap_or(Protocol::Tcp)));
         private.extend(protocols.map(|protocol| (port, protocol)));
     }
@@ -117,7 +117,7 @@ pub(in crate::docker) fn with_unlisted_ports(
     container.with_exposed_ports(
         inspected
             .iter()
-            .filter(|port| project::has_named_ports(container) || is_labelled(port)),
+            .filter(|port| project::is_reachable_via_stand_ins(container) || is_labelled(port)),
     )
 }
 
@@ -127,7 +127,8 @@ pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     let labels = container.labels();
     let mut ports = labels
         .filter_map(|(label, _)| parse_port_suffix(label.strip_prefix(SERVICE_PORT_LABEL_PREFIX)?));
-    ports.any(|port| is_unpublished(container, port)) || project::has_named_ports(container)
+    ports.any(|port| is_unpublished(container, port))
+        || project::is_reachable_via_stand_ins(container)
 }
 
 /// Returns the labelled ports that are not published in the IP family of the advertise address, and
@@ -164,7 +165,11 @@ pub(in crate::docker) fn unpublishable_ports(
 impl ContainerPorts {
     /// Adds the container's [`private_ports`]. A crashed container has no IP address, so its ports
     /// get `0.0.0.0`.
-    pub(super) fn add_private(&mut self, container: &Container, context: MappingContext<'_>) {
+    pub(super) fn add_private_ports(
+        &mut self,
+        container: &Container,
+        context: ContainerConversionContext<'_>,
+    ) {
         let ip = context.private_ip.or_else(|| container.addresses().next());
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let access = match context.has_gossip_key {
@@ -174,7 +179,7 @@ impl ContainerPorts {
         let labelled = unpublished_ports(container).into_iter();
         let labelled =
             labelled.map(|(port, protocol)| (port, protocol, service_port(container, port)));
-        let named = project::named_ports(container, context.observed)
+        let named = project::ports_forwarded_by_stand_ins(container, context.observed)
             .map(|(port, protocol)| (port, protocol, 0));
         for (port, protocol, service_port) in labelled.chain(named) {
             if context.unreachable.contains(&port) {
@@ -193,9 +198,9 @@ impl ContainerPorts {
 
     /// For each ServicePort that is only published on a loopback address, adds a port entry that
     /// other hosts reach through a tunnel.
-    pub(super) fn add_tunnels_to_loopback(&mut self) {
+    pub(super) fn expose_loopback_ports_via_tunnel(&mut self) {
         let is_loopback =
-            |port: &Port| Service::address_of(port).is_some_and(|ip| ip.is_loopback());
+            |port: &Port| Service::port_ip_address(port).is_some_and(|ip| ip.is_loopback());
         for port in self.announced.clone() {
             let is_same =
                 |other: &&Port| other.service_port == port.service_port && other.kind == port.kind;
@@ -209,14 +214,15 @@ impl ContainerPorts {
         }
     }
 
-    fn add_published(
+    fn add_published_ports(
         &mut self,
         container: &Container,
         advertise_ip: IpAddr,
         warnings: &mut Vec<Diagnostic>,
     ) {
         for listed in container.ports() {
-            let (Some(port), Some(protocol)) = (listed.host_port(), Protocol::parse(listed.kind()))
+            let (Some(port), Some(protocol)) =
+                (listed.host_port(), Protocol::parse(listed.protocol_name()))
             else {
                 continue;
             };
@@ -254,9 +260,9 @@ impl ContainerPorts {
     }
 
     /// Adds the exposed and the labelled ports, at the container's own address.
-    fn add_container_ports(&mut self, container: &Container, ip: &str) {
+    fn add_ports_at_container_ip(&mut self, container: &Container, ip: &str) {
         let exposed = container.ports().iter().filter_map(|listed| {
-            let protocol = Protocol::parse(listed.kind())?;
+            let protocol = Protocol::parse(listed.protocol_name())?;
             (listed.container_port() != 0).then(|| (protocol, listed.container_port()))
         });
         let mut own: Vec<(Protocol, u16)> = exposed.collect();
@@ -315,7 +321,7 @@ fn announced_ip(listed: &PublishedPort, advertise_ip: IpAddr) -> Option<String> 
     match HostAddress::parse(listed.ip()) {
         None | Some(HostAddress::One(_)) => Some(without_brackets(listed.ip()).to_owned()),
         Some(wildcard) => wildcard
-            .covers(advertise_ip)
+            .accepts_connections_to(advertise_ip)
             .then(|| advertise_ip.to_string()),
     }
 }
@@ -328,7 +334,7 @@ fn has_announced_binding(
 ) -> bool {
     container.ports().iter().any(|other| {
         other.container_port() == port.container_port()
-            && other.kind() == port.kind()
+            && other.protocol_name() == port.protocol_name()
             && other.host_port().is_some()
             && announced_ip(other, advertise_ip).is_some()
     })
@@ -358,7 +364,7 @@ fn address_in_network(
     network: &str,
     advertise_ip: IpAddr,
 ) -> Option<String> {
-    let mut networks = container.networks();
+    let mut networks = container.network_names_and_addresses();
     let (_, address) = networks.find(|(name, _)| *name == network)?;
     match address {
         None if network == HOST_NETWORK => Some(advertise_ip.to_string()),
@@ -367,7 +373,10 @@ fn address_in_network(
 }
 
 fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic {
-    let names: Vec<_> = container.networks().map(|(name, _)| name).collect();
+    let names: Vec<_> = container
+        .network_names_and_addresses()
+        .map(|(name, _)| name)
+        .collect();
     let names = if names.is_empty() {
         "none".to_owned()
     } else {

@@ -8,7 +8,7 @@ use docker::{Container, PublishedPort};
 use problem::shell_quote;
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK_LABEL, NO_NETWORK, SERVICE_PORT_LABEL_PREFIX,
+    ContainerConversionContext, HOST_NETWORK, NETWORK_LABEL, NO_NETWORK, SERVICE_PORT_LABEL_PREFIX,
     ignored_label_diagnostic, is_unpublished, parse_port_suffix,
 };
 use crate::{ContainerEdit, Diagnostic};
@@ -22,7 +22,7 @@ const SUGGESTED_PORT_RANGE_START: u16 = 20_000;
 /// Returns at most one diagnostic for each `ServicePort_` label of the container.
 pub(super) fn diagnose_port_labels(
     container: &Container,
-    context: MappingContext<'_>,
+    context: ContainerConversionContext<'_>,
 ) -> impl Iterator<Item = Diagnostic> {
     container.labels().filter_map(move |(label, value)| {
         let suffix = label.strip_prefix(SERVICE_PORT_LABEL_PREFIX)?;
@@ -93,7 +93,11 @@ pub(super) fn diagnose_unpublished(
             "label {label} has no effect: container port {port} is not {state}; {hint}"
         ))
     };
-    let is_in = |network| container.networks().any(|(name, _)| name == network);
+    let is_in = |network| {
+        container
+            .network_names_and_addresses()
+            .any(|(name, _)| name == network)
+    };
     if is_in(HOST_NETWORK) {
         let diagnostic = diagnostic("published", "the container shares the host's network");
         return Some(diagnostic.set_label(NETWORK_LABEL, HOST_NETWORK));
@@ -171,7 +175,11 @@ pub(super) fn diagnose_wrong_ip_family(
 
 /// Returns the protocol suffix of the port's `-p` option.
 fn protocol_suffix(listed: &PublishedPort) -> &'static str {
-    if listed.kind() == "udp" { "/udp" } else { "" }
+    if listed.protocol_name() == "udp" {
+        "/udp"
+    } else {
+        ""
+    }
 }
 
 /// Returns the container's TCP ports that have no `ServicePort_` label, up to
@@ -180,7 +188,7 @@ pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
     let is_open = |port: &&PublishedPort| {
         let label = format!("{SERVICE_PORT_LABEL_PREFIX}{}", port.container_port());
         port.container_port() != 0
-            && Protocol::parse(port.kind()) == Some(Protocol::Tcp)
+            && Protocol::parse(port.protocol_name()) == Some(Protocol::Tcp)
             && container.label(&label).is_none()
     };
     let open = container.ports().iter().filter(is_open);

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::docker::fixtures::{context, parse};
 
-fn mapped(container: &Value) -> MappedContainer {
-    map_container(&parse(container.clone()), context())
+fn mapped(container: &Value) -> ContainerConversion {
+    convert_container_to_instance(&parse(container.clone()), context())
 }
 
 /// A container with these labels and these ports as (IP, private, public, type).
@@ -21,7 +21,7 @@ fn container(labels: Value, ports: &[(&str, u16, u16, &str)]) -> Value {
 
 /// The instance, its ports, its check and the warnings, one on each line.
 fn describe(container: &Value) -> String {
-    let MappedContainer { instance, warnings } = mapped(container);
+    let ContainerConversion { instance, warnings } = mapped(container);
     let Instance { service, check, .. } = instance.unwrap();
     let mut lines = format!("{} {:?} {}\n", service.id, service.name, service.proxy_mode);
     for port in service.port_list() {
@@ -228,7 +228,7 @@ fn mistaken_port_label_counts_only_if_its_port_is_exposed() {
     ] {
         let labels = json!({ "ServicePort_8080": value });
         let ports = [("", 80, published, "tcp"), ("", 8080, 0, "tcp")];
-        let claims = |mapped: &MappedContainer| {
+        let claims = |mapped: &ContainerConversion| {
             let ports = mapped.instance.as_ref().unwrap().service.port_list();
             ports.iter().any(|port| port.service_port != 0)
         };

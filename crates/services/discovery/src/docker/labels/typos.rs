@@ -1,18 +1,18 @@
 //! Detects misspelt labels, and suggests the correct spelling. Pure.
 
 use super::SERVICE_PORT_LABEL_PREFIX;
-use sys::text::suggest::{self, WORD_CHARS_MAX, is_typo};
+use sys::text::suggest::{self, COMPARED_WORD_CHARS_MAX, is_typo};
 
 /// Returns the correct spelling of `label`; `None` if it is already correct, or resembles none of
 /// Sidecar's labels. `ports` are the container ports that a `ServicePort_` label may name.
-pub(super) fn suggest_label(
+pub(super) fn suggest_correct_label_spelling(
     label: &str,
     name: Option<&str>,
     labels: &[&str],
     ports: &[u16],
 ) -> Option<String> {
     let mut right = labels.iter().copied().chain(name);
-    if label.chars().count() > WORD_CHARS_MAX || right.clone().any(|name| name == label) {
+    if label.chars().count() > COMPARED_WORD_CHARS_MAX || right.clone().any(|name| name == label) {
         return None;
     }
     let plain = suggest::normalize(label);
@@ -79,12 +79,19 @@ mod tests {
             ("", None),
             ("_", None),
         ] {
-            let suggestion = suggest_label(label, Some("ServiceName"), &KNOWN_LABELS, &[]);
+            let suggestion =
+                suggest_correct_label_spelling(label, Some("ServiceName"), &KNOWN_LABELS, &[]);
             assert_eq!(suggestion.as_deref(), right, "{label}");
         }
         let long = "HealthCheck".repeat(1_000);
-        assert_eq!(suggest_label(&long, None, &KNOWN_LABELS, &[]), None);
-        assert_eq!(suggest_label("ServiceName", None, &KNOWN_LABELS, &[]), None);
+        assert_eq!(
+            suggest_correct_label_spelling(&long, None, &KNOWN_LABELS, &[]),
+            None
+        );
+        assert_eq!(
+            suggest_correct_label_spelling("ServiceName", None, &KNOWN_LABELS, &[]),
+            None
+        );
     }
     #[test]
     fn suggests_the_container_port_not_the_host_port() {
@@ -98,7 +105,7 @@ mod tests {
                 "ServicePort_80 or ServicePort_443",
             ),
         ] {
-            let suggestion = suggest_label(label, None, &KNOWN_LABELS, ports);
+            let suggestion = suggest_correct_label_spelling(label, None, &KNOWN_LABELS, ports);
             assert_eq!(suggestion.as_deref(), Some(right), "{label}");
         }
     }

@@ -2,14 +2,15 @@
 //! Registrator's variables. Pure.
 //!
 //! Many images use `SERVICE_NAME` or `ServiceName` themselves, so a name alone is not reported.
-//! Other variables may be secrets, so [`select_label_like_variables`] keeps only the few that are needed.
+//! Other variables may be secrets, so [`select_label_like_variables`] keeps only the few that are
+//! needed.
 
 use docker::Container;
 
 use super::{
-    CHECK_ARGS_LABEL, CHECK_KIND_LABEL, DISCOVER_LABEL, LISTENER_LABEL, NETWORK_LABEL,
-    PROXY_MODE_LABEL, SERVICE_PORT_LABEL_PREFIX, is_label_exposed_by_api, is_unlabelled,
-    parse_port_suffix, redacted_excerpt, remedy,
+    CHECK_ARGS_LABEL, CHECK_KIND_LABEL, DISCOVER_LABEL, NETWORK_LABEL, PROXY_MODE_LABEL,
+    SERVICE_PORT_LABEL_PREFIX, WEBHOOK_PORT_LABEL, is_label_exposed_by_api,
+    lacks_name_and_sidecar_labels, parse_port_suffix, redacted_excerpt, remedy,
 };
 use crate::{Diagnostic, docker::ServiceNaming};
 
@@ -24,15 +25,19 @@ const REGISTRATOR_CHECK_PREFIX: &str = "SERVICE_CHECK_";
 const VARIABLES_PER_CONTAINER_MAX: usize = 32;
 
 /// Environment variables as `(name, value)` pairs.
-pub(in crate::docker) type Variables = Vec<(String, String)>;
+pub(in crate::docker) type EnvVariables = Vec<(String, String)>;
 
 /// Selects the variables that resemble labels from a container's `NAME=value` list. The values of
 /// Registrator's variables are dropped, except for service names.
-pub(in crate::docker) fn select_label_like_variables(environment: &[String]) -> Variables {
+pub(in crate::docker) fn select_label_like_variables(environment: &[String]) -> EnvVariables {
     let variables = environment.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
-        let value = if is_registrator_hint(name) { "" } else { value };
-        (is_registrator_hint(name) || resembles_label_name(name))
+        let value = if indicates_registrator_config(name) {
+            ""
+        } else {
+            value
+        };
+        (indicates_registrator_config(name) || resembles_label_name(name))
             .then(|| (name.to_owned(), value.to_owned()))
     });
     variables.take(VARIABLES_PER_CONTAINER_MAX).collect()
@@ -45,7 +50,7 @@ fn resembles_label_name(name: &str) -> bool {
 }
 
 /// Whether a variable shows that `SERVICE_NAME` is meant for Registrator.
-fn is_registrator_hint(name: &str) -> bool {
+fn indicates_registrator_config(name: &str) -> bool {
     name == REGISTRATOR_TAGS_VARIABLE || name.starts_with(REGISTRATOR_CHECK_PREFIX)
 }
 
@@ -61,7 +66,7 @@ fn registrator_port(name: &str) -> Option<u16> {
 /// labels.
 pub(in crate::docker) fn diagnose_misplaced_labels(
     container: &Container,
-    variables: &Variables,
+    variables: &EnvVariables,
     naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     diagnose_sidecar_variables(container, variables, naming)
@@ -70,12 +75,12 @@ pub(in crate::docker) fn diagnose_misplaced_labels(
 
 fn diagnose_sidecar_variables(
     container: &Container,
-    variables: &Variables,
+    variables: &EnvVariables,
     naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     let unlabelled = variables.iter().filter_map(|(name, value)| {
         let label = match name.as_str() {
-            SERVICE_NAME_VARIABLE => naming.label()?,
+            SERVICE_NAME_VARIABLE => naming.service_name_label()?,
             name => Some(name).filter(|name| is_label_exposed_by_api(name))?,
         };
         container
@@ -89,7 +94,7 @@ fn diagnose_sidecar_variables(
         .iter()
         .any(|(name, ..)| name.starts_with(SERVICE_PORT_LABEL_PREFIX));
     let is_meant = has_port
-        || has(&[DISCOVER_LABEL, LISTENER_LABEL, NETWORK_LABEL])
+        || has(&[DISCOVER_LABEL, WEBHOOK_PORT_LABEL, NETWORK_LABEL])
         || (has(&[SERVICE_NAME_VARIABLE])
             && has(&[CHECK_KIND_LABEL, CHECK_ARGS_LABEL, PROXY_MODE_LABEL]));
     if !is_meant {
@@ -110,27 +115,29 @@ fn diagnose_sidecar_variables(
 
 fn diagnose_registrator_variables(
     container: &Container,
-    variables: &Variables,
+    variables: &EnvVariables,
     naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     let of_port = variables
         .iter()
         .find_map(|(name, value)| Some((name, value, Some(registrator_port(name)?))));
-    let has_hint = variables.iter().any(|(name, _)| is_registrator_hint(name));
+    let has_hint = variables
+        .iter()
+        .any(|(name, _)| indicates_registrator_config(name));
     let of_container = variables
         .iter()
         .find(|(name, _)| has_hint && name == REGISTRATOR_NAME_VARIABLE);
     let first_port = remedy::unlabelled_ports(container).first().copied();
     let (name, service, port) =
         of_port.or_else(|| of_container.map(|(name, value)| (name, value, first_port)))?;
-    if !is_unlabelled(container, naming) {
+    if !lacks_name_and_sidecar_labels(container, naming) {
         return None;
     }
     let mut diagnostic = Diagnostic::new(format!(
         "Registrator's variable {name}={} has no effect, the agent reads labels (-l); {DISCOVER_LABEL}=false hides a container",
         redacted_excerpt(service)
     ));
-    if let Some(label) = naming.label() {
+    if let Some(label) = naming.service_name_label() {
         diagnostic = diagnostic.set_label(label, service);
     }
     if let Some(port) = port {

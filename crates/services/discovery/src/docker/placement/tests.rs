@@ -45,7 +45,8 @@ fn labelled(label: &str) -> Volume {
 
 fn uncovered(projects: &ComposeProjects) -> Vec<(PlacementStatus, bool)> {
     let all = projects.local_projects().uncovered.into_values();
-    all.map(|one| (one.coverage, one.has_data)).collect()
+    all.map(|one| (one.placement_status, one.has_data))
+        .collect()
 }
 
 #[test]
@@ -75,7 +76,7 @@ fn containers_are_judged_by_the_stored_choice() {
             Some((PlacementStatus::Unknown, false)),
         ),
         (
-            container("new", &json!({ project::DATA_LABEL: "false" }), &named),
+            container("new", &json!({ project::STATEFUL_LABEL: "false" }), &named),
             Some((PlacementStatus::Unknown, false)),
         ),
         (
@@ -107,7 +108,7 @@ fn containers_are_judged_by_the_stored_choice() {
             placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
             ..ComposeProjects::default()
         };
-        projects.update(&container);
+        projects.record_container(&container);
         assert_eq!(
             uncovered(&projects),
             Vec::from_iter(expected),
@@ -119,9 +120,9 @@ fn containers_are_judged_by_the_stored_choice() {
 #[test]
 fn without_a_stored_choice_other_containers_show_a_spread_project() {
     let mut projects = ComposeProjects::default();
-    projects.update(&plain("db"));
+    projects.record_container(&plain("db"));
     assert_eq!(uncovered(&projects), []);
-    projects.update(&covered("web"));
+    projects.record_container(&covered("web"));
     assert_eq!(uncovered(&projects), [(PlacementStatus::Unknown, false)]);
     projects.record_exit("web");
     assert_eq!(
@@ -129,7 +130,7 @@ fn without_a_stored_choice_other_containers_show_a_spread_project() {
         [(PlacementStatus::FormerPlacement, false)]
     );
     projects.apply_listing([].iter());
-    projects.update(&plain("db"));
+    projects.record_container(&plain("db"));
     assert_eq!(uncovered(&projects), []);
 }
 

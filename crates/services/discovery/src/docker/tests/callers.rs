@@ -67,7 +67,7 @@ async fn detects_shared_and_host_networks() {
     let session = Session::start([user, hidden(B, "shop", networks), on_host]).await;
     until(&session.source, |containers| {
         name_at(containers, "172.18.0.2", SystemTime::now()) == Some("shop")
-            && containers.has_host_network()
+            && containers.has_host_network_container()
     })
     .await;
 }

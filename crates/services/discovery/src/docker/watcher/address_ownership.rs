@@ -56,18 +56,18 @@ impl DockerWatcher {
     /// Inspects the container that owns the network namespace of container `id`. That may be the
     /// container itself.
     async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, EngineError> {
-        let mut inspected = self.client.inspect(id).await?;
+        let mut inspected = self.client.inspect_container_details(id).await?;
         for _ in 0..NETWORK_SHARING_DEPTH_MAX {
             let Some(owner) = inspected.network_mode.strip_prefix("container:") else {
                 break;
             };
-            inspected = self.client.inspect(owner).await?;
+            inspected = self.client.inspect_container_details(owner).await?;
         }
         Ok(inspected)
     }
 
     pub(super) fn publish_address_ownership(&self) {
-        let announced = self.announced_private_ports();
+        let announced = self.announced_private_port_access();
         let containers =
             announced.map(|(id, private)| (id.to_owned(), private.to_private_container()));
         let containers: BTreeMap<_, _> = BTreeMap::from_iter(containers);
@@ -80,9 +80,9 @@ impl DockerWatcher {
 
     /// Withdraws the containers that the kernel shows to have exited. Used while the Docker daemon
     /// is unreachable and so cannot report exits.
-    pub(super) async fn withdraw_exited(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_exited_containers(&mut self) -> Result<(), SessionEnd> {
         let ended = self
-            .announced_private_ports()
+            .announced_private_port_access()
             .filter(|(_, private)| has_lost_address(private.address_ownership));
         for id in ended.map(|(id, _)| id.to_owned()).collect::<Vec<_>>() {
             tracing::info!(

@@ -41,7 +41,7 @@ impl DockerWatcher {
         match &event.action {
             // Use the network event's time: the start event may come after the container's first
             // request.
-            EventAction::Network(id) => {
+            EventAction::NetworkChanged(id) => {
                 self.tracked.entry(id).connected_at.get_or_insert(time);
             }
             EventAction::Exited(id) | EventAction::Removed(id) | EventAction::Failed { id, .. } => {
@@ -69,7 +69,7 @@ impl DockerWatcher {
             let groups = groups.remove(&container.id).unwrap_or_default();
             callers.push((
                 container.id.as_str(),
-                self.describe_caller(container, listed, groups),
+                self.build_caller_index_entry(container, listed, groups),
             ));
         }
         let running = callers.into_iter().collect();
@@ -88,7 +88,7 @@ impl DockerWatcher {
 
     /// Builds a container's entry for the caller index. A container that shares another container's
     /// network has the same IP address, so it gets that container's service name too.
-    fn describe_caller(
+    fn build_caller_index_entry(
         &self,
         container: &Container,
         listed: &[Container],

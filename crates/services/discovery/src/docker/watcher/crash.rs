@@ -26,7 +26,7 @@ use crate::{Crash, Instance, SourceEvent};
 
 /// How long a crashed `--rm` container stays announced after Docker has removed it.
 const AUTO_REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
-const AUTO_REMOVED_CRASHES_MAX: usize = 256;
+const KEPT_AUTO_REMOVED_CRASHES_MAX: usize = 256;
 
 impl DockerWatcher {
     /// Describes the crash of a container that has just exited with this code; `None` if it was
@@ -63,7 +63,11 @@ impl DockerWatcher {
 
     /// Whether a container that has just exited with this code was stopped by a signal that no
     /// event reported.
-    pub(super) async fn was_stopped_without_event(&mut self, id: &str, exit_code: i64) -> bool {
+    pub(super) async fn was_stopped_by_unreported_signal(
+        &mut self,
+        id: &str,
+        exit_code: i64,
+    ) -> bool {
         if self.client.emits_stop_signal_events() || !SIGNAL_EXIT_CODES.contains(&exit_code) {
             return false;
         }
@@ -72,7 +76,7 @@ impl DockerWatcher {
         if exit_code != SIGKILL_EXIT_CODE {
             return true;
         }
-        let inspected = self.client.try_inspect(id).await;
+        let inspected = self.client.inspect_container_or_log(id).await;
         let is_out_of_memory = inspected.is_some_and(|container| container.is_out_of_memory);
         self.tracked.entry(id).is_out_of_memory |= is_out_of_memory;
         !is_out_of_memory
@@ -115,7 +119,7 @@ impl DockerWatcher {
         {
             return Ok(());
         }
-        let removes_itself = match self.client.inspect(id).await {
+        let removes_itself = match self.client.inspect_container_details(id).await {
             Ok(container) => container.removes_itself,
             // A container that is already gone so soon after its exit must have been started with
             // `--rm`. This conclusion is invalid if the exit event is a replay, since the exit may
@@ -141,8 +145,11 @@ impl DockerWatcher {
 
     /// Whether the instance is a crashed `--rm` container, which stays announced after Docker
     /// removes it.
-    pub(super) fn is_crash_kept_after_removal(&self, id: &str) -> bool {
-        self.announced.get(id).and_then(crash_kept_until).is_some()
+    pub(super) fn is_auto_removed_crashed_instance(&self, id: &str) -> bool {
+        self.announced
+            .get(id)
+            .and_then(crash_announced_until)
+            .is_some()
     }
 
     /// Returns the crashed `--rm` containers that stay announced although Docker has removed them.
@@ -150,12 +157,12 @@ impl DockerWatcher {
     pub(super) fn retained_crashed_instances(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
         let kept = all.filter(|instance| is_crash_outdated(instance, listed.iter()) == Some(false));
-        kept.take(AUTO_REMOVED_CRASHES_MAX).cloned().collect()
+        kept.take(KEPT_AUTO_REMOVED_CRASHES_MAX).cloned().collect()
     }
 
     /// Withdraws each crashed `--rm` container that has been announced for long enough, or whose
     /// service has a running instance again.
-    pub(super) async fn withdraw_outdated_crashes(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_outdated_crashed_instances(&mut self) -> Result<(), SessionEnd> {
         let mut outdated = Vec::new();
         for (id, instance) in &self.announced {
             if is_crash_outdated(instance, self.announced.values()) == Some(true) {
@@ -197,10 +204,10 @@ impl DockerWatcher {
             return None;
         }
         let tags = project::service_record_tags(container, &[]);
-        if !tags.is_in_project() || tags.has_data() {
+        if !tags.is_in_project() || tags.stores_local_data() {
             return None;
         }
-        let described = Box::pin(self.client.inspect_full(&container.id))
+        let described = Box::pin(self.client.inspect_container(&container.id))
             .await
             .ok()?;
         Some(described.state.exit_code)
@@ -231,13 +238,15 @@ impl DockerWatcher {
         if exit_code == 0 || !self.is_service(container) {
             return None;
         }
-        let inspected = self.client.try_inspect(&container.id).await?;
+        let inspected = self.client.inspect_container_or_log(&container.id).await?;
         let is_signal = SIGNAL_EXIT_CODES.contains(&exit_code) && !inspected.is_out_of_memory;
         let mut described = container.as_running_with_ports(inspected.ports);
         if let Some(image) = inspected.image {
             described.set_image(image);
         }
-        let mapped = labels::map_container(&described, self.config.mapping_context()).instance;
+        let mapped =
+            labels::convert_container_to_instance(&described, self.config.conversion_context())
+                .instance;
         let Some(mut instance) = mapped.filter(|_| !is_signal) else {
             self.tracked.entry(id).is_stopped = true;
             return None;
@@ -249,19 +258,19 @@ impl DockerWatcher {
             ended: timestamp_or_now(inspected.ended_at),
             kept_until: None,
         };
-        set_crash(&mut instance, crash);
+        mark_as_crashed(&mut instance, crash);
         Some(instance)
     }
 }
 
 /// Marks an instance as crashed, and removes its event listener.
-pub(super) fn set_crash(instance: &mut Instance, crash: Crash) {
+pub(super) fn mark_as_crashed(instance: &mut Instance, crash: Crash) {
     instance.crash = Some(crash);
     instance.is_leaving = false;
     instance.listener = None;
 }
 
-fn crash_kept_until(instance: &Instance) -> Option<Instant> {
+fn crash_announced_until(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
@@ -274,7 +283,7 @@ fn is_crash_outdated<'a>(
 ) -> Option<bool> {
     let replaces =
         |other: &Instance| other.crash.is_none() && other.service.name == instance.service.name;
-    Some(crash_kept_until(instance)? <= Instant::now() || others.any(replaces))
+    Some(crash_announced_until(instance)? <= Instant::now() || others.any(replaces))
 }
 
 /// Converts Unix nanoseconds to a timestamp, defaulting to now.

@@ -13,16 +13,16 @@ use super::{
     DockerWatcher,
     isolation::PrivatePortAccess,
     problems,
-    tracked::{EventOverride, KnownHealth, TrackedContainer},
+    tracked::{EventOverride, LastKnownDockerHealth, TrackedContainer},
 };
 use crate::{
-    ContainerEdit, Diagnostic, EngineHealth, Instance, TroubleshootingHints, rfc3339_from_now,
+    ContainerEdit, Diagnostic, DockerHealthResult, Instance, TroubleshootingHints, rfc3339_from_now,
 };
 
 impl DockerWatcher {
     /// Converts a container to an instance, and reports its problems. If the container shares
     /// another one's network, `listed` must hold all containers.
-    pub(super) async fn map_container(
+    pub(super) async fn container_to_instance(
         &mut self,
         container: &Container,
         listed: &[Container],
@@ -46,14 +46,14 @@ impl DockerWatcher {
             _ if container.is_restarting() => return self.find_crashed_instance(container).await,
             _ => container,
         };
-        let called = self.relabel_aliased_one_off(container).await;
+        let called = self.relabel_one_off_if_service_alias(container).await;
         let container = called.as_ref().unwrap_or(container);
         let owner = match self.network_owner(container, listed).await {
             ControlFlow::Continue(owner) => owner,
             ControlFlow::Break(instance) => return instance,
         };
         let (container, unpublishable) = self.with_corrected_ports(container, owner);
-        self.map_running_container(&container, listed, event_override, &unpublishable)
+        self.running_container_to_instance(&container, listed, event_override, &unpublishable)
             .await
     }
 
@@ -67,7 +67,7 @@ impl DockerWatcher {
     ) -> (Cow<'a, Container>, Vec<u16>) {
         let mut container = Cow::Borrowed(container);
         if let Some(owner) = owner {
-            container = Cow::Owned(container.in_network_of(owner));
+            container = Cow::Owned(container.with_network_of(owner));
         }
         if self.client.port_bindings_are_dual_stack() {
             container = Cow::Owned(container.with_dual_stack_bindings());
@@ -82,7 +82,7 @@ impl DockerWatcher {
 
     /// Maps a container that has not exited: finds its private ports, reads its labels, and reports
     /// its problems.
-    async fn map_running_container(
+    async fn running_container_to_instance(
         &mut self,
         container: &Container,
         listed: &[Container],
@@ -94,25 +94,25 @@ impl DockerWatcher {
         let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
         self.start_socket_observer(container).await;
         let private = self
-            .find_private_ports(container, is_stopping || is_paused)
+            .determine_private_port_access(container, is_stopping || is_paused)
             .await;
         // Add the ports that Docker's inspection shows but its listing leaves out.
         let exposing = private
             .as_ref()
             .map(|private| labels::with_unlisted_ports(container, &private.inspected.ports));
         let container = exposing.as_ref().unwrap_or(container);
-        let context = labels::MappingContext {
+        let context = labels::ContainerConversionContext {
             private_ip: private.as_ref().map(|private| private.ip),
             unreachable: private
                 .as_ref()
                 .map_or(&[], |private| &private.reachability.unreachable),
             observed: private.as_ref().map_or(&[], |private| &private.observed),
-            ..self.config.mapping_context()
+            ..self.config.conversion_context()
         };
-        let mut mapped = labels::map_container(container, context);
+        let mut mapped = labels::convert_container_to_instance(container, context);
         if let Some(instance) = &mut mapped.instance {
             self.compose_projects
-                .drop_removed_services(container, &mut instance.service.tags);
+                .drop_removed_services_from_tags(container, &mut instance.service.tags);
             if has_docker_check(instance) {
                 let listed = instance.engine_health.take();
                 instance.engine_health = self.fetch_docker_health(&container.id, listed).await;
@@ -121,7 +121,7 @@ impl DockerWatcher {
 
         let stopping = is_stopping.then(|| self.stopping_notice(id));
         let (isolation, required) = self
-            .add_inspected_diagnostics(container, private.as_ref(), &mut mapped.warnings)
+            .diagnose_by_inspecting_container(container, private.as_ref(), &mut mapped.warnings)
             .await;
         let state = stopping.or(isolation);
         let health = mapped
@@ -132,16 +132,16 @@ impl DockerWatcher {
         // once.
         let correction = ContainerCorrection::for_container(
             container,
-            self.config.mapping_context(),
+            self.config.conversion_context(),
             health,
             required,
         );
-        let has_users = self.has_network_users(&container.id)
+        let has_users = self.is_network_shared_by_others(&container.id)
             || listed
                 .iter()
                 .any(|other| other.network_namespace_owner() == Some(&container.id));
         let (remedy, command) = self
-            .remedy_and_command(container, &correction, has_users)
+            .suggest_fix_text_and_command(container, &correction, has_users)
             .await;
         let config_error = problems::config_problem(container, &mapped.warnings);
         let mut faults =
@@ -158,7 +158,7 @@ impl DockerWatcher {
             is_unreachable = !is_stopping;
         }
         faults.extend(unreachable);
-        faults.extend(self.reachability_problems(container, unpublishable, is_paused));
+        faults.extend(self.unreachable_container_problems(container, unpublishable, is_paused));
         // Report the diagnostics before the early return below, because the user needs to know why
         // a container was rejected.
         self.report
@@ -172,18 +172,18 @@ impl DockerWatcher {
             remedy,
             command,
             is_new: container.is_up_under_a_minute(),
-            is_restarting: self.is_restarting(id),
+            is_restarting: self.is_in_restart_loop(id),
             is_unreachable,
         };
         if let Some(previous) = self.announced.get(id) {
-            keep_port_order(&mut instance, previous);
+            keep_previous_port_order(&mut instance, previous);
         }
         Some(instance)
     }
 
     /// Returns the problems that make a container unreachable and that changing its labels cannot
     /// fix.
-    fn reachability_problems(
+    fn unreachable_container_problems(
         &self,
         container: &Container,
         unpublishable: &[u16],
@@ -199,7 +199,7 @@ impl DockerWatcher {
                 self.config.advertise_ip,
             ));
         }
-        if is_paused && !labels::is_unlabelled(container, &self.config.naming) {
+        if is_paused && !labels::lacks_name_and_sidecar_labels(container, &self.config.naming) {
             let command = format!("docker unpause {}", shell_quote(container.display_name()));
             faults
                 .push(problems::container_warning(container, PAUSED_NOTICE).with_command(command));
@@ -211,13 +211,13 @@ impl DockerWatcher {
     ///
     /// Returns an informational notice if the container is on an isolated network and needs no fix.
     /// Also returns the edits that the container's suggested fix must include.
-    async fn add_inspected_diagnostics(
+    async fn diagnose_by_inspecting_container(
         &mut self,
         container: &Container,
         private: Option<&PrivatePortAccess>,
         warnings: &mut Vec<Diagnostic>,
     ) -> (Option<String>, Vec<ContainerEdit>) {
-        let isolation = self.isolation_notice(container).await;
+        let isolation = self.diagnose_isolated_network(container).await;
         let misplaced = self.diagnose_label_like_env_vars(container).await;
         let mut required = Vec::new();
         for diagnostic in isolation.iter().chain(&misplaced) {
@@ -257,34 +257,35 @@ impl DockerWatcher {
     async fn fetch_docker_health(
         &mut self,
         id: &str,
-        listed: Option<EngineHealth>,
-    ) -> Option<EngineHealth> {
+        listed: Option<DockerHealthResult>,
+    ) -> Option<DockerHealthResult> {
         let short = short_id(id);
         let is_starting = listed
             .as_ref()
             .is_some_and(|health| health.healthy.is_none());
         let health = &mut self.tracked.entry(id).health;
         if !is_starting
-            && matches!(health, KnownHealth::Unknown)
-            && let Some(container) = self.client.try_inspect(id).await
+            && matches!(health, LastKnownDockerHealth::Unknown)
+            && let Some(container) = self.client.inspect_container_or_log(id).await
         {
-            *health = container
-                .health
-                .map_or(KnownHealth::NoCheck, KnownHealth::Checked);
+            *health = container.health.map_or(
+                LastKnownDockerHealth::NoCheck,
+                LastKnownDockerHealth::Checked,
+            );
         }
         match (listed, health.clone()) {
-            (Some(listed), KnownHealth::Checked(EngineHealth { output, .. })) => {
-                Some(EngineHealth { output, ..listed })
+            (Some(listed), LastKnownDockerHealth::Checked(DockerHealthResult { output, .. })) => {
+                Some(DockerHealthResult { output, ..listed })
             }
             (Some(listed), _) => Some(listed),
-            (None, KnownHealth::Checked(inspected)) => Some(inspected),
-            (None, KnownHealth::NoCheck) => None,
+            (None, LastKnownDockerHealth::Checked(inspected)) => Some(inspected),
+            (None, LastKnownDockerHealth::NoCheck) => None,
             // Neither the listing nor an inspection gave a result, so keep the last announced
             // health.
-            (None, KnownHealth::Unknown) => {
+            (None, LastKnownDockerHealth::Unknown) => {
                 let previous = self.announced.get(short);
                 let previous = previous.map(|instance| instance.engine_health.clone());
-                previous.unwrap_or_else(|| Some(EngineHealth::default()))
+                previous.unwrap_or_else(|| Some(DockerHealthResult::default()))
             }
         }
     }
@@ -309,7 +310,7 @@ impl DockerWatcher {
 
 /// Whether the instance's health follows Docker's own health check.
 pub(super) fn has_docker_check(instance: &Instance) -> bool {
-    instance.check.kind.as_deref() == Some(labels::DOCKER_CHECK_KIND)
+    instance.check.kind.as_deref() == Some(labels::DOCKER_HEALTH_CHECK_KIND)
 }
 
 /// The notice that the diagnostics show for a paused container.
@@ -318,7 +319,7 @@ const PAUSED_NOTICE: &str =
 
 /// Keeps the previous port order if the ports are the same. Docker may reorder them after any state
 /// change, which must not change the record.
-fn keep_port_order(instance: &mut Instance, previous: &Instance) {
+fn keep_previous_port_order(instance: &mut Instance, previous: &Instance) {
     if sorted_ports(instance) == sorted_ports(previous) {
         instance.service.ports.clone_from(&previous.service.ports);
     }
@@ -342,15 +343,15 @@ mod tests {
         let instance = |ports: [u16; 2]| {
             let port = |number| json!({"PrivatePort": number, "PublicPort": number, "Type": "tcp"});
             let container = parse(json!({"Id": "aaaaaaaaaaaa", "Ports": ports.map(port)}));
-            let mapped = labels::map_container(&container, context());
+            let mapped = labels::convert_container_to_instance(&container, context());
             mapped.instance.unwrap()
         };
         let first = instance([80, 443]);
         let mut swapped = instance([443, 80]);
-        keep_port_order(&mut swapped, &first);
+        keep_previous_port_order(&mut swapped, &first);
         assert_eq!(swapped, first);
         let mut other = instance([443, 81]);
-        keep_port_order(&mut other, &first);
+        keep_previous_port_order(&mut other, &first);
         assert_eq!(other, instance([443, 81]));
     }
 }

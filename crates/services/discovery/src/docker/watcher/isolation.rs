@@ -43,11 +43,11 @@ use net::{
     address_ownership::has_lost_address,
     interfaces::{bridge_port, interfaces, source_address_for},
 };
-use sys::task::sleep_until_some;
+use sys::task::sleep_until_or_forever;
 
 /// Network drivers that isolate containers from their host. The names are also the kernel's
 /// interface types.
-const ISOLATED_DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
+const HOST_ISOLATING_NETWORK_DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
 const ALWAYS_PASSING_CHECK_KIND: &str = "AlwaysSuccessful";
 
@@ -56,7 +56,7 @@ const SWARM_INGRESS_NETWORK: &str = "ingress";
 /// Podman's user-mode networking modes, in which a container has no address of its own.
 const USER_MODE_NETWORK_NAMES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
-const TESTED_ADDRESSES_MAX: usize = 4;
+const TESTED_IPS_PER_CONTAINER_MAX: usize = 4;
 /// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
 /// response takes microseconds.
 const FIRST_REACHABILITY_TEST_TIMEOUT: Duration = Duration::from_millis(100);
@@ -103,8 +103,8 @@ enum DaemonLocation {
 }
 
 /// The next step of the reachability tests: a new round is due, or one test has finished. Handled
-/// by [`DockerWatcher::handle_reachability_step`].
-pub(super) enum ReachabilityStep {
+/// by [`DockerWatcher::handle_reachability_test_event`].
+pub(super) enum ReachabilityTestEvent {
     Round,
     Tested(Box<(ReachabilityTarget, Reachability)>),
 }
@@ -112,11 +112,11 @@ pub(super) enum ReachabilityStep {
 impl ReachabilityTests {
     /// Waits until the next round of reachability tests is due, or a running test has finished.
     /// Cancel safe.
-    pub(super) async fn next_step(&mut self) -> ReachabilityStep {
+    pub(super) async fn next_event(&mut self) -> ReachabilityTestEvent {
         tokio::select! {
-            () = sleep_until_some(self.next_round), if self.running.is_empty() => ReachabilityStep::Round,
+            () = sleep_until_or_forever(self.next_round), if self.running.is_empty() => ReachabilityTestEvent::Round,
             Some(tested) = self.running.join_next() => {
-                tested.map_or(ReachabilityStep::Round, |tested| ReachabilityStep::Tested(Box::new(tested)))
+                tested.map_or(ReachabilityTestEvent::Round, |tested| ReachabilityTestEvent::Tested(Box::new(tested)))
             }
         }
     }
@@ -153,7 +153,7 @@ impl PrivatePortAccess {
     }
 
     /// Whether the fix for the unreachable ports is to publish them with `-p`.
-    fn needs_publish_option(&self, container: &Container) -> bool {
+    fn is_fixed_by_publishing_ports(&self, container: &Container) -> bool {
         let is_elsewhere = matches!(
             self.engine,
             DaemonLocation::Rootless | DaemonLocation::Remote
@@ -168,7 +168,8 @@ impl PrivatePortAccess {
     pub(super) fn port_publishing_edits(&self, container: &Container) -> Vec<ContainerEdit> {
         let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
-            self.reachability.unreachable.contains(port) && self.needs_publish_option(container)
+            self.reachability.unreachable.contains(port)
+                && self.is_fixed_by_publishing_ports(container)
         });
         let publish = |(port, protocol)| match protocol {
             Protocol::Tcp => ContainerEdit::Publish(port, port.to_string()),
@@ -202,7 +203,7 @@ impl PrivatePortAccess {
         let problem = problems::container_warning(container, &fault);
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
-        let problem = problem.clone().with_redacted_headline(&problem.what);
+        let problem = problem.clone().mark_confidential(&problem.what);
         if self.target.addresses.is_empty() && self.engine != DaemonLocation::Remote {
             return Some(
                 problem
@@ -213,7 +214,7 @@ impl PrivatePortAccess {
         // Do not advise granting the agent more privileges if the container is a Swarm task that is
         // only on the ingress network. They would not make it reachable.
         let is_behind_mesh = container
-            .networks()
+            .network_names_and_addresses()
             .map(|(name, _)| name)
             .eq([SWARM_INGRESS_NETWORK]);
         let namespace_error =
@@ -240,7 +241,7 @@ impl PrivatePortAccess {
                 "connect the container to a bridge network that is not isolated".to_owned(),
             ),
         };
-        let (direct, command) = match self.needs_publish_option(container) {
+        let (direct, command) = match self.is_fixed_by_publishing_ports(container) {
             true => (remedy, command),
             false => (direct.as_str(), ""),
         };
@@ -261,7 +262,7 @@ impl DockerWatcher {
     /// IP address. Returns `None` if the container is hidden or has no private ports. A stopping or
     /// paused container (`is_leaving`) keeps its previous result for as long as it owns its
     /// address.
-    pub(super) async fn find_private_ports(
+    pub(super) async fn determine_private_port_access(
         &mut self,
         container: &Container,
         is_leaving: bool,
@@ -322,7 +323,7 @@ impl DockerWatcher {
         container: &Container,
         previous: Option<PrivatePortAccess>,
     ) -> PrivatePortAccess {
-        let mut addresses: Vec<_> = container.subnets().collect();
+        let mut addresses: Vec<_> = container.addresses_with_prefix().collect();
         // Try the ingress network last: a swarm task's address there drops even the task's own
         // connections.
         addresses.sort_by_key(|(network, address)| {
@@ -336,14 +337,18 @@ impl DockerWatcher {
         let observed = observation.map(SocketObserver::ports).unwrap_or_default();
         let inspected = match &previous {
             Some(previous)
-                if previous.reachability.is_direct()
+                if previous.reachability.are_all_ports_directly_reachable()
                     && previous.target.addresses == ips
                     && previous.observed == observed
                     && !previous.is_address_ownership_stale() =>
             {
                 return previous.clone();
             }
-            _ => self.client.inspect(&container.id).await.unwrap_or_default(),
+            _ => self
+                .client
+                .inspect_container_details(&container.id)
+                .await
+                .unwrap_or_default(),
         };
         let engine = self
             .daemon_location()
@@ -373,7 +378,7 @@ impl DockerWatcher {
             // Treat an empty driver name as a possible bridge, since a Docker socket proxy may deny
             // the inspection of the network.
             if engine == DaemonLocation::Host
-                && target.bridged.len() < TESTED_ADDRESSES_MAX
+                && target.bridged.len() < TESTED_IPS_PER_CONTAINER_MAX
                 && ["bridge", ""].contains(&&*self.cached_network(network).await.driver)
             {
                 target.bridged.push(address);
@@ -422,11 +427,12 @@ impl DockerWatcher {
         })
     }
 
-    /// Whether a container, or its Podman pod, uses user-mode networking ([`USER_MODE_NETWORK_NAMES`]).
+    /// Whether a container, or its Podman pod, uses user-mode networking
+    /// ([`USER_MODE_NETWORK_NAMES`]).
     async fn has_user_mode_network(&self, inspected: &ContainerDetails) -> bool {
         let mode = match inspected.network_mode.strip_prefix("container:") {
             Some(owner) => {
-                let owner = self.client.try_inspect(owner).await;
+                let owner = self.client.inspect_container_or_log(owner).await;
                 owner.unwrap_or_default().network_mode
             }
             None => inspected.network_mode.clone(),
@@ -438,9 +444,9 @@ impl DockerWatcher {
 
     /// If a round of reachability tests is due, starts it. If a test has finished and the
     /// container's reachability has changed, schedules a refresh of the container.
-    pub(super) fn handle_reachability_step(&mut self, step: ReachabilityStep) {
-        let ReachabilityStep::Tested(tested) = step else {
-            return self.start_test_round();
+    pub(super) fn handle_reachability_test_event(&mut self, step: ReachabilityTestEvent) {
+        let ReachabilityTestEvent::Tested(tested) = step else {
+            return self.start_reachability_tests();
         };
         let (target, reachability) = *tested;
         let id = short_id(&target.id);
@@ -450,7 +456,7 @@ impl DockerWatcher {
             private.reachability.open_ports = reachability.open_ports;
             // The number of open ports changed. A port that closed may have been replaced by
             // another, so reread the container's sockets.
-            self.invalidate_sockets(id);
+            self.schedule_socket_reread(id);
         }
         let is_serving = self
             .announced
@@ -468,9 +474,9 @@ impl DockerWatcher {
         }
     }
 
-    fn start_test_round(&mut self) {
+    fn start_reachability_tests(&mut self) {
         let targets = self
-            .announced_private_ports()
+            .announced_private_port_access()
             .map(|(_, private)| (private.target.clone(), private.reachability.ip));
         let targets: Vec<_> = targets.collect();
         self.reachability_tests.next_round =
@@ -488,7 +494,7 @@ impl DockerWatcher {
     }
 
     /// The announced containers with private ports, by short ID.
-    pub(super) fn announced_private_ports(
+    pub(super) fn announced_private_port_access(
         &self,
     ) -> impl Iterator<Item = (&str, &PrivatePortAccess)> {
         let announced = self
@@ -502,10 +508,14 @@ impl DockerWatcher {
     async fn cached_network(&mut self, name: &str) -> &Network {
         if !self.networks.contains_key(name) {
             // A Docker socket proxy may deny the request, so a failure is only logged.
-            let network = self.client.network(name).await.unwrap_or_else(|error| {
-                tracing::debug!(network = name, %error, "cannot inspect a network");
-                Network::default()
-            });
+            let network = self
+                .client
+                .inspect_network(name)
+                .await
+                .unwrap_or_else(|error| {
+                    tracing::debug!(network = name, %error, "cannot inspect a network");
+                    Network::default()
+                });
             self.networks.insert(name.to_owned(), network);
         }
         &self.networks[name]
@@ -513,19 +523,22 @@ impl DockerWatcher {
 
     /// Returns a notice for a container with public ports on a macvlan or ipvlan network in which
     /// this host has no interface. The notice includes a fix if the health check needs a
-    /// connection. For a routed bridge, returns [`unrouted_ports_diagnostic`] instead.
-    pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Diagnostic> {
+    /// connection. For a routed bridge, returns [`diagnose_routed_bridge_ports`] instead.
+    pub(super) async fn diagnose_isolated_network(
+        &mut self,
+        container: &Container,
+    ) -> Option<Diagnostic> {
         let network = container.label(labels::NETWORK_LABEL)?;
-        let mut networks = container.networks();
+        let mut networks = container.network_names_and_addresses();
         let address = networks.find(|(name, _)| *name == network)?.1?;
         let address: IpAddr = address.parse().ok()?;
         let described = self.cached_network(network).await;
         if described.has_routed_gateway_mode(address) {
-            return unrouted_ports_diagnostic(container, network);
+            return diagnose_routed_bridge_ports(container, network);
         }
         let driver = described.driver.as_str();
-        let is_isolated =
-            ISOLATED_DRIVERS.contains(&driver) && !is_routed_via_interface_kind(driver, address);
+        let is_isolated = HOST_ISOLATING_NETWORK_DRIVERS.contains(&driver)
+            && !is_routed_via_interface_kind(driver, address);
         let diagnostic = Diagnostic::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
              hosts to use the service, set HealthCheck=Docker, or AlwaysSuccessful if the container has no \
@@ -535,14 +548,16 @@ impl DockerWatcher {
             .label(labels::CHECK_KIND_LABEL)
             .unwrap_or_default();
         let is_kind = |passive: &&str| passive.eq_ignore_ascii_case(kind);
-        is_isolated.then(|| match container.health() {
-            _ if [labels::DOCKER_CHECK_KIND, ALWAYS_PASSING_CHECK_KIND]
+        is_isolated.then(|| match container.healthcheck_result() {
+            _ if [labels::DOCKER_HEALTH_CHECK_KIND, ALWAYS_PASSING_CHECK_KIND]
                 .iter()
                 .any(is_kind) =>
             {
                 diagnostic
             }
-            Some(_) => diagnostic.set_label(labels::CHECK_KIND_LABEL, labels::DOCKER_CHECK_KIND),
+            Some(_) => {
+                diagnostic.set_label(labels::CHECK_KIND_LABEL, labels::DOCKER_HEALTH_CHECK_KIND)
+            }
             None => diagnostic.set_label(labels::CHECK_KIND_LABEL, ALWAYS_PASSING_CHECK_KIND),
         })
     }
@@ -550,7 +565,7 @@ impl DockerWatcher {
 
 /// Returns a diagnostic if the container is on a bridge in gateway mode `routed`, and Docker's
 /// firewall blocks other hosts from a port that has a `ServicePort_` label.
-fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Diagnostic> {
+fn diagnose_routed_bridge_ports(container: &Container, network: &str) -> Option<Diagnostic> {
     let suffixes = container
         .labels()
         .filter_map(|(label, _)| label.strip_prefix(SERVICE_PORT_LABEL_PREFIX));
@@ -564,7 +579,9 @@ fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Dia
         // host port. A port that is listed without any host address therefore still lacks its `-p`
         // option.
         if listed.clone().all(|listed| listed.ip().is_empty()) {
-            let is_udp = listed.next().is_some_and(|listed| listed.kind() == "udp");
+            let is_udp = listed
+                .next()
+                .is_some_and(|listed| listed.protocol_name() == "udp");
             let suffix = if is_udp { "/udp" } else { "" };
             edits.push(ContainerEdit::Publish(port, format!("{port}{suffix}")));
         }

@@ -57,7 +57,7 @@ impl DockerWatcher {
         let (owner, fault) = match network {
             ContainerNetwork::Own => (None, None),
             ContainerNetwork::Shared(owners) => {
-                let fault = self.find_network_fault(container, &owners).await;
+                let fault = self.detect_lost_shared_network(container, &owners).await;
                 (owners.last().copied(), fault)
             }
             ContainerNetwork::Absent(owner) => {
@@ -79,7 +79,7 @@ impl DockerWatcher {
                 Vec::new(),
             ),
             SharedNetworkFault::Lost(_)
-                if labels::is_unlabelled(container, &self.config.naming) =>
+                if labels::lacks_name_and_sidecar_labels(container, &self.config.naming) =>
             {
                 (None, Vec::new())
             }
@@ -92,7 +92,7 @@ impl DockerWatcher {
 
     /// Checks whether `container` has lost the network that it shares with its `owners`. That is
     /// the case if an owner is stopping, or was started later than `container`.
-    async fn find_network_fault(
+    async fn detect_lost_shared_network(
         &self,
         container: &Container,
         owners: &[&Container],
@@ -124,7 +124,10 @@ impl DockerWatcher {
     }
 
     pub(super) async fn running_since(&self, id: &str) -> Option<i64> {
-        self.client.try_inspect(id).await?.running_since
+        self.client
+            .inspect_container_or_log(id)
+            .await?
+            .running_since
     }
 
     /// Explains why the owner of a container's network is not listed; `None` if it is running, or
@@ -140,7 +143,7 @@ impl DockerWatcher {
             container_warning(container, &fault)
         };
         Some(SharedNetworkFault::Lost(
-            match self.client.inspect(owner).await {
+            match self.client.inspect_container_details(owner).await {
                 Ok(inspected) if inspected.running_since.is_none() => {
                     lost("which owns the network, is not running")
                         .with_command(format!("docker start {short} && docker restart {user}"))
@@ -153,7 +156,7 @@ impl DockerWatcher {
     }
 
     /// Whether other containers share the network of container `id`.
-    pub(super) fn has_network_users(&self, id: &str) -> bool {
+    pub(super) fn is_network_shared_by_others(&self, id: &str) -> bool {
         let mut owners = self
             .tracked
             .iter()
@@ -162,8 +165,11 @@ impl DockerWatcher {
     }
 
     /// Refreshes the containers that share the network of container `id`.
-    pub(super) async fn refresh_network_users(&mut self, id: &str) -> Result<(), SessionEnd> {
-        if self.has_network_users(id) {
+    pub(super) async fn refresh_containers_sharing_network(
+        &mut self,
+        id: &str,
+    ) -> Result<(), SessionEnd> {
+        if self.is_network_shared_by_others(id) {
             self.resync().await?;
         }
         Ok(())

@@ -40,8 +40,8 @@ impl DockerWatcher {
         {
             return;
         }
-        self.compose_projects.update(container);
-        self.read_placements().await;
+        self.compose_projects.record_container(container);
+        self.load_placements_if_due().await;
         self.publish_compose_projects();
     }
 
@@ -51,17 +51,17 @@ impl DockerWatcher {
     /// With plain Compose, the network alias makes such a container receive the service's traffic.
     /// In a multi-host project, that traffic goes through a stand-in, which only forwards to
     /// instances. The container therefore has to become an instance to receive it.
-    pub(super) async fn relabel_aliased_one_off(
+    pub(super) async fn relabel_one_off_if_service_alias(
         &mut self,
         container: &Container,
     ) -> Option<Container> {
-        if !compose::is_one_off(container) || !project::has_named_ports(container) {
+        if !compose::is_one_off(container) || !project::is_reachable_via_stand_ins(container) {
             return None;
         }
         let known = &mut self.tracked.entry(&container.id).has_service_alias;
         if known.is_none() {
             // If the inspection fails, the next container listing retries it.
-            let described = Box::pin(self.client.inspect_full(&container.id))
+            let described = Box::pin(self.client.inspect_container(&container.id))
                 .await
                 .ok()?;
             let aliases: Vec<_> = described.network_settings.aliases().cloned().collect();
@@ -72,13 +72,13 @@ impl DockerWatcher {
 
     /// Reads the project placements from Docker's volumes. Does nothing if they were already
     /// requested since the last container listing, or if no Compose container is running.
-    pub(super) async fn read_placements(&mut self) {
+    pub(super) async fn load_placements_if_due(&mut self) {
         if !matches!(self.placements_state, PlacementsReadState::Due)
             || !self.compose_projects.has_containers()
         {
             return;
         }
-        let request = Box::pin(self.client.volumes(&[Filter::Label(PLACEMENT_LABEL)]));
+        let request = Box::pin(self.client.list_volumes(&[Filter::Label(PLACEMENT_LABEL)]));
         self.placements_state = match with_timeout(LIST_VOLUMES_TIMEOUT, request).await {
             Ok(volumes) => {
                 self.compose_projects.placements = StoredPlacement::latest_by_project(&volumes);

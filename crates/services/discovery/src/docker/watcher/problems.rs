@@ -30,14 +30,14 @@ use crate::{Diagnostic, describe_exit};
 const RESTART_LOOP_RECOVERY_UPTIME: Duration = Duration::from_secs(60);
 /// Maximum number of errors listed in a container's problem, and the maximum length of each in
 /// characters.
-const LISTED_ERRORS_MAX: usize = 8;
-const ERROR_CHARS_MAX: usize = 400;
+const ERRORS_PER_PROBLEM_MAX: usize = 8;
+const SHOWN_LABEL_ERROR_CHARS_MAX: usize = 400;
 
 impl DockerWatcher {
     /// Returns a description of how to fix a container's configuration, and a shell command that
     /// does so (empty if there is none). `has_users` is whether other containers share this
     /// container's network.
-    pub(super) async fn remedy_and_command(
+    pub(super) async fn suggest_fix_text_and_command(
         &mut self,
         container: &Container,
         correction: &ContainerCorrection,
@@ -65,7 +65,7 @@ impl DockerWatcher {
         }
         let described = timeout_at(
             self.inspect_deadline,
-            self.client.inspect_raw_with_image(&container.id),
+            self.client.inspect_container_and_image_json(&container.id),
         )
         .await;
         // If the inspection failed or timed out, the next listing retries it.
@@ -76,7 +76,7 @@ impl DockerWatcher {
             &old,
             &image,
             correction,
-            self.config.naming.label(),
+            self.config.naming.service_name_label(),
         ) {
             Ok(line) => (format!("{remedy}; files outside of volumes are lost"), line),
             Err(setting) => (
@@ -102,7 +102,7 @@ impl DockerWatcher {
         }
         let known = &mut self.tracked.entry(&container.id).variables;
         if known.is_none() && Instant::now() < self.inspect_deadline {
-            let request = self.client.inspect_full(&container.id);
+            let request = self.client.inspect_container(&container.id);
             // If the inspection fails, the next container listing retries it.
             let described = timeout_at(self.inspect_deadline, request)
                 .await
@@ -118,7 +118,7 @@ impl DockerWatcher {
     /// Handles a container's start event by recording whether Docker's restart policy caused the
     /// start. The preceding exit event cannot show this, because Docker only decides on a restart
     /// after sending that event.
-    pub(super) async fn detect_policy_restart(&mut self, id: &str) {
+    pub(super) async fn record_restart_by_restart_policy(&mut self, id: &str) {
         let crash = self
             .announced_crashed_instance(short_id(id))
             .and_then(|instance| instance.crash.as_ref());
@@ -127,7 +127,7 @@ impl DockerWatcher {
         if let Some(code) = code.or_else(|| stopped.map(|tracked| tracked.exit_code))
             && self
                 .client
-                .inspect(id)
+                .inspect_container_details(id)
                 .await
                 .is_ok_and(|container| container.is_restarted)
             && let Ok(listing) = self.client.list_running_by_id(id).await
@@ -138,7 +138,7 @@ impl DockerWatcher {
     }
 
     /// Whether a container is in a restart loop.
-    pub(super) fn is_restarting(&self, id: &str) -> bool {
+    pub(super) fn is_in_restart_loop(&self, id: &str) -> bool {
         self.tracked
             .get(id)
             .is_some_and(|tracked| tracked.restart.is_some())
@@ -147,10 +147,10 @@ impl DockerWatcher {
     /// Whether the container may have exited since it was listed, in which case a failed connection
     /// says nothing about its network.
     pub(super) async fn may_have_exited(&self, id: &str) -> bool {
-        if self.is_restarting(id) {
+        if self.is_in_restart_loop(id) {
             return true;
         }
-        let container = match self.client.inspect(id).await {
+        let container = match self.client.inspect_container_details(id).await {
             Ok(container) => container,
             Err(error) => return matches!(error, EngineError::NotFound { .. }),
         };
@@ -164,9 +164,9 @@ impl DockerWatcher {
     }
 
     /// Whether a container is in a restart loop, and was neither stopped nor removed.
-    pub(super) async fn is_still_restarting(&mut self, id: &str) -> bool {
+    pub(super) async fn is_still_in_restart_loop(&mut self, id: &str) -> bool {
         let is_listed = |listing: ContainerListing| !listing.containers.is_empty();
-        self.is_restarting(id)
+        self.is_in_restart_loop(id)
             && self
                 .client
                 .list_running_by_id(id)
@@ -180,7 +180,7 @@ impl DockerWatcher {
         // on their restart policy.
         let is_intended = code == 0
             && !container.has_service_port_labels()
-            && Box::pin(self.client.last_run(&container.id))
+            && Box::pin(self.client.fetch_last_container_run(&container.id))
                 .await
                 .did_work_and_succeeded();
         if is_intended || !self.is_service(container) {
@@ -207,7 +207,7 @@ impl DockerWatcher {
         let crashed = self
             .announced
             .iter()
-            .filter(|(id, _)| !self.is_restarting(id));
+            .filter(|(id, _)| !self.is_in_restart_loop(id));
         let crashes = crashed.filter_map(|(id, instance)| {
             let (crash, service) = (instance.crash.as_ref()?, &instance.service.name);
             let name = &crash.container;
@@ -240,9 +240,9 @@ impl DockerWatcher {
                 instance.crash.is_none() && labels::has_service_name_or_port(instance)
             })
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
-        let mut problems = compose::shared_service_warnings(containers);
+        let mut problems = compose::service_in_many_projects_warnings(containers);
         problems.extend(self.placement_read_problem());
-        problems.extend(self.hidden_sockets_problem());
+        problems.extend(self.invisible_processes_problem());
         self.projects.set(problems);
         let projects = self.compose_projects.local_projects();
         let instances = self.announced.values();
@@ -252,8 +252,8 @@ impl DockerWatcher {
             .filter(|service| !projects.uncovered.contains_key(service))
             .collect();
         self.config.host_tx.send_if_modified(|host| {
-            let is_changed = host.unshared_services != unshared || host.projects != projects;
-            host.unshared_services = unshared;
+            let is_changed = host.plain_compose_services != unshared || host.projects != projects;
+            host.plain_compose_services = unshared;
             host.projects = projects;
             is_changed
         });
@@ -268,18 +268,23 @@ pub(super) fn container_warning(container: &Container, fault: &str) -> Problem {
 
 /// Combines a container's diagnostics into one problem, without a remedy; `None` if there are none.
 pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) -> Option<Problem> {
-    let truncated =
-        |diagnostic: &Diagnostic| diagnostic.text.chars().take(ERROR_CHARS_MAX).collect();
+    let truncated = |diagnostic: &Diagnostic| {
+        diagnostic
+            .text
+            .chars()
+            .take(SHOWN_LABEL_ERROR_CHARS_MAX)
+            .collect()
+    };
     let texts: Vec<String> = diagnostics
         .iter()
-        .take(LISTED_ERRORS_MAX)
+        .take(ERRORS_PER_PROBLEM_MAX)
         .map(truncated)
         .collect();
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
     let headline = container_warning(container, "its settings are invalid").what;
     (!texts.is_empty())
-        .then(|| container_warning(container, &texts.join("; ")).with_redacted_headline(&headline))
+        .then(|| container_warning(container, &texts.join("; ")).mark_confidential(&headline))
 }
 
 /// Builds the problem for a port that Docker cannot publish on this host's address

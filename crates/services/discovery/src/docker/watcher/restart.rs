@@ -66,7 +66,7 @@ impl DockerWatcher {
             mem::replace(&mut self.restart, DaemonRestartState::Exited)
         {
             self.announced = withdrawn;
-            self.publish_derived_state();
+            self.publish_status_and_host_state();
             for instance in self.announced.values() {
                 self.send(SourceEvent::Apply(instance.clone())).await?;
             }
@@ -78,16 +78,18 @@ impl DockerWatcher {
     /// without Docker. Such a container can stay announced until it exits.
     fn is_stopping_with_known_process(&self, id: &str) -> bool {
         self.is_stopping(id)
-            && self.announced_private_ports().any(|(other, private)| {
-                other == id
-                    && matches!(
-                        private.address_ownership,
-                        AddressOwnership::Known {
-                            process: Some(_),
-                            ..
-                        }
-                    )
-            })
+            && self
+                .announced_private_port_access()
+                .any(|(other, private)| {
+                    other == id
+                        && matches!(
+                            private.address_ownership,
+                            AddressOwnership::Known {
+                                process: Some(_),
+                                ..
+                            }
+                        )
+                })
     }
 
     /// Withdraws a container for which no exit event arrived.
@@ -117,7 +119,7 @@ impl DockerWatcher {
             endpoint = %self.config.endpoint,
             "docker engine starting: withdrawing {} until it lists its containers", pluralize(withdrawn.len(), "instance")
         );
-        self.publish_derived_state();
+        self.publish_status_and_host_state();
         for id in withdrawn.keys().cloned() {
             self.send(SourceEvent::Delete { id }).await?;
         }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use docker::Container;
-use net::container_sockets::HOST_PROC;
+use net::container_sockets::HOST_PROCFS_MOUNT;
 use problem::Problem;
 use sys::text::format_list_up_to;
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::Instance;
 
 /// Maximum time for which polling the sockets of several containers may delay event handling.
 /// Containers that were not polled in that time are polled in the next batch.
-const POLL_BATCH_TIME_LIMIT: Duration = Duration::from_millis(20);
+const SOCKET_POLL_BATCH_TIME_LIMIT: Duration = Duration::from_millis(20);
 /// Maximum number of services that one problem message names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
@@ -30,14 +30,14 @@ impl DockerWatcher {
     /// previous agent announced.
     pub(super) async fn start_socket_observer(&mut self, container: &Container) {
         let id = &container.id;
-        let is_wanted =
-            project::has_named_ports(container) && !labels::is_hidden_from_discovery(container);
+        let is_wanted = project::is_reachable_via_stand_ins(container)
+            && !labels::is_hidden_from_discovery(container);
         if !is_wanted || self.tracked.entry(id).observation.is_some() {
             return;
         }
         let process = self
             .client
-            .try_inspect(id)
+            .inspect_container_or_log(id)
             .await
             .and_then(|inspected| inspected.process);
         let observation = SocketObserver::new(
@@ -46,8 +46,10 @@ impl DockerWatcher {
             container.is_up_under_a_minute(),
             Instant::now(),
         );
-        self.tracked.entry(id).observation = poll_batch(vec![observation]).await.pop();
-        self.schedule_poll();
+        self.tracked.entry(id).observation = poll_sockets_within_time_limit(vec![observation])
+            .await
+            .pop();
+        self.schedule_next_socket_poll();
     }
 
     /// Adds a container's listening sockets to its instance.
@@ -83,21 +85,23 @@ impl DockerWatcher {
         if let Some(observation) =
             known.take_if(|known| known.visibility == ProcessVisibility::Visible)
         {
-            *known = poll_batch(vec![observation]).await.pop();
-            self.schedule_poll();
+            *known = poll_sockets_within_time_limit(vec![observation])
+                .await
+                .pop();
+            self.schedule_next_socket_poll();
         }
     }
 
     /// Schedules an immediate read of a container's socket tables. Used when a sign other than the
     /// socket counters, such as a connection test, suggests that the sockets have changed.
-    pub(super) fn invalidate_sockets(&mut self, id: &str) {
+    pub(super) fn schedule_socket_reread(&mut self, id: &str) {
         if let Some(observation) = &mut self.tracked.entry(id).observation {
-            observation.invalidate(Instant::now());
-            self.schedule_poll();
+            observation.force_read_on_next_poll(Instant::now());
+            self.schedule_next_socket_poll();
         }
     }
 
-    fn schedule_poll(&mut self) {
+    fn schedule_next_socket_poll(&mut self) {
         self.poll_at = self
             .socket_observers()
             .map(|(_, observation)| observation.due_at)
@@ -109,8 +113,8 @@ impl DockerWatcher {
         let now = Instant::now();
         let all = self.socket_observers().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
-        self.forced_reads.assign_due_reads(&mut due, now);
-        for polled in poll_batch(due).await {
+        self.forced_reads.force_due_socket_reads(&mut due, now);
+        for polled in poll_sockets_within_time_limit(due).await {
             let Some(known) = &mut self.tracked.entry(&polled.id).observation else {
                 continue;
             };
@@ -121,12 +125,12 @@ impl DockerWatcher {
                 self.publish_compose_projects();
             }
         }
-        self.schedule_poll();
+        self.schedule_next_socket_poll();
         Ok(())
     }
 
     /// Returns a problem if the agent cannot see the processes of some containers.
-    pub(super) fn hidden_sockets_problem(&self) -> Option<Problem> {
+    pub(super) fn invisible_processes_problem(&self) -> Option<Problem> {
         let hidden = self
             .socket_observers()
             .filter(|(_, observation)| observation.visibility == ProcessVisibility::Hidden);
@@ -139,7 +143,7 @@ impl DockerWatcher {
             return None;
         }
         let remedy = match sys::process::container::own_container_id() {
-            Some(_) => format!("start the agent's container with -v /proc:{HOST_PROC}:ro"),
+            Some(_) => format!("start the agent's container with -v /proc:{HOST_PROCFS_MOUNT}:ro"),
             None => "run the agent where /proc shows the containers' processes and their cgroups"
                 .to_owned(),
         };
@@ -163,15 +167,17 @@ impl DockerWatcher {
     }
 }
 
-/// Polls the containers' sockets on a blocking thread, and stops once [`POLL_BATCH_TIME_LIMIT`] is
-/// used up. The first container is always polled.
-async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
+/// Polls the containers' sockets on a blocking thread, and stops once
+/// [`SOCKET_POLL_BATCH_TIME_LIMIT`] is used up. The first container is always polled.
+async fn poll_sockets_within_time_limit(
+    mut observations: Vec<SocketObserver>,
+) -> Vec<SocketObserver> {
     let now = Instant::now();
     let polled = sys::task::spawn_blocking(move || {
         let start = std::time::Instant::now();
         for observation in &mut observations {
             observation.poll(now);
-            if start.elapsed() > POLL_BATCH_TIME_LIMIT {
+            if start.elapsed() > SOCKET_POLL_BATCH_TIME_LIMIT {
                 break;
             }
         }

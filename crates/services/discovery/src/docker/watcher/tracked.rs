@@ -19,10 +19,10 @@ use problem::Problem;
 use tokio::time::Instant;
 
 use super::{
-    super::{labels::variables::Variables, observation::SocketObserver},
+    super::{labels::variables::EnvVariables, observation::SocketObserver},
     isolation::PrivatePortAccess,
 };
-use crate::EngineHealth;
+use crate::DockerHealthResult;
 
 /// Time after which listings are expected to reflect an event.
 const LISTING_LAG_MAX: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ pub(super) struct TrackedContainer {
     pub(super) exit_code: i64,
     /// Whether Docker reported an OOM kill during the latest run.
     pub(super) is_out_of_memory: bool,
-    pub(super) health: KnownHealth,
+    pub(super) health: LastKnownDockerHealth,
     /// If the container is in a restart loop: when the loop counts as over, and the problem to
     /// report.
     pub(super) restart: Option<(Instant, Problem)>,
@@ -54,7 +54,7 @@ pub(super) struct TrackedContainer {
     /// because building it requires an inspection.
     pub(super) cached_fix: Option<CachedFixSuggestion>,
     /// The environment variables that resemble labels; `None` until inspected.
-    pub(super) variables: Option<Variables>,
+    pub(super) variables: Option<EnvVariables>,
     /// For a one-off container, whether it has its service's name as a network alias; `None` until
     /// inspected.
     pub(super) has_service_alias: Option<bool>,
@@ -89,17 +89,17 @@ pub(super) enum EventOverride {
 
 /// The last known result of a container's Docker health check.
 #[derive(Debug, Clone, Default)]
-pub(super) enum KnownHealth {
+pub(super) enum LastKnownDockerHealth {
     /// The container must be inspected to get the result.
     #[default]
     Unknown,
     NoCheck,
-    Checked(EngineHealth),
+    Checked(DockerHealthResult),
 }
 
 /// State of a container in a complete listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListedState {
+pub(super) enum ListedContainerState {
     /// The container is running, paused or restarting.
     Running {
         /// Whether the listing includes the health check result.
@@ -155,7 +155,7 @@ impl TrackedContainers {
     }
 
     /// When the next [`EventOverride`] expires. The containers must then be listed again.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
+    pub(super) fn next_override_expiry(&self) -> Option<Instant> {
         self.0
             .values()
             .filter_map(TrackedContainer::override_expires_at)
@@ -166,7 +166,7 @@ impl TrackedContainers {
     /// state contradicts an earlier event.
     pub(super) fn apply_listing(
         &mut self,
-        listing: &BTreeMap<&str, ListedState>,
+        listing: &BTreeMap<&str, ListedContainerState>,
         now: Instant,
     ) -> Vec<(ContainerId, ListingContradiction)> {
         let mut contradictions = Vec::new();
@@ -191,7 +191,7 @@ impl TrackedContainer {
         self.is_stopped = false;
         self.exit_code = 0;
         self.is_out_of_memory = false;
-        self.health = KnownHealth::Unknown;
+        self.health = LastKnownDockerHealth::Unknown;
         self.private = None;
         self.observation = None;
     }
@@ -200,7 +200,7 @@ impl TrackedContainer {
     pub(super) fn on_exit(&mut self, now: Instant) {
         self.is_stopped |= self.is_stopping(now);
         self.event_override = Some((EventOverride::Ended, now + LISTING_LAG_MAX));
-        self.health = KnownHealth::Unknown;
+        self.health = LastKnownDockerHealth::Unknown;
         self.connected_at = None;
         self.private = None;
         self.observation = None;
@@ -208,9 +208,13 @@ impl TrackedContainer {
 
     /// Updates the container's state from a new container listing. If the listing contradicts an
     /// earlier event, returns the contradiction.
-    fn apply_listing(&mut self, listed: ListedState, now: Instant) -> Option<ListingContradiction> {
+    fn apply_listing(
+        &mut self,
+        listed: ListedContainerState,
+        now: Instant,
+    ) -> Option<ListingContradiction> {
         let in_effect = self.event_override(now);
-        let ListedState::Running { has_health } = listed else {
+        let ListedContainerState::Running { has_health } = listed else {
             *self = Self {
                 is_stopped: self.is_stopped || self.is_stopping(now),
                 // Keep the time of the network event, as the container may be about to start.
@@ -226,7 +230,7 @@ impl TrackedContainer {
         self.connected_at = None;
         if !has_health {
             // A health event may have been missed, so inspect again.
-            self.health = KnownHealth::Unknown;
+            self.health = LastKnownDockerHealth::Unknown;
         }
         let (expired, _) = self.event_override.take_if(|(_, until)| *until <= now)?;
         match expired {
@@ -286,7 +290,7 @@ mod tests {
 
     use super::*;
 
-    const RUNNING: ListedState = ListedState::Running { has_health: true };
+    const RUNNING: ListedContainerState = ListedContainerState::Running { has_health: true };
 
     #[test]
     fn end_overrides_listings_until_they_must_reflect_it() {
@@ -302,7 +306,10 @@ mod tests {
         assert_eq!(contradiction, Some(ListingContradiction::StillListed));
         assert_eq!(tracked.override_expires_at(), None);
         tracked.on_exit(later);
-        assert_eq!(tracked.apply_listing(ListedState::Stopped, later), None);
+        assert_eq!(
+            tracked.apply_listing(ListedContainerState::Stopped, later),
+            None
+        );
         assert_eq!(tracked.override_expires_at(), None);
         tracked.on_exit(later);
         tracked.on_start();
@@ -331,7 +338,10 @@ mod tests {
         let now = Instant::now();
         let ends: [fn(&mut TrackedContainer, Instant); 2] =
             [TrackedContainer::on_exit, |tracked, now| {
-                assert_eq!(tracked.apply_listing(ListedState::Stopped, now), None);
+                assert_eq!(
+                    tracked.apply_listing(ListedContainerState::Stopped, now),
+                    None
+                );
             }];
         for end in ends {
             let mut tracked = TrackedContainer::default();
@@ -363,7 +373,7 @@ mod tests {
                     _ => tracked.connected_at = Some(SystemTime::UNIX_EPOCH),
                 }
             }
-            let state = |runs| if runs { RUNNING } else { ListedState::Stopped };
+            let state = |runs| if runs { RUNNING } else { ListedContainerState::Stopped };
             let listing = listed.iter().map(|(index, runs)| (short_id(&ids[*index]), state(*runs)));
             let listing: BTreeMap<_, _> = listing.collect();
             containers.apply_listing(&listing, now);

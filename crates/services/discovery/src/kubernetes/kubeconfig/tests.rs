@@ -35,7 +35,7 @@ fn write(directory: &Path, cluster: &Value, user: &Value) -> PathBuf {
 }
 
 async fn read(path: &Path) -> Result<ClusterCredentials, String> {
-    read_credentials(path, &mut PluginRunner::default()).await
+    read_credentials(path, &mut CredentialPluginRunner::default()).await
 }
 
 /// Lists the cluster of a kubeconfig, and returns the number of instances.
@@ -210,7 +210,7 @@ async fn exec_plugin_runs_again_after_a_change_or_expiry() {
     let cache = CredentialCache::new(ApiAccess::Kubeconfig(path));
     let runs = async || {
         let credentials = cache.current().await.unwrap();
-        cache.discard(&credentials, false).await;
+        cache.discard_failed_credentials(&credentials, false).await;
         fs::read_to_string(&runs).unwrap().lines().count()
     };
     assert_eq!((runs().await, runs().await), (1, 1));
@@ -406,14 +406,14 @@ clusters:
   cluster:
     server: \"secret\"
 ";
-    assert!(parse::<File>(text.as_bytes()).is_ok());
+    assert!(parse::<KubeconfigFile>(text.as_bytes()).is_ok());
     for (at, _) in text.char_indices() {
         let (before, after) = text.split_at(at);
         for inserted in [
             "\"", "'", "\t", "{", "]", ": ", "- ", "@", "*", "!", "%", "&", "\u{1b}",
         ] {
             let broken = format!("{before}{inserted}{after}");
-            let Err(error) = parse::<File>(broken.as_bytes()) else {
+            let Err(error) = parse::<KubeconfigFile>(broken.as_bytes()) else {
                 continue;
             };
             assert!(!error.contains("secret"), "{error}\n{broken}");
@@ -431,7 +431,7 @@ clusters:
         ("users:\n- name: \u{fc}\u{1b}\n", "line 2 column 10"),
         ("users:\n- name: a\n\tuser: secret\n", "line 3 column 1"),
     ] {
-        let error = parse::<File>(broken.as_bytes()).err().unwrap();
+        let error = parse::<KubeconfigFile>(broken.as_bytes()).err().unwrap();
         assert!(
             error.contains(place) && !error.contains("secret"),
             "{error}"

@@ -326,6 +326,6 @@ fn annotations_set_the_balancing() {
     });
     let (_, update) = store(None, vec![annotated]);
     let traits = &announced(&update)[0].service.tags;
-    assert_eq!(traits.sticky().unwrap().to_string(), "header:x-user");
+    assert_eq!(traits.sticky_mode().unwrap().to_string(), "header:x-user");
     assert!(traits.is_backup() && traits.closes_connections_on_failure());
 }

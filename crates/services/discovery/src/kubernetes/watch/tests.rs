@@ -98,7 +98,7 @@ fn cached_listing_has_one_page() {
     list_watch.receive_page(nothing).unwrap();
     assert_eq!(drain(&mut list_watch), ["init", "done"]);
     // Another server's cache may be older, so it does not count any more.
-    list_watch.relist();
+    list_watch.restart_with_full_listing();
     let path = "/api/v1/namespaces/shop/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, path);
 }
@@ -109,13 +109,13 @@ fn expired_continue_token_restarts_without_pages() {
     let start = list_watch.next_request();
     let first = body("list-page-1");
     list_watch.receive_page(first.as_bytes()).unwrap();
-    let error = list_watch.receive_error(410, body("410-continue").as_bytes());
+    let error = list_watch.handle_error_response(410, body("410-continue").as_bytes());
     // Only an expired watch is retried without backoff.
     let is_refused = |error| matches!(error, WatchError::Refused { code: 410, .. });
     assert!(is_refused(error));
     let whole = "/api/v1/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, whole);
-    let error = list_watch.receive_error(410, body("410-continue").as_bytes());
+    let error = list_watch.handle_error_response(410, body("410-continue").as_bytes());
     assert!(is_refused(error));
     assert_eq!(list_watch.next_request(), start);
     list_watch.receive_page(first.as_bytes()).unwrap();
@@ -193,7 +193,7 @@ fn bookmark_advances_the_version_without_an_event() {
 #[test]
 fn expired_watch_causes_a_new_listing() {
     let mut refused = listed();
-    let error = refused.receive_error(410, body("410-continue").as_bytes());
+    let error = refused.handle_error_response(410, body("410-continue").as_bytes());
     assert!(matches!(error, WatchError::Expired), "{error}");
 
     let mut interrupted = listed();
@@ -216,10 +216,12 @@ fn expired_watch_causes_a_new_listing() {
 #[test]
 fn other_errors_keep_the_version() {
     let mut list_watch = listed();
-    let error = list_watch.receive_error(403, br#"{"message":"nodes is forbidden"}"#);
+    let error = list_watch.handle_error_response(403, br#"{"message":"nodes is forbidden"}"#);
     let text = "HTTP status 403: nodes is forbidden";
     assert_eq!(error.to_string(), text);
-    let error = list_watch.receive_error(502, b"<html>\n").to_string();
+    let error = list_watch
+        .handle_error_response(502, b"<html>\n")
+        .to_string();
     assert_eq!(error, "HTTP status 502: <html>");
     let error = json!({ "type": "ERROR", "object": { "code": 500, "message": "etcd" } });
     let error = list_watch
@@ -231,7 +233,7 @@ fn other_errors_keep_the_version() {
 
 #[test]
 fn malformed_response_causes_a_new_listing() {
-    let too_long = "x".repeat(OBJECT_BYTES_MAX + 1);
+    let too_long = "x".repeat(WATCHED_OBJECT_BYTES_MAX + 1);
     for odd in ["no JSON\n", "{}\n", &too_long] {
         let mut list_watch = listed();
         list_watch.receive_watch_bytes(odd.as_bytes()).unwrap_err();

@@ -93,7 +93,9 @@ fn claim_without_a_live_rival_is_in_doubt_while_it_waits_or_the_port_is_reserved
     for (local_state, expected) in [(None, false), (Some(Holding), false), (Some(Waiting), true)] {
         let agent = Agent::with_stored(local_state);
         assert_eq!(
-            agent.local_claims.is_contested(&claim, agent.now()),
+            agent
+                .local_claims
+                .is_waiting_or_reserved_by_other(&claim, agent.now()),
             expected
         );
     }
@@ -101,6 +103,11 @@ fn claim_without_a_live_rival_is_in_doubt_while_it_waits_or_the_port_is_reserved
     agent.see(Status::Alive, ended(wiki()));
     for (second, expected) in [(59, true), (60, false)] {
         let now = agent.at(second).now();
-        assert_eq!(agent.local_claims.is_contested(&claim, now), expected);
+        assert_eq!(
+            agent
+                .local_claims
+                .is_waiting_or_reserved_by_other(&claim, now),
+            expected
+        );
     }
 }

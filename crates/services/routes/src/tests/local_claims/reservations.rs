@@ -50,7 +50,7 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
         for mut agent in [Agent::new(), Agent::behind(&former)] {
             agent
                 .local_claims
-                .record_instance_end(&former, was, agent.now());
+                .record_claims_released(&former, was, agent.now());
             agent.see(Status::Alive, ended(former.clone()));
             let web = web();
             let own = LocalClaimant {
@@ -77,7 +77,7 @@ fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
     );
     agent
         .local_claims
-        .record_instance_end(&former, Workload::Static, agent.now());
+        .record_claims_released(&former, Workload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalClaimant {
@@ -96,7 +96,7 @@ fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     agent.see(Status::Alive, ended(wiki()));
     agent
         .local_claims
-        .record_instance_end(&former, Workload::Static, agent.now());
+        .record_claims_released(&former, Workload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalClaimant {

@@ -85,7 +85,10 @@ fn each_change_of_a_local_state_is_stored_once() {
     ] {
         agent.decide(check, &[]);
         let expected = stored.map(|local_state| (claim(&web()), Some(local_state)));
-        assert_eq!(agent.local_claims.take_changed(), Vec::from_iter(expected));
+        assert_eq!(
+            agent.local_claims.take_changed_claims(),
+            Vec::from_iter(expected)
+        );
     }
 }
 
@@ -97,7 +100,10 @@ fn local_state_is_forgotten_after_two_sweeps_without_an_instance() {
         assert_eq!(agent.local_state(), Some(Holding), "at {second} s");
     }
     agent.at(120).sweep(&[]);
-    assert_eq!(agent.local_claims.take_changed(), [(claim(&web()), None)]);
+    assert_eq!(
+        agent.local_claims.take_changed_claims(),
+        [(claim(&web()), None)]
+    );
 }
 
 #[test]

@@ -95,7 +95,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/inventories/{name}", "inventories", &["documents"])
             .summary("The containers and volumes with data of a Compose project, on all members")
             .text("path", "name", "The name that the project has in Compose.")
-            .json(200, "The answers within 5 s", types.subschema_for::<Inventories>()),
+            .json(200, "The answers within 5 s", types.subschema_for::<ProjectDataInventories>()),
         Operation::new("GET /api/v2/problems", "problems", &["documents"])
             .summary("The problems of the other members, and releases that differ between hosts")
             .json(200, "The answers within 3 s", types.subschema_for::<ClusterProblems>()),
@@ -121,7 +121,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .or(&["BadQuery", "Unavailable"]),
         Operation::new("GET /api/v2/engine", "engine", &["documents"])
             .summary("The container engine that this agent watches")
-            .json(200, "Its identity", types.subschema_for::<EngineIdentity>()),
+            .json(200, "Its identity", types.subschema_for::<DockerDaemonIdentity>()),
         Operation::new("POST /api/v2/homes/{service}", "chooseHome", &["commands"])
             .summary("Lead all callers of a service with data to one host")
             .secured()
@@ -129,7 +129,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .text("query", "host", "A member, or an earlier home.")
             .text("query", "reason", "`command`, the default, or `move` or `restore`.")
             .text("query", "force", "`true` accepts a host that is not known to have had the service.")
-            .json(200, "The decision is recorded", types.subschema_for::<HomeChange>())
+            .json(200, "The decision is recorded", types.subschema_for::<HomeChangeResponse>())
             .json(404, "The service has no data", named("Error"))
             .json(409, "The host has not had the service, or the table of homes is full", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
@@ -137,7 +137,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Forget the home of a service that was removed")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
-            .json(200, "The home is forgotten", types.subschema_for::<HomeChange>())
+            .json(200, "The home is forgotten", types.subschema_for::<HomeChangeResponse>())
             .json(404, "The service has no home", named("Error"))
             .json(409, "The service runs", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected"]),
@@ -232,7 +232,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/changes", "changes", &["news"])
             .summary("Latest changes, oldest first; the agent keeps the last 4,096")
             .parameter("query", "since", "Return only the changes after the one with this id. If the agent no longer has all of them, it returns all that it has.", named("ChangeId"))
-            .json(200, "The changes", types.subschema_for::<Changes>())
+            .json(200, "The changes", types.subschema_for::<InstanceChanges>())
             .or(&["BadQuery"]),
         Operation::new("GET /api/v2/history", "history", &["news"])
             .summary("Events of the last 24 hours on all hosts: deploys, failed checks, drains, members that joined or were lost")

@@ -60,19 +60,19 @@ fn servers() -> impl Strategy<Value = BTreeMap<String, ObservedServer>> {
 }
 
 /// Any state, as manual changes and interrupted batches may leave it.
-fn observed() -> impl Strategy<Value = ObservedState> {
+fn observed() -> impl Strategy<Value = ObservedHaproxyState> {
     let value = prop_oneof![
-        (pool_kinds(), 0u16..5).prop_map(|(kind, number)| Pool { kind, number }.to_string()),
+        (pool_kinds(), 0u16..5).prop_map(|(kind, number)| BackendPool { kind, number }.to_string()),
         Just("elsewhere".to_owned())
     ];
     let ports = collection::btree_map(7999u16..8007, collection::btree_set(value, 1..3), 0..6);
     let strays = collection::vec(Just("0x1".to_owned()), 0..2);
     let pools = collection::btree_map(
-        (pool_kinds(), 0u16..4).prop_map(|(kind, number)| Pool { kind, number }),
+        (pool_kinds(), 0u16..4).prop_map(|(kind, number)| BackendPool { kind, number }),
         servers(),
         0..12,
     );
-    (ports, strays, pools).prop_map(|(ports, strays, pools)| ObservedState {
+    (ports, strays, pools).prop_map(|(ports, strays, pools)| ObservedHaproxyState {
         ports,
         invalid_entries: strays,
         pools,
@@ -80,10 +80,10 @@ fn observed() -> impl Strategy<Value = ObservedState> {
 }
 
 /// Endpoints that connections to a port reach.
-fn reached(observed: &ObservedState, port: u16) -> Option<BTreeSet<SocketAddr>> {
+fn reached(observed: &ObservedHaproxyState, port: u16) -> Option<BTreeSet<SocketAddr>> {
     let values = observed.ports.get(&port)?;
     assert_eq!(values.len(), 1, "{values:?}");
-    let pool: Pool = values.first()?.parse().expect("a port leads to a pool");
+    let pool: BackendPool = values.first()?.parse().expect("a port leads to a pool");
     let ready = observed.pools[&pool]
         .values()
         .filter(|server| server.state == ServerState::Ready);
@@ -113,9 +113,9 @@ proptest! {
             }
             let addresses = desired_backend.targets.iter().map(|server| server.address).collect();
             prop_assert_eq!(reached(&after, *port), Some(addresses));
-            let pool: Pool = after.ports[port].first().unwrap().parse().unwrap();
+            let pool: BackendPool = after.ports[port].first().unwrap().parse().unwrap();
             prop_assert_eq!(pool.kind, desired_backend.kind);
-            for servers in pool.with_grpc_counterpart().filter_map(|pool| after.pools.get(&pool)) {
+            for servers in pool.self_and_grpc_pool().filter_map(|pool| after.pools.get(&pool)) {
                 let ready = servers.values().filter(|server| server.state == ServerState::Ready);
                 let weights: BTreeMap<_, _> = ready.map(|server| (server.address, server.weight)).collect();
                 let expected = desired_backend.targets.iter();
@@ -140,8 +140,8 @@ proptest! {
 
     #[test]
     fn port_never_leads_to_another_service(before in desired_backends(), wanted in desired_backends()) {
-        let pools = Pool::all(3, 3);
-        let mut observed = state_after_plan(&ObservedState::default(), &before, pools);
+        let pools = BackendPool::all(3, 3);
+        let mut observed = predict_state_after_plan(&ObservedHaproxyState::default(), &before, pools);
         let mut commands = std::collections::VecDeque::from(plan_commands(&observed, &wanted).changes);
         while let Some(command) = commands.pop_front() {
             observed.apply(&command);
@@ -161,12 +161,12 @@ proptest! {
 
     #[test]
     fn unchanged_server_gets_no_command(before in desired_backends(), wanted in desired_backends()) {
-        let observed = state_after_plan(&ObservedState::default(), &before, Pool::all(6, 6));
+        let observed = predict_state_after_plan(&ObservedHaproxyState::default(), &before, BackendPool::all(6, 6));
         let plan = plan_commands(&observed, &wanted);
         let commands: String = plan.changes.iter().chain(&plan.cleanup).map(|command| format!("{command}  \n")).collect();
         for (port, desired_backend) in &wanted {
             let Some(old) = before.get(port).filter(|old| old.kind == desired_backend.kind) else { continue };
-            let pool: Pool = observed.ports[port].first().unwrap().parse().unwrap();
+            let pool: BackendPool = observed.ports[port].first().unwrap().parse().unwrap();
             for target in old.targets.intersection(&desired_backend.targets) {
                 let (name, _) = find_server(&observed.pools[&pool], target).unwrap();
                 let server = format!(" {pool}/{name} ");
@@ -183,8 +183,8 @@ proptest! {
         let name = desired_server(&endpoint).name;
         prop_assert!(name.len() <= SERVER_NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
-        let pool = Pool { kind: PoolKind::Http, number: 7 };
-        let line = RuntimeCommand::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
+        let pool = BackendPool { kind: PoolKind::Http, number: 7 };
+        let line = AdminSocketCommand::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
         prop_assert_eq!(line, format!("add server h7/{name} 10.0.0.1:80 weight 7"));
     }
 }
@@ -210,14 +210,22 @@ fn shared_address_is_one_server_with_the_largest_weight() {
 #[test]
 fn unchanged_state_needs_no_command() {
     let wanted = backends(&[(80, PoolKind::Http, &[0, 5]), (90, PoolKind::Tcp, &[0, 5])]);
-    let observed = state_after_plan(&ObservedState::default(), &wanted, Pool::all(2, 2));
+    let observed = predict_state_after_plan(
+        &ObservedHaproxyState::default(),
+        &wanted,
+        BackendPool::all(2, 2),
+    );
     assert_eq!(plan_commands(&observed, &wanted), CommandPlan::default());
 }
 
 #[test]
 fn ports_without_a_free_pool_are_reported() {
     let wanted = backends(&[80, 81, 82].map(|port| (port, PoolKind::Tcp, &[0][..])));
-    let observed = state_after_plan(&ObservedState::default(), &wanted, Pool::all(5, 2));
+    let observed = predict_state_after_plan(
+        &ObservedHaproxyState::default(),
+        &wanted,
+        BackendPool::all(5, 2),
+    );
     assert_eq!(observed.ports.keys().copied().collect::<Vec<_>>(), [80, 81]);
     let plan = plan_commands(&observed, &wanted);
     assert_eq!(plan.changes, []);
@@ -228,26 +236,33 @@ fn ports_without_a_free_pool_are_reported() {
 fn returning_endpoint_is_enabled_while_it_drains() {
     let both = backends(&[(80, PoolKind::Tcp, &[0, 1])]);
     let one = backends(&[(80, PoolKind::Tcp, &[0])]);
-    let mut observed = state_after_plan(&ObservedState::default(), &both, Pool::all(0, 1));
+    let mut observed = predict_state_after_plan(
+        &ObservedHaproxyState::default(),
+        &both,
+        BackendPool::all(0, 1),
+    );
     let leaving = plan_commands(&observed, &one);
-    let pool: Pool = "t0".parse().unwrap();
+    let pool: BackendPool = "t0".parse().unwrap();
     let name = || "node-a-1".to_owned();
-    assert_eq!(leaving.changes, [RuntimeCommand::Disable(pool, name())]);
+    assert_eq!(leaving.changes, [AdminSocketCommand::Disable(pool, name())]);
     assert_eq!(
         leaving.cleanup,
-        [RuntimeCommand::DeleteServer(pool, name())]
+        [AdminSocketCommand::DeleteServer(pool, name())]
     );
     observed.apply(&leaving.changes[0]);
     let returning = plan_commands(&observed, &both);
-    assert_eq!(returning.changes, [RuntimeCommand::Enable(pool, name())]);
+    assert_eq!(
+        returning.changes,
+        [AdminSocketCommand::Enable(pool, name())]
+    );
 }
 
 #[test]
 fn names_of_pools_are_read_back_exactly() {
-    for pool in Pool::all(3, 3) {
+    for pool in BackendPool::all(3, 3) {
         assert_eq!(pool.to_string().parse(), Ok(pool));
     }
     for text in ["", "h", "h01", "h+1", "x1", "h70000", "ä1"] {
-        assert_eq!(text.parse::<Pool>(), Err(()), "{text}");
+        assert_eq!(text.parse::<BackendPool>(), Err(()), "{text}");
     }
 }

@@ -10,7 +10,7 @@ use std::{
 use tokio::task::coop;
 
 use super::{
-    buffer::{BUFFER_BYTES, ReadBuffer},
+    buffer::{DEFAULT_BUFFER_BYTES, ReadBuffer},
     chunks::{BodyEncoding, BodySender, ChunkError, ChunkedDecoder, parse_trailers},
     head::Framing,
     socket::{Reader, Writer},
@@ -73,7 +73,7 @@ impl BodyRelay {
                     usize::try_from(*left).map_or(bytes.len(), |left| left.min(bytes.len()));
                 out.extend_from_slice(&bytes[..count]);
                 read_buffer.consume(count);
-                self.record_relayed(count as u64);
+                self.record_relayed_bytes(count as u64);
             }
             RemainingBody::Chunks(chunks) => {
                 let count = chunks.decode(bytes, self.encoding, out)?;
@@ -97,13 +97,13 @@ impl BodyRelay {
     }
 
     /// Like [`Self::move_buffered_bytes`], but waits for input if there is none.
-    pub(super) fn poll_advance(
+    pub(super) fn poll_move_body_bytes(
         &mut self,
         cx: &mut Context<'_>,
         from: &mut Reader<'_>,
         out: &mut Vec<u8>,
     ) -> Poll<io::Result<()>> {
-        if from.buffer.is_empty() && ready!(from.poll_fill(cx, true))? == 0 {
+        if from.buffer.is_empty() && ready!(from.poll_fill_buffer(cx, true))? == 0 {
             return Poll::Ready(self.handle_eof(out));
         }
         Poll::Ready(
@@ -131,8 +131,11 @@ impl BodyRelay {
             if self.is_finished() {
                 return Ok(());
             }
-            let Some(most) = self.passthrough_bytes().filter(|_| from.buffer.is_empty()) else {
-                let advancing = poll_fn(|cx| self.poll_advance(cx, from, out));
+            let Some(most) = self
+                .bytes_to_copy_unparsed()
+                .filter(|_| from.buffer.is_empty())
+            else {
+                let advancing = poll_fn(|cx| self.poll_move_body_bytes(cx, from, out));
                 advancing.await.map_err(CopyError::From)?;
                 continue;
             };
@@ -144,7 +147,7 @@ impl BodyRelay {
             from.half.send_quick_ack();
             let mut left = most;
             let copied = copy::copy_up_to(from.half, to.half, &mut left, moved).await;
-            self.record_relayed(most - left);
+            self.record_relayed_bytes(most - left);
             copied?;
             if left > 0 {
                 self.handle_eof(out).map_err(CopyError::From)?;
@@ -159,7 +162,7 @@ impl BodyRelay {
     pub(super) async fn discard(&mut self, from: &mut Reader<'_>) -> io::Result<()> {
         let mut out = Vec::new();
         while !self.is_finished() {
-            poll_fn(|cx| self.poll_advance(cx, from, &mut out)).await?;
+            poll_fn(|cx| self.poll_move_body_bytes(cx, from, &mut out)).await?;
             out.clear();
             // A fast sender's socket is always ready, so yield explicitly. That lets the timeout
             // fire and the thread's other connections run.
@@ -168,7 +171,7 @@ impl BodyRelay {
         Ok(())
     }
 
-    fn record_relayed(&mut self, count: u64) {
+    fn record_relayed_bytes(&mut self, count: u64) {
         self.data_bytes += count;
         if let RemainingBody::Length(left) = &mut self.left {
             *left -= count;
@@ -196,9 +199,9 @@ impl BodyRelay {
     }
 
     /// Number of body bytes that can be copied without parsing; `None` if that is not worthwhile.
-    fn passthrough_bytes(&self) -> Option<u64> {
+    fn bytes_to_copy_unparsed(&self) -> Option<u64> {
         match self.left {
-            RemainingBody::Length(left) if left >= BUFFER_BYTES as u64 => Some(left),
+            RemainingBody::Length(left) if left >= DEFAULT_BUFFER_BYTES as u64 => Some(left),
             RemainingBody::UntilEnd if self.encoding == BodyEncoding::Plain => Some(u64::MAX),
             _ => None,
         }

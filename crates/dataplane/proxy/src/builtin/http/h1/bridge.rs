@@ -19,7 +19,7 @@ use super::{
         exchange::HttpExchange,
         h2::{
             body::{self, BodyPart, BodySource, H2Body},
-            client::{H2Client, H2Request},
+            client::{H2Request, H2Responder},
         },
         head_error::ParseResult,
         retry::{Attempt, AttemptError},
@@ -28,10 +28,10 @@ use super::{
     body::BodyRelay,
     buffer::WriteBuffer,
     chunks::{BodyEncoding, BodySender},
-    endpoint::H1Endpoint,
+    endpoint::H1EndpointAttempt,
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
-    request::TE_TRAILERS_HEADERS,
+    request::TRAILER_REQUEST_HEADERS,
     response::{ParsedResponseHead, parse_head},
     socket::{Reader, Writer},
 };
@@ -45,7 +45,7 @@ use crate::builtin::{
 };
 
 /// Response head, with the framing of its body.
-pub(in super::super) struct BridgedResponseHead {
+pub(in super::super) struct ResponseHeadForH2Client {
     parts: response::Parts,
     framing: Framing,
     keep_alive: Option<KeepAliveTimeout>,
@@ -56,24 +56,25 @@ pub(in super::super) struct BridgedResponseHead {
 /// # Errors
 /// When the endpoint does not respond.
 pub(in super::super) async fn forward_over_http1(
-    client: &mut H2Client<'_>,
+    client: &mut H2Responder<'_>,
     request: &mut H2Request,
     exchange: &mut HttpExchange<'_>,
     attempt: &Attempt<'_>,
 ) -> Result<(), AttemptError> {
-    let mut link = H1Connection::open(attempt, Instant::now(), None).await?;
+    let mut link = H1Connection::take_from_pool_or_connect(attempt, Instant::now(), None).await?;
     let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
     // All requests of an HTTP/2 client share the endpoint connections, so connection-based
     // authentication (NTLM, Negotiate) lasts for this request only.
-    let _login = has_connection_auth(&request.head.headers)
-        .then(|| link.reserve_for_auth(attempt.upstream()));
+    let _login = has_ntlm_or_negotiate_auth(&request.head.headers)
+        .then(|| link.reserve_for_client_login(attempt.upstream()));
     let progress = UploadProgress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
     let encoding = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
-        let (mut endpoint, to) = H1Endpoint::new(&mut link, attempt, &mut out, &progress);
+        let (mut endpoint, to) = H1EndpointAttempt::new(&mut link, attempt, &mut out, &progress);
         let sending = pin!(async {
-            progress.record_end(send_body(&mut request.body, encoding, &to, &progress).await)
+            progress
+                .record_upload_result(send_body(&mut request.body, encoding, &to, &progress).await)
         });
         let mut upload = Upload::new(sending, &progress);
         let waiting = exchange.await_response_head(
@@ -105,17 +106,17 @@ pub(in super::super) async fn forward_over_http1(
 
 /// Parses a response head. An informational (1xx) response is sent on to the client, and its parsed
 /// value is `None`.
-pub(in super::super) fn parse_head_or_relay_interim(
+pub(in super::super) fn parse_head_and_relay_if_1xx(
     bytes: &[u8],
-    client: &mut H2Client<'_>,
-) -> ParseResult<Option<BridgedResponseHead>> {
+    client: &mut H2Responder<'_>,
+) -> ParseResult<Option<ResponseHeadForH2Client>> {
     parse_head(bytes, client.is_head, |head| {
-        if head.is_interim() {
-            client.send_interim(to_http2(&head));
+        if head.is_interim_response() {
+            client.send_1xx_response(to_h2_response_head(&head));
             return None;
         }
-        Some(BridgedResponseHead {
-            parts: to_http2(&head),
+        Some(ResponseHeadForH2Client {
+            parts: to_h2_response_head(&head),
             framing: head.framing,
             keep_alive: head.keep_alive,
         })
@@ -124,7 +125,7 @@ pub(in super::super) fn parse_head_or_relay_interim(
 
 /// Returns whether the request's credentials authenticate the whole endpoint connection (NTLM,
 /// Negotiate) rather than one request.
-fn has_connection_auth(fields: &HeaderMap) -> bool {
+fn has_ntlm_or_negotiate_auth(fields: &HeaderMap) -> bool {
     let names = [header::AUTHORIZATION, header::PROXY_AUTHORIZATION];
     let mut credentials = names.iter().filter_map(|name| fields.get(name));
     credentials.any(|value| authenticates_connection(value.as_bytes()))
@@ -138,7 +139,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
     }
     for (name, value) in &head.headers {
         if name == header::TE {
-            out.extend_from_slice(TE_TRAILERS_HEADERS);
+            out.extend_from_slice(TRAILER_REQUEST_HEADERS);
         } else {
             write_field(out, name.as_str(), value.as_bytes());
         }
@@ -189,13 +190,13 @@ async fn send_body(
         }
         let written = body::run_while_coalescing_frames(body, to.write(&out)).await;
         written.map_err(CopyError::To)?;
-        progress.record_data(out.len());
+        progress.record_sent_bytes(out.len());
     }
     Ok(())
 }
 
 /// Converts an HTTP/1.1 response head for an HTTP/2 client. Hop-by-hop fields are removed later.
-fn to_http2(head: &ParsedResponseHead<'_>) -> response::Parts {
+fn to_h2_response_head(head: &ParsedResponseHead<'_>) -> response::Parts {
     let mut parts = Response::new(()).into_parts().0;
     parts.status = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
     parts.version = if head.is_1_1 {
@@ -250,7 +251,10 @@ impl BodySource for ResponseBody<'_> {
         }
         let mut out = Vec::new();
         while out.is_empty() && !self.relay.is_finished() {
-            ready!(self.relay.poll_advance(cx, &mut self.from, &mut out))?;
+            ready!(
+                self.relay
+                    .poll_move_body_bytes(cx, &mut self.from, &mut out)
+            )?;
         }
         let is_last = self.relay.is_finished() && self.relay.trailers().is_empty();
         let bytes = out.into();

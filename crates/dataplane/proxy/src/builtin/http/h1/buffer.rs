@@ -17,21 +17,21 @@ use crate::builtin::link::Socket;
 
 /// Initial size of a read buffer in bytes. A buffer grows only to hold a message head that is
 /// longer than this.
-pub(super) const BUFFER_BYTES: usize = 16 * 1024;
+pub(super) const DEFAULT_BUFFER_BYTES: usize = 16 * 1024;
 /// Maximum number of unused read buffers that a thread keeps in its pool. Write buffers have the
 /// same limit.
-const SPARE_BUFFERS_MAX: usize = 32;
+const POOLED_BUFFERS_PER_THREAD_MAX: usize = 32;
 /// Maximum capacity in bytes of a write buffer that is returned to the pool. Larger buffers are
 /// freed.
-const SPARE_BUFFER_BYTES_MAX: usize = 2 * BUFFER_BYTES;
+const POOLED_BUFFER_CAPACITY_MAX: usize = 2 * DEFAULT_BUFFER_BYTES;
 
 thread_local! {
-    static SPARE_BUFFERS: RefCell<SpareBuffers> = const {
-        RefCell::new(SpareBuffers { inputs: Vec::new(), outputs: Vec::new() })
+    static BUFFER_POOL: RefCell<BufferPool> = const {
+        RefCell::new(BufferPool { inputs: Vec::new(), outputs: Vec::new() })
     };
 }
 
-struct SpareBuffers {
+struct BufferPool {
     inputs: Vec<Box<[u8]>>,
     outputs: Vec<Vec<u8>>,
 }
@@ -95,7 +95,7 @@ impl ReadBuffer {
         cx: &mut Context<'_>,
         from: Socket<'_>,
     ) -> Poll<io::Result<usize>> {
-        self.ensure_capacity();
+        self.make_room_for_read();
         let polled = from.poll_read(cx, &mut self.buffer[self.end..]);
         if let Poll::Ready(Ok(count)) = polled {
             self.end += count;
@@ -106,10 +106,10 @@ impl ReadBuffer {
         polled
     }
 
-    fn ensure_capacity(&mut self) {
+    fn make_room_for_read(&mut self) {
         if self.buffer.is_empty() {
-            let spare = SPARE_BUFFERS.with_borrow_mut(|spare| spare.inputs.pop());
-            self.buffer = spare.unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice());
+            let spare = BUFFER_POOL.with_borrow_mut(|spare| spare.inputs.pop());
+            self.buffer = spare.unwrap_or_else(|| vec![0; DEFAULT_BUFFER_BYTES].into_boxed_slice());
             adjust_checked_out_count(1);
         } else if self.end == self.buffer.len() {
             let kept = self.bytes().len();
@@ -130,11 +130,11 @@ impl ReadBuffer {
         if !buffer.is_empty() {
             adjust_checked_out_count(-1);
         }
-        if buffer.len() == BUFFER_BYTES {
+        if buffer.len() == DEFAULT_BUFFER_BYTES {
             // `try_with` fails only while the thread exits, when it needs no spare buffers.
-            let _ = SPARE_BUFFERS.try_with(|spare| {
+            let _ = BUFFER_POOL.try_with(|spare| {
                 let inputs = &mut spare.borrow_mut().inputs;
-                if inputs.len() < SPARE_BUFFERS_MAX {
+                if inputs.len() < POOLED_BUFFERS_PER_THREAD_MAX {
                     inputs.push(buffer);
                 }
             });
@@ -155,7 +155,7 @@ pub(super) struct WriteBuffer(Vec<u8>);
 impl WriteBuffer {
     /// Takes an empty buffer from the pool.
     pub(super) fn new() -> Self {
-        let spare = SPARE_BUFFERS.with_borrow_mut(|spare| spare.outputs.pop());
+        let spare = BUFFER_POOL.with_borrow_mut(|spare| spare.outputs.pop());
         adjust_checked_out_count(1);
         Self(spare.unwrap_or_default())
     }
@@ -179,13 +179,13 @@ impl Drop for WriteBuffer {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0);
         adjust_checked_out_count(-1);
-        if bytes.capacity() == 0 || bytes.capacity() > SPARE_BUFFER_BYTES_MAX {
+        if bytes.capacity() == 0 || bytes.capacity() > POOLED_BUFFER_CAPACITY_MAX {
             return;
         }
         bytes.clear();
-        let _ = SPARE_BUFFERS.try_with(|spare| {
+        let _ = BUFFER_POOL.try_with(|spare| {
             let outputs = &mut spare.borrow_mut().outputs;
-            if outputs.len() < SPARE_BUFFERS_MAX {
+            if outputs.len() < POOLED_BUFFERS_PER_THREAD_MAX {
                 outputs.push(bytes);
             }
         });

@@ -11,14 +11,14 @@ use crate::builtin::http::header_fields::HeaderKind;
 
 /// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in
 /// bytes.
-const EXTENSION_BYTES_MAX: usize = 16 * 1024;
+const CHUNK_EXTENSION_BYTES_MAX: usize = 16 * 1024;
 const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of trailer fields.
 const TRAILER_FIELDS_MAX: usize = 100;
 
 /// Maximum length in bytes of a trailer's name and value in
 /// [`BodyEncoding::ChunksWithShortTrailers`].
-const SHORT_TRAILER_BYTES_MAX: usize = 4000;
+const CURL_SAFE_TRAILER_BYTES_MAX: usize = 4000;
 
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub(super) enum ChunkError {
     SizeTooLarge,
     #[error("a chunk does not end where its size says")]
     End,
-    #[error("the extensions of chunks are longer than {EXTENSION_BYTES_MAX} bytes")]
+    #[error("the extensions of chunks are longer than {CHUNK_EXTENSION_BYTES_MAX} bytes")]
     Extensions,
     #[error("the trailers are malformed or longer than {TRAILER_BYTES_MAX} bytes")]
     Trailers,
@@ -229,7 +229,7 @@ impl ChunkedDecoder {
 
     fn count_extension_byte(&mut self) -> Result<(), ChunkError> {
         self.extension_bytes += 1;
-        if self.extension_bytes > EXTENSION_BYTES_MAX {
+        if self.extension_bytes > CHUNK_EXTENSION_BYTES_MAX {
             return Err(ChunkError::Extensions);
         }
         Ok(())
@@ -258,7 +258,7 @@ impl ChunkedDecoder {
         }
         out.extend_from_slice(b"0\r\n");
         for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
-            let is_short = field.name.len() + field.value.len() <= SHORT_TRAILER_BYTES_MAX;
+            let is_short = field.name.len() + field.value.len() <= CURL_SAFE_TRAILER_BYTES_MAX;
             if is_short || encoding == BodyEncoding::Chunks {
                 super::head::write_field(out, field.name, field.value);
             }

@@ -19,34 +19,37 @@ use super::{
         exchange::{ClientSide, HttpExchange},
         head_error::ParseResult,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{LateUploadOutcome, Upload, UploadProgress, is_success, stall_timeout},
+        upload::{
+            PostResponseUploadOutcome, Upload, UploadProgress, is_success,
+            stall_timeout_after_response,
+        },
     },
-    ClientConnection, ConnectionEnd, ConnectionNextStep, PendingRequest,
+    ClientConnection, ClientConnectionOutcome, ConnectionNextStep, PendingRequest,
     body::BodyRelay,
-    buffer::{BUFFER_BYTES, WriteBuffer},
+    buffer::{DEFAULT_BUFFER_BYTES, WriteBuffer},
     chunks::BodySender,
-    endpoint::H1Endpoint,
+    endpoint::H1EndpointAttempt,
     endpoint_connection::H1Connection,
     head::Framing,
     request::RequestProperties,
-    response::{self, ClientReuse, ResponseMessage, ResponseProperties},
+    response::{self, ClientConnectionReuse, ResponseMessage, ResponseProperties},
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
     http::{deadline_timer::DeadlineTimer, error_responses::ProxyError},
     link::Socket,
-    metrics::call::{CallTracker, EARLY_HALF_CLOSE_WINDOW},
+    metrics::call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
     proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
     tcp::copy::{self, CopyError},
-    upstream::{h1_pool::ConnectionAuth, wait_for_host_loss},
+    upstream::{h1_pool::ConnectionLogin, wait_for_host_loss},
 };
 
 /// Delay before a client's half-close (EOF) is forwarded to the endpoint. Some endpoints abort a
 /// request when they see EOF. The delay gives them time to respond first, in case the client has
 /// merely finished sending and still wants the response.
-const EOF_FORWARD_DELAY: Duration = Duration::from_millis(500);
+const CLIENT_EOF_FORWARD_DELAY: Duration = Duration::from_millis(500);
 
 impl ClientConnection<'_> {
     /// Responds to a request, with an endpoint's response or an error.
@@ -67,11 +70,11 @@ impl ClientConnection<'_> {
             timer: DeadlineTimer(self.timer.0.as_mut()),
             record: pending.record,
         };
-        exchange.attempts.read_affinity(&pending.out[..]);
+        exchange.attempts.read_sticky_session_key(&pending.out[..]);
         exchange.attempts.authenticated_upstream =
             self.login.as_ref().map(|login| login.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
-        let (from, to) = socket::split_counted(
+        let (from, to) = socket::split_with_byte_counters(
             Socket::Tcp(self.client),
             &mut self.read_buffer,
             received,
@@ -79,9 +82,9 @@ impl ClientConnection<'_> {
         );
         let mut request = H1Request {
             out: pending.out,
-            rest: RequestRemainder { from, body },
+            rest: UnreadRequestInput { from, body },
         };
-        let mut client = H1Client {
+        let mut client = H1Responder {
             to,
             address: &self.caller.address,
             port: self.port,
@@ -89,7 +92,7 @@ impl ClientConnection<'_> {
             login: &mut self.login,
             head,
             interim: Vec::new(),
-            next: ConnectionNextStep::End(ConnectionEnd::Reset),
+            next: ConnectionNextStep::End(ClientConnectionOutcome::Reset),
         };
         async move {
             exchange.run(&mut client, &mut request).await;
@@ -99,12 +102,12 @@ impl ClientConnection<'_> {
 }
 
 /// The client side of one HTTP/1.1 request, to which the response is written.
-struct H1Client<'a> {
+struct H1Responder<'a> {
     to: Writer<'a>,
     address: &'a SocketAddr,
     port: &'a ServedPort,
     shared: &'a ProxyState,
-    login: &'a mut Option<ConnectionAuth>,
+    login: &'a mut Option<ConnectionLogin>,
     head: RequestProperties,
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
@@ -117,11 +120,11 @@ struct H1Request<'a> {
     /// Buffer that holds the start of the request for the endpoint, and is then reused for the
     /// response to the client.
     out: WriteBuffer,
-    rest: RequestRemainder<'a>,
+    rest: UnreadRequestInput<'a>,
 }
 
 /// What the client sends after the first read of a request: the rest of the body, and possibly EOF.
-struct RequestRemainder<'a> {
+struct UnreadRequestInput<'a> {
     from: Reader<'a>,
     body: BodyRelay,
 }
@@ -133,23 +136,25 @@ struct CompleteResponse {
     at: Instant,
 }
 
-impl<'a> ClientSide for H1Client<'a> {
+impl<'a> ClientSide for H1Responder<'a> {
     type Request = H1Request<'a>;
     type Head = ResponseProperties;
 
-    async fn attempt_request(
+    async fn forward_request_once(
         &mut self,
         request: &mut H1Request<'a>,
         exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
-        let mut link = H1Connection::open(attempt, attempt.begun, self.login.as_ref()).await?;
+        let mut link =
+            H1Connection::take_from_pool_or_connect(attempt, attempt.begun, self.login.as_ref())
+                .await?;
         if link.login.is_none() {
             // This endpoint connection is not authenticated, so the client's earlier NTLM or
             // Negotiate login, if any, no longer applies. Start a new one if this request has such
             // credentials.
             *self.login = if self.head.authenticates_connection {
-                Some(link.reserve_for_auth(attempt.upstream()))
+                Some(link.reserve_for_client_login(attempt.upstream()))
             } else {
                 None
             };
@@ -164,8 +169,9 @@ impl<'a> ClientSide for H1Client<'a> {
             Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
         };
         if response.head.status == 101 {
-            let tunnel =
-                box_cold_future(self.relay_upgraded(&mut link, request, exchange, attempt));
+            let tunnel = box_cold_future(
+                self.relay_upgraded_connection(&mut link, request, exchange, attempt),
+            );
             if let Err(error) = tunnel.await {
                 tracing::debug!(port = attempt.port.address.port(), endpoint = %attempt.selected.destination(), %error,
                     "an upgraded connection broke");
@@ -177,7 +183,7 @@ impl<'a> ClientSide for H1Client<'a> {
         // reuse it.
         link.pool_if_reusable(response.head.keep_alive, &progress, response.at, attempt);
         if self.to.write(&request.out).await.is_ok() {
-            exchange.record_body(response.body_bytes, true);
+            exchange.record_response_body_end(response.body_bytes, true);
             // Discard any unread part of the request body before reusing the client's connection.
             // Otherwise it would be parsed as the next request.
             let keeps_client = response.head.keeps_client
@@ -199,7 +205,7 @@ impl<'a> ClientSide for H1Client<'a> {
         Poll::Ready(Ok(()))
     }
 
-    fn read_head(
+    fn parse_h1_response_head(
         &mut self,
         bytes: &[u8],
         progress: &UploadProgress,
@@ -211,11 +217,11 @@ impl<'a> ClientSide for H1Client<'a> {
             // Keep the client's connection open even if the proxy wants to close client
             // connections, since closing it now would abort the upload. It is closed after a later
             // response instead.
-            ClientReuse::AfterUpload
-        } else if progress.is_complete() && !self.shared.should_close_clients(self.port) {
-            ClientReuse::Possible
+            ClientConnectionReuse::AfterUpload
+        } else if progress.is_complete() && !self.shared.should_close_after_response(self.port) {
+            ClientConnectionReuse::Possible
         } else {
-            ClientReuse::Never
+            ClientConnectionReuse::Never
         };
         let parsed = response::parse_and_rewrite_head(bytes, &self.head, reuse, out)?;
         Ok(parsed.map(|(length, message)| match message {
@@ -228,7 +234,7 @@ impl<'a> ClientSide for H1Client<'a> {
         }))
     }
 
-    async fn send_error(
+    async fn send_error_response(
         &mut self,
         request: &mut H1Request<'a>,
         error: ProxyError,
@@ -237,7 +243,7 @@ impl<'a> ClientSide for H1Client<'a> {
         let keeps_client = self.head.keeps_alive
             && request.rest.body.is_finished()
             && !error.is_client_error()
-            && !self.shared.should_close_clients(self.port);
+            && !self.shared.should_close_after_response(self.port);
         let out = &mut request.out;
         out.clear();
         response::write_error_head(out, self.head.is_1_1, &error, message.len(), keeps_client);
@@ -249,7 +255,7 @@ impl<'a> ClientSide for H1Client<'a> {
     }
 }
 
-impl H1Client<'_> {
+impl H1Responder<'_> {
     /// Sends the request and receives the response. A response that arrives in one piece is left in
     /// the request's buffer; any other is relayed here. Returns `None` if the response was cut
     /// short.
@@ -263,7 +269,7 @@ impl H1Client<'_> {
     ) -> Result<Option<CompleteResponse>, AttemptError> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= request.rest.body.data_bytes == 0;
-        let (mut endpoint, to) = H1Endpoint::new(link, attempt, &mut request.out, progress);
+        let (mut endpoint, to) = H1EndpointAttempt::new(link, attempt, &mut request.out, progress);
         let started = exchange.attempts.started;
         let sending = pin!(async {
             if progress.has_body {
@@ -279,7 +285,7 @@ impl H1Client<'_> {
         let waiting =
             exchange.await_response_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
         let mut head = waiting.await?;
-        let mut at = exchange.record_head(attempt, head.status);
+        let mut at = exchange.record_response_head(attempt, head.status);
         // Accept a protocol upgrade (status 101) only if the client asked for one and its request
         // has been sent completely.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_complete()) {
@@ -291,7 +297,7 @@ impl H1Client<'_> {
             .iter()
             .flatten()
         {
-            response::add_field(endpoint.out, name, value);
+            response::append_field_to_encoded_head(endpoint.out, name, value);
         }
         let mut body = BodyRelay::new(BodySender::Endpoint, head.framing, head.encoding);
         if let Err(error) = body.move_buffered_bytes(endpoint.from.buffer, endpoint.out) {
@@ -300,7 +306,7 @@ impl H1Client<'_> {
         if !body.is_finished() || !progress.is_complete() {
             let mut download =
                 Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
-            let relayed = upload.run_alongside(download.as_mut()).await;
+            let relayed = upload.run_with_download(download.as_mut()).await;
             drop(download);
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
@@ -308,15 +314,15 @@ impl H1Client<'_> {
                 if matches!(error, CopyError::From(_)) && !progress.has_client_left() {
                     exchange.call.fail();
                 }
-                exchange.record_body(body.data_bytes, false);
+                exchange.record_response_body_end(body.data_bytes, false);
                 return Ok(None);
             }
             if !progress.is_complete()
                 && box_cold_future(self.finish_upload(&mut upload, &mut head, attempt)).await
-                    == LateUploadOutcome::Lost
+                    == PostResponseUploadOutcome::Lost
             {
                 exchange.call.fail();
-                exchange.record_body(body.data_bytes, false);
+                exchange.record_response_body_end(body.data_bytes, false);
                 return Ok(None);
             }
             at = Instant::now();
@@ -335,22 +341,27 @@ impl H1Client<'_> {
         upload: &mut Upload<'_>,
         head: &mut ResponseProperties,
         attempt: &Attempt<'_>,
-    ) -> LateUploadOutcome {
+    ) -> PostResponseUploadOutcome {
         // A client that waits for `100 Continue` and gets an error status instead never sends its
         // body.
         if self.head.expects_continue && !is_success(head.status) {
-            return LateUploadOutcome::Abandoned;
+            return PostResponseUploadOutcome::Abandoned;
         }
         // The response may be delimited by EOF, so shut down the write half now.
         if !head.keeps_client && self.to.half.shutdown().await.is_err() {
-            return LateUploadOutcome::Abandoned;
+            return PostResponseUploadOutcome::Abandoned;
         }
         if head.keep_alive.is_none() {
             upload.progress.record_endpoint_closing();
         }
-        let stall_limit = stall_timeout(head.status, &self.shared.limits);
-        let end = upload.finish(head.status, stall_limit, attempt).await;
-        head.keeps_client &= matches!(end, LateUploadOutcome::Whole | LateUploadOutcome::Declined);
+        let stall_limit = stall_timeout_after_response(head.status, &self.shared.limits);
+        let end = upload
+            .finish_after_response(head.status, stall_limit, attempt)
+            .await;
+        head.keeps_client &= matches!(
+            end,
+            PostResponseUploadOutcome::Whole | PostResponseUploadOutcome::Declined
+        );
         // After an upload that outlasted its response, reuse the endpoint connection only if the
         // client has authenticated it (NTLM, Negotiate).
         head.keep_alive.take_if(|_| self.login.is_none());
@@ -358,7 +369,7 @@ impl H1Client<'_> {
     }
 
     /// Relays bytes in both directions after an endpoint has accepted a protocol upgrade.
-    async fn relay_upgraded(
+    async fn relay_upgraded_connection(
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
@@ -369,7 +380,7 @@ impl H1Client<'_> {
         // hours.
         set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
-        exchange.record_body(0, true);
+        exchange.record_response_body_end(0, true);
         // Drop the access log record, so that its line is written now rather than when the upgraded
         // connection ends.
         exchange.record = None;
@@ -388,12 +399,12 @@ impl H1Client<'_> {
             None,
         )
         .await?;
-        self.next = ConnectionNextStep::End(ConnectionEnd::Closed);
+        self.next = ConnectionNextStep::End(ClientConnectionOutcome::Closed);
         Ok(())
     }
 }
 
-impl RequestRemainder<'_> {
+impl UnreadRequestInput<'_> {
     /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
     /// only with an error. One such error is that the endpoint has left the routes and its host is
     /// gone. This function has to detect a lost host itself, because the endpoint connection has no
@@ -406,8 +417,10 @@ impl RequestRemainder<'_> {
     ) -> Result<(), AttemptError> {
         let sending = async {
             let mut out = WriteBuffer::new();
-            let on_sent = |bytes| progress.record_data(bytes);
-            progress.record_end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
+            let on_sent = |bytes| progress.record_sent_bytes(bytes);
+            progress.record_upload_result(
+                self.body.relay(&mut self.from, to, &mut out, on_sent).await,
+            )?;
             drop(out);
             if progress.is_complete() {
                 self.forward_half_close(to, progress, Instant::now())
@@ -443,13 +456,13 @@ impl RequestRemainder<'_> {
         progress: &UploadProgress,
         waiting_since: Instant,
     ) -> Result<(), AttemptError> {
-        while self.from.buffer.bytes().len() < BUFFER_BYTES {
-            let reading = poll_fn(|cx| self.from.poll_fill(cx, false));
+        while self.from.buffer.bytes().len() < DEFAULT_BUFFER_BYTES {
+            let reading = poll_fn(|cx| self.from.poll_fill_buffer(cx, false));
             let count = reading.await.map_err(|_| ProxyError::ClientGone)?;
             if count == 0 {
-                let has_given_up = waiting_since.elapsed() > EARLY_HALF_CLOSE_WINDOW;
+                let has_given_up = waiting_since.elapsed() > HARMLESS_HALF_CLOSE_WINDOW;
                 progress.has_given_up.store(has_given_up, Relaxed);
-                box_cold_future(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
+                box_cold_future(tokio::time::sleep(CLIENT_EOF_FORWARD_DELAY)).await;
                 progress.is_half_closed.store(true, Relaxed);
                 to.half
                     .shutdown()

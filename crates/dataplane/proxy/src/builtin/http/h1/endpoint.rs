@@ -27,7 +27,7 @@ use crate::{
 
 /// Connection to an endpoint during one attempt.
 #[derive(Debug)]
-pub(super) struct H1Endpoint<'a> {
+pub(super) struct H1EndpointAttempt<'a> {
     attempt: &'a Attempt<'a>,
     progress: &'a UploadProgress,
     pub(super) from: Reader<'a>,
@@ -40,7 +40,7 @@ pub(super) struct H1Endpoint<'a> {
     is_monitoring_host: bool,
 }
 
-impl<'a> H1Endpoint<'a> {
+impl<'a> H1EndpointAttempt<'a> {
     /// Prepares a connection for the request that begins with `out`. Also returns the writer on
     /// which to send the rest of the request body.
     pub(super) fn new(
@@ -67,7 +67,7 @@ impl<'a> H1Endpoint<'a> {
     }
 }
 
-impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
+impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
     type Head = C::Head;
     const IS_MULTIPLEXED: bool = false;
 
@@ -90,14 +90,14 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
         })
     }
 
-    fn poll_head(
+    fn poll_response_head(
         &mut self,
         cx: &mut Context<'_>,
         client: &mut C,
     ) -> Poll<Result<Option<C::Head>, AttemptError>> {
         let failure = loop {
             let parsed = self.from.buffer.parse_head(&mut self.examined, |bytes| {
-                client.read_head(bytes, self.progress, self.out)
+                client.parse_h1_response_head(bytes, self.progress, self.out)
             });
             match parsed {
                 Ok(None) => {}
@@ -112,7 +112,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
                     break response::to_proxy_error(self.from.buffer.bytes(), error).into();
                 }
             }
-            match ready!(self.from.poll_fill(cx, false)) {
+            match ready!(self.from.poll_fill_buffer(cx, false)) {
                 Ok(1..) => {}
                 Err(error) if is_host_unreachable(&error) => break AttemptError::HostLost,
                 // If the endpoint closes after the client's half-close was forwarded, the client is
@@ -128,7 +128,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
 
     /// Enables short TCP timeouts, so that the kernel fails the connection if the endpoint's host
     /// is gone. Always returns `Pending`, since the loss shows up as an I/O error.
-    fn poll_host_loss(&mut self, _: &mut Context<'_>) -> Poll<()> {
+    fn poll_endpoint_host_lost(&mut self, _: &mut Context<'_>) -> Poll<()> {
         if !std::mem::replace(&mut self.is_monitoring_host, true) {
             enable_fast_host_loss_detection(self.from.half.tcp());
         }

@@ -23,7 +23,7 @@ use crate::builtin::{
     socket_options::set_user_timeout,
     upstream::{
         Upstream,
-        h1_pool::{ConnectionAuth, KeepAliveTimeout},
+        h1_pool::{ConnectionLogin, KeepAliveTimeout},
     },
 };
 
@@ -54,10 +54,10 @@ impl H1Connection {
     ///
     /// # Errors
     /// When connecting to the endpoint fails.
-    pub(super) async fn open(
+    pub(super) async fn take_from_pool_or_connect(
         attempt: &Attempt<'_>,
         now: Instant,
-        login: Option<&ConnectionAuth>,
+        login: Option<&ConnectionLogin>,
     ) -> Result<Self, AttemptError> {
         let own =
             login.and_then(|login| Self::take_from_pool(attempt, now, false, Some(login.number)));
@@ -96,16 +96,21 @@ impl H1Connection {
 
     /// Reserves the connection for the client that is logging in on it with NTLM or Negotiate, so
     /// that no other client's request uses it.
-    pub(super) fn reserve_for_auth(&mut self, upstream: &Arc<Upstream>) -> ConnectionAuth {
+    pub(super) fn reserve_for_client_login(&mut self, upstream: &Arc<Upstream>) -> ConnectionLogin {
         static NEXT_LOGIN_ID: AtomicU64 = AtomicU64::new(0);
         let (upstream, number) = (upstream.clone(), NEXT_LOGIN_ID.fetch_add(1, Relaxed));
         self.login = Some(number);
-        ConnectionAuth { upstream, number }
+        ConnectionLogin { upstream, number }
     }
 
     pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {
         let (received, sent) = (&upstream.received_bytes, &upstream.sent_bytes);
-        socket::split_counted(self.stream.socket(), &mut self.read_buffer, received, sent)
+        socket::split_with_byte_counters(
+            self.stream.socket(),
+            &mut self.read_buffer,
+            received,
+            sent,
+        )
     }
 
     /// Returns the connection to the pool after the response, if it can be reused.

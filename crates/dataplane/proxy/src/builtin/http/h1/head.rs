@@ -8,11 +8,11 @@
 use std::mem::MaybeUninit;
 
 use super::super::{
-    HEAD_BYTES_MAX,
+    MESSAGE_HEAD_BYTES_MAX,
     head_error::{HEADER_FIELDS_MAX, HeadError},
 };
 use crate::builtin::http::header_fields::{
-    HeaderKind, authenticates_connection, list_contains, list_items, parse_digits,
+    HeaderKind, authenticates_connection, comma_list_contains, parse_digits, split_comma_list,
 };
 
 /// Maximum total length of the Connection headers, in bytes. The limit bounds the cost of searching
@@ -44,7 +44,7 @@ pub(super) fn with_field_buffers<'a, T>(
 /// # Errors
 /// When `bytes` exceeds the limit.
 pub(super) fn check_head_length(bytes: &[u8]) -> Result<(), HeadError> {
-    if bytes.len() <= HEAD_BYTES_MAX {
+    if bytes.len() <= MESSAGE_HEAD_BYTES_MAX {
         return Ok(());
     }
     Err(if bytes.contains(&b'\n') {
@@ -81,7 +81,7 @@ pub(super) enum Framing {
 
 /// Properties of a message and its connection, according to the fields of the head.
 #[derive(Debug)]
-pub(super) struct HeadInfo<'a> {
+pub(super) struct HeaderSummary<'a> {
     /// Kind of each header field, in the order of the fields.
     pub(super) kinds: &'a [HeaderKind],
     pub(super) length: Option<u64>,
@@ -109,7 +109,7 @@ pub(super) struct HeadInfo<'a> {
     pub(super) keep_alive_secs: Option<u64>,
 }
 
-impl<'a> HeadInfo<'a> {
+impl<'a> HeaderSummary<'a> {
     /// Extracts the message's properties from its header fields, and writes the kind of each field
     /// to `kinds`.
     ///
@@ -164,7 +164,7 @@ impl<'a> HeadInfo<'a> {
                     if connection_bytes > CONNECTION_HEADER_BYTES_MAX {
                         return Err(HeadError::TooLarge);
                     }
-                    for word in list_items(value) {
+                    for word in split_comma_list(value) {
                         if word.eq_ignore_ascii_case(b"close") {
                             info.closes = true;
                         } else if word.eq_ignore_ascii_case(b"keep-alive") {
@@ -184,7 +184,7 @@ impl<'a> HeadInfo<'a> {
                 HeaderKind::Expect => {
                     info.expects_continue |= value.eq_ignore_ascii_case(b"100-continue");
                 }
-                HeaderKind::Te => info.takes_trailers |= list_contains(value, b"trailers"),
+                HeaderKind::Te => info.takes_trailers |= comma_list_contains(value, b"trailers"),
                 HeaderKind::ForwardedProto => info.has_forwarded_proto = true,
                 HeaderKind::Date => info.has_date = true,
                 HeaderKind::Authorization | HeaderKind::ProxyAuthorization => {
@@ -193,7 +193,7 @@ impl<'a> HeadInfo<'a> {
                 HeaderKind::MaxForwards => info.max_forwards = parse_digits(value),
                 HeaderKind::KeepAlive => {
                     let mut limits =
-                        list_items(value).filter_map(|item| item.strip_prefix(b"timeout="));
+                        split_comma_list(value).filter_map(|item| item.strip_prefix(b"timeout="));
                     info.keep_alive_secs = limits.next().and_then(parse_digits);
                 }
                 _ => {}
@@ -205,7 +205,11 @@ impl<'a> HeadInfo<'a> {
 
     /// Returns whether the field at index `at` is forwarded unchanged: it is neither rewritten nor
     /// hop-by-hop.
-    pub(super) fn is_forwarded(&self, fields: &[httparse::Header<'_>], at: usize) -> bool {
+    pub(super) fn is_field_forwarded_unchanged(
+        &self,
+        fields: &[httparse::Header<'_>],
+        at: usize,
+    ) -> bool {
         let kind = self.kinds[at];
         let is_written_anew = matches!(kind, HeaderKind::ContentLength | HeaderKind::Via);
         if is_written_anew || kind.is_hop_by_hop() {
@@ -219,12 +223,12 @@ impl<'a> HeadInfo<'a> {
             .iter()
             .zip(self.kinds)
             .filter(|(_, kind)| **kind == HeaderKind::Connection);
-        !connections.any(|(connection, _)| list_contains(connection.value, name))
+        !connections.any(|(connection, _)| comma_list_contains(connection.value, name))
     }
 
     /// Merges all header fields of this `kind` into one comma-separated line, and appends the item
     /// that `write_last` writes.
-    pub(super) fn write_appended_list_field(
+    pub(super) fn write_list_field_with_extra_item(
         &self,
         kind: HeaderKind,
         name: &str,

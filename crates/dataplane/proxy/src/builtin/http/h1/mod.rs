@@ -62,9 +62,9 @@ use super::{
     non_http,
 };
 use crate::builtin::{
-    access_log::AccessRecord, link::Socket, metrics::call_meter::CallMeter,
-    proxy_state::ProxyState, served_port::ServedPort, tcp::connection::Caller,
-    upstream::h1_pool::ConnectionAuth,
+    access_log::PendingAccessLogEntry, link::Socket, metrics::call_meter::CallMeter,
+    proxy_state::ProxyState, served_port::ServedPort, tcp::connection::ConnectedClient,
+    upstream::h1_pool::ConnectionLogin,
 };
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ pub(in crate::builtin) use self::buffer::checked_out_buffers;
 
 /// How the HTTP/1.1 exchange with a client ended, which determines what happens to its connection.
 #[derive(Debug)]
-pub(super) enum ConnectionEnd {
+pub(super) enum ClientConnectionOutcome {
     /// The connection can be closed normally.
     Closed,
     /// The proxy is done, but the client may still be sending: read on for a while before closing.
@@ -93,7 +93,7 @@ pub(super) enum ConnectionEnd {
 enum ConnectionNextStep {
     /// Read another request. Holds the time at which the response was complete.
     Request(Instant),
-    End(ConnectionEnd),
+    End(ClientConnectionOutcome),
 }
 
 impl ConnectionNextStep {
@@ -101,7 +101,7 @@ impl ConnectionNextStep {
         if keeps_client {
             Self::Request(now)
         } else {
-            Self::End(ConnectionEnd::Linger)
+            Self::End(ClientConnectionOutcome::Linger)
         }
     }
 }
@@ -110,7 +110,7 @@ impl ConnectionNextStep {
 #[derive(Debug)]
 struct ClientConnection<'a> {
     client: &'a mut TcpStream,
-    caller: Caller,
+    caller: ConnectedClient,
     /// Client address that endpoints receive in X-Forwarded-For.
     forwarded_for: Box<str>,
     port: &'a ServedPort,
@@ -118,7 +118,7 @@ struct ClientConnection<'a> {
     shared: &'a ProxyState,
     read_buffer: ReadBuffer,
     timer: DeadlineTimer,
-    login: Option<ConnectionAuth>,
+    login: Option<ConnectionLogin>,
     /// Whether the client may be waiting for the server to speak first.
     may_expect_server_banner: bool,
 }
@@ -133,13 +133,13 @@ struct PendingRequest {
     body: BodyRelay,
     /// Error to respond with instead of forwarding the request.
     rejection: Option<ProxyError>,
-    record: Option<Box<AccessRecord>>,
+    record: Option<Box<PendingAccessLogEntry>>,
     started: Instant,
 }
 
 /// Reason why no request was received.
 enum RequestReadError {
-    End(ConnectionEnd),
+    End(ClientConnectionOutcome),
     Rejected(ProxyError),
 }
 
@@ -148,24 +148,24 @@ enum RequestReadError {
 /// first.
 pub(super) async fn serve_connection(
     client: &mut TcpStream,
-    caller: Caller,
+    caller: ConnectedClient,
     port: &ServedPort,
     meter: &CallMeter,
     shared: &ProxyState,
     is_new: bool,
-) -> ConnectionEnd {
+) -> ClientConnectionOutcome {
     let mut connection = ClientConnection {
         client,
         caller,
         forwarded_for: shared
-            .client_address(caller.address.ip(), port)
+            .forwarded_client_address(caller.address.ip(), port)
             .to_string()
             .into(),
         port,
         meter,
         shared,
         read_buffer: ReadBuffer::default(),
-        timer: DeadlineTimer(Box::pin(deadline_timer::unarmed_sleep())),
+        timer: DeadlineTimer(Box::pin(deadline_timer::sleep_without_deadline())),
         login: None,
         may_expect_server_banner: is_new,
     };
@@ -207,15 +207,15 @@ impl ClientConnection<'_> {
         out.extend_from_slice(text.as_bytes());
         let (_, to) = self.split();
         ConnectionNextStep::End(match to.write(&out).await {
-            Ok(()) => ConnectionEnd::Linger,
-            Err(_) => ConnectionEnd::Reset,
+            Ok(()) => ClientConnectionOutcome::Linger,
+            Err(_) => ClientConnectionOutcome::Reset,
         })
     }
 
     fn split(&mut self) -> (Reader<'_>, Writer<'_>) {
         let counts = &self.port.counts;
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
-        socket::split_counted(
+        socket::split_with_byte_counters(
             Socket::Tcp(self.client),
             &mut self.read_buffer,
             received,
@@ -238,14 +238,14 @@ impl ClientConnection<'_> {
             let bytes = self.read_buffer.bytes();
             if bytes.len() > *searched {
                 if is_first && bytes.starts_with(HTTP2_PREFACE_PREFIX) {
-                    let end = ConnectionEnd::Http2(Bytes::copy_from_slice(bytes));
+                    let end = ClientConnectionOutcome::Http2(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(RequestReadError::End(end)));
                 }
                 if is_first && non_http::is_non_http(bytes) {
-                    let end = ConnectionEnd::NonHttp(Bytes::copy_from_slice(bytes));
+                    let end = ClientConnectionOutcome::NonHttp(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(RequestReadError::End(end)));
                 }
-                match self.read_request(searched) {
+                match self.parse_buffered_request(searched) {
                     Ok(Some(pending)) => return Poll::Ready(Ok(pending)),
                     Ok(None) => {}
                     Err(error) => {
@@ -256,21 +256,23 @@ impl ClientConnection<'_> {
             }
             let is_idle = self.read_buffer.is_empty() && !is_first;
             let (mut from, _) = self.split();
-            let end = match from.poll_fill(cx, false) {
+            let end = match from.poll_fill_buffer(cx, false) {
                 Poll::Ready(Ok(1..)) => {
                     is_begun |= is_idle;
                     continue;
                 }
                 Poll::Ready(Ok(_)) if self.read_buffer.is_empty() => {
-                    RequestReadError::End(ConnectionEnd::Closed)
+                    RequestReadError::End(ClientConnectionOutcome::Closed)
                 }
-                Poll::Ready(_) => RequestReadError::End(ConnectionEnd::Reset),
+                Poll::Ready(_) => RequestReadError::End(ClientConnectionOutcome::Reset),
                 // Shutdown does not wait for further requests.
                 Poll::Pending if self.shared.closing.is_cancelled() => {
-                    RequestReadError::End(ConnectionEnd::Closed)
+                    RequestReadError::End(ClientConnectionOutcome::Closed)
                 }
-                Poll::Pending if is_first && self.poll_silence_timeout(cx, *since).is_ready() => {
-                    RequestReadError::End(ConnectionEnd::Silent)
+                Poll::Pending
+                    if is_first && self.poll_first_byte_timeout(cx, *since).is_ready() =>
+                {
+                    RequestReadError::End(ClientConnectionOutcome::Silent)
                 }
                 Poll::Pending => {
                     // Restart the timer when a request begins, so that the idle time before it does
@@ -294,7 +296,9 @@ impl ClientConnection<'_> {
                     let mut due = *since + interval;
                     while due < deadline && self.timer.poll(cx, Some(due)).is_ready() {
                         if self.shared.has_waiting_clients() {
-                            return Poll::Ready(Err(RequestReadError::End(ConnectionEnd::Closed)));
+                            return Poll::Ready(Err(RequestReadError::End(
+                                ClientConnectionOutcome::Closed,
+                            )));
                         }
                         due += interval;
                     }
@@ -302,7 +306,7 @@ impl ClientConnection<'_> {
                         return Poll::Pending;
                     }
                     if self.read_buffer.is_empty() {
-                        RequestReadError::End(ConnectionEnd::Closed)
+                        RequestReadError::End(ClientConnectionOutcome::Closed)
                     } else {
                         RequestReadError::Rejected(ProxyError::HeadTimeout)
                     }
@@ -314,16 +318,19 @@ impl ClientConnection<'_> {
 
     /// Returns ready when a new client has been silent for so long that it may be waiting for the
     /// server to speak first.
-    fn poll_silence_timeout(&mut self, cx: &mut Context<'_>, since: Instant) -> Poll<()> {
+    fn poll_first_byte_timeout(&mut self, cx: &mut Context<'_>, since: Instant) -> Poll<()> {
         if !self.may_expect_server_banner || !self.read_buffer.is_empty() {
             return Poll::Pending;
         }
-        let silence_max = self.port.protocol.client_first_byte_wait();
+        let silence_max = self.port.protocol.client_first_byte_timeout();
         self.timer.poll(cx, silence_max.map(|limit| since + limit))
     }
 
     /// Returns the request in the read buffer once its head is complete.
-    fn read_request(&mut self, searched: &mut usize) -> Result<Option<PendingRequest>, HeadError> {
+    fn parse_buffered_request(
+        &mut self,
+        searched: &mut usize,
+    ) -> Result<Option<PendingRequest>, HeadError> {
         let read = self.read_buffer.parse_head(searched, |bytes| {
             let started = Instant::now();
             let mut out = WriteBuffer::new();
@@ -332,7 +339,7 @@ impl ClientConnection<'_> {
                 record = self.shared.access_log.as_ref().map(|log| {
                     let protocol = if line.is_1_1 { "HTTP/1.1" } else { "HTTP/1.0" };
                     let request_line = (protocol, line.method, line.target);
-                    AccessRecord::begin(
+                    PendingAccessLogEntry::begin(
                         log,
                         self.port,
                         self.caller.address.ip(),

@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use super::{
     super::head_error::ParseResult,
     head::{
-        Framing, HeadInfo, check_head_length, with_field_buffers, write_field, write_numeric_field,
+        Framing, HeaderSummary, check_head_length, with_field_buffers, write_field,
+        write_numeric_field,
     },
 };
 use crate::builtin::http::{
@@ -17,7 +18,7 @@ use crate::builtin::http::{
 
 /// Headers that ask an endpoint for trailers. TE is hop-by-hop, so Connection has to name it (RFC
 /// 9110, 10.1.4).
-pub(super) const TE_TRAILERS_HEADERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
+pub(super) const TRAILER_REQUEST_HEADERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
 
 /// Properties of a request that are needed until its response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +77,7 @@ pub(super) fn parse_and_rewrite_head(
             return Ok(None);
         };
         let is_1_1 = minor == 1;
-        let info = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
+        let info = HeaderSummary::from_fields(head.headers, kinds, is_1_1)?;
         on_request_line(RequestLine {
             method,
             target,
@@ -110,7 +111,15 @@ pub(super) fn parse_and_rewrite_head(
         match target_for_endpoint(method, target, &info, is_1_1) {
             Ok(target) => {
                 let from_to = (client, server);
-                write_head(method, &target, head.headers, &info, &request, from_to, out);
+                write_forwarded_request_head(
+                    method,
+                    &target,
+                    head.headers,
+                    &info,
+                    &request,
+                    from_to,
+                    out,
+                );
             }
             Err(rejection) => request.rejection = Some(rejection),
         }
@@ -122,7 +131,7 @@ pub(super) fn parse_and_rewrite_head(
 fn target_for_endpoint<'a>(
     method: &str,
     target: &'a str,
-    info: &HeadInfo<'_>,
+    info: &HeaderSummary<'_>,
     is_1_1: bool,
 ) -> Result<RequestTarget<'a>, RequestRejection> {
     if method == "CONNECT" {
@@ -141,11 +150,11 @@ fn target_for_endpoint<'a>(
     Ok(target)
 }
 
-fn write_head(
+fn write_forwarded_request_head(
     method: &str,
     target: &RequestTarget<'_>,
     fields: &[httparse::Header<'_>],
-    info: &HeadInfo<'_>,
+    info: &HeaderSummary<'_>,
     request: &RequestProperties,
     (client, server): (&[u8], SocketAddr),
     out: &mut Vec<u8>,
@@ -166,7 +175,7 @@ fn write_head(
             HeaderKind::MaxForwards => uses_max_forwards(method) && info.max_forwards.is_some(),
             _ => false,
         };
-        if !is_written_anew && info.is_forwarded(fields, at) {
+        if !is_written_anew && info.is_field_forwarded_unchanged(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
@@ -174,7 +183,7 @@ fn write_head(
         write_numeric_field(out, "max-forwards", hops.saturating_sub(1));
     }
     if info.takes_trailers && !request.asks_upgrade {
-        out.extend_from_slice(TE_TRAILERS_HEADERS);
+        out.extend_from_slice(TRAILER_REQUEST_HEADERS);
     }
     if request.asks_upgrade {
         out.extend_from_slice(b"connection: upgrade\r\n");
@@ -185,7 +194,7 @@ fn write_head(
         }
     }
     let add_client = |out: &mut Vec<u8>| out.extend_from_slice(client);
-    info.write_appended_list_field(
+    info.write_list_field_with_extra_item(
         HeaderKind::ForwardedFor,
         "x-forwarded-for",
         fields,
@@ -201,7 +210,7 @@ fn write_head(
         VIA_HTTP_1_0
     };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    info.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
+    info.write_list_field_with_extra_item(HeaderKind::Via, "via", fields, out, sign);
     if info.is_chunked {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
     } else if let Some(length) = info.length {

@@ -11,7 +11,8 @@ use super::{
     chunks::BodyEncoding,
     folding::unfold_header_lines,
     head::{
-        Framing, HeadInfo, check_head_length, with_field_buffers, write_field, write_numeric_field,
+        Framing, HeaderSummary, check_head_length, with_field_buffers, write_field,
+        write_numeric_field,
     },
     request::RequestProperties,
 };
@@ -46,7 +47,7 @@ pub(super) struct ResponseProperties {
 /// Whether a client's connection can serve another request, as far as that is known before the
 /// response arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClientReuse {
+pub(super) enum ClientConnectionReuse {
     Possible,
     /// Reusable only if the rest of the request body can be sent, since the next request follows
     /// it.
@@ -68,7 +69,7 @@ pub(super) struct ParsedResponseHead<'a> {
     pub(super) status: u16,
     reason: &'a str,
     pub(super) fields: &'a [httparse::Header<'a>],
-    pub(super) info: &'a HeadInfo<'a>,
+    pub(super) info: &'a HeaderSummary<'a>,
     pub(super) is_1_1: bool,
     pub(super) framing: Framing,
     /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
@@ -77,7 +78,7 @@ pub(super) struct ParsedResponseHead<'a> {
 
 impl ParsedResponseHead<'_> {
     /// Returns whether the final response is still to come.
-    pub(super) fn is_interim(&self) -> bool {
+    pub(super) fn is_interim_response(&self) -> bool {
         self.status / 100 == 1 && self.status != 101
     }
 }
@@ -93,12 +94,14 @@ pub(super) fn parse_head<T>(
     is_head: bool,
     mut on_head: impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> ParseResult<T> {
-    match parse_unfolded(bytes, is_head, &mut on_head) {
+    match parse_head_rejecting_folds(bytes, is_head, &mut on_head) {
         // httparse reports a folded line as an invalid header name, so only then is unfolding
         // needed.
-        Err(HeadError::Malformed(httparse::Error::HeaderName)) => {
-            parse_unfolded(&unfolded_copy(bytes)?, is_head, &mut on_head)
-        }
+        Err(HeadError::Malformed(httparse::Error::HeaderName)) => parse_head_rejecting_folds(
+            &copy_with_folded_lines_joined(bytes)?,
+            is_head,
+            &mut on_head,
+        ),
         parsed => parsed,
     }
 }
@@ -122,7 +125,7 @@ fn first_field_offset(head: &[u8]) -> usize {
 
 /// Copies a head, with each field on one line.
 #[cold]
-fn unfolded_copy(head: &[u8]) -> Result<Vec<u8>, HeadError> {
+fn copy_with_folded_lines_joined(head: &[u8]) -> Result<Vec<u8>, HeadError> {
     let mut copy = head.to_vec();
     unfold_header_lines(&mut copy[first_field_offset(head)..])?;
     Ok(copy)
@@ -151,7 +154,7 @@ pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
 
 /// Finds the first malformed header line, and returns its field name if it has one.
 fn first_invalid_field_name(head: &[u8]) -> Option<String> {
-    let joined = unfolded_copy(head);
+    let joined = copy_with_folded_lines_joined(head);
     let head = joined.as_deref().unwrap_or(head);
     let mut lines = head[first_field_offset(head)..].split_inclusive(|byte| *byte == b'\n');
     let line = lines.find(|line| {
@@ -167,7 +170,7 @@ fn first_invalid_field_name(head: &[u8]) -> Option<String> {
 
 /// Like [`parse_head`], but rejects header fields that continue on a second line (obsolete line
 /// folding).
-fn parse_unfolded<T>(
+fn parse_head_rejecting_folds<T>(
     bytes: &[u8],
     is_head: bool,
     on_head: &mut impl FnMut(ParsedResponseHead<'_>) -> T,
@@ -191,7 +194,7 @@ fn parse_unfolded<T>(
             return Err(HeadError::Malformed(httparse::Error::Status));
         }
         let is_1_1 = minor == 1;
-        let info = HeadInfo::from_fields(head.headers, kinds, is_1_1)?;
+        let info = HeaderSummary::from_fields(head.headers, kinds, is_1_1)?;
         let framing = match info.length {
             _ if is_head || matches!(status, 101 | 204 | 304) => Framing::Empty,
             _ if info.is_chunked => Framing::Chunked,
@@ -227,13 +230,13 @@ fn parse_unfolded<T>(
 pub(super) fn parse_and_rewrite_head(
     bytes: &[u8],
     request: &RequestProperties,
-    reuse: ClientReuse,
+    reuse: ClientConnectionReuse,
     out: &mut Vec<u8>,
 ) -> ParseResult<ResponseMessage> {
     parse_head(bytes, request.is_head, |head| {
-        if head.is_interim() {
+        if head.is_interim_response() {
             return ResponseMessage::Interim(if request.is_1_1 {
-                encode_interim(&head)
+                encode_1xx_response(&head)
             } else {
                 Vec::new()
             });
@@ -247,18 +250,18 @@ pub(super) fn parse_and_rewrite_head(
             BodyEncoding::ChunksWithShortTrailers
         };
         let is_reused = match reuse {
-            ClientReuse::Possible => true,
+            ClientConnectionReuse::Possible => true,
             // Close the connection: the client got no `100 Continue`, so its next bytes could be
             // either the body or another request.
-            ClientReuse::AfterUpload if request.expects_continue => false,
+            ClientConnectionReuse::AfterUpload if request.expects_continue => false,
             // The upload is still running. After an error status, close the connection, which makes
             // clients such as curl stop uploading. But keep it open if the error status is a step
             // of a connection-based login (NTLM, Negotiate).
-            ClientReuse::AfterUpload => {
+            ClientConnectionReuse::AfterUpload => {
                 head.keep_alive.is_some()
                     && (is_success(head.status) || request.authenticates_connection)
             }
-            ClientReuse::Never => false,
+            ClientConnectionReuse::Never => false,
         };
         let response = ResponseProperties {
             status: head.status,
@@ -270,19 +273,19 @@ pub(super) fn parse_and_rewrite_head(
                 && (has_known_length || encoding != BodyEncoding::Plain),
         };
         out.clear();
-        write_head(&head, request, &response, out);
+        write_forwarded_response_head(&head, request, &response, out);
         ResponseMessage::Response(response)
     })
 }
 
-fn write_head(
+fn write_forwarded_response_head(
     head: &ParsedResponseHead<'_>,
     request: &RequestProperties,
     response: &ResponseProperties,
     out: &mut Vec<u8>,
 ) {
     write_status_line(out, request.is_1_1, head.status, head.reason);
-    write_fields(head, out);
+    write_forwarded_fields(head, out);
     if !head.info.has_date {
         write_field(out, "date", &date::current_http_date());
     }
@@ -317,26 +320,26 @@ fn write_head(
 }
 
 /// Adds a field to the head that [`parse_and_rewrite_head`] has written.
-pub(super) fn add_field(head: &mut Vec<u8>, name: &str, value: &str) {
+pub(super) fn append_field_to_encoded_head(head: &mut Vec<u8>, name: &str, value: &str) {
     head.truncate(head.len() - b"\r\n".len());
     write_field(head, name, value.as_bytes());
     head.extend_from_slice(b"\r\n");
 }
 
 /// Encodes an informational response for the client, such as 103 Early Hints.
-fn encode_interim(head: &ParsedResponseHead<'_>) -> Vec<u8> {
+fn encode_1xx_response(head: &ParsedResponseHead<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     write_status_line(&mut out, true, head.status, head.reason);
-    write_fields(head, &mut out);
+    write_forwarded_fields(head, &mut out);
     out.extend_from_slice(b"\r\n");
     out
 }
 
 /// Writes the fields to forward, and adds a Via entry.
-fn write_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
+fn write_forwarded_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
     let ParsedResponseHead { fields, info, .. } = head;
     for (at, field) in fields.iter().enumerate() {
-        if info.is_forwarded(fields, at) {
+        if info.is_field_forwarded_unchanged(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
@@ -346,7 +349,7 @@ fn write_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
         VIA_HTTP_1_0
     };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    info.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
+    info.write_list_field_with_extra_item(HeaderKind::Via, "via", fields, out, sign);
 }
 
 /// Writes the status line, in the HTTP version of the client.

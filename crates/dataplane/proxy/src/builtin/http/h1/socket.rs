@@ -27,7 +27,7 @@ pub(super) struct Writer<'a> {
 
 /// Splits a connection into a reader and a writer, which count their bytes in `received` and
 /// `sent`.
-pub(super) fn split_counted<'a>(
+pub(super) fn split_with_byte_counters<'a>(
     half: Socket<'a>,
     buffer: &'a mut ReadBuffer,
     received: &'a AtomicU64,
@@ -50,7 +50,7 @@ impl Reader<'_> {
     /// Reads more bytes into the buffer and returns their number, or 0 at EOF. When it has to wait
     /// in the middle of a message (`is_in_body`, or the buffer is not empty), it acknowledges at
     /// once, so that the sender does not stall on a delayed ACK.
-    pub(super) fn poll_fill(
+    pub(super) fn poll_fill_buffer(
         &mut self,
         cx: &mut Context<'_>,
         is_in_body: bool,

@@ -15,7 +15,7 @@ use hyper::HeaderMap;
 use crate::builtin::tcp::copy::CopyError;
 
 /// Maximum number of bytes of a request body that are kept, so that a retry can send them again.
-const REPLAY_BYTES_MAX: usize = 64 * 1024;
+const RETRYABLE_BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// One piece of an HTTP/2 message body: a block of data, or the trailers.
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ pub(in super::super) trait BodySource {
 
     /// Merges the DATA frames that have already arrived into one buffer, to save memory. Does
     /// nothing for a source that is not HTTP/2.
-    fn coalesce_received(&mut self, _: &mut Context<'_>) {}
+    fn coalesce_received_frames(&mut self, _: &mut Context<'_>) {}
 }
 
 /// Body of a request or response that is received over HTTP/2.
@@ -54,7 +54,7 @@ pub(in super::super) struct H2Body {
     /// has been relayed.
     unreleased_bytes: usize,
     received_bytes: u64,
-    /// Parts of a request received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
+    /// Parts of a request received so far; `None` if they exceed [`RETRYABLE_BODY_BYTES_MAX`].
     replay_parts: Option<Vec<BodyPart>>,
     /// Number of `replay_parts` that were sent to the current endpoint.
     replay_position: usize,
@@ -119,7 +119,7 @@ impl BodySource for H2Body {
             return Poll::Ready(Ok(part.clone()));
         }
         let part = ready!(self.poll_receive(cx)).map_err(io::Error::other)?;
-        if self.received_bytes > REPLAY_BYTES_MAX as u64 {
+        if self.received_bytes > RETRYABLE_BODY_BYTES_MAX as u64 {
             self.replay_parts = None;
         }
         if let Some(kept) = &mut self.replay_parts {
@@ -129,7 +129,7 @@ impl BodySource for H2Body {
         Poll::Ready(Ok(part))
     }
 
-    fn coalesce_received(&mut self, cx: &mut Context<'_>) {
+    fn coalesce_received_frames(&mut self, cx: &mut Context<'_>) {
         // An error ends this loop; the next `poll_part` reports it.
         while let Poll::Ready(Some(Ok(bytes))) = self.from.poll_data(cx) {
             self.coalesced.extend_from_slice(&bytes);
@@ -148,7 +148,7 @@ pub(in super::super) async fn run_while_coalescing_frames<T>(
     poll_fn(|cx| {
         let polled = work.as_mut().poll(cx);
         if polled.is_pending() {
-            source.coalesce_received(cx);
+            source.coalesce_received_frames(cx);
         }
         polled
     })

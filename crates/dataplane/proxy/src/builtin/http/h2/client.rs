@@ -27,30 +27,30 @@ use super::{
         h1::bridge,
         head_error::ParseResult,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{LateUploadOutcome, Upload, UploadProgress, stall_timeout},
+        upload::{PostResponseUploadOutcome, Upload, UploadProgress, stall_timeout_after_response},
     },
     body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
 };
 use crate::builtin::{
-    access_log::AccessRecord,
+    access_log::PendingAccessLogEntry,
     http::{
         deadline_timer::{self, DeadlineTimer},
         error_responses::ProxyError,
         h2_header_rewrite,
         header_fields::is_idempotent,
     },
-    metrics::{call::CallTracker, call_meter::CallMeter, port_counters::CountGuard},
+    metrics::{call::CallTracker, call_meter::CallMeter, port_counters::GaugeGuard},
     proxy_state::ProxyState,
     served_port::ServedPort,
-    tcp::{connection::Caller, copy::CopyError},
-    upstream::h2_pool::{ConnectionOwner, H1Permit},
+    tcp::{connection::ConnectedClient, copy::CopyError},
+    upstream::h2_pool::{H1ConnectionPermit, H2ClientHandle},
 };
 
 /// Time for a client to stop its upload after an error status, if the endpoint no longer reads the
 /// body. After that the stream is reset. An immediate reset would not work with curl 7, which
 /// discards a response that arrives together with a reset.
-const UPLOAD_STOP_TIMEOUT: Duration = Duration::from_millis(500);
+const UPLOAD_GRACE_AFTER_ERROR_STATUS: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
@@ -58,10 +58,10 @@ pub(super) struct ClientConnection {
     pub(super) port: Arc<ServedPort>,
     pub(super) meter: Arc<CallMeter>,
     pub(super) shared: Arc<ProxyState>,
-    pub(super) caller: Caller,
+    pub(super) caller: ConnectedClient,
     /// Client address that endpoints receive in X-Forwarded-For.
     pub(super) forwarded_for: HeaderValue,
-    pub(super) connection_owner: Arc<ConnectionOwner>,
+    pub(super) connection_owner: Arc<H2ClientHandle>,
     /// Number of uploads that continue after their response.
     pub(super) late_uploads: AtomicU64,
 }
@@ -75,10 +75,10 @@ pub(in super::super) struct H2Request {
 
 /// The client side of one HTTP/2 request: the stream on which the response is sent.
 #[derive(Debug)]
-pub(in super::super) struct H2Client<'a> {
+pub(in super::super) struct H2Responder<'a> {
     pub(super) respond: SendResponse<Bytes>,
     connection: &'a ClientConnection,
-    permit: Option<H1Permit>,
+    permit: Option<H1ConnectionPermit>,
     pub(in super::super) is_head: bool,
     pub(super) is_grpc: bool,
     has_late_upload: bool,
@@ -100,7 +100,7 @@ impl ClientConnection {
         let record = self.shared.access_log.as_ref().map(|log| {
             let path = head.uri.path_and_query().map_or("", |path| path.as_str());
             let request_line = ("HTTP/2.0", head.method.as_str(), path);
-            AccessRecord::begin(
+            PendingAccessLogEntry::begin(
                 log,
                 &self.port,
                 self.caller.address.ip(),
@@ -108,10 +108,14 @@ impl ClientConnection {
                 started,
             )
         });
-        let rejection =
-            h2_header_rewrite::prepare_request(head, &self.forwarded_for, self.port.address).err();
+        let rejection = h2_header_rewrite::rewrite_request_for_endpoint(
+            head,
+            &self.forwarded_for,
+            self.port.address,
+        )
+        .err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
-        let unset = pin!(deadline_timer::unarmed_sleep());
+        let unset = pin!(deadline_timer::sleep_without_deadline());
         let mut exchange = HttpExchange {
             attempts: RetryState::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
@@ -121,9 +125,9 @@ impl ClientConnection {
             timer: DeadlineTimer(unset),
             record,
         };
-        exchange.attempts.read_affinity(&head.headers);
+        exchange.attempts.read_sticky_session_key(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
-        let mut client = H2Client {
+        let mut client = H2Responder {
             respond,
             connection: &self,
             permit: None,
@@ -141,11 +145,11 @@ impl ClientConnection {
     }
 }
 
-impl ClientSide for H2Client<'_> {
+impl ClientSide for H2Responder<'_> {
     type Request = H2Request;
-    type Head = bridge::BridgedResponseHead;
+    type Head = bridge::ResponseHeadForH2Client;
 
-    async fn attempt_request(
+    async fn forward_request_once(
         &mut self,
         request: &mut H2Request,
         exchange: &mut HttpExchange<'_>,
@@ -164,7 +168,7 @@ impl ClientSide for H2Client<'_> {
             // The endpoint supports only HTTP/1.1, where each request takes a connection of its
             // own.
             if self.permit.is_none() {
-                self.acquire_h1_permit(attempt.shared).await?;
+                self.acquire_h1_connection_permit(attempt.shared).await?;
             }
             return bridge::forward_over_http1(self, request, exchange, attempt).await;
         };
@@ -187,16 +191,16 @@ impl ClientSide for H2Client<'_> {
         })
     }
 
-    fn read_head(
+    fn parse_h1_response_head(
         &mut self,
         bytes: &[u8],
         _: &UploadProgress,
         _: &mut Vec<u8>,
     ) -> ParseResult<Option<Self::Head>> {
-        bridge::parse_head_or_relay_interim(bytes, self)
+        bridge::parse_head_and_relay_if_1xx(bytes, self)
     }
 
-    async fn send_error(
+    async fn send_error_response(
         &mut self,
         _: &mut H2Request,
         error: ProxyError,
@@ -218,9 +222,9 @@ impl ClientSide for H2Client<'_> {
     }
 }
 
-impl H2Client<'_> {
+impl H2Responder<'_> {
     /// Relays an informational response.
-    pub(in super::super) fn send_interim(&mut self, head: response::Parts) {
+    pub(in super::super) fn send_1xx_response(&mut self, head: response::Parts) {
         // Errors are ignored: sending the final response detects a client that is gone.
         let _ = self.respond.send_informational(to_client_response(head));
     }
@@ -237,7 +241,7 @@ impl H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> bool {
         let status = head.status.as_u16();
-        exchange.record_head(attempt, status);
+        exchange.record_response_head(attempt, status);
         for (name, value) in exchange
             .attempts
             .sticky_cookie_headers(attempt)
@@ -273,12 +277,12 @@ impl H2Client<'_> {
                 exchange.call.fail();
             }
         });
-        let mut outcome = upload.run_alongside(pin!(sending)).await;
+        let mut outcome = upload.run_with_download(pin!(sending)).await;
         let is_uploaded = upload.progress.is_complete();
         if keeps_uploading && !is_uploaded && outcome.is_ok() {
             outcome = box_cold_future(self.finish_upload(upload, &mut to, status, attempt)).await;
         }
-        exchange.record_body(body.received_bytes(), outcome.is_ok());
+        exchange.record_response_body_end(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
             // Reset the client's stream, so that the truncated response does not look complete.
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -297,7 +301,7 @@ impl H2Client<'_> {
     ///
     /// # Errors
     /// When the endpoint reported success but did not get the whole body: see
-    /// [`LateUploadOutcome::Lost`].
+    /// [`PostResponseUploadOutcome::Lost`].
     async fn finish_upload(
         &mut self,
         upload: &mut Upload<'_>,
@@ -306,15 +310,20 @@ impl H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> Result<(), CopyError> {
         self.has_late_upload = true;
-        let _late = CountGuard::new(&self.connection.late_uploads);
+        let _late = GaugeGuard::new(&self.connection.late_uploads);
         let finishing = async {
             if status < 400 {
-                let stall_limit = stall_timeout(status, &self.connection.shared.limits);
-                return upload.finish(status, stall_limit, attempt).await;
+                let stall_limit =
+                    stall_timeout_after_response(status, &self.connection.shared.limits);
+                return upload
+                    .finish_after_response(status, stall_limit, attempt)
+                    .await;
             }
-            let stopping = sleep(UPLOAD_STOP_TIMEOUT);
-            let end = upload.finish(status, UPLOAD_STOP_TIMEOUT, attempt).await;
-            if end != LateUploadOutcome::Whole {
+            let stopping = sleep(UPLOAD_GRACE_AFTER_ERROR_STATUS);
+            let end = upload
+                .finish_after_response(status, UPLOAD_GRACE_AFTER_ERROR_STATUS, attempt)
+                .await;
+            if end != PostResponseUploadOutcome::Whole {
                 stopping.await;
             }
             end
@@ -324,13 +333,13 @@ impl H2Client<'_> {
             end = finishing => end,
             // Watch for the client resetting the stream. The upload itself would not notice a reset
             // while it waits for the endpoint.
-            _ = poll_fn(|cx| to.poll_reset(cx)) => LateUploadOutcome::Abandoned,
+            _ = poll_fn(|cx| to.poll_reset(cx)) => PostResponseUploadOutcome::Abandoned,
         };
         match end {
-            LateUploadOutcome::Whole
-            | LateUploadOutcome::Declined
-            | LateUploadOutcome::Abandoned => Ok(()),
-            LateUploadOutcome::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
+            PostResponseUploadOutcome::Whole
+            | PostResponseUploadOutcome::Declined
+            | PostResponseUploadOutcome::Abandoned => Ok(()),
+            PostResponseUploadOutcome::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
         }
     }
 
@@ -339,11 +348,14 @@ impl H2Client<'_> {
     /// # Errors
     /// [`AttemptError::Delayed`] if the request had to wait, so that the endpoint is selected
     /// again; the permit is kept. `ClientGone` if the client has cancelled the request.
-    async fn acquire_h1_permit(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
+    async fn acquire_h1_connection_permit(
+        &mut self,
+        shared: &ProxyState,
+    ) -> Result<(), AttemptError> {
         let mut acquiring = pin!(
             self.connection
                 .connection_owner
-                .acquire_h1_permit(&shared.capacity)
+                .acquire_h1_connection_permit(&shared.capacity)
         );
         self.permit = acquiring.as_mut().now_or_never();
         if self.permit.is_some() {
@@ -353,7 +365,7 @@ impl H2Client<'_> {
         let is_full = shared.capacity.permits.available_permits() == 0;
         // Count this request as waiting for a permit, just like a client that waits at a listener.
         // The proxy then closes idle client connections to free permits.
-        let _waiting = is_full.then(|| CountGuard::new(&shared.permit_waiters));
+        let _waiting = is_full.then(|| GaugeGuard::new(&shared.permit_waiters));
         self.permit = tokio::select! {
             biased;
             _ = poll_fn(|cx| self.respond.poll_reset(cx)) => return Err(ProxyError::ClientGone.into()),
@@ -365,6 +377,6 @@ impl H2Client<'_> {
 
 /// Rewrites an endpoint's response head for the client.
 fn to_client_response(mut head: response::Parts) -> Response<()> {
-    h2_header_rewrite::prepare_response(&mut head);
+    h2_header_rewrite::rewrite_response_for_client(&mut head);
     Response::from_parts(head, ())
 }

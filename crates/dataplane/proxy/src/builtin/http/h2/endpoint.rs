@@ -18,7 +18,7 @@ use super::{
         upload::{Upload, UploadProgress},
     },
     body::{self, BodyPart, BodySource as _, H2Body},
-    client::{H2Client, H2Request},
+    client::{H2Request, H2Responder},
     grpc,
 };
 use crate::builtin::{http::error_responses::ProxyError, upstream::h2_pool::ReservedStream};
@@ -29,20 +29,20 @@ use crate::builtin::{http::error_responses::ProxyError, upstream::h2_pool::Reser
 /// When the endpoint does not respond.
 pub(super) async fn forward_over_http2(
     mut link: ReservedStream,
-    client: &mut H2Client<'_>,
+    client: &mut H2Responder<'_>,
     request: &mut H2Request,
     exchange: &mut HttpExchange<'_>,
     attempt: &Attempt<'_>,
 ) -> Result<(), AttemptError> {
     let ready = poll_fn(|cx| link.sender.poll_ready(cx)).await;
-    let head = to_http2(&request.head).ok_or(ProxyError::ConnectionTerminated)?;
+    let head = to_h2_request(&request.head).ok_or(ProxyError::ConnectionTerminated)?;
     let progress = UploadProgress::new(!request.body.is_empty());
     let sent = ready.and_then(|()| link.sender.send_request(head, !progress.has_body));
     let (response, mut to) = sent.map_err(|_| AttemptError::Stale)?;
     let sending = pin!(async {
         let on_part = |part: &BodyPart| {
             if let BodyPart::Data { bytes, .. } = part {
-                progress.record_data(bytes.len());
+                progress.record_sent_bytes(bytes.len());
             }
         };
         let sent = body::send_body(&mut request.body, &mut to, on_part).await;
@@ -54,15 +54,15 @@ pub(super) async fn forward_over_http2(
                 progress.record_endpoint_closing();
             }
         }
-        progress.record_end(sent)
+        progress.record_upload_result(sent)
     });
     let mut upload = Upload::new(sending, &progress);
-    // The block ends the `detect_host_loss` future as soon as the response head arrives. That
-    // future may hold the lock of the host probe, which other requests wait for.
+    // The block ends the `wait_for_host_loss_failover` future as soon as the response head arrives.
+    // That future may hold the lock of the host probe, which other requests wait for.
     let (head, body) = {
         let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
-        let host_loss = pin!(detect_host_loss(attempt, received_bytes));
-        let mut endpoint = H2Endpoint {
+        let host_loss = pin!(wait_for_host_loss_failover(attempt, received_bytes));
+        let mut endpoint = H2EndpointAttempt {
             attempt,
             response,
             host_loss,
@@ -83,13 +83,13 @@ pub(super) async fn forward_over_http2(
 }
 
 /// HTTP/2 stream to an endpoint, on which one attempt waits for its response.
-struct H2Endpoint<'a> {
+struct H2EndpointAttempt<'a> {
     attempt: &'a Attempt<'a>,
     response: ResponseFuture,
     host_loss: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
 }
 
-impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
+impl EndpointSide<H2Responder<'_>> for H2EndpointAttempt<'_> {
     type Head = Response<RecvStream>;
     const IS_MULTIPLEXED: bool = true;
 
@@ -98,13 +98,13 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
         Poll::Ready(Ok(()))
     }
 
-    fn poll_head(
+    fn poll_response_head(
         &mut self,
         cx: &mut Context<'_>,
-        client: &mut H2Client<'_>,
+        client: &mut H2Responder<'_>,
     ) -> Poll<Result<Option<Self::Head>, AttemptError>> {
         if let Poll::Ready(Some(Ok(interim))) = self.response.poll_informational(cx) {
-            client.send_interim(interim.into_parts().0);
+            client.send_1xx_response(interim.into_parts().0);
             return Poll::Ready(Ok(None));
         }
         let polled = Pin::new(&mut self.response).poll(cx);
@@ -131,7 +131,7 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
         })
     }
 
-    fn poll_host_loss(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_endpoint_host_lost(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.host_loss.as_mut().poll(cx)
     }
 }
@@ -139,12 +139,12 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
 /// Probes the endpoint's host. Completes only if the host does not respond and this request can be
 /// retried on another endpoint. An unresponsive host gets no new requests. The other requests in
 /// flight on the connection continue, since the outage may be short.
-async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
+async fn wait_for_host_loss_failover(attempt: &Attempt<'_>, received_bytes: u64) {
     let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
     // Any data since the request was sent shows that the host is alive.
     let is_quiet = upstream.received_bytes.load(Relaxed) == received_bytes;
     let limit = attempt.shared.limits.connect_timeout;
-    if is_quiet && upstream.is_host_silent(limit).await {
+    if is_quiet && upstream.probe_host_is_unresponsive(limit).await {
         pool.record_host_failure(&attempt.selected, Instant::now());
         upstream.h2_pool.drain_connections();
         if attempt.can_fail_over {
@@ -155,7 +155,7 @@ async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
 }
 
 /// Converts a request to HTTP/2, with scheme and authority in its target.
-fn to_http2(head: &request::Parts) -> Option<Request<()>> {
+fn to_h2_request(head: &request::Parts) -> Option<Request<()>> {
     let mut head = head.clone();
     let host = head.headers.remove(header::HOST)?;
     head.uri = Uri::builder()

@@ -20,16 +20,16 @@ use h2::client::SendRequest;
 use tokio::time::timeout;
 
 use super::{
-    super::HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX, STREAM_WINDOW_BYTES,
-    StreamWindow, TRACKED_RESET_STREAMS_MAX,
+    super::MESSAGE_HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX,
+    STREAM_WINDOW_BYTES, StreamWindow, TRACKED_RESET_STREAMS_MAX,
 };
 use crate::{
     builtin::{
-        http::counted_stream::{ByteCounter, CountedStream, PROTOCOL_SNIFF_BYTES},
+        http::counted_stream::{ByteCountTarget, ByteCountingStream, PROTOCOL_SNIFF_BYTES},
         link::ProxyStream,
         upstream::{
             Upstream,
-            h2_pool::{ConnectionOwner, PoolLookup, ReservedStream},
+            h2_pool::{H2ClientHandle, PoolLookup, ReservedStream},
         },
     },
     lock,
@@ -38,10 +38,10 @@ use crate::{
 /// Time limit for an endpoint to send its SETTINGS frame, which shows that it supports HTTP/2.
 const SETTINGS_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
 /// Once an endpoint has failed the HTTP/2 handshake, the proxy uses only HTTP/1.1 with it for this
-/// long. The shorter `HTTP1_ONLY_TTL_AFTER_SILENCE` applies if the endpoint closed the connection
-/// without sending a frame header, since it may just have been starting.
-const HTTP1_ONLY_TTL: Duration = Duration::from_secs(60);
-const HTTP1_ONLY_TTL_AFTER_SILENCE: Duration = Duration::from_secs(1);
+/// long. The shorter `H2_RETRY_DELAY_AFTER_EARLY_CLOSE` applies if the endpoint closed the
+/// connection without sending a frame header, since it may just have been starting.
+const H2_RETRY_DELAY_IF_UNSUPPORTED: Duration = Duration::from_secs(60);
+const H2_RETRY_DELAY_AFTER_EARLY_CLOSE: Duration = Duration::from_secs(1);
 /// Type code of the SETTINGS frame, which is the first frame that an HTTP/2 server sends (RFC 9113,
 /// 6.5).
 const SETTINGS_FRAME_TYPE: u8 = 4;
@@ -51,7 +51,7 @@ const SETTINGS_FRAME_TYPE: u8 = 4;
 /// # Errors
 /// When the endpoint cannot be connected to.
 pub(super) async fn get_or_open_connection(
-    client: &Arc<ConnectionOwner>,
+    client: &Arc<H2ClientHandle>,
     upstream: &Arc<Upstream>,
     dial: impl Future<Output = io::Result<ProxyStream>>,
 ) -> io::Result<Option<ReservedStream>> {
@@ -85,22 +85,22 @@ async fn handshake(
     requests: Arc<AtomicUsize>,
 ) -> Result<SendRequest<Bytes>, Duration> {
     let beginning = Arc::<Mutex<Vec<u8>>>::default();
-    let io = CountedStream {
+    let io = ByteCountingStream {
         stream,
-        byte_counter: ByteCounter::Endpoint(upstream),
+        byte_counter: ByteCountTarget::Endpoint(upstream),
         prefetched: Bytes::new(),
         sniffed: Some(beginning.clone()),
     };
     let (sender, mut connection) = h2::client::Builder::new()
         .enable_push(false)
-        .max_header_list_size(HEAD_BYTES_MAX as u32)
+        .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
         .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
         .handshake(io)
         .await
-        .map_err(|_| HTTP1_ONLY_TTL_AFTER_SILENCE)?;
+        .map_err(|_| H2_RETRY_DELAY_AFTER_EARLY_CLOSE)?;
     // Drives the connection until its first frame is read, so that the endpoint's limits are known.
     let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
@@ -108,13 +108,13 @@ async fn handshake(
         let is_complete = beginning.len() == PROTOCOL_SNIFF_BYTES;
         match is_complete.then(|| beginning[3] == SETTINGS_FRAME_TYPE) {
             Some(true) if !has_ended => Poll::Ready(Ok(())),
-            Some(_) => Poll::Ready(Err(HTTP1_ONLY_TTL)),
-            None if has_ended => Poll::Ready(Err(HTTP1_ONLY_TTL_AFTER_SILENCE)),
+            Some(_) => Poll::Ready(Err(H2_RETRY_DELAY_IF_UNSUPPORTED)),
+            None if has_ended => Poll::Ready(Err(H2_RETRY_DELAY_AFTER_EARLY_CLOSE)),
             None => Poll::Pending,
         }
     });
     let settings = timeout(SETTINGS_FRAME_TIMEOUT, settings).await;
-    settings.unwrap_or(Err(HTTP1_ONLY_TTL))?;
+    settings.unwrap_or(Err(H2_RETRY_DELAY_IF_UNSUPPORTED))?;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
         // This task wakes for every new request, so the window follows the number of requests.

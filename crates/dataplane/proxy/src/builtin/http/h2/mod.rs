@@ -29,27 +29,28 @@ use tokio::{
 
 use self::client::ClientConnection;
 use super::{
-    HEAD_BYTES_MAX,
-    counted_stream::{ByteCounter, CountedStream},
+    MESSAGE_HEAD_BYTES_MAX,
+    counted_stream::{ByteCountTarget, ByteCountingStream},
     h2_header_rewrite,
 };
 use crate::builtin::{
     link::ProxyStream, metrics::call_meter::CallMeter, proxy_state::ProxyState,
-    served_port::ServedPort, tcp::connection::Caller, upstream::h2_pool::ConnectionOwner,
+    served_port::ServedPort, tcp::connection::ConnectedClient, upstream::h2_pool::H2ClientHandle,
 };
 
 /// Maximum number of concurrent requests on one client connection.
-const STREAMS_MAX: u32 = 256;
+const STREAMS_PER_CONNECTION_MAX: u32 = 256;
 /// Flow-control window of a stream in bytes, while at most [`FULL_WINDOW_STREAMS_MAX`] streams
-/// share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_MAX`] streams.
+/// share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_PER_CONNECTION_MAX`]
+/// streams.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
 const FULL_WINDOW_STREAMS_MAX: usize = 16;
 /// Flow-control window of a connection, in bytes. Slow receivers can hold at most 48 MiB of it: the
-/// sum of the initial windows of [`STREAMS_MAX`] streams opened one after the other. The remainder
-/// is always free for the other streams.
+/// sum of the initial windows of [`STREAMS_PER_CONNECTION_MAX`] streams opened one after the other.
+/// The remainder is always free for the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum memory overhead, in bytes, that one connection may spend on buffering small DATA frames
 /// until the proxy merges them.
@@ -58,7 +59,7 @@ const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
 /// errors over a connection's lifetime close it. The limit is high because a client may repeatedly
 /// cancel all of its requests at once.
-const TRACKED_RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
+const TRACKED_RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize;
 
 /// Flow-control window of each stream on one connection, in bytes.
 #[derive(Debug)]
@@ -73,7 +74,7 @@ impl StreamWindow {
         streams: usize,
         announce: impl FnOnce(u32) -> Result<(), h2::Error>,
     ) {
-        let wanted = stream_window(streams);
+        let wanted = window_bytes_per_stream(streams);
         // Shrink the window at once, but grow it only when it can quadruple. Otherwise a stream
         // count near a threshold would change the window with every request.
         let differs = wanted < self.0 || wanted / 4 >= self.0;
@@ -85,7 +86,7 @@ impl StreamWindow {
 
 /// Returns the flow-control window of each stream, in bytes, while `streams` streams share a
 /// connection.
-fn stream_window(streams: usize) -> u32 {
+fn window_bytes_per_stream(streams: usize) -> u32 {
     let share = streams
         .div_ceil(FULL_WINDOW_STREAMS_MAX)
         .max(1)
@@ -99,20 +100,20 @@ fn stream_window(streams: usize) -> u32 {
 pub(super) async fn serve(
     client: TcpStream,
     already_read: Bytes,
-    caller: Caller,
+    caller: ConnectedClient,
     port: &Arc<ServedPort>,
     meter: &Arc<CallMeter>,
     shared: &Arc<ProxyState>,
 ) {
-    let io = CountedStream {
+    let io = ByteCountingStream {
         stream: ProxyStream::Tcp(client),
-        byte_counter: ByteCounter::Client(port.clone()),
+        byte_counter: ByteCountTarget::Client(port.clone()),
         prefetched: already_read,
         sniffed: None,
     };
     let handshake = h2::server::Builder::new()
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX as u32)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
@@ -127,9 +128,9 @@ pub(super) async fn serve(
         shared: shared.clone(),
         caller,
         forwarded_for: h2_header_rewrite::address_header_value(
-            shared.client_address(caller.address.ip(), port),
+            shared.forwarded_client_address(caller.address.ip(), port),
         ),
-        connection_owner: Arc::new(ConnectionOwner::default()),
+        connection_owner: Arc::new(H2ClientHandle::default()),
         late_uploads: AtomicU64::new(0),
     });
     let mut streams = JoinSet::new();
@@ -145,7 +146,7 @@ pub(super) async fn serve(
             accepted = connection.accept() => match accepted {
                 Some(Ok((request, respond))) => {
                     streams.spawn(client.clone().handle_request(request, respond));
-                    if shared.should_close_clients(port) && !is_retiring {
+                    if shared.should_close_after_response(port) && !is_retiring {
                         is_retiring = true;
                         connection.graceful_shutdown();
                     }
@@ -205,7 +206,9 @@ mod tests {
             window.adapt_to_stream_count(streams, |_| Ok(()));
             window.0
         };
-        let total: u32 = (1..=STREAMS_MAX as usize).map(&mut follow).sum();
+        let total: u32 = (1..=STREAMS_PER_CONNECTION_MAX as usize)
+            .map(&mut follow)
+            .sum();
         assert!(total <= CONNECTION_WINDOW_BYTES / 4 * 3, "{total}");
         let later = [100, 64, 17, 16, 17].map(follow);
         let [least, quarter] = [STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES / 4];

@@ -24,7 +24,7 @@ use sys::process::descriptors;
 
 /// Capacity of a pipe in bytes. It is four times Linux's default, so that each pair of `splice`
 /// calls moves more data.
-const PIPE_BYTES: usize = 256 * 1024;
+const PIPE_CAPACITY_BYTES: usize = 256 * 1024;
 /// Maximum number of pipes that are kept for reuse; each takes two file descriptors.
 const IDLE_PIPES_MAX: usize = 32;
 
@@ -83,7 +83,7 @@ impl Pipe {
         let permit = PIPE_PERMITS.try_acquire().map_err(io::Error::other)?;
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // The kernel refuses this if the user has many pipes; the pipe then keeps its default size.
-        let bytes = fcntl_setpipe_size(&writer, PIPE_BYTES).unwrap_or(64 * 1024);
+        let bytes = fcntl_setpipe_size(&writer, PIPE_CAPACITY_BYTES).unwrap_or(64 * 1024);
         Ok(Self {
             reader,
             writer,

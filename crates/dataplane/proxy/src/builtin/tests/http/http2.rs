@@ -84,7 +84,11 @@ async fn handover_asks_clients_to_reconnect() {
         home_moved: CancellationToken::new(),
         stop: CancellationToken::new(),
     };
-    let rig = Rig::at(free_address(), &BuiltinOptions::default(), Some(handover));
+    let rig = Rig::at(
+        free_address(),
+        &BuiltinProxyOptions::default(),
+        Some(handover),
+    );
     let mut rig = rig.open(ProxyMode::Http, &[named("one").await]).await;
     let mut plain = rig.connect().await;
     get(&mut plain, "one").await;

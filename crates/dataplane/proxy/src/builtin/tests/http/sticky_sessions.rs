@@ -1,16 +1,16 @@
 //! Sticky routes, and connections that end with their instance.
 
 use catalog::StickyMode;
-use routes::{Balancing, Endpoint};
+use routes::{Endpoint, LoadBalancingSettings};
 
 use super::*;
 use crate::test_data::endpoint;
 
 fn sticky(kind: &str, endpoints: &[Endpoint], draining: &[Endpoint]) -> Route {
-    let balancing = Balancing {
+    let balancing = LoadBalancingSettings {
         sticky: StickyMode::parse(kind),
         draining: draining.to_vec(),
-        ..Balancing::default()
+        ..LoadBalancingSettings::default()
     };
     Route {
         endpoints: endpoints.to_vec(),
@@ -48,7 +48,7 @@ fn choices(
             .request_affinity(format!("GET / HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         Some(
             port.pool
-                .pick_sticky(affinity, &[])?
+                .pick_sticky_endpoint(affinity, &[])?
                 .destination()
                 .address
                 .port(),
@@ -170,7 +170,7 @@ async fn cookie_keeps_a_draining_instance_and_is_replaced_after_its_end() {
         &moved,
         &format!(
             "={:016x}; Path=/; HttpOnly; Secure; SameSite=None",
-            new[0].token()
+            new[0].instance_token()
         ),
     );
 }
@@ -181,14 +181,14 @@ async fn connection_outlasts_its_route_and_ends_with_its_instance() {
         let (mut rig, mut peer) = Rig::scripted(quick()).await;
         let mut route = route("db", mode, &[peer.address]);
         route.balancing = Some(
-            Balancing {
+            LoadBalancingSettings {
                 closes: true,
-                ..Balancing::default()
+                ..LoadBalancingSettings::default()
             }
             .into(),
         );
         rig.change(|routes| {
-            routes.retained_instances = Arc::new([route.endpoints[0].token()].into());
+            routes.retained_instances = Arc::new([route.endpoints[0].instance_token()].into());
         })
         .await;
         apply(&mut rig, route).await;
@@ -213,8 +213,10 @@ async fn connection_from_before_the_label_is_closed_too() {
     let mut server = peer.request().await;
 
     route.balancing.get_or_insert_default().closes = true;
-    rig.change(|routes| routes.retained_instances = Arc::new([route.endpoints[0].token()].into()))
-        .await;
+    rig.change(|routes| {
+        routes.retained_instances = Arc::new([route.endpoints[0].instance_token()].into());
+    })
+    .await;
     apply(&mut rig, route).await;
     send(&mut server, "labelled").await;
     read_until(&mut client, "labelled").await;

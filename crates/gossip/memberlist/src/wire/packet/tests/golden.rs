@@ -7,9 +7,9 @@ use super::*;
 #[test]
 fn messages_match_go_byte_for_byte() {
     let mut sourced = ping_body(42, "node-b");
-    sourced.source = reply_address(address(1), "node-a");
+    sourced.source = reply_address(numbered_node_address(1), "node-a");
     let relay = |source| {
-        let mut request = relay_request(300, 2, true);
+        let mut request = indirect_ping_body(300, 2, true);
         (request.node, request.source) = ("node-b".to_owned(), source);
         Message::IndirectPing(request)
     };
@@ -17,13 +17,13 @@ fn messages_match_go_byte_for_byte() {
     let (seq_no, payload) = (42, Bytes::from_static(&[1, 2, 3]));
     let with_payload = Message::Ack(Ack { seq_no, payload });
     let announce = |addr, meta: &'static str| {
-        let mut alive = alive_at("node-a", address(1), 1);
+        let mut alive = alive_at("node-a", numbered_node_address(1), 1);
         (alive.addr, alive.meta) = (addr, meta.into());
         Message::Alive(alive)
     };
     let v4 = RawIp::V4([10, 0, 0, 1]);
     let meta = r#"{"ClusterName":"default","State":"Running"}"#;
-    let suspicion = suspect("node-b", 3, "node-a");
+    let suspicion = suspect_message("node-b", 3, "node-a");
     for (name, is_identical, message) in [
         ("ping", true, ping(42, "node-b")),
         ("ping-large-number", true, ping(0xdead_beef, "node-b")),
@@ -35,8 +35,12 @@ fn messages_match_go_byte_for_byte() {
         ("nack", true, nack(42)),
         ("suspect", true, suspicion.clone()),
         ("suspect-without-cluster", false, suspicion),
-        ("dead", true, dead("node-b", 3, "node-a")),
-        ("dead-leave-of-the-fork", true, dead("node-b", 3, "")),
+        ("dead", true, dead_message("node-b", 3, "node-a")),
+        (
+            "dead-leave-of-the-fork",
+            true,
+            dead_message("node-b", 3, ""),
+        ),
         ("alive", true, announce(v4, meta)),
         ("alive-nil-meta", true, announce(v4, "")),
         ("alive-without-cluster", false, announce(v4, "")),
@@ -46,9 +50,9 @@ fn messages_match_go_byte_for_byte() {
             announce(ipv4_mapped_address(1), ""),
         ),
     ] {
-        let (bytes, encoded) = (golden_bytes(name), encode(&message));
+        let (bytes, encoded) = (golden_bytes(name), encode_for_default_cluster(&message));
         let expected = good(vec![message]);
-        let packet = decode_packet(&bytes, &lenient_filter("default"));
+        let packet = decode_packet(&bytes, &lenient_cluster_name_filter("default"));
         assert_eq!(packet, expected, "{name}");
         assert_eq!(encoded == bytes, is_identical, "{name}");
         assert_eq!(decode(&encoded), expected, "{name}");
@@ -57,8 +61,8 @@ fn messages_match_go_byte_for_byte() {
 
 #[test]
 fn containers_match_go_byte_for_byte() {
-    let users = vec![user(b"hi"), user(b"you")];
-    let mixed = vec![ping(42, "node-b"), suspect("node-b", 3, "node-a")];
+    let users = vec![user_message(b"hi"), user_message(b"you")];
+    let mixed = vec![ping(42, "node-b"), suspect_message("node-b", 3, "node-a")];
     for (name, messages, crc) in [
         ("crc", vec![ping(42, "node-b")], true),
         ("compound-of-user-messages", users, false),
@@ -68,7 +72,11 @@ fn containers_match_go_byte_for_byte() {
         for message in &messages {
             assert!(builder.push(&encode_message(message, "default")));
         }
-        assert_eq!(builder.finish(false, crc), golden_bytes(name), "{name}");
+        assert_eq!(
+            builder.build_datagram(false, crc),
+            golden_bytes(name),
+            "{name}"
+        );
         assert_eq!(decode(&golden_bytes(name)), good(messages), "{name}");
     }
     let ack = golden_bytes("ack");
@@ -77,7 +85,11 @@ fn containers_match_go_byte_for_byte() {
         ("compress-one-a", b"a"),
         ("stream-compressed-ack", &ack),
     ] {
-        assert_eq!(compress(inner), golden_bytes(name), "{name}");
+        assert_eq!(
+            wrap_as_compressed_message(inner),
+            golden_bytes(name),
+            "{name}"
+        );
     }
     for (name, error) in [
         ("compress-40-a", WireError::UnknownType { type_id: b'a' }),

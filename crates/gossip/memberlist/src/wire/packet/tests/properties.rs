@@ -39,11 +39,11 @@ fn any_source() -> impl Strategy<Value = Option<ReplyAddress>> {
     proptest::option::of(source.prop_map(|(addr, port, node)| ReplyAddress { addr, port, node }))
 }
 
-fn any_versions() -> impl Strategy<Value = Versions> {
+fn any_versions() -> impl Strategy<Value = ProtocolVersions> {
     (any::<[u8; 3]>(), any::<[u8; 3]>()).prop_map(|(mut protocol, d)| {
         protocol.sort_unstable();
         let [minimum, current, maximum] = protocol.map(|version| version.max(1));
-        Versions([minimum, maximum, current, d[0], d[1], d[2]])
+        ProtocolVersions([minimum, maximum, current, d[0], d[1], d[2]])
     })
 }
 
@@ -54,8 +54,12 @@ fn any_message() -> impl Strategy<Value = Message> {
         any_indirect_ping().prop_map(Message::IndirectPing),
         (any::<u32>(), any_bytes(512))
             .prop_map(|(seq_no, payload)| Message::Ack(Ack { seq_no, payload })),
-        accusation().prop_map(|(node, incarnation, from)| suspect(&node, incarnation, &from)),
-        accusation().prop_map(|(node, incarnation, from)| dead(&node, incarnation, &from)),
+        accusation().prop_map(|(node, incarnation, from)| suspect_message(
+            &node,
+            incarnation,
+            &from
+        )),
+        accusation().prop_map(|(node, incarnation, from)| dead_message(&node, incarnation, &from)),
         any_alive().prop_map(Message::Alive),
         any_bytes(1400).prop_map(Message::User),
         any::<u32>().prop_map(nack),
@@ -99,9 +103,9 @@ proptest! {
         for message in &messages {
             prop_assert!(builder.push(&encode_message(message, &cluster)));
         }
-        let datagram = builder.finish(compress, crc);
+        let datagram = builder.build_datagram(compress, crc);
         prop_assert_eq!(check_datagram(&datagram, &cluster).err(), None);
-        prop_assert_eq!(decode_packet(&datagram, &filter(&cluster)), good(messages));
+        prop_assert_eq!(decode_packet(&datagram, &cluster_name_filter(&cluster)), good(messages));
     }
 
     #[test]
@@ -116,7 +120,7 @@ proptest! {
         content in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
         let message = [&[type_id][..], &content].concat();
-        for datagram in [crc(&message), compound(&[&message, &message]), compress(&message), message] {
+        for datagram in [crc(&message), compound(&[&message, &message]), wrap_as_compressed_message(&message), message] {
             let packet = decode(&datagram);
             prop_assert!(packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
         }
@@ -140,15 +144,15 @@ proptest! {
         for count in counts {
             prop_assert!(builder.push(&nacks(count)));
         }
-        let mut datagram = builder.finish(is_compressed, false);
-        let intact = decode_packet(&datagram, &filter(""));
+        let mut datagram = builder.build_datagram(is_compressed, false);
+        let intact = decode_packet(&datagram, &cluster_name_filter(""));
         prop_assert_eq!(intact.messages.len(), MESSAGES_PER_PACKET_MAX);
         prop_assert_eq!(intact.errors, [WireError::TooManyMessages]);
 
         let at = at.index(datagram.len());
         datagram[at] = value;
         for damaged in [&datagram[..], &datagram[..at]] {
-            let packet = decode_packet(damaged, &filter(""));
+            let packet = decode_packet(damaged, &cluster_name_filter(""));
             prop_assert!(packet.messages.len() <= MESSAGES_PER_PACKET_MAX);
             prop_assert!(packet.messages.len() + packet.errors.len() <= MESSAGES_AND_ERRORS_PER_PACKET_MAX);
         }

@@ -5,8 +5,8 @@ use super::*;
 /// Decodes an announcement with one field replaced or, by an empty value, omitted.
 fn alive_with(key: &str, value: &[u8]) -> DecodedPacket {
     decode_packet(
-        &[vec![4], node_map_with_field(key, value)].concat(),
-        &filter(""),
+        &[vec![4], node_map_overriding_field(key, value)].concat(),
+        &cluster_name_filter(""),
     )
 }
 
@@ -177,7 +177,7 @@ fn names_in_every_message_are_checked() {
         ];
         let error = error_of(decode_packet(
             &message_with_fields(type_id, &fields),
-            &filter(""),
+            &cluster_name_filter(""),
         ));
         assert!(error.contains(&format!(".{field} is")), "{error}");
     }
@@ -206,24 +206,24 @@ fn incomplete_source_is_ignored() {
 #[test]
 fn cluster_names_are_compared_byte_for_byte() {
     let message = |name: Option<&str>| match name {
-        Some(name) => encode_message(&Message::Alive(alive(2, 1)), name),
-        None => [vec![4], node_map_with_field("", b"")].concat(),
+        Some(name) => encode_message(&Message::Alive(alive_for_numbered_node(2, 1)), name),
+        None => [vec![4], node_map_overriding_field("", b"")].concat(),
     };
     for (name, filter, accepted) in [
-        (Some("lab"), filter("lab"), true),
-        (Some("lab"), filter("Lab"), false),
-        (Some("lab\0"), filter("lab"), false),
-        (Some("lab "), filter("lab"), false),
-        (Some("la"), filter("lab"), false),
-        (Some("lab"), filter(""), false),
-        (Some(""), filter("lab"), false),
-        (Some(""), filter(""), true),
-        (None, filter("lab"), false),
-        (None, filter(""), true),
-        (None, lenient_filter("lab"), true),
-        (Some("lab"), lenient_filter("lab"), true),
-        (Some("other"), lenient_filter("lab"), false),
-        (Some(""), lenient_filter("lab"), false),
+        (Some("lab"), cluster_name_filter("lab"), true),
+        (Some("lab"), cluster_name_filter("Lab"), false),
+        (Some("lab\0"), cluster_name_filter("lab"), false),
+        (Some("lab "), cluster_name_filter("lab"), false),
+        (Some("la"), cluster_name_filter("lab"), false),
+        (Some("lab"), cluster_name_filter(""), false),
+        (Some(""), cluster_name_filter("lab"), false),
+        (Some(""), cluster_name_filter(""), true),
+        (None, cluster_name_filter("lab"), false),
+        (None, cluster_name_filter(""), true),
+        (None, lenient_cluster_name_filter("lab"), true),
+        (Some("lab"), lenient_cluster_name_filter("lab"), true),
+        (Some("other"), lenient_cluster_name_filter("lab"), false),
+        (Some(""), lenient_cluster_name_filter("lab"), false),
     ] {
         let packet = decode_packet(&message(name), &filter);
         if accepted {
@@ -234,10 +234,10 @@ fn cluster_names_are_compared_byte_for_byte() {
     }
     // Suspect and dead are checked like alive; other messages carry no cluster name.
     let foreign = |message| decode(&encode_message(&message, "other"));
-    for message in [suspect("n", 3, "f"), dead("n", 3, "f")] {
+    for message in [suspect_message("n", 3, "f"), dead_message("n", 3, "f")] {
         assert!(error_of(foreign(message)).ends_with("another cluster: \"other\""));
     }
-    for message in [ping(1, "n"), user(b"x"), nack(1)] {
+    for message in [ping(1, "n"), user_message(b"x"), nack(1)] {
         assert_eq!(foreign(message.clone()), good(vec![message]));
     }
 }

@@ -42,15 +42,20 @@ fn declared_counts_have_ranges() {
         assert_eq!(feed(&declare(max)), Ok(StreamProgress::NeedMore));
     }
     // No more entries than the bytes of a compressed table can hold.
-    let stream = packet::compress(&[push_pull_header(b"\x02", b"\x00"), vec![0; 39]].concat());
+    let stream = packet::wrap_as_compressed_message(
+        &[push_pull_header(b"\x02", b"\x00"), vec![0; 39]].concat(),
+    );
     assert_eq!(refused(&stream), length("Nodes", 2, 1));
 }
 
 #[test]
 fn messages_of_maximum_size_are_accepted() {
     let user = StreamMessage::User(vec![7; USER_MESSAGE_BYTES_MAX].into());
-    let state =
-        StreamMessage::PushPull(table(false, vec![node("a")], vec![7; USER_STATE_BYTES_MAX]));
+    let state = StreamMessage::PushPull(push_pull_message(
+        false,
+        vec![node("a")],
+        vec![7; USER_STATE_BYTES_MAX],
+    ));
     for (message, compress) in [(user.clone(), false), (user, true), (state, true)] {
         let stream = encode_stream(&message, "", compress);
         assert_eq!(feed(&stream), Ok(StreamProgress::Complete(message)));
@@ -60,7 +65,7 @@ fn messages_of_maximum_size_are_accepted() {
 #[test]
 fn stream_is_capped_raw_and_inflated() {
     // An endless stream of small entries.
-    let mut decoder = StreamDecoder::new(filter(""));
+    let mut decoder = StreamDecoder::new(cluster_name_filter(""));
     let skipped = [&b"\x81\xa1x\xda\xff\xff"[..], &[0; 65_535]].concat();
     let head = push_pull_header(b"\xce\x00\x01\x00\x00", b"\x00");
     assert_eq!(decoder.feed(&head), Ok(StreamProgress::NeedMore));
@@ -69,7 +74,7 @@ fn stream_is_capped_raw_and_inflated() {
         .find(|progress| *progress != Ok(StreamProgress::NeedMore));
     assert_eq!(outcome, Some(Err(too_large_error())));
     // 40 MiB and one byte of zeros.
-    let bomb = packet::compress(&vec![0; DECOMPRESSED_STREAM_BYTES_MAX + 1]);
+    let bomb = packet::wrap_as_compressed_message(&vec![0; DECOMPRESSED_STREAM_BYTES_MAX + 1]);
     assert!(bomb.len() < 40_000);
     let max = DECOMPRESSED_STREAM_BYTES_MAX;
     let problem = CompressionProblem::TooLarge { max };

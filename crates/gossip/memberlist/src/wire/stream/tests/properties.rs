@@ -4,12 +4,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn any_node() -> impl Strategy<Value = PushNode> {
+fn any_node() -> impl Strategy<Value = PushPullEntry> {
     use NodeState::{Alive, Dead, Left, Suspect};
     let state = prop::sample::select(vec![Alive, Suspect, Dead, Left]);
     let meta = proptest::collection::vec(any::<u8>(), 0..80).prop_map(Bytes::from);
     (state, 1..=u32::MAX, any::<u16>(), "[a-z0-9]{1,40}", meta).prop_map(
-        |(state, incarnation, port, name, meta)| PushNode {
+        |(state, incarnation, port, name, meta)| PushPullEntry {
             name,
             port,
             meta,
@@ -25,7 +25,9 @@ fn any_stream_message() -> impl Strategy<Value = StreamMessage> {
     let nodes = proptest::collection::vec(any_node(), 0..20);
     let tables = (any::<bool>(), nodes, content());
     prop_oneof![
-        tables.prop_map(|(join, nodes, state)| StreamMessage::PushPull(table(join, nodes, state))),
+        tables.prop_map(
+            |(join, nodes, state)| StreamMessage::PushPull(push_pull_message(join, nodes, state))
+        ),
         content().prop_map(StreamMessage::User),
         "[ -~]{0,300}".prop_map(StreamMessage::Error),
     ]
@@ -40,7 +42,7 @@ proptest! {
     ) {
         let stream = encode_stream(&message, "lab", compress);
         cuts.sort_unstable_by_key(|cut| cut.index(stream.len()));
-        let mut decoder = StreamDecoder::new(filter("lab"));
+        let mut decoder = StreamDecoder::new(cluster_name_filter("lab"));
         let mut fed = 0;
         for cut in cuts {
             let end = cut.index(stream.len());
@@ -56,7 +58,7 @@ proptest! {
         content in proptest::collection::vec(any::<u8>(), 0..300),
     ) {
         let plain = [&[type_id][..], &content].concat();
-        for stream in [packet::compress(&plain), plain] {
+        for stream in [packet::wrap_as_compressed_message(&plain), plain] {
             let _ = feed(&stream);
         }
     }
@@ -73,7 +75,7 @@ proptest! {
         let at = at.index(stream.len());
         stream[at] = value;
         let whole = feed(&stream);
-        let mut decoder = StreamDecoder::new(filter(""));
+        let mut decoder = StreamDecoder::new(cluster_name_filter(""));
         let pieces = stream.iter().map(|byte| decoder.feed(&[*byte]));
         let piecewise = pieces.into_iter().find(|progress| *progress != Ok(StreamProgress::NeedMore));
         prop_assert_eq!(piecewise.unwrap_or(Ok(StreamProgress::NeedMore)), whole);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::docker::{
     fixtures::{context, parse},
-    labels::map_container,
+    labels::convert_container_to_instance,
 };
 
 const IPV4: &str = "10.20.0.11";
@@ -214,11 +214,11 @@ fn port_that_only_loopback_has_gets_a_tunnel_with_a_key() {
             &[Public, Public],
         ),
     ] {
-        let context = MappingContext {
+        let context = ContainerConversionContext {
             has_gossip_key,
             ..context()
         };
-        let instance = map_container(&container(bindings), context)
+        let instance = convert_container_to_instance(&container(bindings), context)
             .instance
             .unwrap();
         let ports = instance.service.port_list().iter();
@@ -243,12 +243,14 @@ fn locality_any_is_announced_only_where_it_is_not_the_default() {
             "Labels": {"ServicePort_80": "10080", "Locality": locality},
             "Ports": [{"IP": ip, "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"}],
         }));
-        let context = MappingContext {
+        let context = ContainerConversionContext {
             has_gossip_key: true,
             ..context()
         };
-        let instance = map_container(&container, context).instance.unwrap();
-        let is_announced = instance.service.tags.has_any_locality();
+        let instance = convert_container_to_instance(&container, context)
+            .instance
+            .unwrap();
+        let is_announced = instance.service.tags.prefers_any_locality();
         assert_eq!(is_announced, expected, "{ip} {locality:?}");
     }
 }

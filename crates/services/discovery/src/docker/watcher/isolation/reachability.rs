@@ -24,7 +24,7 @@ use net::{
 use sys::process::descriptors::is_resource_exhaustion;
 
 /// Maximum number of a container's ports that are tested.
-const TESTED_PORTS_MAX: usize = 16;
+const TESTED_PORTS_PER_CONTAINER_MAX: usize = 16;
 /// A port number on which no process can listen, so that the kernel always refuses connections to
 /// it.
 const CLOSED_PORT: u16 = 0;
@@ -62,12 +62,12 @@ pub(in crate::docker::watcher) struct Reachability {
     /// Ports that cannot be reached.
     pub(in crate::docker::watcher) unreachable: Vec<u16>,
     /// Why the namespace cannot be entered. Only set if some ports are unreachable.
-    pub(super) namespace_error: Option<NamespaceError>,
+    pub(super) namespace_error: Option<EnterNamespaceError>,
 }
 
 /// Reason why the namespace of a container cannot be entered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum NamespaceError {
+pub(super) enum EnterNamespaceError {
     #[error("it does not see the container's process")]
     NoProcess,
     #[error("it lacks the privileges")]
@@ -86,7 +86,7 @@ enum ConnectOutcome {
 
 impl Reachability {
     /// Whether all ports are reachable without entering the container's namespace.
-    pub(super) fn is_direct(&self) -> bool {
+    pub(super) fn are_all_ports_directly_reachable(&self) -> bool {
         self.is_bridged && self.namespace.is_none() && self.unreachable.is_empty()
     }
 
@@ -234,7 +234,12 @@ impl ReachabilityTarget {
         limit: Duration,
     ) -> Vec<ConnectOutcome> {
         let mut tests = JoinSet::new();
-        for port in self.ports.iter().copied().take(TESTED_PORTS_MAX) {
+        for port in self
+            .ports
+            .iter()
+            .copied()
+            .take(TESTED_PORTS_PER_CONTAINER_MAX)
+        {
             tests.spawn(async move {
                 let test = |port| test_port(SocketAddr::new(ip, port), netns, limit);
                 let outcome = match test(port).await {
@@ -253,17 +258,17 @@ impl ReachabilityTarget {
 
     /// Finds the container's network namespace, and verifies that it can be entered and has the
     /// address `ip`.
-    fn find_namespace(&self, ip: IpAddr) -> Result<NetworkNamespace, NamespaceError> {
+    fn find_namespace(&self, ip: IpAddr) -> Result<NetworkNamespace, EnterNamespaceError> {
         use std::os::unix::fs::MetadataExt as _;
 
         let to_namespace_error = |error: io::Error| match error.kind() {
-            io::ErrorKind::PermissionDenied => NamespaceError::NoPrivileges,
-            _ => NamespaceError::NoProcess,
+            io::ErrorKind::PermissionDenied => EnterNamespaceError::NoPrivileges,
+            _ => EnterNamespaceError::NoProcess,
         };
         let process = self
             .process
             .filter(|process| !ip.is_unspecified() && is_process_in_container(*process, &self.id));
-        let process = process.ok_or(NamespaceError::NoProcess)?;
+        let process = process.ok_or(EnterNamespaceError::NoProcess)?;
         let inode = fs::metadata(format!("/proc/{process}/ns/net"))
             .map_err(to_namespace_error)?
             .ino();
@@ -274,7 +279,7 @@ impl ReachabilityTarget {
             .any(|interface| interface.addresses.contains(&ip));
         has_address
             .then_some(NetworkNamespace { process, inode, ip })
-            .ok_or(NamespaceError::NoProcess)
+            .ok_or(EnterNamespaceError::NoProcess)
     }
 }
 
@@ -348,7 +353,7 @@ mod tests {
         assert_eq!(reachability.unreachable, [address.port()]);
         assert_eq!(
             reachability.namespace_error,
-            Some(NamespaceError::NoProcess)
+            Some(EnterNamespaceError::NoProcess)
         );
         assert!(reachability.is_ambiguous);
     }

@@ -24,7 +24,7 @@ use super::{
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, RequestProperties},
-    response::{self, ClientReuse, ResponseMessage},
+    response::{self, ClientConnectionReuse, ResponseMessage},
     socket::{self, Reader},
 };
 use crate::builtin::{
@@ -38,7 +38,7 @@ use crate::builtin::{
 
 const SERVER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
 /// Maximum number of messages that are read from one connection.
-const MESSAGES_MAX: usize = 8;
+const MESSAGES_PER_CONNECTION_MAX: usize = 8;
 /// When the fuzz input plays an endpoint's response, it is treated as the response to one of these
 /// requests.
 const SAMPLE_REQUESTS: [&str; 4] = [
@@ -70,13 +70,13 @@ struct RelayHarness<'a> {
 }
 
 pub(in crate::builtin) async fn run(input: &FuzzInput) {
-    let at_once = forward(input, vec![&input.text]).await;
-    let in_pieces = forward(input, input.split_into_pieces(&input.text)).await;
+    let at_once = forward_fuzz_input(input, vec![&input.text]).await;
+    let in_pieces = forward_fuzz_input(input, input.split_into_pieces(&input.text)).await;
     assert_eq!(at_once, in_pieces);
 }
 
-async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage> {
-    let (near, far) = scripted_peer::connection();
+async fn forward_fuzz_input(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage> {
+    let (near, far) = scripted_peer::connected_socket_pair();
     let mut relay = RelayHarness {
         link: H1Connection::from_new_stream(ProxyStream::Tcp(near)),
         wire: ScriptedPeer::new(&far, pieces),
@@ -91,21 +91,21 @@ async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage>
         return relay.forwarded;
     }
     let request = SAMPLE_REQUESTS[usize::from(request) % SAMPLE_REQUESTS.len()];
-    let parsed = read_request(request.as_bytes(), &mut Vec::new());
+    let parsed = rewrite_request_head(request.as_bytes(), &mut Vec::new());
     let (_, request) = parsed.ok().flatten().expect("a valid request");
     if let Some(keep_alive) = relay.forward_response(&request).await {
         let idle_time = Duration::from_millis(u64::from(idle).pow(2));
         let has_surplus = relay.wire.sent_bytes > relay.offset;
-        assert_pool_reuse(relay.link, keep_alive, idle_time, has_surplus);
+        assert_reused_only_when_safe(relay.link, keep_alive, idle_time, has_surplus);
     }
     relay.forwarded
 }
 
-fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<RequestProperties> {
+fn rewrite_request_head(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<RequestProperties> {
     request::parse_and_rewrite_head(bytes, b"10.1.2.3", SERVER_ADDRESS, out, |_| ())
 }
 
-fn assert_pool_reuse(
+fn assert_reused_only_when_safe(
     link: H1Connection,
     keep_alive: KeepAliveTimeout,
     idle_time: Duration,
@@ -129,10 +129,10 @@ fn assert_pool_reuse(
 impl<'a> RelayHarness<'a> {
     /// Forwards requests until the proxy would close the connection.
     async fn forward_requests(&mut self) -> Option<()> {
-        for _ in 0..MESSAGES_MAX {
+        for _ in 0..MESSAGES_PER_CONNECTION_MAX {
             let mut out = Vec::new();
             let (head, request) = self
-                .receive_head(|bytes| read_request(bytes, &mut out))
+                .receive_head(|bytes| rewrite_request_head(bytes, &mut out))
                 .await?;
             if request.rejection.is_some() {
                 assert!(out.is_empty(), "a refused request is not forwarded");
@@ -152,10 +152,15 @@ impl<'a> RelayHarness<'a> {
     /// Forwards a response and the informational ones before it. Returns `None` if the connection
     /// is not to be reused.
     async fn forward_response(&mut self, request: &RequestProperties) -> Option<KeepAliveTimeout> {
-        for _ in 0..MESSAGES_MAX {
+        for _ in 0..MESSAGES_PER_CONNECTION_MAX {
             let mut out = Vec::new();
             let read = |bytes: &[u8]| {
-                response::parse_and_rewrite_head(bytes, request, ClientReuse::Possible, &mut out)
+                response::parse_and_rewrite_head(
+                    bytes,
+                    request,
+                    ClientConnectionReuse::Possible,
+                    &mut out,
+                )
             };
             let (head, message) = self.receive_head(read).await?;
             let response = match message {
@@ -193,20 +198,20 @@ impl<'a> RelayHarness<'a> {
         &mut self,
         mut parse: impl FnMut(&[u8]) -> ParseResult<T>,
     ) -> Option<(Head<'a>, T)> {
-        let (mut from, mut examined) = (reader(&mut self.link, &self.received), 0);
+        let (mut from, mut examined) = (counting_reader(&mut self.link, &self.received), 0);
         let parsed = loop {
             if let Some(parsed) = from.buffer.parse_head(&mut examined, &mut parse).ok()? {
                 break parsed;
             }
             let count = self
                 .wire
-                .feed_until_ready(|cx| from.poll_fill(cx, false))
+                .feed_until_ready(|cx| from.poll_fill_buffer(cx, false))
                 .await;
             count.ok().filter(|count| *count > 0)?;
         };
         let head = Head::read(&self.text[self.offset..]).expect("a complete head");
         self.offset += head.bytes.len();
-        self.assert_consumed();
+        self.assert_consumed_as_reference();
         Some((head, parsed))
     }
 
@@ -220,18 +225,18 @@ impl<'a> RelayHarness<'a> {
         mut out: Vec<u8>,
     ) -> Option<()> {
         let head_bytes = out.len();
-        let mut from = reader(&mut self.link, &self.received);
+        let mut from = counting_reader(&mut self.link, &self.received);
         while !relay_and_check_body.is_finished() {
-            let advancing = self
-                .wire
-                .feed_until_ready(|cx| relay_and_check_body.poll_advance(cx, &mut from, &mut out));
+            let advancing = self.wire.feed_until_ready(|cx| {
+                relay_and_check_body.poll_move_body_bytes(cx, &mut from, &mut out)
+            });
             if advancing.await.is_err() {
                 break;
             }
         }
         let sent_head = Head::read(&out).expect("a complete head");
         assert_eq!(sent_head.bytes.len(), head_bytes);
-        sent_head.assert_canonical(kind);
+        sent_head.assert_unambiguous(kind);
         let lines = sent_head.bytes.split(|byte| *byte == b'\n');
         let lines = lines.filter(|line| !line.starts_with(b"date: "));
         let lines = lines.map(<[u8]>::to_vec).collect();
@@ -254,21 +259,21 @@ impl<'a> RelayHarness<'a> {
         assert_eq!(sent.data, received.data);
         assert_eq!(relay_and_check_body.data_bytes, received.data.len() as u64);
         self.offset += received.length;
-        self.assert_consumed();
+        self.assert_consumed_as_reference();
         let data = Some(sent.data);
         self.forwarded.push(ForwardedMessage { lines, data });
         Some(())
     }
 
     /// Panics unless the proxy has consumed as many bytes as the reference parser.
-    fn assert_consumed(&mut self) {
+    fn assert_consumed_as_reference(&mut self) {
         let consumed = *self.received.get_mut() as usize - self.link.read_buffer.bytes().len();
         assert_eq!(consumed, self.offset);
     }
 }
 
-fn reader<'a>(link: &'a mut H1Connection, received: &'a AtomicU64) -> Reader<'a> {
-    socket::split_counted(
+fn counting_reader<'a>(link: &'a mut H1Connection, received: &'a AtomicU64) -> Reader<'a> {
+    socket::split_with_byte_counters(
         link.stream.socket(),
         &mut link.read_buffer,
         received,

@@ -81,7 +81,7 @@ impl<'a> Head<'a> {
     }
 
     /// Panics if two readers could understand the head differently.
-    pub(super) fn assert_canonical(&self, kind: MessageKind) {
+    pub(super) fn assert_unambiguous(&self, kind: MessageKind) {
         let text = self.bytes.escape_ascii();
         let mut lines = self.bytes.split_inclusive(|byte| *byte == b'\n');
         assert!(lines.next().is_some_and(is_printable_crlf_line), "{text}");

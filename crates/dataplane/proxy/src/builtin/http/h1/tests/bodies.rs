@@ -6,7 +6,7 @@ use super::{
     super::{
         chunks::{BodyEncoding, BodySender, ChunkError, ChunkedDecoder},
         head::may_contain_head_end,
-        response::{self, ClientReuse},
+        response::{self, ClientConnectionReuse},
     },
     read, request,
 };
@@ -222,7 +222,7 @@ proptest! {
         let prefix = ["", "GET / HTTP/1.1\r\n", "HTTP/1.1 200 OK\r\n", "1\r\na\r\n"][prefix];
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
-        let _ = response::parse_and_rewrite_head(&text, &request("GET / HTTP/1.1", "").0, ClientReuse::Possible, &mut Vec::new());
+        let _ = response::parse_and_rewrite_head(&text, &request("GET / HTTP/1.1", "").0, ClientConnectionReuse::Possible, &mut Vec::new());
         let _ = ChunkedDecoder::new(BodySender::Client).decode(&text, BodyEncoding::Chunks, &mut Vec::new());
         let _ = may_contain_head_end(&text, text.len() / 2);
     }

@@ -5,7 +5,7 @@ use super::{
         chunks::BodyEncoding,
         head::Framing,
         request::RequestProperties,
-        response::{self, ClientReuse, ResponseMessage, ResponseProperties},
+        response::{self, ClientConnectionReuse, ResponseMessage, ResponseProperties},
     },
     request,
 };
@@ -20,7 +20,7 @@ fn response(text: &str, request: &RequestProperties) -> (ResponseProperties, Str
     match response::parse_and_rewrite_head(
         text.as_bytes(),
         request,
-        ClientReuse::Possible,
+        ClientConnectionReuse::Possible,
         &mut out,
     ) {
         Ok(Some((_, ResponseMessage::Response(response)))) => {
@@ -34,8 +34,12 @@ fn response(text: &str, request: &RequestProperties) -> (ResponseProperties, Str
 /// its body.
 fn verdict(text: &str, request: &RequestProperties) -> String {
     let mut out = b"request".to_vec();
-    let outcome =
-        response::parse_and_rewrite_head(text.as_bytes(), request, ClientReuse::Possible, &mut out);
+    let outcome = response::parse_and_rewrite_head(
+        text.as_bytes(),
+        request,
+        ClientConnectionReuse::Possible,
+        &mut out,
+    );
     let message = outcome.map(|head| head.expect("a complete head").1);
     let Ok(ResponseMessage::Response(first)) = message else {
         assert_eq!(out, b"request", "the request may be needed again");
@@ -124,7 +128,7 @@ fn folded_fields_are_joined_and_the_body_is_left_alone() {
         let read = response::parse_and_rewrite_head(
             &text.as_bytes()[..end],
             &get(),
-            ClientReuse::Possible,
+            ClientConnectionReuse::Possible,
             &mut out,
         );
         let length = read.unwrap().map(|(length, _)| length);
@@ -150,9 +154,13 @@ fn rejection_names_the_field_but_not_its_value() {
         ),
     ] {
         let head = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
-        let error =
-            response::parse_and_rewrite_head(&head, &get(), ClientReuse::Possible, &mut Vec::new())
-                .unwrap_err();
+        let error = response::parse_and_rewrite_head(
+            &head,
+            &get(),
+            ClientConnectionReuse::Possible,
+            &mut Vec::new(),
+        )
+        .unwrap_err();
         let text = response::to_proxy_error(&head, error).body_text("web");
         let expected = format!("web sent a malformed response: {fault}");
         assert!(
