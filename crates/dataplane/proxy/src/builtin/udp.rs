@@ -9,6 +9,8 @@
 //! Sessions may use half of the proxy's connections and half of the host's ephemeral ports. Beyond
 //! that, the busiest port drops its longest-idle session: see [`super::limits::udp_sessions`].
 
+mod socket_options;
+
 use std::{
     cell::RefCell,
     collections::HashMap,
@@ -27,6 +29,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket};
 use tokio_util::sync::CancellationToken;
 
+use self::socket_options::{allow_fragments, enlarge_socket_buffers};
 use super::{
     balance::SelectedEndpoint,
     limits::udp_sessions::SessionSlot,
@@ -66,11 +69,6 @@ const RECEIVE_BUFFERS_PER_SYSCALL: usize = 8;
 /// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
 /// send two at once, for A and AAAA.
 const RESENT_DATAGRAMS_MAX: usize = 4;
-
-/// Size of a socket's kernel buffer. It holds about 10,000 small datagrams, for bursts such as
-/// metrics that many processes send at once. The kernel doubles the value for its bookkeeping. Only
-/// the used part takes memory.
-const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 thread_local! {
     /// Per-thread buffers for datagrams from clients, shared by all ports.
@@ -182,42 +180,6 @@ impl ServiceSocket {
         };
         self.state.try_send((&self.socket).into(), &transmit)
     }
-}
-
-/// Allows this host and routers to fragment datagrams, since the relay cannot split an oversized
-/// datagram itself.
-fn allow_fragments(socket: &UdpSocket) {
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::net::sockopt::{
-            Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
-        };
-        // Errors are ignored, since IPv4 sockets have no IPv6 options.
-        let _ = set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT);
-        let _ = set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::DONT);
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = socket;
-}
-
-/// Sets the socket's kernel buffer size to [`SOCKET_BUFFER_BYTES`]. Without the privilege
-/// `CAP_NET_ADMIN`, the kernel caps the size at the system's maximum.
-fn enlarge_socket_buffers(socket: &UdpSocket) {
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::net::sockopt::{
-            set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force,
-        };
-        let received = set_socket_recv_buffer_size_force(socket, SOCKET_BUFFER_BYTES);
-        if received.is_ok()
-            && set_socket_send_buffer_size_force(socket, SOCKET_BUFFER_BYTES).is_ok()
-        {
-            return;
-        }
-    }
-    let socket = SockRef::from(socket);
-    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-    let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
 }
 
 /// A client's address, and the local address to which it sent its datagram.
