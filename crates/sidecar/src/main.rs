@@ -1,5 +1,5 @@
-//! The `sidecar` binary. Keep code out of this file: `packaging/build` optimises it for speed,
-//! whereas the same code compiles to a smaller size in the library.
+//! The `sidecar` binary. Keep code out of this file: `packaging/build` compiles it at the level of
+//! link-time optimisation, whereas the same code compiles to a smaller size in the library.
 
 fn main() -> std::process::ExitCode {
     sidecar::run::main()
