@@ -7,11 +7,11 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use cli::{commands, terminal::EXIT_CODES_HELP};
-use config::{AgentFlags, row::Variable, variables};
+use config::{AgentFlags, row::EnvVariableSpec, variables};
 use haproxy_api::settings::HaproxyApiFlags;
 use keys::token::{self, JoinToken, TokenError};
-use problem::Exit;
-use sys::text::suggest::KnownWords;
+use problem::CommandExitCode;
+use sys::text::suggest::SpellingDictionary;
 
 const ABOUT_TEXT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";
@@ -145,16 +145,16 @@ pub enum StaticFileSubcommand {
 
 /// Returns the exit code for an invalid command line: [`Exit::Usage`] for client and deploy
 /// commands, and otherwise 1, as in Go Sidecar.
-pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> Exit {
+pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> CommandExitCode {
     let is_client = |word: &str| {
         commands::ClientCommand::has_subcommand(word)
             || commands::DeployCommand::has_subcommand(word)
     };
     // Search all arguments, since the agent's flags may precede the subcommand.
     if words.any(|word| is_client(&word.to_string_lossy())) {
-        Exit::Usage
+        CommandExitCode::Usage
     } else {
-        Exit::No
+        CommandExitCode::No
     }
 }
 
@@ -217,7 +217,9 @@ pub fn unknown_argument_message(
     }
     let name = flag.trim_start_matches('-').split('=').next();
     // Most agent settings have a variable but no flag. Subcommands have only flags.
-    let variable = name.filter(|_| path == "sidecar").and_then(similar_setting);
+    let variable = name
+        .filter(|_| path == "sidecar")
+        .and_then(env_variable_resembling_flag);
     let remedy = match (variable, context(ContextKind::SuggestedArg)) {
         (Some(variable), _) => match variable.flag {
             Some(flag) => format!("use --{}, or set {}", flag.long, variable.name),
@@ -242,7 +244,7 @@ fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> S
         _ => {
             let commands = command.get_subcommands();
             let commands = commands.filter(|command| !command.is_hide_set());
-            let names: KnownWords<'_> = commands.map(clap::Command::get_name).collect();
+            let names: SpellingDictionary<'_> = commands.map(clap::Command::get_name).collect();
             match names.closest(unknown) {
                 Some(meant) => format!("did you mean {meant}?"),
                 None => format!("`{path} --help` lists all commands"),
@@ -267,15 +269,15 @@ fn find_subcommand_path(words: impl Iterator<Item = OsString>) -> (String, clap:
 
 /// Returns the setting whose variable resembles a flag. The `SIDECAR_` prefix is ignored, since it
 /// would make all names look similar.
-fn similar_setting(flag: &str) -> Option<&'static Variable> {
+fn env_variable_resembling_flag(flag: &str) -> Option<&'static EnvVariableSpec> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
     let mut all = variables::VARIABLES.iter();
-    let names: KnownWords<'_> = all.clone().map(|variable| short(variable.name)).collect();
+    let names: SpellingDictionary<'_> = all.clone().map(|variable| short(variable.name)).collect();
     let meant = names.closest(flag)?;
     all.find(|variable| short(variable.name) == meant)
 }
 
-fn parse_key_bytes(text: &str) -> Result<usize, String> {
+fn parse_gossip_key_length(text: &str) -> Result<usize, String> {
     match text {
         "16" => Ok(16),
         "24" => Ok(24),

@@ -74,12 +74,12 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
 
 /// Returns the commands that the help would list but this build does not include.
 pub(crate) fn commands_not_in_this_build(program: &Command) -> Vec<&'static str> {
-    listed_commands()
+    commands_listed_in_help()
         .filter(|name| program.find_subcommand(name).is_none())
         .collect()
 }
 
-pub(crate) fn listed_commands() -> impl Iterator<Item = &'static str> {
+pub(crate) fn commands_listed_in_help() -> impl Iterator<Item = &'static str> {
     let groups = COMMAND_GROUPS
         .iter()
         .map(|(_, names)| *names)
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn each_command_is_in_one_group() {
         let program = crate::command_line::command();
-        let mut listed = Vec::from_iter(listed_commands());
+        let mut listed = Vec::from_iter(commands_listed_in_help());
         listed.retain(|name| cfg!(target_os = "linux") || program.find_subcommand(name).is_some());
         let visible = program
             .get_subcommands()

@@ -31,7 +31,7 @@ const FILE_DESCRIPTIONS: [(&str, &str); 4] = [
 
 /// Returns the manual page as roff source. `program` is clap's definition of the whole command
 /// line.
-pub fn render(mut program: Command) -> String {
+pub fn render_man_page(mut program: Command) -> String {
     program.build();
     let version = program.get_version().unwrap_or_default();
     // Turn off hyphenation and justification, so that variable names can be searched for and
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn page_has_every_visible_command_and_every_setting() {
-        let page = render(Cli::command()).replace(r"\-", "-");
+        let page = render_man_page(Cli::command()).replace(r"\-", "-");
         for command in Cli::command().get_subcommands() {
             let heading = format!(".SS\n\\&sidecar {}", command.get_name());
             let is_there =

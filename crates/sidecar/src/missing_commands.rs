@@ -2,7 +2,7 @@
 
 use std::env::consts::OS;
 
-use crate::help::listed_commands;
+use crate::help::commands_listed_in_help;
 
 /// The hidden command of the feature `demo`.
 const SAMPLE_SERVICE_COMMAND: &str = "sample-service";
@@ -21,7 +21,7 @@ fn missing_command_error_on_os(os: &str, command: &str) -> Option<String> {
             "`sidecar {command}` runs only on Linux; to deploy to Linux hosts from this machine, use `sidecar up`"
         ));
     }
-    (needs_linux || command == SAMPLE_SERVICE_COMMAND || listed_commands().any(|name| name == command)).then(|| {
+    (needs_linux || command == SAMPLE_SERVICE_COMMAND || commands_listed_in_help().any(|name| name == command)).then(|| {
         format!(
             "`sidecar {command}` is not in this minimal build; install the Debian package, or the archive without \
              \"-minimal\" in its name"

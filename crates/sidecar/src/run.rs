@@ -10,7 +10,7 @@ use drivers::envoy::bootstrap::BootstrapConfig;
 #[cfg(target_os = "linux")]
 use drivers::worker;
 use haproxy_api::settings::HaproxyApiFlags;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::process::{self, signals::Signals};
 
 use crate::{
@@ -42,14 +42,14 @@ pub fn main() -> ExitCode {
             }
             match error.use_stderr() {
                 true => command_line::usage_exit_code(words()),
-                false => Exit::Ok,
+                false => CommandExitCode::Ok,
             }
         }
     };
     ExitCode::from(exit as u8)
 }
 
-fn run(cli: &Cli) -> anyhow::Result<Exit> {
+fn run(cli: &Cli) -> anyhow::Result<CommandExitCode> {
     if cli.agent.with_parent {
         process::exit_with_parent();
     }
@@ -98,7 +98,9 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             outcome.map_err(anyhow::Error::from_boxed)?;
         }
         Some(Command::Variables) => output.write_lines(config::variables::help_text().lines())?,
-        Some(Command::ManPage) => output.write_unwrapped(&man_page::render(Cli::command()))?,
+        Some(Command::ManPage) => {
+            output.write_unwrapped(&man_page::render_man_page(Cli::command()))?
+        }
         Some(Command::Version) => output.write_unwrapped(&Cli::command().render_version())?,
         #[cfg(feature = "demo")]
         Some(Command::SampleService {
@@ -110,7 +112,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             block_on(demo::sample_service::run(*listen, &name, calls))??;
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn run_agent(cli: &Cli) -> anyhow::Result<()> {
@@ -123,7 +125,8 @@ fn run_agent(cli: &Cli) -> anyhow::Result<()> {
 
 fn run_haproxy_api(flags: HaproxyApiFlags) -> anyhow::Result<()> {
     run_until_signal(|signals| {
-        let settings = haproxy_api::settings::Settings::read(flags, &config::environment())?;
+        let settings =
+            haproxy_api::settings::Settings::read(flags, &config::read_unquoted_env_vars())?;
         logging::start(settings.log_level, LogFormat::Text);
         Ok(haproxy_api::run(settings, signals))
     })
@@ -156,7 +159,7 @@ fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
 
 fn resolve_config(cli: &Cli) -> anyhow::Result<config::Config> {
     cli.agent
-        .resolve()
+        .resolve_config()
         .map_err(|errors| config::invalid_config_error(&errors))
 }
 
@@ -194,13 +197,13 @@ fn envoy_bootstrap_json(
 }
 
 /// Prints the error that ended a command, and returns its exit code.
-fn report_error(error: &anyhow::Error) -> Exit {
+fn report_error(error: &anyhow::Error) -> CommandExitCode {
     let Some(error) = error.downcast_ref::<Error>() else {
         print_error(&format!("{error:#}"));
         // Exit with 1, as Go Sidecar does.
-        return Exit::No;
+        return CommandExitCode::No;
     };
-    if error.exit != Exit::Ok {
+    if error.exit != CommandExitCode::Ok {
         let mut errors = Output::stderr();
         let _ = errors.write_lines([&cli::terminal::error_line(error, &errors)]);
     }

@@ -45,7 +45,7 @@ fn released_variables_are_read() {
     assert!(!agent_reads("SIDECAR_NO_SUCH_SETTING"));
     let defaults = companion_settings(&[]);
     assert!(defaults.is_some());
-    for name in release_fixtures::fixture_lines("variables") {
+    for name in release_fixtures::distinct_lines_across_releases("variables") {
         let is_read = if name.starts_with("HAPROXY_API_") || name.starts_with("HAPROXYAPI_") {
             // `debug` differs from the default log level. For any other setting it also differs, or
             // is invalid.
@@ -60,7 +60,7 @@ fn released_variables_are_read() {
 #[test]
 fn released_commands_and_flags_exist() {
     let program = Cli::command();
-    for line in release_fixtures::fixture_lines("flags") {
+    for line in release_fixtures::distinct_lines_across_releases("flags") {
         let needs_linux = matches!(
             line.split(' ').nth(1),
             Some("compose" | "deploy" | "proxy-worker" | "session")

@@ -381,14 +381,14 @@ async fn static_services(dir: &Path, errors: &mut Errors) {
     }]);
     for content in broken_documents(&document) {
         fs::write(&config.path, content).unwrap();
-        errors.add(static_file::read(&config).await);
+        errors.add(static_file::read_static_services(&config).await);
     }
     // A valid file.
     let key = HEXLOWER.encode(KEY);
     let check = json!({ "Args": format!("http://a:{key}@a"), "Headers": { "Authorization": key } });
     let document = json!([{ "Service": { "Name": "a" }, "Check": check }]);
     fs::write(&config.path, document.to_string()).unwrap();
-    let read = static_file::read(&config).await.unwrap();
+    let read = static_file::read_static_services(&config).await.unwrap();
     assert!(!errors.0.is_empty());
     errors.0 += &format!("{read:?}");
 }

@@ -293,7 +293,7 @@ impl KubeApi {
             .into_iter()
             .find(|plural| recording.ends_with(plural));
         let plural = plural.expect("the name of a list ends with the kind of its objects");
-        for mut object in recordings::items(recording) {
+        for mut object in recordings::recorded_list_items(recording) {
             let meta = &mut object["metadata"];
             meta["labels"]["ServiceName"] = service.into();
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

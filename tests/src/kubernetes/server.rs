@@ -245,7 +245,7 @@ fn watch(
 
 /// Sends a recorded response.
 fn play(out: &mut impl Write, name: &str) -> io::Result<()> {
-    out.write_all(&recordings::raw_response(name))?;
+    out.write_all(&recordings::recorded_raw_response(name))?;
     out.flush()
 }
 

@@ -69,7 +69,7 @@ request body | app/api/src/http/request_body.rs REQUEST_BODY_BYTES_MAX
 time to send headers, or between requests | app/api/src/http/connection.rs REQUEST_HEAD_TIMEOUT
 time that a client leaves a response unread | app/api/src/http/connection.rs WRITE_TIMEOUT
 tokens | app/api/src/api_tokens.rs TOKENS_PER_FILE_MAX
-`wait` of a drain | app/api/src/http/commands.rs CONFIRMATION_WAIT_MAX
+`wait` of a drain | app/api/src/http/commands.rs HOST_CONFIRMATION_WAIT_MAX
 `timeout` of a drain | app/api/src/http/commands.rs DRAIN_TIMEOUT_MAX
 `timeout` of a wait | app/api/src/http/v2/wait.rs WAIT_TIMEOUT_MAX
 instances that `wait` tracks | app/api/src/http/v2/wait.rs INSTANCES_PER_WAIT_MAX

@@ -14,10 +14,10 @@ use config::{
     advertise::{AddressSelector, no_advertisable_address_problem},
 };
 use net::{
-    advertise::{AddressSelectionRule, AdvertisedAddress},
+    advertise::{AdvertisedAddress, AdvertisedAddressSource},
     interfaces::{InterfaceReachability, interfaces, reachability},
 };
-use problem::Reporter;
+use problem::ProblemReporter;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -60,7 +60,7 @@ pub(super) fn gossip_bind_address(config: &Config, advertised: &AdvertisedAddres
 }
 
 /// Updates the cluster status with the advertised address, and with the rule that chose it.
-pub(super) fn publish_address(
+pub(super) fn publish_advertised_address(
     status_tx: &watch::Sender<ClusterStatus>,
     advertised: &AdvertisedAddress,
     port: u16,
@@ -81,9 +81,9 @@ impl Agent {
     ) {
         // Having no address to advertise is only a warning: until one appears, the agent still
         // serves its own host at 127.0.0.1.
-        let mut reporter = Reporter::default();
-        reporter.set(
-            (advertised.rule == AddressSelectionRule::LoopbackFallback)
+        let mut reporter = ProblemReporter::default();
+        reporter.replace_problems(
+            (advertised.rule == AdvertisedAddressSource::LoopbackFallback)
                 .then(|| no_advertisable_address_problem().into_warning()),
         );
         let bound = gossip.local_addr();
@@ -104,7 +104,8 @@ impl Agent {
                 }
                 let current = *advertise_tx.borrow();
                 let chosen = selector.select_address(Some(current)).await;
-                if chosen.ip == current || chosen.rule == AddressSelectionRule::LoopbackFallback {
+                if chosen.ip == current || chosen.rule == AdvertisedAddressSource::LoopbackFallback
+                {
                     candidate = None;
                     continue;
                 }
@@ -117,8 +118,8 @@ impl Agent {
                     from = %current, to = %chosen.ip, chosen_by = %chosen.rule,
                     "this host's address has changed; announcing the new one"
                 );
-                reporter.set(None);
-                publish_address(&status_tx, &chosen, bound.port());
+                reporter.replace_problems(None);
+                publish_advertised_address(&status_tx, &chosen, bound.port());
                 gossip.set_advertised_ip(chosen.ip).await;
                 advertise_tx.send_replace(chosen.ip);
                 host_tx.send_modify(|host| host.address = Some(chosen.ip));

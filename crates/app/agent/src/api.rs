@@ -16,17 +16,17 @@ use ::api::{
         self, AccessPolicy, AgentCommandChannels, Api, EventLog, HostListCache, JoinRequest,
         ProcessRole, TlsTerminator,
     },
-    local_status::LocalStatus,
+    local_status::ComponentStatusReceivers,
     metrics::{Metrics, statsd},
 };
-use catalog::Change;
+use catalog::CatalogInstanceChange;
 use cluster_state::readiness;
 use history::collect::ClusterHistoryReader;
 use keys::store::KeyStore;
-use net::{agent_port::AgentPort, api_beacon, bind_address::reachable_ip_for_bound};
-use problem::Reporter;
+use net::{agent_port::AgentListenerKind, api_beacon, bind_address::reachable_ip_for_bound};
+use problem::ProblemReporter;
 use proxy::plane::PlaneReports;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::{files::state_file::StateDirectory, journal::Cursor};
 use tokio::{
     net::TcpListener,
@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use traffic::ClusterTrafficCollector;
 
-use super::{Agent, join_state::JoinState, writer::WriterHandle};
+use super::{Agent, join_state::JoinState, writer::CatalogWriterHandle};
 
 /// Delay before the next attempt to bind a busy port.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,13 +44,13 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Everything that the API needs from other components: its data sources, and the channels on which
 /// it sends commands.
 pub(super) struct ApiDependencies {
-    pub(super) views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub(super) views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     pub(super) gossip: memberlist::Handle,
     pub(super) plane: ::api::schema::DataPlaneInfo,
     pub(super) reports: PlaneReports,
     pub(super) dns: Option<Arc<dns::SharedDnsStatus>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
-    pub(super) changes: Cursor<Change>,
+    pub(super) changes: Cursor<CatalogInstanceChange>,
     pub(super) history: ClusterHistoryReader,
     pub(super) traffic: ClusterTrafficCollector,
     pub(super) inventories: cluster_state::inventories::InventoryReader,
@@ -60,7 +60,7 @@ pub(super) struct ApiDependencies {
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
     pub(super) locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
     pub(super) join_state_rx: watch::Receiver<JoinState>,
-    pub(super) writer: WriterHandle,
+    pub(super) writer: CatalogWriterHandle,
 }
 
 impl Agent {
@@ -68,13 +68,13 @@ impl Agent {
     /// apply new routes, a stale catalog, or a cluster that rejects this host.
     pub(super) fn start_readiness_publisher(
         &self,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
         are_routes_applied_rx: watch::Receiver<bool>,
         is_current_rx: watch::Receiver<bool>,
         is_excluded_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
         let (pending_tx, pending_rx) = watch::channel(views_rx.borrow().pending_steps.clone());
-        let publish = readiness::publish_pending_conditions(
+        let publish = readiness::publish_unmet_readiness_conditions(
             views_rx.clone(),
             are_routes_applied_rx,
             is_current_rx,
@@ -85,7 +85,11 @@ impl Agent {
         pending_rx
     }
 
-    fn start_metrics(&self, inputs: &ApiDependencies, status: &LocalStatus) -> Arc<Metrics> {
+    fn start_metrics(
+        &self,
+        inputs: &ApiDependencies,
+        status: &ComponentStatusReceivers,
+    ) -> Arc<Metrics> {
         let metrics = Arc::new(Metrics {
             views_rx: inputs.views_rx.clone(),
             gossip: inputs.gossip.clone(),
@@ -110,7 +114,7 @@ impl Agent {
     /// Starts the API. Once its address is known, also logs how to add another host to the cluster.
     pub(super) fn start_api(&self, inputs: ApiDependencies) {
         let config = &self.config;
-        let status = LocalStatus {
+        let status = ComponentStatusReceivers {
             problems: problem::current_problems,
             sources_rx: self.statuses.sources_tx.subscribe(),
             checks_rx: self.statuses.checks_tx.subscribe(),
@@ -123,7 +127,7 @@ impl Agent {
         let metrics = self.start_metrics(&inputs, &status);
         let api_logged = CancellationToken::new();
         let (ready_rx, views_rx) = (inputs.ready_rx.clone(), inputs.views_rx.clone());
-        self.start_startup_log(api_logged.clone(), ready_rx, views_rx, inputs.join_state_rx);
+        self.start_readiness_logger(api_logged.clone(), ready_rx, views_rx, inputs.join_state_rx);
         let gossip = inputs.gossip;
         let hosts = Arc::new(HostListCache::new(
             inputs.views_rx.clone(),
@@ -173,8 +177,8 @@ impl Agent {
                 join_tx: inputs.join_tx,
             })),
         };
-        self.start_shutdown_withdrawal(api.clone());
-        self.start_http(api, api_logged);
+        self.start_shutdown_drain_on_sigusr2(api.clone());
+        self.start_http_server(api, api_logged);
     }
 
     /// Returns the settings with which the API reaches the Docker daemon, if Docker is a discovery
@@ -182,8 +186,10 @@ impl Agent {
     pub(super) fn docker_settings(&self) -> Option<DockerSettings> {
         let config = &self.config;
         let has_engine = match &config.discovery {
-            config::Discovery::Automatic => true,
-            config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
+            config::DiscoverySourceSelection::Automatic => true,
+            config::DiscoverySourceSelection::Chosen(sources) => {
+                sources.contains(&discovery::SourceName::Docker)
+            }
         };
         has_engine.then(|| DockerSettings {
             endpoint: config.docker.clone(),
@@ -212,7 +218,7 @@ impl Agent {
         // join line. On a host that is configured through environment variables, the API stays
         // open, because scripts may rely on it.
         AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
-            .with_closed_to_public(self.config.has_stored_join_line)
+            .with_token_required_for_public_ips(self.config.has_stored_join_line)
     }
 
     fn start_tls_reloader(&self) -> Option<TlsTerminator> {
@@ -224,7 +230,7 @@ impl Agent {
 
     /// Starts the task that serves the API. The task cancels `api_logged` once it has logged either
     /// the web UI's URL or the reason why the port cannot be bound yet.
-    fn start_http(&self, api: Api, api_logged: CancellationToken) {
+    fn start_http_server(&self, api: Api, api_logged: CancellationToken) {
         self.spawn_until_shutdown(http::poll_status(api.clone()));
         let (address, entrance) = (self.config.http_bind, self.api_loopback_alias().address);
         let page_url = web_ui_url(address, self.advertised_ip(), api.tls.is_some());
@@ -269,13 +275,13 @@ fn web_ui_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> Stri
 /// Binds the API port, and retries while another process uses it. On the first failure, reports the
 /// problem and cancels `api_logged`, so that the start-up log does not wait for the API's URL.
 async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpListener {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
             Err(error) if !api_logged.is_cancelled() => {
-                let explain = move || AgentPort::Api.bind_failure_problem(address, &error);
-                reporter.set(sys::task::spawn_blocking(explain).await);
+                let explain = move || AgentListenerKind::Api.bind_failure_problem(address, &error);
+                reporter.replace_problems(sys::task::spawn_blocking(explain).await);
                 api_logged.cancel();
             }
             Err(_) => {}

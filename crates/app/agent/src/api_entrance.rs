@@ -7,25 +7,25 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use catalog::Protocol;
-use net::api_alias::ApiAlias;
-use routes::{Endpoint, PortMap, Route, Routes, RoutingView};
+use net::api_alias::ApiLoopbackAlias;
+use routes::{CatalogWithRoutes, Endpoint, PortMap, Route, Routes};
 use tokio::sync::watch;
 
 use super::Agent;
 
 impl Agent {
-    pub(super) fn api_loopback_alias(&self) -> ApiAlias {
-        ApiAlias::new(self.config.http_bind, self.config.gossip_bind.port())
+    pub(super) fn api_loopback_alias(&self) -> ApiLoopbackAlias {
+        ApiLoopbackAlias::new(self.config.http_bind, self.config.gossip_bind.port())
     }
 
     /// Starts the task that rewrites each view (the catalog with its routes) for the data planes.
     /// In the rewritten routes, the address of this agent's API is replaced by its loopback alias.
     pub(super) fn start_api_route_rewriter(
         &self,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
-    ) -> watch::Receiver<Arc<RoutingView>> {
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+    ) -> watch::Receiver<Arc<CatalogWithRoutes>> {
         let (api_alias, mut views_rx) = (self.api_loopback_alias(), views_rx.clone());
-        let first = RoutingView::empty(&self.config.node_name, &self.config.cluster_name);
+        let first = CatalogWithRoutes::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
         self.spawn_until_shutdown(async move {
             // Successive views often share the same `Arc` of routes. Rewrite the routes only when a
@@ -33,13 +33,13 @@ impl Agent {
             let (mut seen, mut routes) = (Arc::default(), Arc::default());
             views_rx.mark_changed();
             while views_rx.changed().await.is_ok() {
-                let view = RoutingView::clone(&views_rx.borrow_and_update());
+                let view = CatalogWithRoutes::clone(&views_rx.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view.routes) {
                     seen = view.routes.clone();
                     routes = Arc::new(routes_with_api_alias(&seen, api_alias));
                 }
                 let routes = routes.clone();
-                diverted_tx.send_replace(Arc::new(RoutingView { routes, ..view }));
+                diverted_tx.send_replace(Arc::new(CatalogWithRoutes { routes, ..view }));
             }
         });
         diverted_rx
@@ -48,15 +48,15 @@ impl Agent {
 
 /// Returns the routes with every address of the API replaced by the loopback address for data
 /// planes.
-fn routes_with_api_alias(routes: &Routes, api_alias: ApiAlias) -> Routes {
-    let is_api = api_alias.reaches_api_predicate(routes.host);
+fn routes_with_api_alias(routes: &Routes, api_alias: ApiLoopbackAlias) -> Routes {
+    let is_api = api_alias.connection_reaches_api_matcher(routes.host);
     // Never rewrite an address that lies in a container's own network namespace. Even if it equals
     // the API's address, it refers to that container.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();
     for by_port in [&mut diverted.by_port, &mut diverted.after_ramp_up] {
-        redirect_api_endpoints(by_port, is_api, api_alias.address);
+        redirect_api_endpoints_to_alias(by_port, is_api, api_alias.address);
     }
     for (tag, target) in &routes.tunnels.targets {
         if target.protocol == Protocol::Tcp && is_api(target.address) {
@@ -68,7 +68,7 @@ fn routes_with_api_alias(routes: &Routes, api_alias: ApiAlias) -> Routes {
     diverted
 }
 
-fn redirect_api_endpoints(
+fn redirect_api_endpoints_to_alias(
     by_port: &mut PortMap<Route>,
     is_api: impl Fn(SocketAddr) -> bool,
     api_alias: SocketAddr,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use ::api::cluster_problems::{ClusterProblemCollector, ProblemsQuery};
-use routes::RoutingView;
+use ::api::cluster_problems::{ClusterProblemCollector, HostReportQuery};
+use routes::CatalogWithRoutes;
 use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
 
@@ -14,7 +14,7 @@ impl Agent {
         &self,
         directory: StateDirectory,
         gossip: &RunningGossip,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
     ) -> Arc<ClusterProblemCollector> {
         let reader = ClusterProblemCollector::with_saved_deploy_records(
             gossip.handle.clone(),
@@ -26,8 +26,8 @@ impl Agent {
         let following = reader.clone();
         self.spawn_until_shutdown(async move { following.deploys.watch_container_exits().await });
         let handler_collector = reader.clone();
-        let handler = self.to_blocking_query_handler(async move |query: ProblemsQuery| {
-            Some(handler_collector.local_report(&query).await)
+        let handler = self.to_blocking_query_handler(async move |query: HostReportQuery| {
+            Some(handler_collector.build_local_host_report(&query).await)
         });
         gossip.responder.add_handler(handler);
         reader

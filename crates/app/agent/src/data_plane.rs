@@ -11,17 +11,17 @@ use api::schema;
 use drivers::worker;
 use drivers::{
     envoy::{self, EnvoyPlane},
-    kinds::{BuiltinProxyPorts, DataPlaneKind, DataPlaneSetup},
-    takeover::{self, DataPlaneTakeover, FallbackPlane},
+    kinds::{BuiltinProxyPortScope, DataPlaneKind, DataPlaneSetup},
+    takeover::{self, FallbackPlane, StartupPortTakeover},
 };
 use keys::key_file::GossipKeySource;
 use net::{bind_address, connector::Dialer, http_client::HttpClient};
 use problem::Problem;
 use proxy::{
     builtin,
-    plane::{Plane, PlaneRunner, PreviousProxy},
+    plane::{DataPlane, DataPlaneRunner, PreviousProxy},
 };
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -36,17 +36,17 @@ impl Agent {
     /// Starts the configured data plane, and the xDS server beside it.
     pub(super) fn start_data_planes(
         &self,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
         state_directory: Option<&Path>,
-    ) -> (PlaneRunner, schema::DataPlaneInfo) {
-        let planes = PlaneRunner {
+    ) -> (DataPlaneRunner, schema::DataPlaneInfo) {
+        let planes = DataPlaneRunner {
             ports_released: CancellationToken::new(),
             leaving: self.leaving.clone(),
-            ..PlaneRunner::new(views_rx.clone(), self.shutdown.clone())
+            ..DataPlaneRunner::new(views_rx.clone(), self.shutdown.clone())
         };
         let kind = self.config.proxy;
         let mut others = planes.clone();
-        if kind.builtin_ports() == BuiltinProxyPorts::Fallback {
+        if kind.builtin_proxy_port_scope() == BuiltinProxyPortScope::Fallback {
             let (delayed, forward) = takeover::hold_routes_until_builtin_applies(&planes);
             others = delayed;
             self.spawn_until_shutdown(forward);
@@ -74,14 +74,14 @@ impl Agent {
                 predecessor_rx,
             );
         }
-        self.spawn_until_shutdown(super::stand_ins::watch_name_routing_faults(
+        self.spawn_until_shutdown(super::stand_ins::watch_service_name_routing_faults(
             self.host_tx.subscribe(),
             planes.clone(),
         ));
         self.start_xds(&others, bind_ip.filter(|_| kind == DataPlaneKind::Envoy));
-        self.start_proxy_takeover(planes.clone(), bind_ip, predecessor_tx);
+        self.start_replacing_previous_proxies(planes.clone(), bind_ip, predecessor_tx);
         let plane = kind.name().into();
-        let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
+        let stand_ins = stand_ins.map(|directory| schema::StandInMountDirectory {
             path: directory.display().to_string(),
             container: sys::process::container::own_container_id(),
             locks: true,
@@ -98,11 +98,13 @@ impl Agent {
 
     /// Chooses and returns the address on which services are served, and starts the data plane
     /// `kind` there. The built-in proxy is not started here, but by `start_builtin_proxy`.
-    fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &PlaneRunner) -> IpAddr {
+    fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &DataPlaneRunner) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
-        let bind =
-            self.choose_bind_address(of_envoy.unwrap_or(config.bind_ip), kind.display_name());
+        let bind = self.choose_and_add_service_bind_ip(
+            of_envoy.unwrap_or(config.bind_ip),
+            kind.display_name(),
+        );
         kind.start(DataPlaneSetup {
             planes,
             tasks: &self.tasks,
@@ -111,7 +113,7 @@ impl Agent {
             reserved_ports: self.reserved_agent_ports(),
             control_group: config.control_group.clone(),
             haproxy: config.haproxy.clone(),
-            envoy_admin: envoy::AdminClient::new(
+            envoy_admin: envoy::EnvoyAdminClient::new(
                 config.envoy.admin.clone(),
                 HttpClient::new(Dialer::new(self.resolver.clone())),
             ),
@@ -130,12 +132,14 @@ impl Agent {
         &self,
         bind: IpAddr,
         stand_in_directory: Option<PathBuf>,
-        planes: &PlaneRunner,
+        planes: &DataPlaneRunner,
         predecessor_rx: watch::Receiver<PreviousProxy>,
     ) {
         let builtin = self.create_builtin_proxy(bind, stand_in_directory);
-        match self.config.proxy.builtin_ports() {
-            BuiltinProxyPorts::All => sys::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
+        match self.config.proxy.builtin_proxy_port_scope() {
+            BuiltinProxyPortScope::All => {
+                sys::task::spawn_tracked(&self.tasks, planes.start_control_loop(builtin))
+            }
             share => {
                 let fallback = FallbackPlane::new(
                     builtin,
@@ -143,7 +147,7 @@ impl Agent {
                     self.config.gossip_bind.port(),
                     predecessor_rx,
                 );
-                sys::task::spawn_tracked(&self.tasks, planes.drive(fallback))
+                sys::task::spawn_tracked(&self.tasks, planes.start_control_loop(fallback))
             }
         };
     }
@@ -151,7 +155,7 @@ impl Agent {
     /// Starts the xDS server for Envoy. As in Go Sidecar, the server runs by default even with
     /// another data plane. `bind` is the services' bind address if Envoy is the data plane, and
     /// `None` otherwise.
-    fn start_xds(&self, planes: &PlaneRunner, bind: Option<IpAddr>) {
+    fn start_xds(&self, planes: &DataPlaneRunner, bind: Option<IpAddr>) {
         let config = &self.config.envoy;
         let settings = envoy::Settings {
             node: self.config.node_name.clone(),
@@ -162,12 +166,15 @@ impl Agent {
             is_main_plane: bind.is_some(),
         };
         if config.use_grpc_api {
-            sys::task::spawn_tracked(&self.tasks, planes.drive(EnvoyPlane::new(settings)));
+            sys::task::spawn_tracked(
+                &self.tasks,
+                planes.start_control_loop(EnvoyPlane::new(settings)),
+            );
         } else if bind.is_some() {
             let problem = Problem::failed("envoy", "xDS for Envoy is disabled");
             self.report_permanent_problem(
                 problem
-                    .because("ENVOY_USE_GRPC_API is false")
+                    .with_cause("ENVOY_USE_GRPC_API is false")
                     .with_command("ENVOY_USE_GRPC_API=true"),
             );
         }
@@ -179,7 +186,7 @@ impl Agent {
         &self,
         bind: IpAddr,
         stand_in_directory: Option<PathBuf>,
-    ) -> impl Plane + use<> {
+    ) -> impl DataPlane + use<> {
         let options = builtin::BuiltinProxyOptions {
             limits: builtin::ProxyLimits {
                 response_timeout: self.config.proxy_response_timeout,
@@ -194,7 +201,7 @@ impl Agent {
         #[cfg(target_os = "linux")]
         let plane = {
             let config = &self.config;
-            let settings = worker::Settings {
+            let settings = worker::WorkerSettings {
                 bind,
                 gossip_port: config.gossip_bind.port(),
                 log_level: config.log_level.to_string(),
@@ -220,9 +227,9 @@ impl Agent {
     /// Starts the task that replaces the proxies left by a previous agent with different settings.
     /// The old proxies keep serving until this agent has routes. The task cancels `proxy_ready`
     /// once the new proxies serve.
-    fn start_proxy_takeover(
+    fn start_replacing_previous_proxies(
         &self,
-        planes: PlaneRunner,
+        planes: DataPlaneRunner,
         bind: Option<IpAddr>,
         predecessor_tx: watch::Sender<PreviousProxy>,
     ) {
@@ -233,7 +240,7 @@ impl Agent {
             let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
             self.spawn_until_shutdown(rules.drain_and_remove(views_rx, ready.clone(), leaving));
         }
-        let proxy_takeover = DataPlaneTakeover {
+        let proxy_takeover = StartupPortTakeover {
             kind: self.config.proxy,
             planes,
             bind,
@@ -253,8 +260,11 @@ impl Agent {
     /// Returns the IP address at which to serve the services, and adds it to this host if
     /// necessary. A seed's address is never added, because this host could then no longer reach
     /// that seed.
-    fn choose_bind_address(&self, wanted: IpAddr, plane: &str) -> IpAddr {
-        let wanted = self.config.loopback_fallback(wanted).unwrap_or(wanted);
+    fn choose_and_add_service_bind_ip(&self, wanted: IpAddr, plane: &str) -> IpAddr {
+        let wanted = self
+            .config
+            .fallback_loopback_bind_ip(wanted)
+            .unwrap_or(wanted);
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
         let (bind, problem) = if is_seed && !bind_address::host_has_address(wanted) {
@@ -266,10 +276,10 @@ impl Agent {
                 "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
             (
                 bind_address::loopback_of_same_family(wanted),
-                Some(problem.fix(remedy).with_command("")),
+                Some(problem.with_remedy(remedy).with_command("")),
             )
         } else {
-            bind_address::prepare_bind_address(wanted, plane)
+            bind_address::assign_bind_address_or_fall_back(wanted, plane)
         };
         self.publish_bind_address(bind);
         self.spawn_until_shutdown(bind_address::keep_bind_address_assigned(bind, problem));
@@ -286,7 +296,7 @@ impl Agent {
                 host.can_redirect_ports =
                     proxy::nft::can_redirect(bind, self.config.gossip_bind.port());
                 host.can_steer_connections =
-                    host.address != Some(bind) && proxy::steering::can_steer(bind);
+                    host.address != Some(bind) && proxy::steering::can_steer_connections_for(bind);
             }
             host.agent_ports = self.reserved_agent_ports();
             host.agent_ports.extend(
@@ -295,7 +305,8 @@ impl Agent {
                     .use_grpc_api
                     .then_some(self.config.envoy.grpc_port),
             );
-            host.has_other_proxy = self.config.proxy.builtin_ports() == BuiltinProxyPorts::Fallback;
+            host.has_other_proxy =
+                self.config.proxy.builtin_proxy_port_scope() == BuiltinProxyPortScope::Fallback;
         });
     }
 

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use cluster_state::{
-    attachment_state::Attachment,
-    data_homes::machine_copy::MachineCopyQuery,
+    attachment_state::GossipAttachmentState,
+    data_homes::machine_copy::ClonedMachineQuery,
     detached::{ReachProber, change_feed::ChangeFeed, follower::CatalogFollower},
     gossip_delegate::CatalogDelegate,
-    join::{KeyRenewal, SeedJoiner, known_members::KnownMembers},
+    join::{GossipKeyFetcher, SeedJoiner, known_members::KnownMembers},
     member_meta::{self, MemberMeta, TunnelMode},
     peer_query::QueryResponder,
     reachability::{self, broken_paths, problems},
@@ -21,11 +21,11 @@ use keys::{
     store::KeyStore,
 };
 use memberlist::StartError;
-use net::{advertise::AdvertisedAddress, agent_port::AgentPort};
-use routes::RoutingView;
+use net::{advertise::AdvertisedAddress, agent_port::AgentListenerKind};
+use routes::CatalogWithRoutes;
 use tokio::sync::{mpsc, watch};
 
-use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StoredState};
+use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StateFromPreviousRun};
 
 /// Capacity of the queue of incoming connections from other agents. The gossip node never admits
 /// more than this many at a time.
@@ -39,7 +39,7 @@ pub(super) struct RunningGossip {
     /// The result of checking whether this machine is a clone of a host that holds a stateful
     /// service's data. The value doubles as the query sent to other hosts, so it includes this
     /// host's name and address.
-    pub(super) clone_check: MachineCopyQuery,
+    pub(super) clone_check: ClonedMachineQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
     /// The store of gossip keys, if this agent was started with a join token.
@@ -53,8 +53,8 @@ impl Agent {
         &self,
         advertised: &AdvertisedAddress,
         selector: AddressSelector,
-        stored: &StoredState,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        stored: &StateFromPreviousRun,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
     ) -> anyhow::Result<(RunningGossip, mpsc::Receiver<IncomingGuest>)> {
         let awake = Arc::new(SuspendDetector::new());
         let responder = Arc::new(QueryResponder::default());
@@ -75,18 +75,20 @@ impl Agent {
             .await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
-                anyhow::Error::from(AgentPort::Gossip.bind_failure_problem(*addr, source))
+                anyhow::Error::from(AgentListenerKind::Gossip.bind_failure_problem(*addr, source))
             }
             StartError::Config(_) => error.into(),
         })?;
-        startup_log::log_gossip(advertised, &handle);
-        let clone_check = self.start_clone_check(&handle, &responder, stored).await;
+        startup_log::log_gossip_address_and_encryption(advertised, &handle);
+        let clone_check = self
+            .start_machine_clone_check(&handle, &responder, stored)
+            .await;
         if clone_check.is_copy {
             // A clone of another host must stay out of gossip even if members contact it. They may
             // do so because its address is among their seeds.
             handle.set_detached(true).await;
         } else {
-            self.reconnect_known_members(&handle, stored).await;
+            self.reconnect_stored_members(&handle, stored).await;
         }
         let status_tx = &self.statuses.cluster_tx;
         let own = self.config.node_name.clone();
@@ -94,10 +96,14 @@ impl Agent {
             own,
             status_tx.subscribe(),
         ));
-        address::publish_address(status_tx, advertised, handle.local_addr().port());
+        address::publish_advertised_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone(), advertised);
-        let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::TESTED_PEERS_MAX);
-        let tester = reachability::query_handler(handle.clone(), unreached_tx, views_rx.clone());
+        let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::PATH_TESTED_PEERS_MAX);
+        let tester = reachability::reachability_query_handler(
+            handle.clone(),
+            unreached_tx,
+            views_rx.clone(),
+        );
         responder.add_handler(tester);
         feed.start(handle.clone());
         self.spawn_until_shutdown(broken_paths::watch_broken_paths(
@@ -108,7 +114,7 @@ impl Agent {
         ));
         let (guests_tx, guests_rx) = mpsc::channel(AGENT_CONNECTION_QUEUE_DEPTH);
         if let Some(keys) = &keys {
-            self.start_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
+            self.start_gossip_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
         }
         let gossip = RunningGossip {
             handle,
@@ -123,7 +129,11 @@ impl Agent {
 
     /// Tries to reconnect to the members that the previous agent process knew, and keeps the stored
     /// member list up to date.
-    async fn reconnect_known_members(&self, handle: &memberlist::Handle, stored: &StoredState) {
+    async fn reconnect_stored_members(
+        &self,
+        handle: &memberlist::Handle,
+        stored: &StateFromPreviousRun,
+    ) {
         if stored.members.is_same_host {
             handle.add_lost_members(stored.members.lost_members()).await;
         }
@@ -142,7 +152,8 @@ impl Agent {
     ) -> anyhow::Result<memberlist::Config> {
         let config = &self.config;
         let security = &config.gossip_security;
-        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.effective_gossip_keys()));
+        let document =
+            keys.and_then(|keys| Some(keys.store.as_ref()?.gossip_keys_unless_expelled()));
         let keyring = match &document {
             Some(document) => Some(document.keyring()),
             None => key_file::load_keyring(&security.keys).await?,
@@ -158,7 +169,7 @@ impl Agent {
             host_key: keys.map(|keys| keys.own.fingerprint),
             started: Some(cluster_state::writer::now().wall),
             version: Some(self.version),
-            membership: Some(members.membership()),
+            membership: Some(members.cluster_id_and_seed_hash()),
             ..MemberMeta::new(&config.cluster_name)
         };
         let (verify_incoming, verify_outgoing) = match &document {
@@ -169,7 +180,7 @@ impl Agent {
             cluster_name: config.cluster_name.clone(),
             bind: address::gossip_bind_address(config, advertised),
             meta: meta.encode()?,
-            membership: Some(member_meta::MEMBERSHIP_CODEC),
+            membership: Some(member_meta::CLUSTER_ID_AND_SEED_HASH_CODEC),
             outsiders: members.outsiders.clone(),
             lazy_push: Some(member_meta::is_agent),
             delegate_versions: config.delegate_versions,
@@ -190,14 +201,14 @@ impl Agent {
     /// Starts the tasks that test whether other hosts can reach this one. While they cannot, the
     /// tasks fetch catalog changes from those hosts instead. Returns a channel that says whether
     /// the catalog is up to date.
-    pub(super) fn start_reachability_probes(
+    pub(super) fn start_inbound_reachability_probes(
         &self,
         gossip: &memberlist::Handle,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
         commands_tx: &mpsc::Sender<WriterCommand>,
         keys: Option<Arc<KeyStore>>,
     ) -> watch::Receiver<bool> {
-        let (attachment_tx, attachment_rx) = watch::channel(Attachment::Member);
+        let (attachment_tx, attachment_rx) = watch::channel(GossipAttachmentState::Member);
         let (is_current_tx, is_current_rx) = watch::channel(true);
         let (unreaching_tx, unreaching_rx) = watch::channel(Vec::new());
         if let Some(keys) = &keys {
@@ -220,7 +231,7 @@ impl Agent {
             view_rx: views_rx.clone(),
             advertise_rx: self.advertise_tx.subscribe(),
             commands_tx: commands_tx.clone(),
-            keys: keys.map(|keys| Box::new(SeedKeyFetcher(keys)) as Box<dyn KeyRenewal>),
+            keys: keys.map(|keys| Box::new(SeedKeyFetcher(keys)) as Box<dyn GossipKeyFetcher>),
             is_current_tx,
         };
         self.spawn_until_shutdown(follower.run());
@@ -250,7 +261,7 @@ impl Agent {
             let _ = commands_tx.send(WriterCommand::Joined).await;
         };
         let joiner = SeedJoiner::new(
-            self.config.seed_join_settings(),
+            self.config.seeds_with_error_context(),
             gossip,
             self.advertise_tx.subscribe(),
             self.resolver.clone(),

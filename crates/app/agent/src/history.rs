@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use catalog::Change;
-use cluster_state::state_machine::MemberChange;
+use catalog::CatalogInstanceChange;
+use cluster_state::state_machine::MemberJoinOrDeparture;
 use history::{
-    Recorder,
+    HistoryRecorder,
     collect::{self, ClusterHistoryReader},
 };
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, SharedJournal},
@@ -24,12 +24,12 @@ impl Agent {
         &self,
         directory: StateDirectory,
         gossip: &RunningGossip,
-        changes: &SharedJournal<Change>,
-        members: &SharedJournal<MemberChange>,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        changes: &SharedJournal<CatalogInstanceChange>,
+        members: &SharedJournal<MemberJoinOrDeparture>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
     ) -> ClusterHistoryReader {
-        let own = Recorder::load(directory.clone()).await;
-        let recorder = Recorder {
+        let own = HistoryRecorder::load(directory.clone()).await;
+        let recorder = HistoryRecorder {
             views_rx: views_rx.clone(),
             changes: Cursor::new(changes),
             members: Cursor::new(members),

@@ -25,7 +25,7 @@ use keys::{
     },
     trust::TrustState,
 };
-use memberlist::{AppConnection, Handle};
+use memberlist::{Handle, NonGossipConnection};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::{
     sync::{mpsc, watch},
@@ -66,7 +66,7 @@ impl Agent {
         }
         let (config, ip) = (self.config.clone(), self.advertised_ip());
         let opened = run_blocking_work(move || -> std::io::Result<(HostKeys, TunnelKey)> {
-            let host = host_settings(&config, ip);
+            let host = host_identity_settings(&config, ip);
             let GossipKeySource::Token(token) = &config.gossip_security.keys else {
                 let (own, seed) = load_identity(&directory, host)?;
                 return Ok((HostKeys { own, store: None }, seed));
@@ -81,7 +81,7 @@ impl Agent {
         self.host_tx
             .send_modify(|host| host.tunnel_trust.host_key = Some(seed));
         if let Some(store) = &keys.store {
-            self.start_roster_publisher(store);
+            self.start_guest_and_expulsion_publisher(store);
         }
         Ok(Some(keys))
     }
@@ -89,7 +89,7 @@ impl Agent {
     /// Publishes the expelled hosts and the valid guests now, and starts a task that publishes them
     /// again after each change. The first publication is synchronous, so that the first routes
     /// already include them.
-    fn start_roster_publisher(&self, store: &KeyStore) {
+    fn start_guest_and_expulsion_publisher(&self, store: &KeyStore) {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
         publish_guests_and_expulsions(&trust_rx.borrow_and_update(), &host_tx);
         self.spawn_until_shutdown(async move {
@@ -104,12 +104,12 @@ impl Agent {
     }
 
     /// Watches for key changes, and responds to other agents' requests about the keys.
-    pub(super) fn start_key_tasks(
+    pub(super) fn start_gossip_key_tasks(
         &self,
         keys: &HostKeys,
         gossip: &Handle,
         responder: &QueryResponder,
-        connections_rx: mpsc::Receiver<AppConnection>,
+        connections_rx: mpsc::Receiver<NonGossipConnection>,
         guests_tx: mpsc::Sender<IncomingGuest>,
     ) {
         self.spawn_until_shutdown(problems::report_duplicate_host_key(
@@ -118,7 +118,7 @@ impl Agent {
         ));
         if let Some((store, line)) = keys.store.as_ref().zip(self.config.join_line_source()) {
             store.attach_gossip(gossip.clone());
-            compat::serve(responder, store.clone());
+            compat::register_key_query_handler(responder, store.clone());
             self.spawn_until_shutdown(
                 KeyServer::Store(store.clone(), guests_tx).serve(connections_rx),
             );
@@ -139,7 +139,7 @@ impl Agent {
     }
 }
 
-pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostIdentitySettings<'_> {
+pub(super) fn host_identity_settings(config: &Config, ip: IpAddr) -> HostIdentitySettings<'_> {
     HostIdentitySettings {
         name: &config.node_name,
         ip,

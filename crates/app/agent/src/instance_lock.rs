@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use ::net::agent_port::AgentPort;
+use ::net::agent_port::AgentListenerKind;
 use problem::Problem;
 
 /// Locks the gossip port by binding an abstract Unix socket that is named after it. The socket
@@ -29,7 +29,7 @@ pub(super) fn lock_gossip_port(gossip: SocketAddr) -> Result<Option<UnixDatagram
             // Look up the port's owner at the wildcard address too, because the agent that holds
             // the lock may have bound the port on a different address.
             let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
-            let port = AgentPort::Gossip;
+            let port = AgentListenerKind::Gossip;
             let owner = port
                 .find_port_owner(gossip)
                 .or_else(|| port.find_port_owner(anywhere));
@@ -41,7 +41,7 @@ pub(super) fn lock_gossip_port(gossip: SocketAddr) -> Result<Option<UnixDatagram
             if !is_visible {
                 problem.cause.clear();
             }
-            Err(problem.fix(
+            Err(problem.with_remedy(
                 "use the running agent (see `sidecar status`), or give the second agent another \
              port",
             ))

@@ -26,13 +26,13 @@ use config::{
     AgentFlags, Config, ConfigPurpose, advertise::advertise_address, seeds_from_join_token,
 };
 use keys::{
-    commands::JoinLineChange,
-    join::trial_join::{JoinCandidate, TrialJoinSuccess},
+    commands::ReplaceJoinLineRequest,
+    join::trial_join::{JoinLineTester, TrialJoinSuccess},
     key_file::GossipKeySource,
     store::{
         KeyStore,
         join_line_file::{self, JOIN_LINE_FILE_NAME},
-        startup::StoredKeysMatch,
+        startup::StoredKeysClusterMatch,
         state_files::{self, GOSSIP_KEYS_FILE_NAME, NewClusterKeyError},
     },
     token::JoinToken,
@@ -47,7 +47,7 @@ use sys::{
 use tokio::sync::mpsc;
 use tracing::info;
 
-use super::{Agent, host_keys::host_settings};
+use super::{Agent, host_keys::host_identity_settings};
 
 /// The `part` (component name) of the problems that this module reports.
 const PROBLEM_CATEGORY: &str = "join";
@@ -64,7 +64,7 @@ pub(super) struct JoinRequestHandler {
 
 /// A join line (the token with a cluster's key and seeds) that is stored, but takes effect only
 /// when the agent restarts.
-pub(super) struct PendingJoinLine {
+pub(super) struct JoinTokenAwaitingRestart {
     /// The agent's configuration with the new join line.
     pub(super) config: Config,
     /// How to stop the running agent: [`StopMode::Restart`] if the host stays in its current
@@ -73,13 +73,17 @@ pub(super) struct PendingJoinLine {
 }
 
 /// The result of validating a join request.
-enum JoinDecision {
+enum JoinRequestDecision {
     /// Nothing has to change: this host is already in the requested cluster.
     Keep,
     /// The agent should store this join line and restart with it. The `TrialJoinSuccess` shows that
     /// the new cluster has admitted this host. It is `None` if this host stays in its current
     /// cluster, or starts a new one.
-    Take(JoinToken, Box<PendingJoinLine>, Option<TrialJoinSuccess>),
+    Take(
+        JoinToken,
+        Box<JoinTokenAwaitingRestart>,
+        Option<TrialJoinSuccess>,
+    ),
 }
 
 impl JoinRequestHandler {
@@ -103,7 +107,7 @@ impl JoinRequestHandler {
         &mut self,
         agent: &Agent,
         flags: &AgentFlags,
-    ) -> PendingJoinLine {
+    ) -> JoinTokenAwaitingRestart {
         while let Some(JoinRequest {
             change,
             mut reply_tx,
@@ -113,7 +117,7 @@ impl JoinRequestHandler {
                 decision = self.evaluate_join_request(agent, flags, change) => decision,
                 () = reply_tx.closed() => Err(Problem::failed(PROBLEM_CATEGORY, "the command was interrupted")),
             };
-            let outcome = async { self.apply_decision(decision?).await }.await;
+            let outcome = async { self.apply_join_decision(decision?).await }.await;
             let (reply, new_line) = match outcome {
                 Ok((joined, new_line)) => (Ok(joined), new_line),
                 Err(problem) => (Err(problem), None),
@@ -135,7 +139,7 @@ impl JoinRequestHandler {
 
     /// Prepares the state directory for the new join line. Call this only after the agent has
     /// stopped writing to the directory.
-    pub(super) async fn forget_members_if_leaving(self, new_line: &PendingJoinLine) {
+    pub(super) async fn forget_members_if_leaving(self, new_line: &JoinTokenAwaitingRestart) {
         if new_line.stop == StopMode::Leave {
             run_blocking_work(move || KnownMembers::delete_file(&self.directory)).await;
         }
@@ -145,23 +149,25 @@ impl JoinRequestHandler {
         &self,
         agent: &Agent,
         flags: &AgentFlags,
-        change: JoinLineChange,
-    ) -> Result<JoinDecision, Problem> {
+        change: ReplaceJoinLineRequest,
+    ) -> Result<JoinRequestDecision, Problem> {
         match change.line.as_deref().map(JoinToken::parse) {
             None => self.plan_new_cluster(agent, flags, change.address).await,
             Some(Ok(token)) => self.plan_join(agent, flags, token, change.may_leave).await,
-            Some(Err(error)) => {
-                Err(Problem::failed(PROBLEM_CATEGORY, "the join line is not valid").because(error))
-            }
+            Some(Err(error)) => Err(Problem::failed(
+                PROBLEM_CATEGORY,
+                "the join line is not valid",
+            )
+            .with_cause(error)),
         }
     }
 
-    async fn apply_decision(
+    async fn apply_join_decision(
         &self,
-        decision: JoinDecision,
-    ) -> Result<(JoinResponse, Option<PendingJoinLine>), Problem> {
+        decision: JoinRequestDecision,
+    ) -> Result<(JoinResponse, Option<JoinTokenAwaitingRestart>), Problem> {
         let has_peers = self.has_live_peers();
-        let JoinDecision::Take(token, new_line, admission) = decision else {
+        let JoinRequestDecision::Take(token, new_line, admission) = decision else {
             return Ok((
                 JoinResponse {
                     has_peers,
@@ -191,7 +197,7 @@ impl JoinRequestHandler {
         agent: &Agent,
         flags: &AgentFlags,
         address: Option<IpAddr>,
-    ) -> Result<JoinDecision, Problem> {
+    ) -> Result<JoinRequestDecision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
         // The new join line normally lists no seeds: this host remembers the hosts that join it.
         //
@@ -208,16 +214,16 @@ impl JoinRequestHandler {
             {
                 token.clone()
             }
-            _ => return Ok(JoinDecision::Keep),
+            _ => return Ok(JoinRequestDecision::Keep),
         };
         let token = JoinToken { seeds, ..token };
         let (config, stop) = (
             config_with_join_line(agent, flags, &token)?,
             StopMode::Leave,
         );
-        Ok(JoinDecision::Take(
+        Ok(JoinRequestDecision::Take(
             token,
-            Box::new(PendingJoinLine { config, stop }),
+            Box::new(JoinTokenAwaitingRestart { config, stop }),
             None,
         ))
     }
@@ -227,7 +233,7 @@ impl JoinRequestHandler {
     async fn is_only_host_of_new_cluster(&self, agent: &Agent, token: &JoinToken) -> bool {
         agent.config.join_line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
-            && self.known_peers(agent).await.is_empty()
+            && self.live_and_lost_peer_names(agent).await.is_empty()
     }
 
     /// Creates the join line (a key, and no seeds) for a host that has no gossip key yet. Fails if
@@ -235,12 +241,12 @@ impl JoinRequestHandler {
     async fn new_cluster_token(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
         let (seeds, unresolved) =
-            resolve_seeds(&config.seed_join_settings(), &agent.resolver).await;
+            resolve_seeds(&config.seeds_with_error_context(), &agent.resolver).await;
         let seeds = seeds
             .into_iter()
             .filter(|(address, _)| !self.is_this_host(agent, *address));
         let seeds = seeds.map(|(_, seed)| seed).chain(unresolved.into_keys());
-        let mut others = self.known_peers(agent).await;
+        let mut others = self.live_and_lost_peer_names(agent).await;
         if others.is_empty() {
             others.extend(seeds.map(|seed| seed.to_string()));
         }
@@ -248,11 +254,11 @@ impl JoinRequestHandler {
             let others = format_list_up_to(others, HOSTS_IN_MESSAGE_MAX);
             return Err(
                 Problem::failed(PROBLEM_CATEGORY, "this agent has no join line")
-                    .because(format!(
+                    .with_cause(format!(
                         "it is in a cluster with {others} in plain text, and a \
                      new key would disconnect it from them"
                     ))
-                    .fix(
+                    .with_remedy(
                         "encrypt the existing cluster first: run `sidecar join-token`, and follow \
                  its instructions",
                     ),
@@ -278,11 +284,15 @@ impl JoinRequestHandler {
         flags: &AgentFlags,
         token: JoinToken,
         may_leave: bool,
-    ) -> Result<JoinDecision, Problem> {
+    ) -> Result<JoinRequestDecision, Problem> {
         let config = config_with_join_line(agent, flags, &token)?;
-        let candidate = self.prepare_join_candidate(agent, &token, &config).await?;
-        let hosts = JoinLineHosts::resolve(agent, &token, &config, &self.gossip).await;
-        let has_its_keys = candidate.cluster == StoredKeysMatch::Same && !candidate.is_expelled();
+        let candidate = self
+            .prepare_trial_join_key_store(agent, &token, &config)
+            .await?;
+        let hosts =
+            JoinTokenSeeds::resolve_from_join_token(agent, &token, &config, &self.gossip).await;
+        let has_its_keys =
+            candidate.cluster == StoredKeysClusterMatch::Same && !candidate.is_expelled();
         let uses_its_keys = has_its_keys
             && self
                 .keys
@@ -299,18 +309,18 @@ impl JoinRequestHandler {
         if is_repeated
             || (is_in_its_cluster && present.is_private == config.gossip_security.is_private)
         {
-            return Ok(JoinDecision::Keep);
+            return Ok(JoinRequestDecision::Keep);
         }
         if config.join_line_source() != Some(JoinLineSource::Stored) {
-            return Err(key_in_settings_problem(&agent.config));
+            return Err(gossip_key_already_configured_problem(&agent.config));
         }
         let converts_plain_text =
             token.is_open && self.keys.is_none() && (hosts.has_peer || is_own_line);
         if is_in_its_cluster || converts_plain_text {
             let stop = StopMode::Restart;
-            return Ok(JoinDecision::Take(
+            return Ok(JoinRequestDecision::Take(
                 token,
-                Box::new(PendingJoinLine { config, stop }),
+                Box::new(JoinTokenAwaitingRestart { config, stop }),
                 None,
             ));
         }
@@ -328,29 +338,35 @@ impl JoinRequestHandler {
             ),
         };
         let stop = StopMode::Leave;
-        Ok(JoinDecision::Take(
+        Ok(JoinRequestDecision::Take(
             token,
-            Box::new(PendingJoinLine { config, stop }),
+            Box::new(JoinTokenAwaitingRestart { config, stop }),
             admission,
         ))
     }
 
-    async fn prepare_join_candidate(
+    async fn prepare_trial_join_key_store(
         &self,
         agent: &Agent,
         token: &JoinToken,
         next: &Config,
-    ) -> Result<JoinCandidate, Problem> {
+    ) -> Result<JoinLineTester, Problem> {
         let (directory, gossip) = (self.directory.clone(), self.gossip.clone());
         // Choose the advertised address again: on a host with several networks, it depends on the
         // seeds, which the new join line changes.
         let ip = advertise_address(next).unwrap_or_else(|_| agent.advertised_ip());
         let (token, next) = (token.clone(), next.clone());
-        let prepare =
-            move || JoinCandidate::new(&directory, &token, host_settings(&next, ip), gossip);
+        let prepare = move || {
+            JoinLineTester::new(
+                &directory,
+                &token,
+                host_identity_settings(&next, ip),
+                gossip,
+            )
+        };
         let candidate = run_blocking_work(prepare).await;
         candidate.map_err(|error| {
-            Problem::failed(PROBLEM_CATEGORY, "cannot generate a key pair").because(error)
+            Problem::failed(PROBLEM_CATEGORY, "cannot generate a key pair").with_cause(error)
         })
     }
 
@@ -370,7 +386,7 @@ impl JoinRequestHandler {
 
     /// Returns the names of all other hosts in the current cluster, including those that are down
     /// and may return.
-    async fn known_peers(&self, agent: &Agent) -> Vec<String> {
+    async fn live_and_lost_peer_names(&self, agent: &Agent) -> Vec<String> {
         let live = self.gossip.members().into_iter().map(|member| member.name);
         let lost = self
             .gossip
@@ -388,7 +404,7 @@ impl JoinRequestHandler {
     }
 
     async fn require_no_peers(&self, agent: &Agent) -> Result<(), Problem> {
-        let peers = self.known_peers(agent).await;
+        let peers = self.live_and_lost_peer_names(agent).await;
         if peers.is_empty() {
             return Ok(());
         }
@@ -397,8 +413,8 @@ impl JoinRequestHandler {
             format_list_up_to(peers, HOSTS_IN_MESSAGE_MAX)
         );
         let problem = Problem::failed(PROBLEM_CATEGORY, what)
-            .because("the join line lists no live member of that cluster");
-        Err(problem.fix(
+            .with_cause("the join line lists no live member of that cluster");
+        Err(problem.with_remedy(
             "to leave that cluster, use --force; to add the other host to it \
              instead, run `sidecar invite` on this host",
         ))
@@ -406,7 +422,7 @@ impl JoinRequestHandler {
 }
 
 /// The hosts that a join line lists.
-struct JoinLineHosts {
+struct JoinTokenSeeds {
     seeds: Seeds,
     /// The resolved addresses of the join line's seeds, without this host's own.
     addresses: BTreeMap<SocketAddr, Seed>,
@@ -416,11 +432,16 @@ struct JoinLineHosts {
     has_peer: bool,
 }
 
-impl JoinLineHosts {
-    async fn resolve(agent: &Agent, token: &JoinToken, config: &Config, gossip: &Handle) -> Self {
+impl JoinTokenSeeds {
+    async fn resolve_from_join_token(
+        agent: &Agent,
+        token: &JoinToken,
+        config: &Config,
+        gossip: &Handle,
+    ) -> Self {
         let seeds = Seeds {
             list: seeds_from_join_token(token),
-            ..config.seed_join_settings()
+            ..config.seeds_with_error_context()
         };
         let (all, unresolved) = resolve_seeds(&seeds, &agent.resolver).await;
         let mut addresses = all.clone();
@@ -451,7 +472,7 @@ impl JoinLineHosts {
     /// host accepts gossip.
     async fn request_admission(
         &self,
-        candidate: &JoinCandidate,
+        candidate: &JoinLineTester,
         allowed: &[Subnet],
     ) -> Result<TrialJoinSuccess, Problem> {
         let is_allowed = |address: &SocketAddr| {
@@ -464,21 +485,22 @@ impl JoinLineHosts {
                 "SIDECAR_GOSSIP_ALLOW on this host does not allow {}",
                 first.ip()
             );
-            return Err(Problem::failed(PROBLEM_CATEGORY, what)
-                .fix("add that cluster's network to SIDECAR_GOSSIP_ALLOW, and restart the agent"));
+            return Err(Problem::failed(PROBLEM_CATEGORY, what).with_remedy(
+                "add that cluster's network to SIDECAR_GOSSIP_ALLOW, and restart the agent",
+            ));
         }
         let mut in_order = Vec::new();
         for seed in &self.seeds.list {
             let of_seed = self.addresses.iter().filter(|(_, other)| *other == seed);
             in_order.extend(of_seed.map(|(address, _)| *address));
         }
-        match candidate.request_admission(&in_order).await {
+        match candidate.request_admission_from_seeds(&in_order).await {
             Ok(admission) => Ok(admission),
             Err(Some((address, error))) => Err(self.seeds.join_failure_problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
                 Problem::failed(PROBLEM_CATEGORY, "the join line lists no other host")
-                    .because("it was created on a machine with this host's address, but this host does not have its key")
-                    .fix("run this on a member, and use the join line that it prints")
+                    .with_cause("it was created on a machine with this host's address, but this host does not have its key")
+                    .with_remedy("run this on a member, and use the join line that it prints")
                     .with_command("sudo sidecar invite")
             })),
         }
@@ -502,11 +524,11 @@ fn config_with_join_line(
             PROBLEM_CATEGORY,
             "the agent's settings conflict with the join line",
         )
-        .because(errors.join("; "))
+        .with_cause(errors.join("; "))
     })
 }
 
-fn key_in_settings_problem(config: &Config) -> Problem {
+fn gossip_key_already_configured_problem(config: &Config) -> Problem {
     let variable = match config.gossip_security.keys {
         GossipKeySource::File(_) => "SIDECAR_GOSSIP_KEY_FILE",
         GossipKeySource::Given(_) => "SIDECAR_GOSSIP_KEY",
@@ -516,7 +538,7 @@ fn key_in_settings_problem(config: &Config) -> Problem {
         PROBLEM_CATEGORY,
         format!("the agent's settings have {variable}, which takes precedence over `sidecar join`"),
     )
-    .fix(
+    .with_remedy(
         "remove that variable, restart the agent and run the command again; or replace it \
          with SIDECAR_JOIN set to the new join line, and restart the agent",
     )
@@ -529,8 +551,8 @@ fn cluster_key_creation_problem(directory: Option<&Path>, error: NewClusterKeyEr
             PROBLEM_CATEGORY,
             "this agent runs without its join line",
         )
-        .because(in_use)
-        .fix(format!(
+        .with_cause(in_use)
+        .with_remedy(format!(
             "to rejoin that cluster, run `sidecar join` with the old join line or a new one; to \
              create a new cluster, delete {GOSSIP_KEYS_FILE_NAME} in SIDECAR_STATE_DIR"
         )),
@@ -540,7 +562,7 @@ fn cluster_key_creation_problem(directory: Option<&Path>, error: NewClusterKeyEr
 fn join_line_store_problem(directory: Option<&Path>, error: &io::Error) -> Problem {
     let Some(directory) = directory else {
         return Problem::failed(PROBLEM_CATEGORY, "cannot store the join line")
-            .fix("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
+            .with_remedy("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
     };
     let remedy = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free space on that disk",
@@ -549,8 +571,8 @@ fn join_line_store_problem(directory: Option<&Path>, error: &io::Error) -> Probl
     let path = directory.display();
     let what = format!("cannot store the join line in SIDECAR_STATE_DIR {path}");
     Problem::failed(PROBLEM_CATEGORY, what)
-        .because(error)
-        .fix(format!("{remedy}, and run the command again"))
+        .with_cause(error)
+        .with_remedy(format!("{remedy}, and run the command again"))
 }
 
 #[cfg(test)]

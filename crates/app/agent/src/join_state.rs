@@ -31,7 +31,7 @@ pub(super) enum JoinState {
 
 /// Whether this agent has peers, has lost them, or has never had any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PeerState {
+enum PeerPresence {
     Never,
     Lost,
     Present,
@@ -39,25 +39,25 @@ enum PeerState {
 
 impl JoinState {
     fn from_peers_and_seeds(
-        peers: PeerState,
+        peers: PeerPresence,
         seeds: &[SeedStatus],
         exclusion: Option<NotMemberError>,
     ) -> Self {
         match (exclusion, peers) {
             (Some(NotMemberError::Expelled), _) => Self::Expelled,
             (Some(NotMemberError::NotAdmitted), _) => Self::Refused,
-            (None, PeerState::Present) => Self::Joined,
+            (None, PeerPresence::Present) => Self::Joined,
             // A host that once had peers counts as `Alone` even if a seed refuses it. The refusal
             // may come from another machine that has taken over the seed's address.
-            (None, PeerState::Lost) => Self::Alone,
-            (None, PeerState::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
-            (None, PeerState::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,
-            (None, PeerState::Never) => Self::First,
+            (None, PeerPresence::Lost) => Self::Alone,
+            (None, PeerPresence::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
+            (None, PeerPresence::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,
+            (None, PeerPresence::Never) => Self::First,
         }
     }
 
     /// Whether the cluster has rejected or expelled this host.
-    pub(super) fn is_excluded(self) -> bool {
+    pub(super) fn is_refused_or_expelled(self) -> bool {
         matches!(self, Self::Refused | Self::Expelled)
     }
 
@@ -84,16 +84,17 @@ impl Agent {
         let mut status_rx = self.statuses.cluster_tx.subscribe();
         let mut trust_rx = keys.as_ref().map(|keys| keys.subscribe());
         let exclusion = move || keys.as_ref()?.require_membership().err();
-        let mut peers = PeerState::Never;
+        let mut peers = PeerPresence::Never;
         let (state_tx, state_rx) =
             watch::channel(JoinState::from_peers_and_seeds(peers, &[], exclusion()));
-        let (is_excluded_tx, is_excluded_rx) = watch::channel(state_rx.borrow().is_excluded());
+        let (is_excluded_tx, is_excluded_rx) =
+            watch::channel(state_rx.borrow().is_refused_or_expelled());
         self.spawn_until_shutdown(async move {
             loop {
                 if members_rx.borrow_and_update().len() > 1 {
-                    peers = PeerState::Present;
-                } else if peers == PeerState::Present {
-                    peers = PeerState::Lost;
+                    peers = PeerPresence::Present;
+                } else if peers == PeerPresence::Present {
+                    peers = PeerPresence::Lost;
                 }
                 let state = JoinState::from_peers_and_seeds(
                     peers,
@@ -102,7 +103,7 @@ impl Agent {
                 );
                 if *state_tx.borrow() != state {
                     state_tx.send_replace(state);
-                    is_excluded_tx.send_replace(state.is_excluded());
+                    is_excluded_tx.send_replace(state.is_refused_or_expelled());
                 }
                 let trust_changes = async { trust_rx.as_mut()?.changed().await.ok() };
                 tokio::select! {
@@ -132,19 +133,19 @@ mod tests {
         };
         let (own, silent, refusing) = (seed(true, false), seed(false, false), seed(false, true));
         for (peers, seed, exclusion, expected) in [
-            (PeerState::Never, &own, None, JoinState::First),
-            (PeerState::Never, &silent, None, JoinState::Alone),
-            (PeerState::Never, &refusing, None, JoinState::Refused),
-            (PeerState::Lost, &refusing, None, JoinState::Alone),
-            (PeerState::Present, &refusing, None, JoinState::Joined),
+            (PeerPresence::Never, &own, None, JoinState::First),
+            (PeerPresence::Never, &silent, None, JoinState::Alone),
+            (PeerPresence::Never, &refusing, None, JoinState::Refused),
+            (PeerPresence::Lost, &refusing, None, JoinState::Alone),
+            (PeerPresence::Present, &refusing, None, JoinState::Joined),
             (
-                PeerState::Never,
+                PeerPresence::Never,
                 &silent,
                 Some(NotMemberError::NotAdmitted),
                 JoinState::Refused,
             ),
             (
-                PeerState::Present,
+                PeerPresence::Present,
                 &own,
                 Some(NotMemberError::Expelled),
                 JoinState::Expelled,

@@ -46,15 +46,15 @@ use ::api::{http::RETAINED_CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster_state::{status::ClusterStatus, writer::WriterCommand};
 use config::{AgentFlags, Config, ConfigPurpose, advertise::AddressSelector};
-use discovery::{DiscoveryStatus, docker::jobs::Jobs};
+use discovery::{DiscoveryStatus, docker::jobs::LocalComposeJobs};
 use futures_util::future::LocalBoxFuture;
 use health::CheckStatuses;
 use net::{
-    advertise::{AddressSelectionRule, AdvertisedAddress},
+    advertise::{AdvertisedAddress, AdvertisedAddressSource},
     resolver::Resolver,
 };
-use problem::{Problem, Reporter};
-use routes::RoutingView;
+use problem::{Problem, ProblemReporter};
+use routes::CatalogWithRoutes;
 use sys::{
     journal::{Cursor, Journal, SharedJournal},
     process::{
@@ -70,7 +70,7 @@ use tracing::{info, warn};
 use self::{api::ApiDependencies, join_command::JoinRequestHandler};
 
 /// Timeout for announcing to peers that this host leaves.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+const CLUSTER_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for all tasks to stop at shutdown; longer than the drain deadline of the proxy.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -84,7 +84,7 @@ struct Agent {
     /// This host's addresses, ports, keys and containers, on which its routes depend.
     host_tx: watch::Sender<LocalHost>,
     /// The job containers of this host's Compose projects.
-    jobs_tx: watch::Sender<Jobs>,
+    jobs_tx: watch::Sender<LocalComposeJobs>,
     /// The address that the agent advertised when it started, or the unspecified address if it had
     /// none. A loopback address means that all hosts of the cluster run on this machine.
     initial_advertised_ip: IpAddr,
@@ -157,7 +157,7 @@ async fn run_until_reconfigured(
     // agent.
     #[cfg(target_os = "linux")]
     let _instance_lock = instance_lock::lock_gossip_port(config.gossip_bind)?;
-    let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
+    let (config, _directory_locks) = stored_state::lock_non_root_agent_directories(config, flags)?;
     let directories = config.user_directories.clone();
     let resolve = || {
         flags
@@ -166,10 +166,10 @@ async fn run_until_reconfigured(
     };
     let renamed = host_name::wait_for_hostname_change(config.node_name.clone(), resolve);
     raise_descriptor_limit();
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     let warnings = config.warnings.iter();
     let warnings = warnings.map(|warning| Problem::warning("config", warning));
-    reporter.set(warnings.chain(low_descriptor_limit_warning()));
+    reporter.replace_problems(warnings.chain(low_descriptor_limit_warning()));
     let resolver = Resolver::default();
     let mut selector = AddressSelector::new(&config, resolver.clone());
     let advertised = selector.select_address(None).await;
@@ -178,7 +178,7 @@ async fn run_until_reconfigured(
         host_tx: watch::Sender::new(address::initial_local_host(&config, advertised.ip)),
         jobs_tx: watch::Sender::default(),
         initial_advertised_ip: match advertised.rule {
-            AddressSelectionRule::LoopbackFallback => Ipv4Addr::UNSPECIFIED.into(),
+            AdvertisedAddressSource::LoopbackFallback => Ipv4Addr::UNSPECIFIED.into(),
             _ => advertised.ip,
         },
         config,
@@ -256,7 +256,7 @@ impl Agent {
         selector: AddressSelector,
     ) -> anyhow::Result<(RunningAgent, JoinRequestHandler)> {
         let config = &self.config;
-        let first_view = RoutingView::empty(&config.node_name, &config.cluster_name);
+        let first_view = CatalogWithRoutes::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
         let stored = self.load_state().await;
         let (gossip, guests_rx) = self
@@ -264,9 +264,9 @@ impl Agent {
             .await?;
         let (keys, responder) = (gossip.keys.clone(), gossip.responder.clone());
         let is_copy = gossip.clone_check.is_copy;
-        let sources = self.initial_sources().await;
+        let sources = self.initial_discovery_sources().await;
         let source_events_rx = self.start_discovery(&sources);
-        let (local_rx, listeners_rx) = self.start_health(source_events_rx);
+        let (local_rx, listeners_rx) = self.start_health_checks(source_events_rx);
         let handle = gossip.handle.clone();
         let changes = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));
         let members = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));
@@ -301,7 +301,7 @@ impl Agent {
         let is_current_rx = if is_copy {
             watch::channel(false).1
         } else {
-            self.start_reachability_probes(&handle, &views_rx, &commands_tx, keys.clone())
+            self.start_inbound_reachability_probes(&handle, &views_rx, &commands_tx, keys.clone())
         };
         let catalog = (views_rx.clone(), is_current_rx.clone());
         self.start_guest_server(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
@@ -314,7 +314,7 @@ impl Agent {
             is_excluded_rx,
         );
         #[cfg(target_os = "linux")]
-        self.spawn_until_shutdown(systemd::run_notifier(
+        self.spawn_until_shutdown(systemd::run_systemd_notifier(
             self.proxy_ready.clone(),
             ready_rx.clone(),
             join_state_rx.clone(),
@@ -379,8 +379,8 @@ impl Agent {
     /// Reports a problem that stays active until the agent stops.
     fn report_permanent_problem(&self, problem: Problem) {
         self.spawn_until_shutdown(async move {
-            let mut reporter = Reporter::default();
-            reporter.set([problem]);
+            let mut reporter = ProblemReporter::default();
+            reporter.replace_problems([problem]);
             std::future::pending::<()>().await;
         });
     }
@@ -404,11 +404,13 @@ impl Agent {
                 .send(WriterCommand::DeregisterAll(done_tx))
                 .await
                 .is_ok()
-                && tokio::time::timeout(LEAVE_TIMEOUT, done_rx).await.is_err()
+                && tokio::time::timeout(CLUSTER_LEAVE_TIMEOUT, done_rx)
+                    .await
+                    .is_err()
             {
                 warn!("could not deregister this host's services in time");
             }
-            gossip.leave(LEAVE_TIMEOUT).await;
+            gossip.leave(CLUSTER_LEAVE_TIMEOUT).await;
         }
         self.stop_tasks().await;
         gossip.shutdown().await;

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use cluster_state::locks::{Grantor, HolderRequest, LockHolder};
+use cluster_state::locks::{HolderRequest, LockGrantor, LockHolder};
 #[cfg(target_os = "linux")]
-use discovery::docker::stand_in_callers::StandInCallers;
-use routes::RoutingView;
+use discovery::docker::stand_in_callers::StandInCallerTracker;
+use routes::CatalogWithRoutes;
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::sync::{mpsc, watch};
 
@@ -25,10 +25,10 @@ impl Agent {
         &self,
         directory: StateDirectory,
         gossip: &RunningGossip,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
     ) -> mpsc::Sender<HolderRequest> {
         let stored = directory.clone();
-        let own = run_blocking_work(move || Grantor::load(stored)).await;
+        let own = run_blocking_work(move || LockGrantor::load(stored)).await;
         let handler_locks = own.clone();
         let handler = move |query| handler_locks.respond(&query);
         gossip.responder.add_handler(handler);
@@ -47,13 +47,18 @@ impl Agent {
         #[cfg(target_os = "linux")]
         if let Some(path) = directory.path() {
             let stand_ins = path.join(super::data_plane::STAND_INS_DIR);
-            let callers = StandInCallers::new(self.config.docker.clone(), self.resolver.clone());
+            let callers =
+                StandInCallerTracker::new(self.config.docker.clone(), self.resolver.clone());
             self.spawn_until_shutdown(
                 callers
                     .clone()
                     .track_running_containers(self.host_tx.subscribe()),
             );
-            self.spawn_until_shutdown(socket::serve(stand_ins, requests_tx.clone(), callers));
+            self.spawn_until_shutdown(socket::serve_job_lock_socket(
+                stand_ins,
+                requests_tx.clone(),
+                callers,
+            ));
         }
         requests_tx
     }

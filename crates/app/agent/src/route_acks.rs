@@ -4,8 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster_state::route_ack::AppliedRoutes;
-use proxy::plane::{PlaneRunner, ServedRoutes};
-use routes::RoutingView;
+use proxy::plane::{DataPlaneRunner, ServedRoutes};
+use routes::CatalogWithRoutes;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -25,7 +25,7 @@ impl Agent {
     /// Returns a channel that says whether the data plane applies new routes in time.
     pub(super) fn start_applied_routes_reporter(
         &self,
-        planes: &PlaneRunner,
+        planes: &DataPlaneRunner,
         routed_tx: watch::Sender<AppliedRoutes>,
     ) -> watch::Receiver<bool> {
         let (are_routes_applied_tx, are_routes_applied_rx) = watch::channel(false);
@@ -39,7 +39,7 @@ impl Agent {
 }
 
 async fn report_applied_routes(
-    mut planes: PlaneRunner,
+    mut planes: DataPlaneRunner,
     routed_tx: watch::Sender<AppliedRoutes>,
     are_routes_applied_tx: watch::Sender<bool>,
 ) -> Option<()> {
@@ -62,7 +62,7 @@ async fn report_applied_routes(
             served = planes.reports.served_routes();
         }
         send_if_changed(&are_routes_applied_tx, true);
-        send_if_changed(&routed_tx, applied_routes_state(&view, served));
+        send_if_changed(&routed_tx, build_applied_routes_report(&view, served));
         tokio::select! {
             changed = reports_rx.changed() => changed.ok()?,
             changed = planes.views_rx.changed() => changed.ok()?,
@@ -72,7 +72,7 @@ async fn report_applied_routes(
 
 /// Builds the report that tells the catalog writer that the data planes have applied the routes of
 /// `view`. It includes the ports and instances that they do not serve.
-fn applied_routes_state(view: &RoutingView, served: ServedRoutes) -> AppliedRoutes {
+fn build_applied_routes_report(view: &CatalogWithRoutes, served: ServedRoutes) -> AppliedRoutes {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;
     left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use api::webhooks::{self, WebhookDispatcher};
-use catalog::Change;
-use config::{Discovery, checks::health_config};
+use catalog::CatalogInstanceChange;
+use config::{DiscoverySourceSelection, checks::health_config};
 use discovery::{SourceEvent, SourceName, WebhookUrls};
 use health::{HealthConfig, LocalInstanceUpdate};
 use keys::key_file::GossipKeySource;
 use net::{connector::Dialer, http_client::HttpClient};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 use tracing::info;
@@ -22,15 +22,15 @@ const DISCOVERY_EVENT_QUEUE_DEPTH: usize = 1024;
 
 impl Agent {
     /// Returns the initial discovery sources.
-    pub(super) async fn initial_sources(&self) -> Vec<SourceName> {
+    pub(super) async fn initial_discovery_sources(&self) -> Vec<SourceName> {
         match &self.config.discovery {
-            Discovery::Chosen(sources) => {
+            DiscoverySourceSelection::Chosen(sources) => {
                 if sources.is_empty() {
                     info!("no discovery: this host announces no services");
                 }
                 sources.clone()
             }
-            Discovery::Automatic => {
+            DiscoverySourceSelection::Automatic => {
                 discovery::detect_available_sources(
                     &self.config.docker,
                     &self.config.static_file,
@@ -52,7 +52,7 @@ impl Agent {
             docker_rules: discovery::docker::LabelValidationRules {
                 agent_ports: self.reserved_agent_ports(),
                 bind_ip: self.config.bind_ip,
-                check_diagnostics: health::check_diagnostics,
+                check_diagnostics: health::health_check_fix_diagnostics,
             },
             docker_hold: self.config.docker_outage_grace_period,
             kubernetes: self.config.kubernetes.clone(),
@@ -65,7 +65,7 @@ impl Agent {
             jobs_tx: self.jobs_tx.clone(),
             reload_rx: self.reloads_tx.subscribe(),
         };
-        let automatic = self.config.discovery == Discovery::Automatic;
+        let automatic = self.config.discovery == DiscoverySourceSelection::Automatic;
         sys::task::spawn_tracked(
             &self.tasks,
             discovery::run(
@@ -82,7 +82,7 @@ impl Agent {
 
     /// Starts the health checks of discovered instances. Returns the receivers of checked
     /// instances, for the writer, and of webhook URLs.
-    pub(super) fn start_health(
+    pub(super) fn start_health_checks(
         &self,
         source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
     ) -> (
@@ -131,8 +131,8 @@ impl Agent {
 
     pub(super) fn start_webhooks(
         &self,
-        changes: SharedJournal<Change>,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
+        changes: SharedJournal<CatalogInstanceChange>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
         listeners_rx: watch::Receiver<WebhookUrls>,
     ) {
         let settings = webhooks::WebhookSettings {
@@ -146,6 +146,6 @@ impl Agent {
         // Start the dispatcher here, not in its task, so that it subscribes before the catalog
         // writer makes its first change.
         let dispatcher = WebhookDispatcher::start(settings);
-        self.spawn_until_shutdown(dispatcher.track_discovered_listeners(listeners_rx));
+        self.spawn_until_shutdown(dispatcher.sync_workers_on_listener_changes(listeners_rx));
     }
 }

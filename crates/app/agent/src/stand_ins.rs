@@ -7,16 +7,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use catalog::{LocalComposeStatus, LocalHost};
-use problem::{Problem, Reporter};
-use proxy::plane::PlaneRunner;
+use catalog::{LocalComposeContainerIssues, LocalHost};
+use problem::{Problem, ProblemReporter};
+use proxy::plane::DataPlaneRunner;
 use routes::ExclusionReason;
 use sys::text::format_list_up_to;
 use tokio::{sync::watch, time::sleep};
 
 /// Interval between checks of the stand-in containers. A stand-in connects to the proxy within a
 /// second, and is reported only if it is missing in two consecutive checks.
-const STAND_IN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const STAND_IN_CONNECTED_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of services that a problem report names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
@@ -25,19 +25,19 @@ const SERVICES_IN_MESSAGE_MAX: usize = 4;
 ///
 /// A fault is reported only if two consecutive checks find it. The checks pause while the host has
 /// nothing to check.
-pub(super) async fn watch_name_routing_faults(
+pub(super) async fn watch_service_name_routing_faults(
     mut host_rx: watch::Receiver<LocalHost>,
-    planes: PlaneRunner,
+    planes: DataPlaneRunner,
 ) {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     let mut before = BTreeSet::new();
     loop {
         let projects = host_rx.borrow_and_update().projects.clone();
         let is_idle = projects.stand_ins.is_empty()
             && projects.absent_stand_ins.is_empty()
             && projects.direct.is_empty();
-        let faults = find_name_routing_faults(&projects, &planes);
-        reporter.set(NameRoutingFault::ALL.into_iter().filter_map(|kind| {
+        let faults = find_service_name_routing_faults(&projects, &planes);
+        reporter.replace_problems(ServiceNameRoutingFault::ALL.into_iter().filter_map(|kind| {
             let persistent = faults.intersection(&before);
             let services = persistent.filter_map(|(fault, name)| (*fault == kind).then_some(name));
             let services = Vec::from_iter(services);
@@ -46,17 +46,17 @@ pub(super) async fn watch_name_routing_faults(
         }));
         before = faults;
         if !is_idle {
-            sleep(STAND_IN_CHECK_INTERVAL).await;
+            sleep(STAND_IN_CONNECTED_CHECK_INTERVAL).await;
         } else if host_rx.changed().await.is_err() {
             return;
         }
     }
 }
 
-fn find_name_routing_faults(
-    projects: &LocalComposeStatus,
-    planes: &PlaneRunner,
-) -> BTreeSet<(NameRoutingFault, String)> {
+fn find_service_name_routing_faults(
+    projects: &LocalComposeContainerIssues,
+    planes: &DataPlaneRunner,
+) -> BTreeSet<(ServiceNameRoutingFault, String)> {
     let mut unconnected = projects.stand_ins.clone();
     let status = planes.reports.builtin_status();
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
@@ -67,7 +67,7 @@ fn find_name_routing_faults(
     // has found a stand-in stopped or missing.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
     let mut faults =
-        BTreeSet::from_iter(stand_ins.map(|name| (NameRoutingFault::StandIn, name.clone())));
+        BTreeSet::from_iter(stand_ins.map(|name| (ServiceNameRoutingFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
     // Report a fault only for a service that has a route. Without a route, an unconnected stand-in
@@ -76,7 +76,7 @@ fn find_name_routing_faults(
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {
-            faults.insert((NameRoutingFault::DirectServiceStopped, name.clone()));
+            faults.insert((ServiceNameRoutingFault::DirectServiceStopped, name.clone()));
         }
     }
     faults.retain(|(_, name)| is_routed(name));
@@ -85,20 +85,23 @@ fn find_name_routing_faults(
         if matches!(excluded.reason, ExclusionReason::SecondCopy(_))
             && ids.is_some_and(|ids| ids.contains(&excluded.id))
         {
-            faults.insert((NameRoutingFault::DirectSecondCopy, excluded.service.clone()));
+            faults.insert((
+                ServiceNameRoutingFault::DirectSecondCopy,
+                excluded.service.clone(),
+            ));
         }
     }
     faults
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum NameRoutingFault {
+enum ServiceNameRoutingFault {
     StandIn,
     DirectServiceStopped,
     DirectSecondCopy,
 }
 
-impl NameRoutingFault {
+impl ServiceNameRoutingFault {
     const ALL: [Self; 3] = [
         Self::StandIn,
         Self::DirectServiceStopped,
@@ -134,7 +137,7 @@ impl NameRoutingFault {
             ),
         };
         Problem::failed("compose", what)
-            .because(cause)
-            .fix(format!("{remedy} {}", routes::REDEPLOY_REMEDY))
+            .with_cause(cause)
+            .with_remedy(format!("{remedy} {}", routes::REDEPLOY_REMEDY))
     }
 }

@@ -13,7 +13,7 @@ use config::{Config, Setting, variables};
 use keys::key_file::GossipKeySource;
 use net::advertise::AdvertisedAddress;
 use problem::shell_quote;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::version::Version;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,10 @@ pub(super) fn log_settings(config: &Config, version: Version<'_>) {
 }
 
 /// Logs the advertised address and whether gossip is encrypted.
-pub(super) fn log_gossip(advertised: &AdvertisedAddress, gossip: &memberlist::Handle) {
+pub(super) fn log_gossip_address_and_encryption(
+    advertised: &AdvertisedAddress,
+    gossip: &memberlist::Handle,
+) {
     let encrypted = if gossip.is_encrypting() {
         "encrypted"
     } else if gossip.keys_in_use().is_empty() {
@@ -68,11 +71,11 @@ impl Agent {
     /// Starts the task that writes the last two messages of the start-up log. The first says how to
     /// add another host. It is logged once this host has routes and the API has logged its address
     /// (`api_logged`). The second is `ready`, logged when start-up is complete.
-    pub(super) fn start_startup_log(
+    pub(super) fn start_readiness_logger(
         &self,
         api_logged: CancellationToken,
         mut ready_rx: watch::Receiver<Vec<&'static str>>,
-        mut views_rx: watch::Receiver<Arc<RoutingView>>,
+        mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
         join_state_rx: watch::Receiver<JoinState>,
     ) {
         let join_advice = advice_for_adding_host(&self.config, self.advertised_ip());

@@ -22,7 +22,7 @@ use tracing::info;
 use super::Agent;
 
 /// State that the previous agent has left.
-pub(super) struct StoredState {
+pub(super) struct StateFromPreviousRun {
     pub(super) directory: StateDirectory,
     pub(super) members: KnownMembers,
     pub(super) departed: Vec<DepartedHost>,
@@ -36,7 +36,7 @@ pub(super) struct StoredState {
 ///
 /// If a directory cannot be locked, the returned configuration omits that directory and any join
 /// line stored in it.
-pub(super) fn lock_user_directories(
+pub(super) fn lock_non_root_agent_directories(
     mut config: Config,
     flags: &AgentFlags,
 ) -> anyhow::Result<(Config, Vec<File>)> {
@@ -57,7 +57,7 @@ pub(super) fn lock_user_directories(
 impl Agent {
     /// Opens the state directory, loads its files, and starts the tasks that keep some of them up
     /// to date.
-    pub(super) async fn load_state(&self) -> StoredState {
+    pub(super) async fn load_state(&self) -> StateFromPreviousRun {
         let wanted = self.config.state_dir.clone();
         let setting = self.config.setting(STATE_DIR.name());
         let is_chosen = setting.is_some_and(|setting| setting.origin != ValueOrigin::Default);
@@ -74,15 +74,15 @@ impl Agent {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
             let directory = directory.unwrap_or_default();
             if let Some(path) = directory.path() {
-                command_proof::prepare_proof_directory(path);
+                command_proof::create_or_clear_command_proof_dir(path);
             }
             let drains = drains_file::load(&directory);
             let local_claims = claims_file::load(&directory);
             members.load(&directory);
             let departed = departures_file::load(&directory, &members, writer::now().wall);
-            let containers = containers_file::load(&directory);
+            let containers = containers_file::load_stored_containers(&directory);
             let homes = homes_file::load(&directory, &name, address);
-            let stored = StoredState {
+            let stored = StateFromPreviousRun {
                 directory,
                 members,
                 departed,
@@ -94,7 +94,7 @@ impl Agent {
         });
         let (stored, containers) = stored.await;
         self.host_tx
-            .send_modify(|host| containers.copy_into_host(host));
+            .send_modify(|host| containers.restore_into_local_host(host));
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,

@@ -23,7 +23,7 @@ use super::join_state::JoinState;
 /// - `READY`, once `proxy_ready` is cancelled.
 /// - A status line with the join state and the start-up steps that `/ready` still waits for.
 /// - Watchdog pings, as long as the catalog writer responds on `commands_tx`.
-pub(super) async fn run_notifier(
+pub(super) async fn run_systemd_notifier(
     proxy_ready: CancellationToken,
     pending_rx: watch::Receiver<Vec<&'static str>>,
     join_state_rx: watch::Receiver<JoinState>,
@@ -62,7 +62,7 @@ async fn keep_status_line_updated(
     loop {
         let state = *join_state_rx.borrow_and_update();
         let text = match pending_rx.borrow_and_update().as_slice() {
-            _ if state.is_excluded() => format!("not ready: {}", state.describe()),
+            _ if state.is_refused_or_expelled() => format!("not ready: {}", state.describe()),
             [] if state == JoinState::Alone => format!("ready, but {}", state.describe()),
             [] => format!(
                 "ready: {}, listed and checked all services",

@@ -1,7 +1,7 @@
 //! Start-up of the traffic statistics: the recorder, and the handler for other agents' queries.
 
 use cluster_state::peer_query::QueryResponder;
-use proxy::plane::PlaneRunner;
+use proxy::plane::DataPlaneRunner;
 use traffic::{ClusterTrafficCollector, HostTrafficHandle, TrafficRecorder};
 
 use super::Agent;
@@ -9,7 +9,7 @@ use super::Agent;
 impl Agent {
     pub(super) fn start_traffic_stats(
         &self,
-        planes: &PlaneRunner,
+        planes: &DataPlaneRunner,
         gossip: &memberlist::Handle,
         responder: &QueryResponder,
     ) -> ClusterTrafficCollector {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use catalog::LocalHost;
 use memberlist::{
-    AppConnection, AppConnectionSenders, Config, Delegate, Event, Handle, PortSharingOptions,
-    StartError,
+    Config, Delegate, Event, Handle, NonGossipConnection, NonGossipConnectionSenders,
+    PortSharingOptions, StartError,
 };
-use net::host_key::derive_proof_key;
-use routes::RoutingView;
+use net::host_key::derive_gossip_proof_key;
+use routes::CatalogWithRoutes;
 use tokio::sync::{mpsc, watch};
 
 use super::Agent;
@@ -22,23 +22,26 @@ impl Agent {
         &self,
         config: Config,
         delegate: Arc<dyn Delegate>,
-        views_rx: &watch::Receiver<Arc<RoutingView>>,
-        connections_tx: mpsc::Sender<AppConnection>,
+        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        connections_tx: mpsc::Sender<NonGossipConnection>,
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         // The proxy worker process of an earlier agent may still hold the gossip port, so take the
         // port back from it.
         #[cfg(target_os = "linux")]
         let (port, inherited) =
-            drivers::worker::SharedGossipPort::reclaim_from_worker(config.bind).await;
+            drivers::worker::WorkerGossipPortSharing::reclaim_from_worker(config.bind).await;
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
         let (tls_tx, tls_rx) = mpsc::channel(PENDING_TUNNELS_MAX);
         // Tunnels and agent-to-agent connections authenticate with a gossip key, so they need a
         // keyring.
-        let entrances = config.keyring.is_some().then_some(AppConnectionSenders {
-            tls_tx,
-            connections_tx,
-        });
+        let entrances = config
+            .keyring
+            .is_some()
+            .then_some(NonGossipConnectionSenders {
+                tls_tx,
+                connections_tx,
+            });
         let shared = PortSharingOptions {
             inherited,
             app_channels: entrances,
@@ -62,20 +65,20 @@ impl Agent {
         // Subscribe before the keys are read, so that no change is missed.
         let mut changed_rx = gossip.watch_key_changes();
         let host_tx = self.host_tx.clone();
-        publish_keys(&gossip, &host_tx);
+        publish_derived_tunnel_keys(&gossip, &host_tx);
         self.spawn_until_shutdown(async move {
             while changed_rx.changed().await.is_ok() {
-                publish_keys(&gossip, &host_tx);
+                publish_derived_tunnel_keys(&gossip, &host_tx);
             }
         });
     }
 }
 
-fn publish_keys(gossip: &Handle, host_tx: &watch::Sender<LocalHost>) {
+fn publish_derived_tunnel_keys(gossip: &Handle, host_tx: &watch::Sender<LocalHost>) {
     let keys = gossip
         .keys_in_use()
         .iter()
-        .map(|key| derive_proof_key(key.secret_bytes()))
+        .map(|key| derive_gossip_proof_key(key.secret_bytes()))
         .collect();
     host_tx.send_modify(|host| host.tunnel_keys = keys);
 }

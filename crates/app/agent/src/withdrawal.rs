@@ -11,8 +11,8 @@
 
 use std::{env, fs, future::pending, path::Path, time::Duration};
 
-use api::http::{Api, await_clients_moved};
-use problem::{Problem, Reporter};
+use api::http::{Api, await_clients_moved_to_other_hosts};
+use problem::{Problem, ProblemReporter};
 use tracing::{info, warn};
 
 use super::Agent;
@@ -20,17 +20,18 @@ use super::Agent;
 /// How long a host that is shutting down waits for other hosts to stop routing to its instances,
 /// and for open connections to close. It matches the time that open connections get when an agent
 /// leaves the cluster.
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// File in the unit's runtime directory whose creation lets the shutdown continue.
-const WITHDRAWN_MARKER_FILE: &str = "withdrawn";
+const SHUTDOWN_DRAIN_DONE_MARKER_FILE: &str = "withdrawn";
 
 impl Agent {
     /// Starts the task that handles SIGUSR2. After the signal, the task waits until clients have
     /// moved off this host's instances. It then creates the marker file that lets the host's
     /// shutdown continue.
-    pub(super) fn start_shutdown_withdrawal(&self, api: Api) {
+    pub(super) fn start_shutdown_drain_on_sigusr2(&self, api: Api) {
         let directory = env::var_os("RUNTIME_DIRECTORY");
-        let file = directory.map(|directory| Path::new(&directory).join(WITHDRAWN_MARKER_FILE));
+        let file =
+            directory.map(|directory| Path::new(&directory).join(SHUTDOWN_DRAIN_DONE_MARKER_FILE));
         if let Some(file) = &file {
             // Remove a leftover marker file. Usually there is none, so errors are ignored. The file
             // exists only if the previous agent withdrew its instances and the host has not
@@ -40,9 +41,9 @@ impl Agent {
         let withdrawal = self.withdrawal.clone();
         self.spawn_until_shutdown(async move {
             withdrawal.cancelled().await;
-            let mut reporter = Reporter::default();
-            reporter.set([shutting_down_warning()]);
-            await_clients_moved(&api, WITHDRAWAL_TIMEOUT).await;
+            let mut reporter = ProblemReporter::default();
+            reporter.replace_problems([shutting_down_warning()]);
+            await_clients_moved_to_other_hosts(&api, SHUTDOWN_DRAIN_TIMEOUT).await;
             info!("withdrew the instances of this host");
             if let Some(file) = file
                 && let Err(error) = fs::write(&file, "")
@@ -56,8 +57,8 @@ impl Agent {
 
 fn shutting_down_warning() -> Problem {
     Problem::warning("drain", "this host is shutting down")
-        .because(
+        .with_cause(
             "after SIGUSR2, an instance gets traffic only if it is the last one of its service",
         )
-        .fix("if the host stays up, restart the agent")
+        .with_remedy("if the host stays up, restart the agent")
 }

@@ -3,36 +3,36 @@
 
 use std::sync::Arc;
 
-use catalog::Change;
+use catalog::CatalogInstanceChange;
 use cluster_state::{
     data_homes::HomeManager,
     departures::DepartedHostsSync,
     drains::drains_file::{self, DrainsWriteResult, StoredDrains},
-    replica::Replica,
+    replica::CatalogReplica,
     route_ack::AppliedRoutes,
-    state_machine::{ClusterCounters, ClusterMachine, MemberChange},
+    state_machine::{ClusterCounters, ClusterStateMachine, MemberJoinOrDeparture},
     writer::{
-        self, CatalogWriter, ConfirmRoutingRequest, DrainRequest, HostDrainRequest,
-        TrafficHoldRequest, WriterCommand, WriterReceivers, WriterSenders, claims_file,
+        self, CatalogWriter, CatalogWriterOutputChannels, ConfirmRoutingRequest, DrainRequest,
+        HostDrainRequest, TrafficHoldRequest, WriterCommand, WriterReceivers, claims_file,
     },
 };
 use discovery::SourceName;
 use health::LocalInstanceUpdate;
-use routes::{RouteDeriver, RoutingView};
+use routes::{CatalogWithRoutes, RouteDeriver};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 
-use super::{Agent, gossip::RunningGossip, stored_state::StoredState};
+use super::{Agent, gossip::RunningGossip, stored_state::StateFromPreviousRun};
 
 /// The channels on which the writer publishes views, instance changes and member changes.
-type WriterOutputs = (
-    watch::Sender<Arc<RoutingView>>,
-    SharedJournal<Change>,
-    SharedJournal<MemberChange>,
+type SharedWriterOutputs = (
+    watch::Sender<Arc<CatalogWithRoutes>>,
+    SharedJournal<CatalogInstanceChange>,
+    SharedJournal<MemberJoinOrDeparture>,
 );
 
 /// Channels to the running catalog writer, the only task that changes the catalog.
-pub(super) struct WriterHandle {
+pub(super) struct CatalogWriterHandle {
     pub(super) commands_tx: mpsc::Sender<WriterCommand>,
     pub(super) drain_tx: mpsc::Sender<DrainRequest>,
     pub(super) host_drain_tx: mpsc::Sender<HostDrainRequest>,
@@ -53,9 +53,9 @@ impl Agent {
         gossip: RunningGossip,
         sources: Vec<SourceName>,
         local_rx: mpsc::Receiver<LocalInstanceUpdate>,
-        stored: &StoredState,
-        (view_tx, changes, members): WriterOutputs,
-    ) -> WriterHandle {
+        stored: &StateFromPreviousRun,
+        (view_tx, changes, members): SharedWriterOutputs,
+    ) -> CatalogWriterHandle {
         let (commands_tx, commands_rx) = mpsc::channel(16);
         let (drain_tx, drain_rx) = mpsc::channel(64);
         let (host_drain_tx, host_drain_rx) = mpsc::channel(16);
@@ -78,13 +78,13 @@ impl Agent {
         let counters = Arc::new(ClusterCounters::default());
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
         let kept = stored.drains.as_ref();
-        let mut replica = Replica::new(name, cluster, sources, writer::now())
-            .with_drains(kept.map(|kept| kept.drains.clone()), writer::now())
+        let mut replica = CatalogReplica::new(name, cluster, sources, writer::now())
+            .with_stored_drains(kept.map(|kept| kept.drains.clone()), writer::now())
             .with_host_drain(kept.and_then(|kept| kept.host), writer::now())
-            .with_uptime(writer::suspend::time_since_boot(), writer::now())
+            .with_host_uptime(writer::suspend::time_since_boot(), writer::now())
             .with_stored_port_claims(stored.local_claims.clone());
         replica.set_locality(name, Some(self.config.locality.clone()));
-        let mut core = ClusterMachine::new(replica, counters.clone(), rand::random());
+        let mut core = ClusterStateMachine::new(replica, counters.clone(), rand::random());
         if stored.members.previous_agent_had_peers() {
             core.start_wait_for_restarting_peers(writer::now());
         }
@@ -94,16 +94,16 @@ impl Agent {
             views_rx: view_tx.subscribe(),
             commands_tx: commands_tx.downgrade(),
         };
-        self.start_departure_tracking(&departures, &gossip, stored);
+        self.start_departed_host_sync(&departures, &gossip, stored);
         let homes = self.start_home_manager(view_tx.subscribe(), &gossip, stored);
-        let outputs = WriterSenders {
+        let outputs = CatalogWriterOutputChannels {
             view_tx,
             changes,
             members,
             stored_drains_tx: kept_tx,
             claims_tx,
         };
-        let deriver = RouteDeriver::for_host_at(self.initial_advertised_ip);
+        let deriver = RouteDeriver::with_advertised_ip(self.initial_advertised_ip);
         let registry = CatalogWriter::new(
             core,
             gossip.handle,
@@ -125,7 +125,7 @@ impl Agent {
             routed_rx,
             host_rx: self.host_tx.subscribe(),
         }));
-        WriterHandle {
+        CatalogWriterHandle {
             commands_tx,
             drain_tx,
             host_drain_tx,
@@ -141,9 +141,9 @@ impl Agent {
 
     fn start_home_manager(
         &self,
-        views_rx: watch::Receiver<Arc<RoutingView>>,
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
         gossip: &RunningGossip,
-        stored: &StoredState,
+        stored: &StateFromPreviousRun,
     ) -> HomeManager {
         let home_manager = HomeManager::new(
             gossip.handle.clone(),
@@ -161,7 +161,7 @@ impl Agent {
                 .clone()
                 .run_sync(rand::random(), self.shutdown.clone()),
         );
-        self.finish_clone_check(
+        self.finish_machine_clone_check(
             gossip.clone_check.clone(),
             gossip.handle.clone(),
             home_manager.clone(),
@@ -170,11 +170,11 @@ impl Agent {
         home_manager
     }
 
-    fn start_departure_tracking(
+    fn start_departed_host_sync(
         &self,
         departures: &DepartedHostsSync,
         gossip: &RunningGossip,
-        stored: &StoredState,
+        stored: &StateFromPreviousRun,
     ) {
         let handler_state = departures.clone();
         let handler = move |query| handler_state.respond(query);

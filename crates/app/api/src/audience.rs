@@ -3,7 +3,7 @@
 //! A check's command line, header or URL may hold a password. Errors, check output and suggested
 //! fixes may repeat that password in any form, so searching for it would be unreliable. Instead,
 //! every text that derives from a check is replaced as a whole. Each function that returns such a
-//! text takes an [`Audience`].
+//! text takes an [`ClientTrustLevel`].
 
 use health::{CheckResultReport, CheckStatus};
 use problem::Problem;
@@ -13,16 +13,16 @@ pub(crate) const REDACTED_PLACEHOLDER: &str = "(hidden without the API token)";
 
 /// The kind of API client, which determines whether a response is redacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Audience {
+pub(crate) enum ClientTrustLevel {
     /// A client on this host, or a client with a token.
     Operator,
     /// Any other client.
     Anonymous,
 }
 
-impl Audience {
+impl ClientTrustLevel {
     /// Returns the status of a health check, redacted as far as this kind of client requires.
-    pub(crate) fn redact_check(self, check: &CheckStatus) -> CheckStatus {
+    pub(crate) fn redact_health_check(self, check: &CheckStatus) -> CheckStatus {
         if self == Self::Operator {
             return check.clone();
         }
@@ -65,8 +65,8 @@ impl Audience {
             severity: problem.severity,
             code: problem.code,
             ..Problem::failed(&problem.part, &**headline)
-                .about(&problem.subject)
-                .fix(
+                .with_subject(&problem.subject)
+                .with_remedy(
                     "to see the cause and the fix, send the API token, or \
                      run `sidecar doctor` on its host",
                 )

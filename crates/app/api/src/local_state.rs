@@ -42,7 +42,7 @@ pub(crate) fn snapshot_for_local_client(snapshot: &Snapshot, host: &LocalHost) -
         let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
         for (record, replaced) in records.services().zip(replaced) {
             let record = replaced.map_or_else(|| record.clone(), Arc::new);
-            state.add_mirrored_record(record, Instant::now());
+            state.add_record_from_agent_snapshot(record, Instant::now());
         }
         if let Some(mirrored) = state.snapshot().hosts.get(name) {
             let mut mirrored = HostRecords::clone(mirrored);
@@ -103,7 +103,7 @@ fn with_port_addresses(
         addresses
             .get(&port_key(record, port))
             .copied()
-            .filter(|_| !port.is_private())
+            .filter(|_| !port.has_host_only_address())
     };
     // Leave a record without a `Locality` unchanged. Its static file entry has an explicit address
     // instead of this host's name.
@@ -153,7 +153,7 @@ mod tests {
             record("b", "10.0.0.2", ALIVE, "host"),
             record("c", "10.0.0.3", ALIVE, ""),
         ] {
-            state.add_mirrored_record(record, Instant::now());
+            state.add_record_from_agent_snapshot(record, Instant::now());
         }
         let loopback = "127.0.1.1".parse().unwrap();
         let host = LocalHost {

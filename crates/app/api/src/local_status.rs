@@ -13,14 +13,14 @@ use health::CheckStatuses;
 use proxy::{builtin::BuiltinProxyStatus, plane::PlaneReports};
 
 use crate::{
-    audience::Audience,
+    audience::ClientTrustLevel,
     schema::{CheckStatus, LocalStatusResponse, SourceStatus},
     webhooks::ListenerStatus,
 };
 
 /// Status receivers of all components of the agent.
 #[derive(Debug, Clone)]
-pub struct LocalStatus {
+pub struct ComponentStatusReceivers {
     /// Returns the problems in the agent's problem registry.
     pub problems: fn() -> Vec<problem::Problem>,
     /// Status of the discovery sources.
@@ -39,7 +39,7 @@ pub struct LocalStatus {
     pub dns: Option<Arc<dns::SharedDnsStatus>>,
 }
 
-impl LocalStatus {
+impl ComponentStatusReceivers {
     /// Status of the built-in proxy; empty if it does not run.
     pub(crate) fn proxy_status(&self) -> Arc<BuiltinProxyStatus> {
         self.planes.builtin_status().unwrap_or_default()
@@ -60,7 +60,7 @@ impl LocalStatus {
     }
 
     /// Status of each source of services, by name.
-    pub(crate) fn sources(&self) -> BTreeMap<String, SourceStatus> {
+    pub(crate) fn discovery_source_statuses(&self) -> BTreeMap<String, SourceStatus> {
         let sources = self.sources_rx.borrow().sources.clone().into_iter();
         sources
             .map(|(name, status)| (name.as_str().to_owned(), status))
@@ -68,7 +68,10 @@ impl LocalStatus {
     }
 
     /// Current problems, failures first.
-    pub(crate) fn problems_for(&self, audience: Audience) -> Vec<problem::Problem> {
+    pub(crate) fn redacted_problems_for(
+        &self,
+        audience: ClientTrustLevel,
+    ) -> Vec<problem::Problem> {
         let problems = (self.problems)().into_iter();
         problems
             .map(|problem| audience.redact_problem(problem))
@@ -76,26 +79,30 @@ impl LocalStatus {
     }
 
     /// Returns the health check of a local instance, redacted for `audience`.
-    pub(crate) fn health_check_of(&self, id: &str, audience: Audience) -> Option<CheckStatus> {
-        Some(audience.redact_check(self.checks_rx.borrow().by_instance.get(id)?))
+    pub(crate) fn health_check_of(
+        &self,
+        id: &str,
+        audience: ClientTrustLevel,
+    ) -> Option<CheckStatus> {
+        Some(audience.redact_health_check(self.checks_rx.borrow().by_instance.get(id)?))
     }
 
     /// Builds the `/api/v2/local` response, redacted for `audience`.
-    pub(crate) fn to_response(&self, audience: Audience) -> LocalStatusResponse {
-        let (planes, sources) = (&self.planes, self.sources());
+    pub(crate) fn to_response(&self, audience: ClientTrustLevel) -> LocalStatusResponse {
+        let (planes, sources) = (&self.planes, self.discovery_source_statuses());
         let mut checks = BTreeMap::new();
         for (id, check) in &self.checks_rx.borrow().by_instance {
-            checks.insert(id.clone(), audience.redact_check(check));
+            checks.insert(id.clone(), audience.redact_health_check(check));
         }
         LocalStatusResponse {
-            concealed: audience == Audience::Anonymous,
-            problems: self.problems_for(audience),
+            concealed: audience == ClientTrustLevel::Anonymous,
+            problems: self.redacted_problems_for(audience),
             sources,
             remarks: match audience {
-                Audience::Operator => self.sources_rx.borrow().diagnostics(),
+                ClientTrustLevel::Operator => self.sources_rx.borrow().diagnostics(),
                 // The diagnostics repeat the sources' problems as plain text, which cannot be
                 // redacted.
-                Audience::Anonymous => Vec::new(),
+                ClientTrustLevel::Anonymous => Vec::new(),
             },
             checks,
             listeners: self.listeners_rx.borrow().clone(),

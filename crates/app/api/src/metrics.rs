@@ -25,23 +25,23 @@ use std::{
 use catalog::Status;
 use cluster_state::state_machine::ClusterCounters;
 use problem::Problem;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::version::Version;
 use tokio::sync::watch;
 
-use crate::local_status::LocalStatus;
+use crate::local_status::ComponentStatusReceivers;
 
 /// Data sources of the metrics.
 #[derive(Debug)]
 pub struct Metrics {
     /// The newest catalog.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// The gossip node.
     pub gossip: memberlist::Handle,
     /// Counters of the catalog writer, such as the records received and sent.
     pub counters: Arc<ClusterCounters>,
     /// The status of each component of the agent.
-    pub status: LocalStatus,
+    pub status: ComponentStatusReceivers,
     /// Names of the agent's components that are not ready yet; empty means ready.
     pub ready_rx: watch::Receiver<Vec<&'static str>>,
     /// Start time of the agent.
@@ -107,7 +107,7 @@ impl SampleWriter<'_> {
     }
 
     /// Writes one sample for each `(labels, item)` pair. `read` extracts the value from the item.
-    fn add_each<T, V: Display>(mut self, items: &[(String, T)], read: impl Fn(&T) -> V) {
+    fn add_sample_per_item<T, V: Display>(mut self, items: &[(String, T)], read: impl Fn(&T) -> V) {
         for (labels, item) in items {
             self.add_sample(labels, read(item));
         }
@@ -134,7 +134,7 @@ fn write_problem_count_metrics(current: Vec<Problem>, text: &mut MetricsText) {
     }
     text.begin_family("Current problems that `sidecar doctor` lists, by part and severity.")
         .gauge("sidecar_problems")
-        .add_each(&Vec::from_iter(counts), |count| *count);
+        .add_sample_per_item(&Vec::from_iter(counts), |count| *count);
 }
 
 impl Metrics {
@@ -169,7 +169,7 @@ impl Metrics {
         let statuses = statuses.map(|status| (format!("status=\"{status}\""), status));
         text.begin_family("Known instances, by status.")
             .gauge("sidecar_catalog_instances")
-            .add_each(&statuses, |status| by_status.get(status).unwrap_or(&0));
+            .add_sample_per_item(&statuses, |status| by_status.get(status).unwrap_or(&0));
         text.begin_family("Members of the cluster that are not dead, including this host.")
             .gauge("sidecar_members")
             .write_unlabelled(snapshot.members.size());
@@ -190,13 +190,14 @@ impl Metrics {
             ("send", &timings.send),
             ("expire", &timings.expire),
         ];
-        let steps = steps.map(|(step, timing)| (format!("step=\"{step}\""), timing.read()));
+        let steps = steps
+            .map(|(step, timing)| (format!("step=\"{step}\""), timing.count_and_total_micros()));
         text.begin_family("Steps of the catalog writer, by kind.")
             .counter("sidecar_writer_steps_total")
-            .add_each(&steps, |(count, _)| *count);
+            .add_sample_per_item(&steps, |(count, _)| *count);
         text.begin_family("Total duration of the catalog writer's steps, by kind.")
             .counter("sidecar_writer_seconds_total")
-            .add_each(&steps, |(_, micros)| *micros as f64 / 1e6);
+            .add_sample_per_item(&steps, |(_, micros)| *micros as f64 / 1e6);
     }
 
     fn write_discovery_source_metrics(&self, text: &mut MetricsText) {
@@ -210,13 +211,13 @@ impl Metrics {
         }));
         text.begin_family("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")
-            .add_each(&rows, |(source, _)| u8::from(source.state == "following"));
+            .add_sample_per_item(&rows, |(source, _)| u8::from(source.state == "following"));
         text.begin_family("Instances in a source's most recent listing.")
             .gauge("sidecar_source_instances")
-            .add_each(&rows, |(source, _)| source.instances);
+            .add_sample_per_item(&rows, |(source, _)| source.instances);
         text.begin_family("Containers or files with remarks in /api/v2/local.")
             .gauge("sidecar_source_remarks")
-            .add_each(&rows, |(_, warnings)| *warnings);
+            .add_sample_per_item(&rows, |(_, warnings)| *warnings);
     }
 
     fn write_webhook_metrics(&self, text: &mut MetricsText) {

@@ -9,4 +9,4 @@ mod packaged;
 pub mod static_check;
 pub mod terminal;
 
-pub use self::api_client::queries::watch_url;
+pub use self::api_client::queries::legacy_catalog_watch_url;

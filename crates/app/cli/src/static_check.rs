@@ -13,7 +13,8 @@ use std::{
 
 use api::http::routes_response;
 use catalog::{
-    CatalogState, Now, Port, Protocol, RecordAuthor, Service, Status, json::encode_service,
+    CatalogState, Port, Protocol, RecordAuthor, Service, Status, WallAndMonotonicTime,
+    json::encode_service,
 };
 use config::{Config, advertise::advertise_address, checks::health_config};
 use discovery::{
@@ -59,13 +60,13 @@ pub async fn preview_static_file(
     let StaticServices {
         instances,
         warnings,
-    } = match static_file::read(&source).await {
+    } = match static_file::read_static_services(&source).await {
         Ok(instances) => instances,
         Err(error) => return Ok(Err(error)),
     };
     let (_, advertise_rx) = watch::channel(advertise_ip);
     let health = health_config(config, advertise_rx, watch::Sender::default());
-    let now = Now {
+    let now = WallAndMonotonicTime {
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),
     };
@@ -76,7 +77,7 @@ pub async fn preview_static_file(
         routes: Routes::default(),
         warnings: warnings.iter().map(ToString::to_string).collect(),
     };
-    let free = free_service_port(&instances);
+    let free = first_unused_service_port(&instances);
     let mut names = DnsNames::new(Resolver::default(), &source, watch::Sender::default());
     names.track_names(&instances, DNS_LOOKUP_TIMEOUT).await;
     preview
@@ -86,7 +87,7 @@ pub async fn preview_static_file(
         names.write_resolved_addresses(&mut instance);
         let warnings = &mut preview.warnings;
         warnings.extend(missing_service_port_warning(&instance.service, free));
-        let check = health::preview_check_status(&health, &instance);
+        let check = health::check_status_before_first_run(&health, &instance);
         let name = &instance.service.name;
         let notices = check.notices.iter();
         let notices = notices.map(|notice| format!("static service {name:?}: {notice}"));
@@ -104,7 +105,7 @@ pub async fn preview_static_file(
 }
 
 /// Returns the first ServicePort from 10080 on that no service of the file uses.
-fn free_service_port(instances: &[Instance]) -> u16 {
+fn first_unused_service_port(instances: &[Instance]) -> u16 {
     let services = instances.iter().map(|instance| &instance.service);
     let ports = services.flat_map(Service::port_list);
     let taken: BTreeSet<u16> = ports.map(|port| port.service_port).collect();

@@ -7,8 +7,8 @@ use std::{
 
 use net::{
     advertise::{
-        AddressSelectionRule, AdvertisedAddress, SeedRoute, best_advertise_candidates,
-        choose_address,
+        AdvertisedAddress, AdvertisedAddressSource, SeedAndSourceAddress,
+        best_advertise_candidates, choose_advertised_address,
     },
     interfaces::{interfaces, source_address_for},
     resolver::Resolver,
@@ -45,12 +45,12 @@ impl AddressSelector {
         let by = |rule| move |ip| AdvertisedAddress { ip, rule };
         let configured = config
             .advertise_ip
-            .map(by(AddressSelectionRule::Configured));
+            .map(by(AdvertisedAddressSource::Configured));
         let mut exclude = config.exclude_ips.clone();
         // Never advertise the services' bind address: it is the same on every host.
         exclude.push(config.bind_ip);
         Self {
-            configured: configured.or_else(|| bound.map(by(AddressSelectionRule::Bound))),
+            configured: configured.or_else(|| bound.map(by(AdvertisedAddressSource::Bound))),
             seeds: config.seeds.clone(),
             resolved: Vec::new(),
             resolved_at: None,
@@ -70,7 +70,7 @@ impl AddressSelector {
         self.best_address(seeds, current)
             .unwrap_or_else(|| AdvertisedAddress {
                 ip: Ipv4Addr::LOCALHOST.into(),
-                rule: AddressSelectionRule::LoopbackFallback,
+                rule: AdvertisedAddressSource::LoopbackFallback,
             })
     }
 
@@ -80,7 +80,7 @@ impl AddressSelector {
         current: Option<IpAddr>,
     ) -> Option<AdvertisedAddress> {
         let fits = |ip: &IpAddr| ip.is_ipv4() || !self.is_v4_only;
-        let routes = seeds.filter(fits).map(|seed| SeedRoute {
+        let routes = seeds.filter(fits).map(|seed| SeedAndSourceAddress {
             seed,
             source: source_address_for(seed),
         });
@@ -88,7 +88,7 @@ impl AddressSelector {
         for interface in &mut interfaces {
             interface.addresses.retain(fits);
         }
-        choose_address(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
+        choose_advertised_address(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
     }
 
     /// Refreshes the seeds' IP addresses once [`SEED_RESOLVE_INTERVAL`] has passed. After a failed
@@ -137,7 +137,7 @@ pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
 /// by the settings.
 pub fn alternative_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
     if !select_address_without_dns(config)
-        .is_ok_and(|address| address.rule == AddressSelectionRule::Interface)
+        .is_ok_and(|address| address.rule == AdvertisedAddressSource::Interface)
     {
         return Vec::new();
     }
@@ -164,5 +164,5 @@ pub fn no_advertisable_address_problem() -> Problem {
         "address",
         "no network interface has an address that other hosts can reach",
     )
-    .fix("connect this host to a network, or set SIDECAR_ADVERTISE_IP")
+    .with_remedy("connect this host to a network, or set SIDECAR_ADVERTISE_IP")
 }

@@ -15,13 +15,13 @@ const LINE_ENDS: [char; 2] = ['\n', '\r'];
 pub(super) struct EnvFileEntry {
     /// The entry's line numbers, counted from 1.
     pub(super) lines: RangeInclusive<usize>,
-    pub(super) content: EntryContent,
+    pub(super) content: EnvFileEntryContent,
 }
 
 /// The content of an entry. It does not implement `Debug`, because even the name may be a secret if
 /// the user pasted one without `VARIABLE=`.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum EntryContent {
+pub(super) enum EnvFileEntryContent {
     Comment,
     /// A line without `=`.
     Text,
@@ -78,26 +78,26 @@ impl Scanner<'_> {
         self.chars.next_if(|char| !LINE_ENDS.contains(char))
     }
 
-    fn scan_comment(&mut self) -> EntryContent {
+    fn scan_comment(&mut self) -> EnvFileEntryContent {
         while let Some(char) = self.next_in_line() {
             if char == '\\' {
                 self.next();
             }
         }
-        EntryContent::Comment
+        EnvFileEntryContent::Comment
     }
 
-    fn scan_assignment(&mut self) -> EntryContent {
+    fn scan_assignment(&mut self) -> EnvFileEntryContent {
         let mut name = String::new();
         while let Some(char) = self.next_in_line() {
             if char == '=' && !name.is_empty() {
                 let name = name.trim_end_matches(BLANKS).to_owned();
                 let value = self.scan_value();
-                return EntryContent::Assignment { name, value };
+                return EnvFileEntryContent::Assignment { name, value };
             }
             name.push(char);
         }
-        EntryContent::Text
+        EnvFileEntryContent::Text
     }
 
     fn scan_value(&mut self) -> String {
@@ -152,7 +152,7 @@ mod tests {
     fn assignments(text: &str) -> Vec<String> {
         let entries = parse(text).into_iter();
         let assignments = entries.filter_map(|entry| match entry.content {
-            EntryContent::Assignment { name, value } if is_variable_name(&name) => {
+            EnvFileEntryContent::Assignment { name, value } if is_variable_name(&name) => {
                 Some(format!("{:?} {name}={value}", entry.lines))
             }
             _ => None,

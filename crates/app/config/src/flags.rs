@@ -72,8 +72,8 @@ impl AgentFlags {
     ///
     /// # Errors
     /// Returns all errors at once.
-    pub fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
-        self.resolve_for(ConfigPurpose::Agent)
+    pub fn resolve_config(&self) -> Result<Config, Vec<ConfigError>> {
+        self.resolve_config_for_purpose(ConfigPurpose::Agent)
     }
 
     /// Whether any agent setting is given, by these flags or in the environment of this process.
@@ -85,14 +85,17 @@ impl AgentFlags {
             (is_setting_name(name) && !is_dockers(name))
                 || (name.starts_with(VARIABLE_PREFIX) && name != AGENT_ADDRESS_VARIABLE)
         };
-        !self.settings.0.is_empty() || environment().keys().any(is_ours)
+        !self.settings.0.is_empty() || read_unquoted_env_vars().keys().any(is_ours)
     }
 
-    /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
-    pub fn resolve_for(&self, purpose: ConfigPurpose) -> Result<Config, Vec<ConfigError>> {
-        let environment = environment();
+    /// Like [`Self::resolve_config`], but validates the settings for the given `purpose`.
+    pub fn resolve_config_for_purpose(
+        &self,
+        purpose: ConfigPurpose,
+    ) -> Result<Config, Vec<ConfigError>> {
+        let environment = read_unquoted_env_vars();
         let plain = || {
-            Config::resolve_for(
+            Config::resolve_for_purpose(
                 ConfigPurpose::Keyless,
                 &self.settings.0,
                 &environment,
@@ -107,8 +110,8 @@ impl AgentFlags {
         )
     }
 
-    /// Like [`Self::resolve_for`], but uses the given user directories instead of looking for them.
-    /// This lets a running agent keep the directories that it started with.
+    /// Like [`Self::resolve_config_for_purpose`], but uses the given user directories instead of
+    /// looking for them. This lets a running agent keep the directories that it started with.
     pub fn resolve_with_directories(
         &self,
         purpose: ConfigPurpose,
@@ -128,7 +131,7 @@ impl AgentFlags {
         let mut config = Config::resolve_with_join_line(
             purpose,
             &self.settings.0,
-            &environment(),
+            &read_unquoted_env_vars(),
             &sys::hostname(),
             directories,
             read_line,
@@ -145,7 +148,7 @@ impl AgentFlags {
 ///
 /// Container runtimes and systemd pass the values of environment files with their quotes, so these
 /// are removed, as are invisible characters at the edges.
-pub fn environment() -> BTreeMap<String, String> {
+pub fn read_unquoted_env_vars() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     strip_quotes_and_invisibles(
         std::env::vars_os()
@@ -154,7 +157,8 @@ pub fn environment() -> BTreeMap<String, String> {
     )
 }
 
-/// Removes surrounding quotes and invisible characters from the values, as [`environment`] does.
+/// Removes surrounding quotes and invisible characters from the values, as
+/// [`read_unquoted_env_vars`] does.
 pub(super) fn strip_quotes_and_invisibles(
     variables: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {

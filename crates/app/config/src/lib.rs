@@ -51,16 +51,16 @@ use net::http_client::without_credentials;
 pub use print::invalid_config_error;
 use serde::Serialize;
 pub use sys::log::log_format::LogFormat;
-use sys::text::{invisible, suggest::KnownWords};
+use sys::text::{invisible, suggest::SpellingDictionary};
 
 use self::variables::*;
 pub use self::{
-    flags::{AgentFlags, environment},
+    flags::{AgentFlags, read_unquoted_env_vars},
     parse::HIDDEN_SECRET_PLACEHOLDER,
     planes::EnvoyConfig,
     reader::SettingsReader,
     security::{ApiConfig, GossipSecurity},
-    sources::Discovery,
+    sources::DiscoverySourceSelection,
     user_directories::UserDirectories,
 };
 
@@ -128,7 +128,7 @@ pub struct Config {
     /// Settings of the DNS server (`SIDECAR_DNS_BIND` and related variables).
     pub dns: DnsConfig,
     /// Sources in which this host's services are discovered (`SIDECAR_DISCOVERY`).
-    pub discovery: Discovery,
+    pub discovery: DiscoverySourceSelection,
     /// Address of the Docker daemon (`DOCKER_URL`).
     pub docker: EngineEndpoint,
     /// How a container's service name is determined (`SERVICES_NAMER` and related variables).
@@ -258,7 +258,7 @@ pub type FlagValues = BTreeMap<&'static str, Vec<String>>;
 impl Config {
     /// Returns the seeds to join, together with the settings that error messages about a failed
     /// join mention.
-    pub fn seed_join_settings(&self) -> cluster_state::join::seeds::Seeds {
+    pub fn seeds_with_error_context(&self) -> cluster_state::join::seeds::Seeds {
         cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
             line: self.join_line_source(),
@@ -293,11 +293,11 @@ impl Config {
         environment: &BTreeMap<String, String>,
         hostname: &str,
     ) -> Result<Self, Vec<ConfigError>> {
-        Self::resolve_for(ConfigPurpose::Agent, flags, environment, hostname)
+        Self::resolve_for_purpose(ConfigPurpose::Agent, flags, environment, hostname)
     }
 
     /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
-    pub fn resolve_for(
+    pub fn resolve_for_purpose(
         purpose: ConfigPurpose,
         flags: &FlagValues,
         environment: &BTreeMap<String, String>,
@@ -368,7 +368,7 @@ impl Config {
             reader.require_key_for_private_mode();
         }
         if reader.errors.is_empty() {
-            config.apply_derived_settings(reader);
+            config.add_join_token_values_and_warnings(reader);
             return Ok(config);
         }
         Err(reader.errors)
@@ -376,16 +376,18 @@ impl Config {
 
     /// Completes the configuration: adds the join token's seeds and cluster name, the list of
     /// settings for printing, and the warnings.
-    fn apply_derived_settings(&mut self, mut reader: SettingsReader<'_>) {
+    fn add_join_token_values_and_warnings(&mut self, mut reader: SettingsReader<'_>) {
         if let GossipKeySource::Token(token) = &self.gossip_security.keys {
             for seed in seeds_from_join_token(token) {
                 if !self.seeds.contains(&seed) {
                     self.seeds.push(seed);
                 }
             }
-            if let Some(name) =
-                reader.set_implied_default(&CLUSTER_NAME, &token.cluster_name, JOIN.name())
-            {
+            if let Some(name) = reader.set_default_implied_by_variable(
+                &CLUSTER_NAME,
+                &token.cluster_name,
+                JOIN.name(),
+            ) {
                 self.cluster_name = name;
             }
         }
@@ -398,7 +400,7 @@ impl Config {
         self.warnings.extend(self.gossip_security.warnings());
         self.warnings.extend(self.unused_haproxy_settings_warning());
         let unreachable = self
-            .unreachable_address_error()
+            .loopback_advertise_ip_error()
             .map(|error| error.to_string());
         self.warnings.extend(unreachable);
     }
@@ -406,12 +408,12 @@ impl Config {
     /// Returns an error if the advertised address is a loopback address, which no other host can
     /// reach. An agent without a cluster still works with such an address. Returns `None` if gossip
     /// is also bound to loopback, as it is when several agents run on one host.
-    pub fn unreachable_address_error(&self) -> Option<ConfigError> {
+    pub fn loopback_advertise_ip_error(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
         let error = ConfigError::new(
             ADVERTISE_IP.name(),
             &advertised,
-            parse::ADVERTISE_IP_EXPECTATION,
+            parse::ADVERTISE_IP_EXPECTED_FORMAT,
         );
         (!self.gossip_bind.ip().is_loopback()).then_some(error)
     }
@@ -463,7 +465,7 @@ fn unknown_variable_warnings(environment: &BTreeMap<String, String>) -> Vec<Stri
             || name == AGENT_ADDRESS_VARIABLE
     };
     let own = VARIABLES.iter().map(|variable| variable.name);
-    let own: KnownWords<'_> = own
+    let own: SpellingDictionary<'_> = own
         .filter(|name| name.starts_with(VARIABLE_PREFIX))
         .collect();
     for name in environment.keys().filter(|name| !is_known(name)) {

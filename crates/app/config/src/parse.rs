@@ -17,7 +17,7 @@ use discovery::{
     docker::{EngineEndpoint, ServiceNaming},
 };
 use drivers::{
-    haproxy::{HaproxyMode, HaproxyPoolCounts},
+    haproxy::{HaproxyMode, PreallocatedBackendCounts},
     kinds::DataPlaneKind,
 };
 use keys::{key_file::parse_key, token::JoinToken};
@@ -30,7 +30,7 @@ use tracing::Level;
 /// Placeholder for a secret.
 pub const HIDDEN_SECRET_PLACEHOLDER: &str = "(hidden)";
 /// Expected format of the advertised address.
-pub(super) const ADVERTISE_IP_EXPECTATION: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
+pub(super) const ADVERTISE_IP_EXPECTED_FORMAT: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
 /// Maximum TTL of DNS records, in seconds. After an instance is removed, clients may keep using its
 /// cached address for this long.
@@ -69,10 +69,13 @@ pub fn optional_value<T>(
     expected: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Parsed<Option<T>> {
-    unless_empty(text, |text| required_value(text, expected, &parse))
+    parse_unless_empty(text, |text| required_value(text, expected, &parse))
 }
 
-pub(super) fn unless_empty<T>(text: &str, parse: impl Fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
+pub(super) fn parse_unless_empty<T>(
+    text: &str,
+    parse: impl Fn(&str) -> Parsed<T>,
+) -> Parsed<Option<T>> {
     (!text.is_empty()).then(|| parse(text)).transpose()
 }
 
@@ -149,7 +152,7 @@ pub(super) fn path(text: &str) -> Parsed<PathBuf> {
 
 pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
     let expected = "an absolute path, or an empty value";
-    unless_empty(text, |text| {
+    parse_unless_empty(text, |text| {
         accept_text_if(text, text.starts_with('/'), expected)
     })
 }
@@ -181,14 +184,17 @@ pub(super) fn boolean(text: &str) -> Parsed<bool> {
     required_value(text, "true or false", parse_bool)
 }
 
-pub(super) fn number<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Parsed<T> {
+pub(super) fn integer_in_range<T: TryFrom<u64>>(
+    text: &str,
+    range: RangeInclusive<u64>,
+) -> Parsed<T> {
     let expected = format!("a whole number from {} to {}", range.start(), range.end());
     let number = parse_int(text).filter(|number| range.contains(number));
     required_value(text, &expected, |_| number?.try_into().ok())
 }
 
 pub(super) fn port(text: &str) -> Parsed<u16> {
-    number(text, 1..=65535)
+    integer_in_range(text, 1..=65535)
 }
 
 pub(super) fn duration(text: &str) -> Parsed<Duration> {
@@ -230,10 +236,10 @@ fn is_unicast(ip: &IpAddr) -> bool {
 
 pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
     let parse = |text: &str| unicast_ip(text).filter(|ip| !ip.is_unspecified());
-    optional_value(text, ADVERTISE_IP_EXPECTATION, parse)
+    optional_value(text, ADVERTISE_IP_EXPECTED_FORMAT, parse)
 }
 
-pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
+pub(super) fn service_bind_ip(text: &str) -> Parsed<IpAddr> {
     let ip = optional_value(text, "an IP address for this host", unicast_ip)?;
     Ok(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
 }
@@ -305,7 +311,7 @@ pub(super) fn url_list(text: &str) -> Parsed<Vec<String>> {
 pub(super) fn join_token(text: &str) -> Parsed<Option<JoinToken>> {
     let expected = "the line that `sidecar join-token` prints";
     let reject = |problem| invalid_value(None, format!("{expected}; {problem}"));
-    unless_empty(text, |text| JoinToken::parse(text).map_err(reject))
+    parse_unless_empty(text, |text| JoinToken::parse(text).map_err(reject))
 }
 
 pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
@@ -319,7 +325,7 @@ pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
     Keyring::from_keys(keys?).map_err(|problem| reject(problem.to_string()))
 }
 
-pub(super) fn delegate_versions(text: &str) -> Parsed<[u8; 3]> {
+pub(super) fn memberlist_delegate_versions(text: &str) -> Parsed<[u8; 3]> {
     let expected = "three numbers from 0 to 255: min,max,current, with min <= current <= max";
     required_value(text, expected, |text| {
         let versions @ [min, max, current]: [u8; 3] =
@@ -356,10 +362,10 @@ pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     ranges.filter(|ranges| !ranges.is_empty())
 }
 
-pub(super) fn haproxy_pools(text: &str) -> Option<HaproxyPoolCounts> {
+pub(super) fn haproxy_pool_counts(text: &str) -> Option<PreallocatedBackendCounts> {
     let [http, tcp]: [u16; 2] = parse_all_items(text, from_str)?.try_into().ok()?;
-    let is_valid = (1..=HaproxyPoolCounts::MAX).contains(&http.max(tcp));
-    is_valid.then_some(HaproxyPoolCounts { http, tcp })
+    let is_valid = (1..=PreallocatedBackendCounts::MAX).contains(&http.max(tcp));
+    is_valid.then_some(PreallocatedBackendCounts { http, tcp })
 }
 
 pub(super) fn discovery_sources(text: &str) -> Parsed<Vec<SourceName>> {
@@ -378,14 +384,14 @@ pub(super) fn docker_url(text: &str) -> Parsed<String> {
 }
 
 /// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.
-pub(super) fn uses_regex_naming(text: &str) -> Parsed<bool> {
+pub(super) fn is_regex_service_namer(text: &str) -> Parsed<bool> {
     match text {
         "docker_label" | "regex" => Ok(text == "regex"),
         _ => Err(invalid_value(None, "docker_label or regex")),
     }
 }
 
-pub(super) fn name_pattern(text: &str) -> Parsed<ServiceNaming> {
+pub(super) fn service_name_regex(text: &str) -> Parsed<ServiceNaming> {
     let expected = "a regular expression with a group, such as ^/(.+)(-[0-9a-z]{7,14})$";
     ServiceNaming::from_pattern(text)
         .map_err(|reason| invalid_value(None, format!("{expected}: {reason}")))

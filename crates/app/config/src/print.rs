@@ -3,7 +3,7 @@
 use std::fmt;
 
 use api::schema;
-use problem::{Finding, shell_quote};
+use problem::{DiagnosticStep, shell_quote};
 use serde::Serialize;
 use serde_json::json;
 
@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Width of the title and of the closing line, in characters.
-const BANNER_WIDTH: usize = 50;
+const CONFIG_HEADING_WIDTH: usize = 50;
 
 impl Config {
     /// Returns the setting whose environment variable is `name`.
@@ -43,8 +43,8 @@ impl Config {
     }
 
     /// Returns the lines that `sidecar config` prints.
-    pub fn display_lines(&self) -> Vec<String> {
-        let mut lines = vec![format!("{:-<BANNER_WIDTH$}", "Sidecar ")];
+    pub fn settings_listing_lines(&self) -> Vec<String> {
+        let mut lines = vec![format!("{:-<CONFIG_HEADING_WIDTH$}", "Sidecar ")];
         for setting in &self.settings {
             let (name, value) = (setting.name, &setting.value);
             lines.push(format!(
@@ -52,7 +52,7 @@ impl Config {
                 describe_origin(setting)
             ));
         }
-        lines.push("-".repeat(BANNER_WIDTH));
+        lines.push("-".repeat(CONFIG_HEADING_WIDTH));
         lines
     }
 }
@@ -104,7 +104,10 @@ fn describe_origin(setting: &Setting) -> String {
     }
 }
 
-fn api_settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Setting> {
+fn settings_to_api_schema(
+    config: &Config,
+    value: impl Fn(&Setting) -> &str,
+) -> Vec<schema::Setting> {
     let settings = config.settings.iter();
     let settings = settings.map(|setting| schema::Setting {
         name: setting.name.to_owned(),
@@ -120,7 +123,7 @@ fn api_settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema
 pub fn settings_response_json(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
     schema::encode(&schema::Settings {
-        settings: api_settings(config, Setting::redacted_value),
+        settings: settings_to_api_schema(config, Setting::redacted_value),
         warnings: config.warnings.clone(),
         directory: directory.map(|path| path.display().to_string()),
         network: network_namespace(),
@@ -143,11 +146,11 @@ pub fn network_namespace() -> Option<String> {
 pub fn config_report_json(
     outcome: &Result<Config, Vec<ConfigError>>,
     running: Option<&impl Serialize>,
-    service: &[Finding],
+    service: &[DiagnosticStep],
 ) -> String {
     let mut document = match outcome {
         Ok(config) => {
-            let settings = api_settings(config, |setting| &setting.value);
+            let settings = settings_to_api_schema(config, |setting| &setting.value);
             json!({
                 "valid": true, "settings": settings, "warnings": config.warnings, "running": running,
             })

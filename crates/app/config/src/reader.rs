@@ -9,7 +9,7 @@ use sys::subprocess::command::SECRET_ENV_VARS;
 use super::{
     ConfigError, FlagValues, HIDDEN_SECRET_PLACEHOLDER, Setting, ValueOrigin,
     parse::Parsed,
-    row::{SettingRow, Variable},
+    row::{EnvVariableSpec, SettingRow},
 };
 
 /// Explanation for a value with a trailing comment, which systemd and container runtimes do not
@@ -47,7 +47,7 @@ impl<'a> SettingsReader<'a> {
     /// Returns the value of a setting, and records it for printing. No part of a secret appears in
     /// a recorded setting or in an error.
     pub fn read_setting<T>(&mut self, row: &SettingRow<T>) -> T {
-        let Variable { name, default, .. } = row.variable;
+        let EnvVariableSpec { name, default, .. } = row.variable;
         let (mut text, given_as, origin) = self.find_raw_value(&row.variable);
         if let Some(error) = ConfigError::for_invalid_character(&given_as, &text) {
             self.errors.push(error);
@@ -81,7 +81,7 @@ impl<'a> SettingsReader<'a> {
         // Shell commands may end in a comment, because the shell that runs them ignores it.
         if matches!(origin, ValueOrigin::Variable(_))
             && !row.variable.is_command
-            && has_comment(&text)
+            && has_trailing_comment(&text)
         {
             self.report_trailing_comment(&given_as, &mut parsed);
         }
@@ -107,7 +107,7 @@ impl<'a> SettingsReader<'a> {
     }
 
     /// Returns the effective text, the name of the flag or variable that holds it, and its origin.
-    fn find_raw_value(&self, variable: &Variable) -> (String, String, ValueOrigin) {
+    fn find_raw_value(&self, variable: &EnvVariableSpec) -> (String, String, ValueOrigin) {
         let flag = variable.flag_name();
         if let Some(values) = self.flags.get(flag) {
             return (
@@ -171,7 +171,7 @@ impl<'a> SettingsReader<'a> {
 
     /// Replaces a setting's default with `text`, which the variable `source` implies, and returns
     /// the parsed value; `None` if the setting was set explicitly.
-    pub(super) fn set_implied_default<T>(
+    pub(super) fn set_default_implied_by_variable<T>(
         &mut self,
         row: &SettingRow<T>,
         text: &str,
@@ -187,7 +187,7 @@ impl<'a> SettingsReader<'a> {
 /// Whether a value seems to contain a comment, that is, a word that begins or ends with `#`. A `#`
 /// at the end of a word counts because systemd removes the blanks after a quoted value: `"a" # b`
 /// arrives as `a# b`.
-fn has_comment(text: &str) -> bool {
+fn has_trailing_comment(text: &str) -> bool {
     let mut words = text.split_whitespace();
     words.any(|word| word.starts_with('#') || word.ends_with('#'))
 }

@@ -6,13 +6,13 @@ use super::parse::Parsed;
 /// A setting with the parser of its value.
 #[derive(Debug)]
 pub struct SettingRow<T> {
-    pub variable: Variable,
+    pub variable: EnvVariableSpec,
     pub(super) parse: fn(&str) -> Parsed<T>,
 }
 
 /// Names, default and help of a setting.
 #[derive(Debug, Clone, Copy)]
-pub struct Variable {
+pub struct EnvVariableSpec {
     /// Name of the environment variable.
     pub name: &'static str,
     /// Older variable names that are tried, in order, if `name` is not set.
@@ -57,12 +57,12 @@ pub(super) enum FlagArgument {
 
 /// Starts the definition of a setting; the builder methods add the optional parts. `parse` must
 /// accept the text `default`.
-pub const fn row<T>(
+pub const fn setting_row<T>(
     name: &'static str,
     default: &'static str,
     parse: fn(&str) -> Parsed<T>,
 ) -> SettingRow<T> {
-    let variable = Variable {
+    let variable = EnvVariableSpec {
         name,
         fallbacks: &[],
         haproxy_api_name: None,
@@ -80,12 +80,12 @@ impl<T> SettingRow<T> {
         self.variable.name
     }
 
-    pub const fn fallback_names(mut self, names: &'static [&'static str]) -> Self {
+    pub const fn with_fallback_env_names(mut self, names: &'static [&'static str]) -> Self {
         self.variable.fallbacks = names;
         self
     }
 
-    pub(super) const fn haproxy_api_variable(mut self, name: &'static str) -> Self {
+    pub(super) const fn with_haproxy_api_env_name(mut self, name: &'static str) -> Self {
         self.variable.haproxy_api_name = Some(name);
         self
     }
@@ -124,7 +124,7 @@ impl<T> SettingRow<T> {
     }
 }
 
-impl Variable {
+impl EnvVariableSpec {
     /// Returns the name of the flag without dashes; empty if there is none.
     pub fn flag_name(&self) -> &'static str {
         self.flag.map_or("", |flag| flag.long)

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use keys::token::{self, JoinToken};
 use problem::{Problem, shell_quote};
-use sys::text::{invisible, suggest::KnownWords};
+use sys::text::{invisible, suggest::SpellingDictionary};
 
 use super::{
     Config, ConfigError, ConfigPurpose, FlagValues, HIDDEN_SECRET_PLACEHOLDER, UserDirectories,
     ValueOrigin,
-    environment_file::{EntryContent, EnvFileEntry, is_variable_name, parse},
+    environment_file::{EnvFileEntry, EnvFileEntryContent, is_variable_name, parse},
     flags::strip_quotes_and_invisibles,
     stored_line::JoinLineReader,
     unknown_variable_warnings,
@@ -22,17 +22,17 @@ use super::{
 
 /// The component name in this module's problem reports. `sidecar doctor` also uses it as the name
 /// of the check.
-pub const SETTINGS_FILE_COMPONENT: &str = "settings-file";
+pub const SETTINGS_FILE_CHECK_NAME: &str = "settings-file";
 /// The command that makes changes to the settings files take effect.
-pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
+pub const RESTART_AGENT_COMMAND: &str = "sudo systemctl restart sidecar";
 /// Variables that give an agent a gossip key.
 const GOSSIP_KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
 /// Maximum number of problems reported about the settings files.
-const REPORTED_PROBLEMS_MAX: usize = 32;
+const SETTINGS_FILE_PROBLEMS_MAX: usize = 32;
 
 /// The environment variables of the systemd service, and the errors in its files.
 #[derive(Default)]
-pub struct ServiceSettings {
+pub struct SystemdServiceSettings {
     /// The variables as systemd passes them to the agent.
     variables: BTreeMap<String, String>,
     /// The file and line that set each variable. Variables from the unit file itself have no entry.
@@ -43,7 +43,7 @@ pub struct ServiceSettings {
     ignored_keys: Vec<IgnoredLine>,
 }
 
-impl std::fmt::Debug for ServiceSettings {
+impl std::fmt::Debug for SystemdServiceSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ServiceSettings").finish_non_exhaustive()
     }
@@ -55,11 +55,11 @@ struct IgnoredLine {
     number: usize,
     variable: &'static str,
     has_token: bool,
-    reason: IgnoreReason,
+    reason: LineIgnoredReason,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum IgnoreReason {
+enum LineIgnoredReason {
     Comment,
     Export,
     Invisible,
@@ -75,7 +75,7 @@ enum IgnoreReason {
     NonTextFile(usize),
 }
 
-impl ServiceSettings {
+impl SystemdServiceSettings {
     /// Creates the settings from the unit's own variables, which its environment files override.
     pub fn from_unit_variables(variables: BTreeMap<String, String>) -> Self {
         Self {
@@ -94,10 +94,10 @@ impl ServiceSettings {
         let rejected_at = first_non_text_line(&text, &entries);
         let text = text.replace('\0', "");
         for (line, number) in text.split('\n').zip(1..) {
-            let Some(variable) = intended_variable(line) else {
+            let Some(variable) = guess_intended_variable_name(line) else {
                 continue;
             };
-            let reason = rejected_at.map(IgnoreReason::NonTextFile);
+            let reason = rejected_at.map(LineIgnoredReason::NonTextFile);
             let Some(reason) =
                 reason.or_else(|| why_line_is_ignored(line, number, variable, &entries))
             else {
@@ -114,23 +114,23 @@ impl ServiceSettings {
                 _ if GOSSIP_KEY_VARIABLES.contains(&variable) => self.ignored_keys.push(ignored),
                 // Report no problem for the line itself. A line is commented out or overridden on
                 // purpose, and a file that is not text is reported once, as a whole.
-                IgnoreReason::Comment
-                | IgnoreReason::Replaced(_)
-                | IgnoreReason::NonTextFile(_) => {}
+                LineIgnoredReason::Comment
+                | LineIgnoredReason::Replaced(_)
+                | LineIgnoredReason::NonTextFile(_) => {}
                 _ => self.line_problems.push(ignored.to_problem().into_warning()),
             }
         }
         if let Some(number) = rejected_at {
             let problem = Problem::failed(
-                SETTINGS_FILE_COMPONENT,
+                SETTINGS_FILE_CHECK_NAME,
                 format!("systemd ignores all of {path}"),
             )
-            .because(format!("line {number} is not UTF-8 text"))
-            .fix("save the file as UTF-8, and restart the service");
+            .with_cause(format!("line {number} is not UTF-8 text"))
+            .with_remedy("save the file as UTF-8, and restart the service");
             return self.line_problems.insert(0, problem);
         }
         for EnvFileEntry { lines, content } in entries {
-            if let EntryContent::Assignment { name, value } = content
+            if let EnvFileEntryContent::Assignment { name, value } = content
                 && is_variable_name(&name)
             {
                 self.set_variable(name, value, format_location(path, *lines.start()));
@@ -144,17 +144,19 @@ impl ServiceSettings {
             false => unknown_variable_warnings(&BTreeMap::from([(name.clone(), String::new())])),
         };
         if let Some(warning) = unknown.first() {
-            let problem =
-                Problem::warning(SETTINGS_FILE_COMPONENT, format!("{location} has no effect"));
-            return self.line_problems.push(problem.because(warning));
+            let problem = Problem::warning(
+                SETTINGS_FILE_CHECK_NAME,
+                format!("{location} has no effect"),
+            );
+            return self.line_problems.push(problem.with_cause(warning));
         }
         if is_setting_name(&name) && value.starts_with('$') {
             let problem = Problem::warning(
-                SETTINGS_FILE_COMPONENT,
+                SETTINGS_FILE_CHECK_NAME,
                 format!("{location}: {name} begins with `$`"),
             )
-            .because("systemd does not expand variables or commands in this file")
-            .fix("write the value itself, and restart the service");
+            .with_cause("systemd does not expand variables or commands in this file")
+            .with_remedy("write the value itself, and restart the service");
             self.line_problems.push(problem);
         }
         self.locations.insert(name.clone(), location);
@@ -205,7 +207,7 @@ impl ServiceSettings {
     ///
     /// # Errors
     /// Returns all errors at once, with the offending values left out.
-    pub fn resolve(
+    pub fn resolve_config(
         &self,
         hostname: &str,
         read_line: JoinLineReader<'_>,
@@ -242,41 +244,41 @@ impl ServiceSettings {
                 ),
                 false => (format!("the service has no usable {name}"), "set it"),
             };
-            Problem::failed(SETTINGS_FILE_COMPONENT, what)
-                .because(format!("expected {expected}"))
-                .fix(format!("{remedy}, and restart the service"))
+            Problem::failed(SETTINGS_FILE_CHECK_NAME, what)
+                .with_cause(format!("expected {expected}"))
+                .with_remedy(format!("{remedy}, and restart the service"))
         });
         let mut problems = Vec::from_iter(invalid);
         problems.extend(
             self.ignored_keys
                 .iter()
-                .filter_map(|line| self.ignored_key_problem(line)),
+                .filter_map(|line| self.ignored_gossip_key_line_problem(line)),
         );
         problems.extend(self.line_problems.iter().cloned());
-        problems.truncate(REPORTED_PROBLEMS_MAX);
+        problems.truncate(SETTINGS_FILE_PROBLEMS_MAX);
         problems
     }
 
-    fn ignored_key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
+    fn ignored_gossip_key_line_problem(&self, line: &IgnoredLine) -> Option<Problem> {
         let (problem, has_key) = (
             line.to_problem(),
             self.effective_gossip_key_location().is_some(),
         );
         match line.reason {
-            IgnoreReason::NonTextFile(_) => None,
+            LineIgnoredReason::NonTextFile(_) => None,
             // Another line sets a gossip key, so this commented-out line is just an old key.
-            IgnoreReason::Comment if has_key => None,
+            LineIgnoredReason::Comment if has_key => None,
             // Only warn about this ignored line: another line does set a gossip key, and that key
             // may be the intended one.
             _ if has_key => Some(
                 problem
-                    .fix("keep only the correct line")
+                    .with_remedy("keep only the correct line")
                     .with_command("")
                     .into_warning(),
             ),
             // Only warn: the key may be commented out on purpose, because the cluster has gone back
             // to unencrypted gossip.
-            IgnoreReason::Comment if self.has_value("SIDECAR_SEEDS") => {
+            LineIgnoredReason::Comment if self.has_value("SIDECAR_SEEDS") => {
                 Some(problem.into_warning())
             }
             _ => Some(problem),
@@ -289,7 +291,7 @@ impl ServiceSettings {
     /// `are_modified` says whether the files have changed since the agent started. If so, a
     /// variable that only the running agent has is reported as removed. If not, that variable
     /// cannot have come from the files, and is ignored.
-    pub fn changed_settings(
+    pub fn settings_differing_from_running(
         &self,
         running: &BTreeMap<String, String>,
         are_modified: bool,
@@ -315,7 +317,7 @@ fn format_location(path: &str, line: usize) -> String {
 fn first_non_text_line(text: &str, entries: &[EnvFileEntry]) -> Option<usize> {
     let zero = text.split('\n').position(|line| line.contains('\0'));
     let invalid = entries.iter().find(|entry| {
-        matches!(&entry.content, EntryContent::Assignment { name, value }
+        matches!(&entry.content, EnvFileEntryContent::Assignment { name, value }
             if name.contains(char::REPLACEMENT_CHARACTER) || value.contains(char::REPLACEMENT_CHARACTER))
     });
     zero.map(|index| index + 1)
@@ -333,12 +335,12 @@ fn closest_gossip_key_variable(name: &str) -> Option<&'static str> {
     // Compare the name with all settings, not just with those that set a gossip key. Otherwise a
     // typo such as `SIDECAR_ZOEN` would be taken for `SIDECAR_JOIN` instead of `SIDECAR_ZONE`.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
-    let closest = KnownWords::from_iter(names).closest(name);
+    let closest = SpellingDictionary::from_iter(names).closest(name);
     closest.filter(|closest| GOSSIP_KEY_VARIABLES.contains(closest))
 }
 
 /// Returns the variable that a line was evidently meant to set, even if systemd ignores it.
-fn intended_variable(line: &str) -> Option<&'static str> {
+fn guess_intended_variable_name(line: &str) -> Option<&'static str> {
     if token::contains_token(line) {
         return Some(JOIN.name());
     }
@@ -361,43 +363,49 @@ fn why_line_is_ignored(
     number: usize,
     variable: &str,
     entries: &[EnvFileEntry],
-) -> Option<IgnoreReason> {
+) -> Option<LineIgnoredReason> {
     let index = entries.partition_point(|entry| *entry.lines.end() < number);
     let (entry, later) = entries.get(index..)?.split_first()?;
     let first = *entry.lines.start();
     let line = invisible::trim(line);
     Some(match &entry.content {
-        EntryContent::Assignment { name, value }
+        EnvFileEntryContent::Assignment { name, value }
             if name == variable && (first == number || token::contains_token(value)) =>
         {
-            return overridden_reason(variable, value, later);
+            return ignore_reason_if_reassigned(variable, value, later);
         }
-        EntryContent::Assignment { .. } if first < number => IgnoreReason::InValue(first),
-        EntryContent::Assignment { name, .. } if is_setting_name(name) => {
-            IgnoreReason::InValue(first)
+        EnvFileEntryContent::Assignment { .. } if first < number => {
+            LineIgnoredReason::InValue(first)
         }
-        _ if line.starts_with(['#', ';']) => IgnoreReason::Comment,
-        EntryContent::Comment => IgnoreReason::InComment(first),
-        _ if line.split_whitespace().next() == Some("export") => IgnoreReason::Export,
-        EntryContent::Assignment { name, .. } if invisible::trim(name) == variable => {
-            IgnoreReason::Invisible
+        EnvFileEntryContent::Assignment { name, .. } if is_setting_name(name) => {
+            LineIgnoredReason::InValue(first)
         }
-        _ => IgnoreReason::MisspeltName,
+        _ if line.starts_with(['#', ';']) => LineIgnoredReason::Comment,
+        EnvFileEntryContent::Comment => LineIgnoredReason::InComment(first),
+        _ if line.split_whitespace().next() == Some("export") => LineIgnoredReason::Export,
+        EnvFileEntryContent::Assignment { name, .. } if invisible::trim(name) == variable => {
+            LineIgnoredReason::Invisible
+        }
+        _ => LineIgnoredReason::MisspeltName,
     })
 }
 
-/// Returns `IgnoreReason::Replaced` if a later assignment sets `variable` to a different value. Two
-/// join lines with the same key count as equal.
-fn overridden_reason(variable: &str, value: &str, later: &[EnvFileEntry]) -> Option<IgnoreReason> {
+/// Returns `LineIgnoredReason::Replaced` if a later assignment sets `variable` to a different
+/// value. Two join lines with the same key count as equal.
+fn ignore_reason_if_reassigned(
+    variable: &str,
+    value: &str,
+    later: &[EnvFileEntry],
+) -> Option<LineIgnoredReason> {
     let (number, last) = later.iter().rev().find_map(|entry| match &entry.content {
-        EntryContent::Assignment { name, value } if name == variable => {
+        EnvFileEntryContent::Assignment { name, value } if name == variable => {
             Some((*entry.lines.start(), value))
         }
         _ => None,
     })?;
     let keys = [value, last].map(|text| JoinToken::parse(text).ok().map(|token| token.key));
     let is_same = value == last || (keys[0].is_some() && keys[0] == keys[1]);
-    (!is_same).then_some(IgnoreReason::Replaced(number))
+    (!is_same).then_some(LineIgnoredReason::Replaced(number))
 }
 
 impl IgnoredLine {
@@ -409,33 +417,33 @@ impl IgnoredLine {
             ..
         } = self;
         let cause = match self.reason {
-            IgnoreReason::Comment => "it is commented out".to_owned(),
-            IgnoreReason::Export => "systemd does not accept `export`".to_owned(),
-            IgnoreReason::Invisible => {
+            LineIgnoredReason::Comment => "it is commented out".to_owned(),
+            LineIgnoredReason::Export => "systemd does not accept `export`".to_owned(),
+            LineIgnoredReason::Invisible => {
                 "its name has an invisible character, such as a byte order mark".to_owned()
             }
-            IgnoreReason::MisspeltName => format!("the line does not begin with {variable}="),
-            IgnoreReason::InValue(first) => {
+            LineIgnoredReason::MisspeltName => format!("the line does not begin with {variable}="),
+            LineIgnoredReason::InValue(first) => {
                 format!("it is part of the value that begins on line {first}")
             }
-            IgnoreReason::InComment(first) => {
+            LineIgnoredReason::InComment(first) => {
                 format!(
                     "the comment on line {first} ends with a backslash, which continues it before systemd 254"
                 )
             }
-            IgnoreReason::Replaced(last) => {
+            LineIgnoredReason::Replaced(last) => {
                 format!("line {last} sets it again, and the last assignment counts")
             }
-            IgnoreReason::NonTextFile(first) => format!("line {first} is not UTF-8 text"),
+            LineIgnoredReason::NonTextFile(first) => format!("line {first} is not UTF-8 text"),
         };
         let what = format!("{}: {variable} is ignored", format_location(path, *number));
-        let problem = Problem::failed(SETTINGS_FILE_COMPONENT, what).because(cause);
+        let problem = Problem::failed(SETTINGS_FILE_CHECK_NAME, what).with_cause(cause);
         let script = match self.reason {
-            IgnoreReason::InValue(_) | IgnoreReason::NonTextFile(_) => {
-                return problem.fix("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");
+            LineIgnoredReason::InValue(_) | LineIgnoredReason::NonTextFile(_) => {
+                return problem.with_remedy("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");
             }
-            IgnoreReason::InComment(_) => format!(r"{}s/\\$//", number - 1),
-            IgnoreReason::Replaced(last) => format!("{last}d"),
+            LineIgnoredReason::InComment(_) => format!(r"{}s/\\$//", number - 1),
+            LineIgnoredReason::Replaced(last) => format!("{last}d"),
             _ if self.has_token => format!(
                 r"{number}s/.*\({}[[:alnum:]_-]*\).*/{variable}=\1/",
                 token::TOKEN_PREFIX
@@ -443,13 +451,13 @@ impl IgnoredLine {
             _ => format!("{number}s/[^=]*=/{variable}=/"),
         };
         let remedy = match self.reason {
-            IgnoreReason::Comment => "delete the line if you no longer need it; otherwise",
+            LineIgnoredReason::Comment => "delete the line if you no longer need it; otherwise",
             _ => "correct the file, and restart the service",
         };
         let (script, path) = (shell_quote(&script), shell_quote(path));
-        problem
-            .fix(remedy)
-            .with_command(format!("sudo sed -i {script} {path} && {RESTART_COMMAND}"))
+        problem.with_remedy(remedy).with_command(format!(
+            "sudo sed -i {script} {path} && {RESTART_AGENT_COMMAND}"
+        ))
     }
 }
 

@@ -12,19 +12,19 @@ use discovery::{
 };
 use net::{connector::Address, http_client::without_credentials};
 
-use super::{SettingsReader, parse::name_pattern, variables::*};
+use super::{SettingsReader, parse::service_name_regex, variables::*};
 
 /// Variables with the address of the Kubernetes API server, which the kubelet sets in every
 /// container. That address always uses TLS.
-const IN_CLUSTER_HOST_VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
-const IN_CLUSTER_PORT_VARIABLE: &str = "KUBERNETES_SERVICE_PORT";
+const KUBERNETES_API_HOST_VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
+const KUBERNETES_API_PORT_VARIABLE: &str = "KUBERNETES_SERVICE_PORT";
 /// Ports on which an explicitly configured Kubernetes API server is assumed to use TLS. Go Sidecar
 /// assumes that only for 443.
 const KUBERNETES_TLS_PORTS: [u16; 2] = [443, 6443];
 
 /// Discovery sources of this host's services.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Discovery {
+pub enum DiscoverySourceSelection {
     /// All sources found on this host: the socket of a Docker daemon, a static file.
     Automatic,
     /// Only these sources; an empty list for a host that only consumes services.
@@ -32,12 +32,12 @@ pub enum Discovery {
 }
 
 impl SettingsReader<'_> {
-    pub(super) fn read_discovery_sources(&mut self) -> Discovery {
+    pub(super) fn read_discovery_sources(&mut self) -> DiscoverySourceSelection {
         let mut chosen = self.read_setting(&DISCOVERY);
         chosen.dedup();
         match self.is_unset(&DISCOVERY) {
-            true => Discovery::Automatic,
-            false => Discovery::Chosen(chosen),
+            true => DiscoverySourceSelection::Automatic,
+            false => DiscoverySourceSelection::Chosen(chosen),
         }
     }
 
@@ -73,7 +73,7 @@ impl SettingsReader<'_> {
         let naming = self.value_or_record_errors(
             SERVICES_NAME_MATCH.name(),
             &pattern,
-            name_pattern(&pattern),
+            service_name_regex(&pattern),
         );
         naming.unwrap_or_default()
     }
@@ -117,15 +117,23 @@ impl SettingsReader<'_> {
         // value is not rejected and would be printed.
         let setting = self.recorded_setting(&K8S_KUBE_API_IP);
         setting.value = without_credentials(&setting.value);
-        let of_pod = [IN_CLUSTER_HOST_VARIABLE, IN_CLUSTER_PORT_VARIABLE]
+        let of_pod = [KUBERNETES_API_HOST_VARIABLE, KUBERNETES_API_PORT_VARIABLE]
             .map(|name| self.environment.get(name).cloned());
         if let [Some(host), Some(port_text)] = of_pod
             && let Ok(port) = port_text.parse()
             && self.is_unset(&K8S_KUBE_API_IP)
             && self.is_unset(&K8S_KUBE_API_PORT)
         {
-            self.set_implied_default(&K8S_KUBE_API_IP, &host, IN_CLUSTER_HOST_VARIABLE);
-            self.set_implied_default(&K8S_KUBE_API_PORT, &port_text, IN_CLUSTER_PORT_VARIABLE);
+            self.set_default_implied_by_variable(
+                &K8S_KUBE_API_IP,
+                &host,
+                KUBERNETES_API_HOST_VARIABLE,
+            );
+            self.set_default_implied_by_variable(
+                &K8S_KUBE_API_PORT,
+                &port_text,
+                KUBERNETES_API_PORT_VARIABLE,
+            );
             return (Address { host, port }, true);
         }
         (Address { host, port }, KUBERNETES_TLS_PORTS.contains(&port))

@@ -28,7 +28,7 @@ impl Config {
         read_line: JoinLineReader<'_>,
     ) -> Result<Self, Vec<ConfigError>> {
         let resolve_for = |purpose, environment: &BTreeMap<String, String>| {
-            let config = Self::resolve_for(purpose, flags, environment, hostname);
+            let config = Self::resolve_for_purpose(purpose, flags, environment, hostname);
             config.map(|config| config.with_directories(directories))
         };
         let resolve = |environment| resolve_for(purpose, environment);
@@ -132,7 +132,11 @@ mod tests {
         let config = resolve(&[("SIDECAR_PRIVATE", "true")], &stored).unwrap();
         assert_eq!(config.join_line_source(), Some(JoinLineSource::Stored));
         let printed = "  * SIDECAR_CLUSTER_NAME: stored (/var/lib/sidecar/join-line.json)";
-        assert!(config.display_lines().contains(&printed.to_owned()));
+        assert!(
+            config
+                .settings_listing_lines()
+                .contains(&printed.to_owned())
+        );
 
         let config = resolve(&[("SIDECAR_JOIN", &line("set").encode())], &stored).unwrap();
         assert_eq!(config.join_line_source(), Some(JoinLineSource::Setting));

@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use discovery::{SourceName, docker::Encryption, kubernetes::ApiAccess};
-use drivers::haproxy::{HaproxyMode, HaproxyPoolCounts};
+use drivers::haproxy::{HaproxyMode, PreallocatedBackendCounts};
 use expect_test::expect;
 
 use super::{
@@ -35,7 +35,7 @@ fn empty_environment_yields_the_defaults() {
     let addresses = joined(&[config.gossip_bind, config.http_bind]);
     assert_eq!(addresses, "0.0.0.0:7946 0.0.0.0:7777");
     assert_eq!(config.bind_ip.to_string(), "192.168.168.168");
-    assert_eq!(config.discovery, Discovery::Automatic);
+    assert_eq!(config.discovery, DiscoverySourceSelection::Automatic);
     assert_eq!(config.push_pull_interval, Duration::from_secs(20));
     assert_eq!(
         (config.gossip_messages, config.proxy.name()),
@@ -130,7 +130,7 @@ fn private_traffic_needs_a_gossip_key() {
     let mistyped = error(&[private, ("SIDECAR_JOIN", "mistyped")]);
     assert_eq!(mistyped.name, "SIDECAR_JOIN");
     let variables = environment_map(&[private]);
-    Config::resolve_for(
+    Config::resolve_for_purpose(
         ConfigPurpose::Keyless,
         &FlagValues::new(),
         &variables,
@@ -220,10 +220,10 @@ fn odd_characters_are_refused_by_position() {
 fn advertised_loopback_address_causes_a_warning() {
     let advertised = ("SIDECAR_ADVERTISE_IP", "127.0.0.2");
     let alone = config_from_variables(&[advertised]);
-    let error = alone.unreachable_address_error().unwrap();
+    let error = alone.loopback_advertise_ip_error().unwrap();
     assert_eq!(alone.warnings, [error.to_string()]);
     let one_machine = config_from_variables(&[advertised, ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.2")]);
-    assert_eq!(one_machine.unreachable_address_error(), None);
+    assert_eq!(one_machine.loopback_advertise_ip_error(), None);
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn discovery_lists_any_number_of_sources() {
     let both = vec![SourceName::Docker, SourceName::Static];
     for (text, sources) in [("", Vec::new()), ("docker static", both)] {
         let discovery = config_from_variables(&[("SIDECAR_DISCOVERY", text)]).discovery;
-        assert_eq!(discovery, Discovery::Chosen(sources));
+        assert_eq!(discovery, DiscoverySourceSelection::Chosen(sources));
     }
 }
 
@@ -270,7 +270,7 @@ fn dns_address_and_ttl_are_parsed() {
 fn printed_configuration_has_the_source_of_each_value() {
     let lines =
         config_from_variables(&[("HAPROXY_BIND_IP", "::1"), ("HAPROXY_TEMPLATE_FILE", "t")])
-            .display_lines();
+            .settings_listing_lines();
     assert_eq!(lines[0].len(), 50);
     for line in [
         "  * SIDECAR_BIND_IP: ::1 (environment, HAPROXY_BIND_IP)",
@@ -336,7 +336,7 @@ fn haproxy_ports_and_pools_are_parsed() {
     let ports = ("SIDECAR_HAPROXY_PORTS", "80, 8000-8010");
     let haproxy = config_from_variables(&[ports, ("SIDECAR_HAPROXY_POOLS", "8,0")]).haproxy;
     assert_eq!(haproxy.ports, [80..=80, 8000..=8010]);
-    assert_eq!(haproxy.pools, HaproxyPoolCounts { http: 8, tcp: 0 });
+    assert_eq!(haproxy.pools, PreallocatedBackendCounts { http: 8, tcp: 0 });
 }
 
 #[test]
@@ -345,7 +345,7 @@ fn gossip_keys_keep_their_order_and_stay_hidden() {
     let keys = [&[3; 16][..], &[1; 32]].map(|bytes| memberlist::Key::new(bytes).unwrap());
     let keyring = memberlist::Keyring::from_keys(keys).unwrap();
     assert_eq!(given.gossip_security.keys, GossipKeySource::Given(keyring));
-    let printed = format!("{} {given:?}", joined(&given.display_lines()));
+    let printed = format!("{} {given:?}", joined(&given.settings_listing_lines()));
     assert!(printed.contains("  * SIDECAR_GOSSIP_KEY: (hidden) (environment)"));
     assert!(!printed.contains(&KEY_1[..6]) && !printed.contains(&KEY_3[..6]));
 
@@ -356,7 +356,7 @@ fn gossip_keys_keep_their_order_and_stay_hidden() {
     );
     let empty = config_from_variables(&[("SIDECAR_GOSSIP_KEY", "")]);
     assert_eq!(empty.gossip_security.keys, GossipKeySource::None);
-    assert!(joined(&empty.display_lines()).contains("  * SIDECAR_GOSSIP_KEY:  ("));
+    assert!(joined(&empty.settings_listing_lines()).contains("  * SIDECAR_GOSSIP_KEY:  ("));
 }
 
 #[test]
@@ -542,7 +542,7 @@ fn passwords_in_urls_are_never_printed() {
         let printed = match try_config_from_variables(&[(name, url)]) {
             Ok(config) => format!(
                 "{config:?}{:?}{}",
-                config.display_lines(),
+                config.settings_listing_lines(),
                 config.non_default_shell_assignments()
             ),
             Err(errors) => format!("{errors:?}"),
@@ -554,7 +554,7 @@ fn passwords_in_urls_are_never_printed() {
         assert_hidden(name, "me:secret@web:1");
     }
     // Skip the node name, which is public.
-    let names = VARIABLES.iter().flat_map(row::Variable::names);
+    let names = VARIABLES.iter().flat_map(row::EnvVariableSpec::names);
     for name in names.filter(|name| *name != NODE_NAME.name()) {
         for password in ["secret", "se/secret", "se,secret", "secret,secret"] {
             assert_hidden(name, &format!("http://me:{password}@web:1"));

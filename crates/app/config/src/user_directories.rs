@@ -241,7 +241,7 @@ impl Config {
     /// Returns the loopback address to use instead of `bind_ip`, if this host cannot provide
     /// `bind_ip` and the agent is allowed to fall back to loopback. Returns `None` if the agent
     /// should keep `bind_ip`.
-    pub fn loopback_fallback(&self, bind_ip: IpAddr) -> Option<IpAddr> {
+    pub fn fallback_loopback_bind_ip(&self, bind_ip: IpAddr) -> Option<IpAddr> {
         (self.allows_loopback_fallback() && !bind_address::is_present_or_addable(bind_ip))
             .then(|| bind_address::loopback_of_same_family(bind_ip))
     }
@@ -373,7 +373,7 @@ mod tests {
         assert_eq!(set.state_dir, directories.state);
         assert_eq!(set.haproxy.dir, Path::new("/set"));
         let printed = "  * SIDECAR_STATE_DIR: /own/state (default without root)";
-        assert!(set.display_lines().contains(&printed.to_owned()));
+        assert!(set.settings_listing_lines().contains(&printed.to_owned()));
         assert_eq!(
             set.non_default_shell_assignments(),
             "SIDECAR_HAPROXY_DIR=/set"

@@ -12,7 +12,7 @@ use std::{
 use api::api_tokens::{self, ApiTokens};
 use discovery::SourceName;
 use drivers::{
-    haproxy::{HaproxyMode, HaproxyPoolCounts},
+    haproxy::{HaproxyMode, PreallocatedBackendCounts},
     kinds::DataPlaneKind,
 };
 use keys::token::JoinToken;
@@ -24,7 +24,7 @@ use tracing::Level;
 use super::{
     LogFormat,
     parse::*,
-    row::{FlagArgument::*, SettingRow, Variable, row},
+    row::{EnvVariableSpec, FlagArgument::*, SettingRow, setting_row},
 };
 
 /// Declares one typed constant per setting, to be passed to
@@ -33,251 +33,251 @@ macro_rules! table {
     ($($constant:ident: $value:ty = $row:expr;)*) => {
         $(pub const $constant: SettingRow<$value> = $row;)*
         /// All settings, in display order.
-        pub const VARIABLES: &[Variable] = &[$($constant.variable),*];
+        pub const VARIABLES: &[EnvVariableSpec] = &[$($constant.variable),*];
     };
 }
 
 table! {
-    JOIN: Option<JoinToken> = row("SIDECAR_JOIN", "", join_token)
+    JOIN: Option<JoinToken> = setting_row("SIDECAR_JOIN", "", join_token)
         .help("Join line from `sidecar join-token` or `sidecar invite`. It \
                replaces SIDECAR_SEEDS, SIDECAR_GOSSIP_KEY and the line that `sidecar join` has stored");
-    SEEDS: Vec<HostPort> = row("SIDECAR_SEEDS", "", seeds)
+    SEEDS: Vec<HostPort> = setting_row("SIDECAR_SEEDS", "", seeds)
         .flag(2, Some('c'), "cluster-ip", Many("HOST[:PORT]"), "Host to join; may be repeated")
         .help("Hosts to join, by IP or name with an optional port; one reachable host is enough");
-    CLUSTER_NAME: String = row("SIDECAR_CLUSTER_NAME", "default", |text| bounded_string(text, CLUSTER_NAME_BYTES_MAX))
+    CLUSTER_NAME: String = setting_row("SIDECAR_CLUSTER_NAME", "default", |text| bounded_string(text, CLUSTER_NAME_BYTES_MAX))
         .flag(3, Some('n'), "cluster-name", One("NAME"), "Name of the cluster")
         .help("Name of the cluster; agents with a different name are rejected");
-    NODE_NAME: Option<String> = row("SIDECAR_NODE_NAME", "", |text| unless_empty(text, node_name))
+    NODE_NAME: Option<String> = setting_row("SIDECAR_NODE_NAME", "", |text| parse_unless_empty(text, node_name))
         .help("Name of this host in the cluster; the hostname if empty");
-    ZONE: String = row("SIDECAR_ZONE", "", locality_name)
+    ZONE: String = setting_row("SIDECAR_ZONE", "", locality_name)
         .help("Availability zone of this host, for services with the label Locality");
-    REGION: String = row("SIDECAR_REGION", "", locality_name)
+    REGION: String = setting_row("SIDECAR_REGION", "", locality_name)
         .help("Region of this host, a group of zones");
-    ADVERTISE_IP: Option<IpAddr> = row("SIDECAR_ADVERTISE_IP", "", advertised_ip)
+    ADVERTISE_IP: Option<IpAddr> = setting_row("SIDECAR_ADVERTISE_IP", "", advertised_ip)
         .flag(1, Some('a'), "advertise-ip", One("IP"), "Address at which other hosts reach this one")
         .help("Address at which other hosts reach this one; if not set, the address on the route to the seeds, \
                updated when it changes");
-    EXCLUDE_IPS: Vec<IpAddr> = row("SIDECAR_EXCLUDE_IPS", "192.168.168.168",
+    EXCLUDE_IPS: Vec<IpAddr> = setting_row("SIDECAR_EXCLUDE_IPS", "192.168.168.168",
         |text| list(text, "IP addresses", from_str))
         .help("Addresses that are never selected automatically as the advertised address");
-    BIND_PORT: u16 = row("SIDECAR_BIND_PORT", "7946", port)
+    BIND_PORT: u16 = setting_row("SIDECAR_BIND_PORT", "7946", port)
         .help("Gossip port, UDP and TCP, bound and advertised");
-    GOSSIP_BIND_IP: IpAddr = row("SIDECAR_GOSSIP_BIND_IP", "0.0.0.0",
+    GOSSIP_BIND_IP: IpAddr = setting_row("SIDECAR_GOSSIP_BIND_IP", "0.0.0.0",
         |text| required_value(text, "an IP address of this host, or 0.0.0.0", unicast_ip))
         .help("Address on which the gossip port is bound");
-    GOSSIP_KEY: Option<Keyring> = row("SIDECAR_GOSSIP_KEY", "", |text| unless_empty(text, keyring))
+    GOSSIP_KEY: Option<Keyring> = setting_row("SIDECAR_GOSSIP_KEY", "", |text| parse_unless_empty(text, keyring))
         .help("Keys that encrypt gossip, in base64, separated by commas; the first one encrypts outgoing gossip. \
                `sidecar keygen` generates a key");
-    GOSSIP_KEY_FILE: Option<PathBuf> = row("SIDECAR_GOSSIP_KEY_FILE", "", secret_path)
+    GOSSIP_KEY_FILE: Option<PathBuf> = setting_row("SIDECAR_GOSSIP_KEY_FILE", "", secret_path)
         .help("File with these keys instead, one per line; reloaded when it changes");
-    GOSSIP_VERIFY_INCOMING: bool = row("SIDECAR_GOSSIP_VERIFY_INCOMING", "true", boolean)
+    GOSSIP_VERIFY_INCOMING: bool = setting_row("SIDECAR_GOSSIP_VERIFY_INCOMING", "true", boolean)
         .help("With keys, reject gossip in plain text; set false while you add keys to a running cluster");
-    GOSSIP_VERIFY_OUTGOING: bool = row("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true", boolean)
+    GOSSIP_VERIFY_OUTGOING: bool = setting_row("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true", boolean)
         .help("With keys, encrypt outgoing gossip; set false while you add keys to a running cluster");
-    PRIVATE: bool = row("SIDECAR_PRIVATE", "false", boolean)
+    PRIVATE: bool = setting_row("SIDECAR_PRIVATE", "false", boolean)
         .help("Tunnel all traffic between hosts, even to published ports; needs a gossip key. Defaults to true with a \
                join line from `sidecar join-token --private`");
-    PRIVATE_CLIENTS: Vec<AllowedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", allowed_clients)
+    PRIVATE_CLIENTS: Vec<AllowedClient> = setting_row("SIDECAR_PRIVATE_CLIENTS", "", allowed_clients)
         .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use private services, besides this host \
                and its containers");
-    GOSSIP_LABEL: String = row("SIDECAR_GOSSIP_LABEL", "", |text| bounded_string(text, LABEL_BYTES_MAX))
+    GOSSIP_LABEL: String = setting_row("SIDECAR_GOSSIP_LABEL", "", |text| bounded_string(text, LABEL_BYTES_MAX))
         .help("Label that prefixes gossip messages; messages with another label are ignored. Not supported by Go \
                Sidecar");
-    GOSSIP_ALLOW: Vec<Subnet> = row("SIDECAR_GOSSIP_ALLOW", "", subnets)
+    GOSSIP_ALLOW: Vec<Subnet> = setting_row("SIDECAR_GOSSIP_ALLOW", "", subnets)
         .help("Networks (`10.0.0.0/8`) and addresses from which gossip is accepted; all if empty. Other hosts are \
                ignored and therefore considered dead");
-    HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
+    HTTP_BIND: SocketAddr = setting_row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
         |text| required_value(text, "IP:PORT of this host", unicast_socket))
         .help("Address and port of the HTTP API and web UI");
-    API_TOKEN: Option<ApiTokens> = row("SIDECAR_API_TOKEN", "", |text| optional_value(text, api_tokens::TOKEN_FORMAT_TEXT, ApiTokens::from_single_token))
+    API_TOKEN: Option<ApiTokens> = setting_row("SIDECAR_API_TOKEN", "", |text| optional_value(text, api_tokens::TOKEN_FORMAT_TEXT, ApiTokens::from_single_token))
         .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
                only this host can");
-    API_TOKEN_FILE: Option<PathBuf> = row("SIDECAR_API_TOKEN_FILE", "", secret_path)
+    API_TOKEN_FILE: Option<PathBuf> = setting_row("SIDECAR_API_TOKEN_FILE", "", secret_path)
         .help("File with such tokens instead, one per line; reloaded when it changes");
-    API_TOKEN_READS: bool = row("SIDECAR_API_TOKEN_READS", "false", boolean)
+    API_TOKEN_READS: bool = setting_row("SIDECAR_API_TOKEN_READS", "false", boolean)
         .help("Require a token from other hosts for everything except /health and /ready");
-    API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_host_names)
+    API_HOSTS: Vec<String> = setting_row("SIDECAR_API_HOSTS", "", api_host_names)
         .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
                sidecar.example.com or *.example.com; its own names and addresses are always accepted");
-    API_TLS_CERT: Option<PathBuf> = row("SIDECAR_API_TLS_CERT", "", secret_path)
+    API_TLS_CERT: Option<PathBuf> = setting_row("SIDECAR_API_TLS_CERT", "", secret_path)
         .help("PEM file with the API certificate chain; the API then accepts only TLS. Reloaded when it changes");
-    API_TLS_KEY: Option<PathBuf> = row("SIDECAR_API_TLS_KEY", "", secret_path)
+    API_TLS_KEY: Option<PathBuf> = setting_row("SIDECAR_API_TLS_KEY", "", secret_path)
         .help("PEM file with the private key of this certificate");
-    UI_DIR: Option<PathBuf> = row("SIDECAR_UI_DIR", "", absolute_path)
+    UI_DIR: Option<PathBuf> = setting_row("SIDECAR_UI_DIR", "", absolute_path)
         .help("Directory with files that replace those of the web UI, such as \
                style.css; none if empty");
-    PROFILER: bool = row("SIDECAR_PROFILER", "false", boolean)
+    PROFILER: bool = setting_row("SIDECAR_PROFILER", "false", boolean)
         .flag(7, Some('p'), "cpuprofile", Nothing, "Enable the profiler (SIDECAR_PROFILER)")
         .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
                token");
-    STATE_DIR: Option<PathBuf> = row("SIDECAR_STATE_DIR", "/var/lib/sidecar", absolute_path)
+    STATE_DIR: Option<PathBuf> = setting_row("SIDECAR_STATE_DIR", "/var/lib/sidecar", absolute_path)
         .help("Directory for persistent state (drains, members, history and gossip keys); none if empty. Without \
                root, the default is ~/.local/state/sidecar/agent-PORT if /var/lib/sidecar is unusable");
-    BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
-        .fallback_names(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_BINDIP")
+    BIND_IP: IpAddr = setting_row("SIDECAR_BIND_IP", "192.168.168.168", service_bind_ip)
+        .with_fallback_env_names(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_BINDIP")
         .flag(5, None, "bind-ip", One("IP"), "Well-known address of the services")
         .help("Well-known address of the services, added to the loopback interface if no interface has it; empty for \
                all addresses");
-    PROXY: DataPlaneKind = row("SIDECAR_PROXY", "builtin", data_plane)
+    PROXY: DataPlaneKind = setting_row("SIDECAR_PROXY", "builtin", data_plane)
         .help("Data plane: builtin, kernel (the kernel for services in mode tcp and UDP ports, builtin for the rest), \
                haproxy, envoy (an Envoy that you run, configured by xDS), or none. Defaults to haproxy if \
                HAPROXY_TEMPLATE_FILE, _CONFIG_FILE, _PID_FILE, _RELOAD_COMMAND or _VERIFY_COMMAND is set");
-    CGROUP: Option<PathBuf> = row("SIDECAR_CGROUP", "", absolute_path)
+    CGROUP: Option<PathBuf> = setting_row("SIDECAR_CGROUP", "", absolute_path)
         .help("Cgroup whose connections the kernel data plane balances; the root cgroup (all processes) if empty");
-    PROXY_THREADS: usize = row("SIDECAR_PROXY_THREADS", "0", |text| number(text, 0..=256))
+    PROXY_THREADS: usize = setting_row("SIDECAR_PROXY_THREADS", "0", |text| integer_in_range(text, 0..=256))
         .help("Threads of the built-in proxy, up to 256; 0 for one per processor");
-    PROXY_RESPONSE_TIMEOUT: Duration = row("SIDECAR_PROXY_RESPONSE_TIMEOUT", "60s", duration)
+    PROXY_RESPONSE_TIMEOUT: Duration = setting_row("SIDECAR_PROXY_RESPONSE_TIMEOUT", "60s", duration)
         .help("Time that the built-in proxy waits for response headers before it answers 504; 0 for no limit");
     // The path must be absolute: the proxy process, which writes the log, has another working
     // directory.
-    PROXY_ACCESS_LOG: Option<PathBuf> = row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)
+    PROXY_ACCESS_LOG: Option<PathBuf> = setting_row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)
         .help("Access log of the built-in proxy: a file with one JSON object per line for each request in mode http \
                or ws; none if empty");
-    HAPROXY_DISABLE: bool = row("HAPROXY_DISABLE", "false", boolean)
+    HAPROXY_DISABLE: bool = setting_row("HAPROXY_DISABLE", "false", boolean)
         .help("Make SIDECAR_PROXY default to none, or to envoy if an ENVOY_* variable is set");
-    HAPROXY_MODE: Option<HaproxyMode> = row("SIDECAR_HAPROXY_MODE", "auto", haproxy_mode)
+    HAPROXY_MODE: Option<HaproxyMode> = setting_row("SIDECAR_HAPROXY_MODE", "auto", haproxy_mode)
         .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
                (classic if a template or command is set)");
-    HAPROXY_TEMPLATE_FILE: Option<PathBuf> = row("HAPROXY_TEMPLATE_FILE", "", optional_text)
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_TEMPLATE")
+    HAPROXY_TEMPLATE_FILE: Option<PathBuf> = setting_row("HAPROXY_TEMPLATE_FILE", "", optional_text)
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_TEMPLATE")
         .help("Classic: template of the configuration file, reloaded when it changes; the built-in one if empty");
-    HAPROXY_RELOAD_COMMAND: Option<String> = row("HAPROXY_RELOAD_COMMAND", "", optional_text)
+    HAPROXY_RELOAD_COMMAND: Option<String> = setting_row("HAPROXY_RELOAD_COMMAND", "", optional_text)
         .mark_as_shell_command()
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_RELOADCMD")
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_RELOADCMD")
         .help("Classic: shell command that makes HAProxy load the configuration file; if empty, the agent starts a \
                HAProxy that takes over from the one in the pid file");
-    HAPROXY_VERIFY_COMMAND: Option<String> = row("HAPROXY_VERIFY_COMMAND", "", optional_text)
+    HAPROXY_VERIFY_COMMAND: Option<String> = setting_row("HAPROXY_VERIFY_COMMAND", "", optional_text)
         .mark_as_shell_command()
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_VERIFYCMD")
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_VERIFYCMD")
         .help("Classic: shell command that checks the configuration file before it is loaded; `haproxy -c -f` if \
                empty");
-    HAPROXY_CONFIG_FILE: PathBuf = row("HAPROXY_CONFIG_FILE", "/etc/haproxy.cfg", path)
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_CONFIGFILE")
+    HAPROXY_CONFIG_FILE: PathBuf = setting_row("HAPROXY_CONFIG_FILE", "/etc/haproxy.cfg", path)
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_CONFIGFILE")
         .help("Classic: configuration file that the agent writes");
-    HAPROXY_PID_FILE: PathBuf = row("HAPROXY_PID_FILE", "/var/run/haproxy.pid", path)
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_PIDFILE")
+    HAPROXY_PID_FILE: PathBuf = setting_row("HAPROXY_PID_FILE", "/var/run/haproxy.pid", path)
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_PIDFILE")
         .help("Classic: file with HAProxy's process IDs; the admin socket haproxy_stats.sock is in the same directory");
-    HAPROXY_USER: String = row("HAPROXY_USER", "haproxy", single_word)
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_USER")
+    HAPROXY_USER: String = setting_row("HAPROXY_USER", "haproxy", single_word)
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_USER")
         .help("User HAProxy runs as");
-    HAPROXY_GROUP: String = row("HAPROXY_GROUP", "", single_word)
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_GROUP")
+    HAPROXY_GROUP: String = setting_row("HAPROXY_GROUP", "", single_word)
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_GROUP")
         .help("Group HAProxy runs as");
-    HAPROXY_USE_HOSTNAMES: bool = row("HAPROXY_USE_HOSTNAMES", "false", boolean)
-        .haproxy_api_variable("HAPROXY_API_HAPROXY_USEHOSTNAMES")
+    HAPROXY_USE_HOSTNAMES: bool = setting_row("HAPROXY_USE_HOSTNAMES", "false", boolean)
+        .with_haproxy_api_env_name("HAPROXY_API_HAPROXY_USEHOSTNAMES")
         .help("Classic: use hostnames instead of addresses for endpoints");
-    HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", single_word)
+    HAPROXY_BINARY: String = setting_row("SIDECAR_HAPROXY_BINARY", "haproxy", single_word)
         .help("HAProxy binary, by name or path");
-    HAPROXY_HOLD_DOWN: Duration = row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
+    HAPROXY_HOLD_DOWN: Duration = setting_row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
         .help("Classic: minimum time between reloads; the first change is applied at once");
-    HAPROXY_DIR: PathBuf = row("SIDECAR_HAPROXY_DIR", "/run/sidecar", path)
+    HAPROXY_DIR: PathBuf = setting_row("SIDECAR_HAPROXY_DIR", "/run/sidecar", path)
         .help("Runtime: directory for HAProxy's configuration and sockets. Without root, the default is \
                $XDG_RUNTIME_DIR/sidecar/haproxy-PORT if /run/sidecar is unwritable");
-    HAPROXY_PORTS: Vec<RangeInclusive<u16>> = row("SIDECAR_HAPROXY_PORTS", "10000-10999",
+    HAPROXY_PORTS: Vec<RangeInclusive<u16>> = setting_row("SIDECAR_HAPROXY_PORTS", "10000-10999",
         |text| required_value(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
         .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");
-    HAPROXY_POOLS: HaproxyPoolCounts = row("SIDECAR_HAPROXY_POOLS", "512,512",
-        |text| required_value(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", haproxy_pools))
+    HAPROXY_POOLS: PreallocatedBackendCounts = setting_row("SIDECAR_HAPROXY_POOLS", "512,512",
+        |text| required_value(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", haproxy_pool_counts))
         .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
-    ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", boolean)
+    ENVOY_USE_GRPC_API: bool = setting_row("ENVOY_USE_GRPC_API", "true", boolean)
         .help("Serve xDS v3 for an Envoy on this host, with any data plane");
-    ENVOY_GRPC_PORT: u16 = row("ENVOY_GRPC_PORT", "7776", port)
+    ENVOY_GRPC_PORT: u16 = setting_row("ENVOY_GRPC_PORT", "7776", port)
         .help("Port of the xDS server, on 127.0.0.1");
-    ENVOY_BIND_IP: Option<IpAddr> = row("ENVOY_BIND_IP", "",
+    ENVOY_BIND_IP: Option<IpAddr> = setting_row("ENVOY_BIND_IP", "",
         |text| optional_value(text, "an IP address of this host", unicast_ip))
         .help("Address of Envoy's listeners; that of SIDECAR_BIND_IP if empty");
-    ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", boolean)
+    ENVOY_USE_HOSTNAMES: bool = setting_row("ENVOY_USE_HOSTNAMES", "false", boolean)
         .help("Resolve the endpoints' hostnames for Envoy, instead of using their announced addresses");
-    ENVOY_SETTINGS_FILE: Option<PathBuf> = row("SIDECAR_ENVOY_SETTINGS_FILE", "", optional_text)
+    ENVOY_SETTINGS_FILE: Option<PathBuf> = setting_row("SIDECAR_ENVOY_SETTINGS_FILE", "", optional_text)
         .help("JSON file with limits and timeouts of services for Envoy, reloaded when it changes; none if empty");
-    ENVOY_ADMIN: Option<String> = row("SIDECAR_ENVOY_ADMIN", "127.0.0.1:9901",
+    ENVOY_ADMIN: Option<String> = setting_row("SIDECAR_ENVOY_ADMIN", "127.0.0.1:9901",
         |text| optional_value(text, "HOST:PORT", |text| Some(Address::parse(text).ok()?.authority())))
         .help("Envoy's administration interface, HOST:PORT, from which the agent reads traffic figures; \
                empty for none");
-    DNS_BIND: Option<SocketAddr> = row("SIDECAR_DNS_BIND", "",
+    DNS_BIND: Option<SocketAddr> = setting_row("SIDECAR_DNS_BIND", "",
         |text| optional_value(text, "IP:PORT such as 192.168.168.168:53, or nothing", from_str))
         .help("Address and port of the DNS server for names such as NAME.service.sidecar, for example \
                192.168.168.168:53; none if empty");
-    DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| required_value(text, "whole seconds from 0 to 60s", ttl))
+    DNS_TTL: u32 = setting_row("SIDECAR_DNS_TTL", "1s", |text| required_value(text, "whole seconds from 0 to 60s", ttl))
         .help("TTL of DNS answers, in whole seconds up to 60s; 0 disables caching");
-    DISCOVERY: Vec<SourceName> = row("SIDECAR_DISCOVERY", "", discovery_sources)
+    DISCOVERY: Vec<SourceName> = setting_row("SIDECAR_DISCOVERY", "", discovery_sources)
         .flag(4, Some('d'), "discover", Many("SOURCE"), "docker, static or kubernetes_api; repeatable")
         .help("Sources of this host's services: docker, static, kubernetes_api; if not set, docker and static where \
                available; if set but empty, none");
-    DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", docker_url)
-        .fallback_names(&["DOCKER_HOST"])
+    DOCKER_URL: String = setting_row("DOCKER_URL", "unix:///var/run/docker.sock", docker_url)
+        .with_fallback_env_names(&["DOCKER_HOST"])
         .unset_if_empty()
         .help("Docker daemon: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
-    DOCKER_TLS_VERIFY: bool = row("DOCKER_TLS_VERIFY", "", |text| Ok(!text.is_empty()))
+    DOCKER_TLS_VERIFY: bool = setting_row("DOCKER_TLS_VERIFY", "", |text| Ok(!text.is_empty()))
         .help("If not empty, use TLS for a Docker daemon at tcp://. Its \
                certificate is always verified");
-    DOCKER_CERT_PATH: Option<PathBuf> = row("DOCKER_CERT_PATH", "", optional_text)
+    DOCKER_CERT_PATH: Option<PathBuf> = setting_row("DOCKER_CERT_PATH", "", optional_text)
         .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
-    DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", optional_duration_limit)
+    DOCKER_HOLD: Option<Duration> = setting_row("SIDECAR_DOCKER_HOLD", "1h", optional_duration_limit)
         .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
-    SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", uses_regex_naming)
+    SERVICES_NAMER: bool = setting_row("SERVICES_NAMER", "docker_label", is_regex_service_namer)
         .help("Source of service names: docker_label, or regex for a part of the container's name");
-    SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
+    SERVICES_NAME_LABEL: String = setting_row("SERVICES_NAME_LABEL", "ServiceName",
         |text| required_value(text, "the name of a label", non_empty))
         .help("For docker_label: label with the service name; a container without it is named by its image reference");
     // The regex is compiled only if SERVICES_NAMER selects it.
-    SERVICES_NAME_MATCH: String = row("SERVICES_NAME_MATCH", "", any_text)
+    SERVICES_NAME_MATCH: String = setting_row("SERVICES_NAME_MATCH", "", any_text)
         .help("For regex: expression whose first group is the service name; it is matched against the container's \
                name, which begins with a slash, such as ^/(.+)(-[0-9a-z]{7,14})$");
-    K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| required_value(text, "an address or a name", host))
-        .fallback_names(&["KUBE_API_IP"])
+    K8S_KUBE_API_IP: String = setting_row("K8S_KUBE_API_IP", "127.0.0.1", |text| required_value(text, "an address or a name", host))
+        .with_fallback_env_names(&["KUBE_API_IP"])
         .help("Kubernetes API server, by IP or name; in a pod, the in-cluster server unless this or the port is set");
-    K8S_KUBE_API_PORT: u16 = row("K8S_KUBE_API_PORT", "8080", port)
-        .fallback_names(&["KUBE_API_PORT"])
+    K8S_KUBE_API_PORT: u16 = setting_row("K8S_KUBE_API_PORT", "8080", port)
+        .with_fallback_env_names(&["KUBE_API_PORT"])
         .help("Port of the Kubernetes API server; 443 and 6443 use TLS");
-    K8S_NAMESPACE: Option<String> = row("K8S_NAMESPACE", "default", optional_text)
-        .fallback_names(&["NAMESPACE"])
+    K8S_NAMESPACE: Option<String> = setting_row("K8S_NAMESPACE", "default", optional_text)
+        .with_fallback_env_names(&["NAMESPACE"])
         .help("Namespace of the pods and Services to announce; all if set but empty");
-    K8S_KUBE_TIMEOUT: Duration = row("K8S_KUBE_TIMEOUT", "3s", non_zero_duration)
-        .fallback_names(&["KUBE_TIMEOUT"])
+    K8S_KUBE_TIMEOUT: Duration = setting_row("K8S_KUBE_TIMEOUT", "3s", non_zero_duration)
+        .with_fallback_env_names(&["KUBE_TIMEOUT"])
         .help("Connect and read timeout for the API server");
-    K8S_CREDS_PATH: PathBuf = row("K8S_CREDS_PATH", "/var/run/secrets/kubernetes.io/serviceaccount", any_text)
-        .fallback_names(&["CREDS_PATH"])
+    K8S_CREDS_PATH: PathBuf = setting_row("K8S_CREDS_PATH", "/var/run/secrets/kubernetes.io/serviceaccount", any_text)
+        .with_fallback_env_names(&["CREDS_PATH"])
         .help("Directory with token and ca.crt of a service account, reloaded when they change");
-    K8S_ANNOUNCE_ALL_NODES: bool = row("K8S_ANNOUNCE_ALL_NODES", "false", boolean)
-        .fallback_names(&["ANNOUNCE_ALL_NODES"])
+    K8S_ANNOUNCE_ALL_NODES: bool = setting_row("K8S_ANNOUNCE_ALL_NODES", "false", boolean)
+        .with_fallback_env_names(&["ANNOUNCE_ALL_NODES"])
         .help("Announce the pods of all nodes instead of only this one");
-    KUBECONFIG: Option<PathBuf> = row("SIDECAR_KUBECONFIG", "", optional_text)
+    KUBECONFIG: Option<PathBuf> = setting_row("SIDECAR_KUBECONFIG", "", optional_text)
         .help("kubeconfig file, used instead of address and service account; its current context applies");
-    KUBERNETES_HOLD: Option<Duration> = row("SIDECAR_KUBERNETES_HOLD", "1h", optional_duration_limit)
+    KUBERNETES_HOLD: Option<Duration> = setting_row("SIDECAR_KUBERNETES_HOLD", "1h", optional_duration_limit)
         .help("Time to keep services while the Kubernetes API is unavailable; 0 for no limit");
-    STATIC_CONFIG_FILE: PathBuf = row("STATIC_CONFIG_FILE", "static.json", any_text)
+    STATIC_CONFIG_FILE: PathBuf = setting_row("STATIC_CONFIG_FILE", "static.json", any_text)
         .help("File with services that run without Docker");
-    LISTENERS_URLS: Vec<String> = row("LISTENERS_URLS", "", url_list)
+    LISTENERS_URLS: Vec<String> = setting_row("LISTENERS_URLS", "", url_list)
         .help("Webhook URLs that receive every service change by POST, with the whole state");
-    LEAVE_ON_STOP: bool = row("SIDECAR_LEAVE_ON_STOP", "true", boolean)
+    LEAVE_ON_STOP: bool = setting_row("SIDECAR_LEAVE_ON_STOP", "true", boolean)
         .help("Deregister this host's services on SIGTERM and SIGINT. With false, they stay registered as on SIGUSR1, \
                for a quick restart of the agent");
-    DEFAULT_CHECK_ENDPOINT: String = row("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/version", any_text)
+    DEFAULT_CHECK_ENDPOINT: String = setting_row("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/version", any_text)
         .help("Path of the health check for services that specify none");
-    GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", non_zero_duration)
+    GOSSIP_INTERVAL: Duration = setting_row("SIDECAR_GOSSIP_INTERVAL", "200ms", non_zero_duration)
         .help("Time between gossip rounds");
     // A value of 0 selects 3, the default of Go Sidecar's gossip library.
-    GOSSIP_MESSAGES: usize = row("SIDECAR_GOSSIP_MESSAGES", "15",
-        |text| Ok(non_zero(number(text, 0..=1000)?).unwrap_or(3)))
+    GOSSIP_MESSAGES: usize = setting_row("SIDECAR_GOSSIP_MESSAGES", "15",
+        |text| Ok(non_zero(integer_in_range(text, 0..=1000)?).unwrap_or(3)))
         .help("Maximum number of packets to one host per round; 0 means 3");
     // A value of 0 selects 79 s, one second less than the time after which Go Sidecar expires a
     // live record.
-    PUSH_PULL_INTERVAL: Duration = row("SIDECAR_PUSH_PULL_INTERVAL", "20s",
+    PUSH_PULL_INTERVAL: Duration = setting_row("SIDECAR_PUSH_PULL_INTERVAL", "20s",
         |text| Ok(optional_duration_limit(text)?.unwrap_or(Duration::from_secs(79))))
         .help("Time between full state exchanges with a random host; 0 means 79s");
-    HANDOFF_QUEUE_DEPTH: usize = row("SIDECAR_HANDOFF_QUEUE_DEPTH", "1024", |text| number(text, 1..=1_000_000))
+    HANDOFF_QUEUE_DEPTH: usize = setting_row("SIDECAR_HANDOFF_QUEUE_DEPTH", "1024", |text| integer_in_range(text, 1..=1_000_000))
         .help("Maximum number of records from peers that wait to be merged; more are dropped and counted");
-    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", delegate_versions)
+    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = setting_row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", memberlist_delegate_versions)
         .help("Application protocol announced to peers (min,max,current); 2,5,5 for clusters with Serf agents");
-    STATS_ADDR: Option<(String, u16)> = row("SIDECAR_STATS_ADDR", "", statsd_server)
+    STATS_ADDR: Option<(String, u16)> = setting_row("SIDECAR_STATS_ADDR", "", statsd_server)
         .help("StatsD server that receives this agent's metrics once a second, HOST:PORT; the default port is 8125; \
                none if empty");
-    LOGGING_LEVEL: Level = row("SIDECAR_LOGGING_LEVEL", "info", log_level)
+    LOGGING_LEVEL: Level = setting_row("SIDECAR_LOGGING_LEVEL", "info", log_level)
         .flag(6, Some('l'), "logging-level", One("LEVEL"), "Log level: debug, info, warn or error")
         .help("Log level: debug, info, warn or error");
-    LOGGING_FORMAT: LogFormat = row("SIDECAR_LOGGING_FORMAT", "text",
+    LOGGING_FORMAT: LogFormat = setting_row("SIDECAR_LOGGING_FORMAT", "text",
         |text| Ok(if text == "json" { LogFormat::Json } else { LogFormat::Text }))
         .help("Log format: json for JSON lines, anything else for text");
 }
@@ -297,13 +297,13 @@ pub(super) const IGNORED_GO_VARIABLES: &[&str] = &[
 pub const AGENT_ADDRESS_VARIABLE: &str = "SIDECAR_ADDR";
 
 /// Returns the variable with this name.
-pub(super) fn find_variable(name: &str) -> Option<&'static Variable> {
+pub(super) fn find_variable(name: &str) -> Option<&'static EnvVariableSpec> {
     VARIABLES.iter().find(|variable| variable.name == name)
 }
 
 /// Returns whether `name` is the current or a former name of a setting.
 pub fn is_setting_name(name: &str) -> bool {
-    let mut names = VARIABLES.iter().flat_map(Variable::names);
+    let mut names = VARIABLES.iter().flat_map(EnvVariableSpec::names);
     names.any(|candidate| candidate == name)
 }
 
@@ -345,7 +345,7 @@ pub fn help_text() -> String {
         String::from("Environment variables (a flag overrides its variable).\n\nCommon:\n");
     let mut others = String::new();
     for variable in VARIABLES {
-        let Variable { name, help, .. } = variable;
+        let EnvVariableSpec { name, help, .. } = variable;
         if let Some((_, heading)) = HELP_SECTION_HEADINGS
             .iter()
             .find(|(first, _)| first == name)
@@ -386,7 +386,7 @@ mod tests {
         };
         let (mut common, mut others) = (head("Common"), String::new());
         for variable in VARIABLES {
-            let Variable { name, help, .. } = variable;
+            let EnvVariableSpec { name, help, .. } = variable;
             if let Some((_, heading)) = HELP_SECTION_HEADINGS
                 .iter()
                 .find(|(first, _)| first == name)

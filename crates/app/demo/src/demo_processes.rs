@@ -283,7 +283,7 @@ Ctrl-C stops the demo. Logs are in {directory}.
     }
 
     /// Returns the number of instances on all hosts.
-    pub(super) fn instance_count() -> usize {
+    pub(super) fn total_sample_instance_count() -> usize {
         SAMPLE_SERVICES
             .iter()
             .map(|sample| sample.hosts.len())

@@ -5,12 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cli::watch_url;
+use cli::legacy_catalog_watch_url;
 use net::{connector::Dialer, http_client::HttpClient, resolver::Resolver};
 use serde_json::value::RawValue;
 use tokio::sync::mpsc;
 
-use super::observer::AgentReport;
+use super::observer::AgentInstancesReport;
 
 /// Delay before a reconnect.
 const WATCH_RECONNECT_DELAY: Duration = Duration::from_millis(10);
@@ -24,29 +24,31 @@ const WATCH_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(super) async fn follow_agent(
     agent: usize,
     address: SocketAddr,
-    reports_tx: mpsc::Sender<AgentReport>,
+    reports_tx: mpsc::Sender<AgentInstancesReport>,
 ) {
     while !reports_tx.is_closed() {
         let mut connected = false;
         // Ignore why the stream ended: the response is always to reconnect.
-        let _ = stream_reports(agent, address, &reports_tx, &mut connected).await;
+        let _ = stream_agent_instance_statuses(agent, address, &reports_tx, &mut connected).await;
         if connected {
             let (at, seen) = (Instant::now(), None);
-            let _ = reports_tx.send(AgentReport { agent, at, seen }).await;
+            let _ = reports_tx
+                .send(AgentInstancesReport { agent, at, seen })
+                .await;
         }
         tokio::time::sleep(WATCH_RECONNECT_DELAY).await;
     }
 }
 
-async fn stream_reports(
+async fn stream_agent_instance_statuses(
     agent: usize,
     address: SocketAddr,
-    reports_tx: &mpsc::Sender<AgentReport>,
+    reports_tx: &mpsc::Sender<AgentInstancesReport>,
     connected: &mut bool,
 ) -> anyhow::Result<()> {
     let client = HttpClient::new(Dialer::new(Resolver::default()));
     let mut response = client
-        .get_streaming(&watch_url(address), WATCH_RESPONSE_TIMEOUT)
+        .get_streaming(&legacy_catalog_watch_url(address), WATCH_RESPONSE_TIMEOUT)
         .await?;
     let mut buffer = Vec::new();
     while let Some(data) = response.next_chunk().await? {
@@ -67,7 +69,9 @@ async fn stream_reports(
             records.map(|record| ((record.hostname, record.id), (record.name, record.status)));
         let seen = Some(seen.collect());
         *connected = true;
-        reports_tx.send(AgentReport { agent, at, seen }).await?;
+        reports_tx
+            .send(AgentInstancesReport { agent, at, seen })
+            .await?;
     }
     Ok(())
 }

@@ -18,11 +18,11 @@ use tokio::sync::mpsc;
 
 use self::{
     demo_processes::{DemoProcesses, HOST_NUMBERS, api_address, node_name},
-    observer::{AgentReport, PropagationObserver},
+    observer::{AgentInstancesReport, PropagationObserver},
 };
 
 /// Interval between checks of the child processes.
-const CHILD_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const CHILD_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the demo until Ctrl-C.
 ///
@@ -51,14 +51,14 @@ pub async fn run() -> anyhow::Result<()> {
     let served = load_generator::wait_until_services_respond();
     tokio::pin!(served);
     let mut is_introduced = false;
-    let mut check_timer = tokio::time::interval(CHILD_CHECK_INTERVAL);
+    let mut check_timer = tokio::time::interval(CHILD_EXIT_POLL_INTERVAL);
     loop {
-        let are_all_alive =
-            observer.instance_count_if_all_alive() == Some(DemoProcesses::instance_count());
+        let are_all_alive = observer.instance_count_if_all_alive()
+            == Some(DemoProcesses::total_sample_instance_count());
         let lines = tokio::select! {
             _ = signals.wait_for_stop() => break,
             _ = hangups_rx.changed() => break,
-            Some(AgentReport { agent, at, seen }) = reports_rx.recv() => {
+            Some(AgentInstancesReport { agent, at, seen }) = reports_rx.recv() => {
                 let lines = observer.record_agent_report(agent, at, seen);
                 // Until all agents and services are up, changes are just part of startup, so hide
                 // them.

@@ -15,7 +15,7 @@ pub(super) type InstanceStatuses = BTreeMap<(String, String), (String, Status)>;
 /// The instances that one agent reports at one time; `seen` is `None` if the agent no longer
 /// responds.
 #[derive(Debug)]
-pub(super) struct AgentReport {
+pub(super) struct AgentInstancesReport {
     pub(super) agent: usize,
     pub(super) at: Instant,
     pub(super) seen: Option<InstanceStatuses>,
@@ -23,7 +23,7 @@ pub(super) struct AgentReport {
 
 /// A change that some agents have not reported yet.
 #[derive(Debug)]
-struct PendingChange {
+struct PropagatingStatusChange {
     name: String,
     to: Status,
     first: Instant,
@@ -39,7 +39,7 @@ pub(super) struct PropagationObserver {
     have_all_agents_reported: bool,
     /// The last status that all agents agreed on, by the instance's host and ID.
     agreed: HashMap<(String, String), Status>,
-    pending: BTreeMap<(String, String), PendingChange>,
+    pending: BTreeMap<(String, String), PropagatingStatusChange>,
 }
 
 impl PropagationObserver {
@@ -74,7 +74,7 @@ impl PropagationObserver {
             if ![old, self.agreed.get(key), pending].contains(&Some(to)) {
                 let (name, to, first) = (name.clone(), *to, at);
                 self.pending
-                    .insert(key.clone(), PendingChange { name, to, first });
+                    .insert(key.clone(), PropagatingStatusChange { name, to, first });
             }
         }
         self.views[agent] = seen;
@@ -115,7 +115,7 @@ impl PropagationObserver {
                         .is_some_and(|(_, status)| *status == pending.to)
                 })
         });
-        let lines = completed.map(|(key, PendingChange { name, to, first })| {
+        let lines = completed.map(|(key, PropagatingStatusChange { name, to, first })| {
             let from = self.agreed.insert(key.clone(), to);
             let from = from.map_or_else(|| "new".to_owned(), status_label);
             let to = status_label(to);

@@ -22,14 +22,14 @@ use tokio::sync::mpsc;
 use tracing::debug;
 
 use super::{
-    mirror::{ApplyOutcome, PostedState, StateMirror},
+    mirror::{CatalogMirror, CatalogUpdateOutcome, PostedCatalogChange},
     source::STATE_DOCUMENT_BYTES_MAX,
 };
 
 /// State shared by the HTTP handlers.
 #[derive(Debug, Clone)]
 pub(super) struct HandlerState {
-    pub(super) mirror: Arc<Mutex<StateMirror>>,
+    pub(super) mirror: Arc<Mutex<CatalogMirror>>,
     pub(super) reports: proxy::plane::PlaneReports,
     /// Notified when the local copy of the agent's state has changed.
     pub(super) changes_tx: mpsc::Sender<()>,
@@ -38,7 +38,7 @@ pub(super) struct HandlerState {
 }
 
 impl HandlerState {
-    pub(super) fn lock_mirror(&self) -> MutexGuard<'_, StateMirror> {
+    pub(super) fn lock_catalog_mirror(&self) -> MutexGuard<'_, CatalogMirror> {
         // A poisoned lock is safe to use: the mirrored state is only ever replaced as a whole, so a
         // panic cannot leave it half updated.
         sys::lock(&self.mirror)
@@ -46,28 +46,28 @@ impl HandlerState {
 
     pub(super) fn router(self) -> Router {
         Router::new()
-            .route("/update", post(handle_update))
+            .route("/update", post(handle_posted_catalog))
             .route("/health", get(handle_health))
-            .route("/state", get(handle_state))
+            .route("/state", get(handle_get_catalog))
             .layer(DefaultBodyLimit::max(STATE_DOCUMENT_BYTES_MAX))
             .with_state(self)
     }
 }
 
-async fn handle_update(Shared(api): Shared<HandlerState>, body: Bytes) -> Response {
+async fn handle_posted_catalog(Shared(api): Shared<HandlerState>, body: Bytes) -> Response {
     // Parse on a blocking thread, because the document may have many megabytes.
     let read = sys::task::spawn_blocking(move || {
-        PostedState::decode(&String::from_utf8_lossy(&body), Instant::now())
+        PostedCatalogChange::decode(&String::from_utf8_lossy(&body), Instant::now())
     });
     let post = match read.await.unwrap_or_else(|error| Err(error.into())) {
         Ok(post) => post,
         Err(error) => return error_response(&[error.to_string()]),
     };
-    let outcome = api.lock_mirror().apply_post(post);
+    let outcome = api.lock_catalog_mirror().apply_posted_catalog(post);
     // If the channel is full, a notification is already pending.
     let _ = match outcome {
-        ApplyOutcome::Accepted => api.changes_tx.try_send(()),
-        ApplyOutcome::Stale => {
+        CatalogUpdateOutcome::Accepted => api.changes_tx.try_send(()),
+        CatalogUpdateOutcome::Stale => {
             debug!("a posted state is older than the current one");
             api.refetch_tx.try_send(())
         }
@@ -87,7 +87,7 @@ async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
     if !errors.is_empty() {
         return error_response(&errors);
     }
-    let mirror = api.lock_mirror();
+    let mirror = api.lock_catalog_mirror();
     let document = json!({
         "message": "Healthy!",
         "last_changed": mirror.last_changed().to_string(),
@@ -96,8 +96,11 @@ async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
     json_response(StatusCode::OK, document.to_string())
 }
 
-async fn handle_state(Shared(api): Shared<HandlerState>) -> Response {
-    let document = api.lock_mirror().raw_state_json().map(str::to_owned);
+async fn handle_get_catalog(Shared(api): Shared<HandlerState>) -> Response {
+    let document = api
+        .lock_catalog_mirror()
+        .raw_state_json()
+        .map(str::to_owned);
     match document {
         Some(document) => json_response(StatusCode::OK, document),
         None => error_response(&["No currently stored state".to_owned()]),

@@ -31,9 +31,9 @@ use net::{
     http_server,
     resolver::Resolver,
 };
-use problem::Reporter;
-use proxy::plane::PlaneRunner;
-use routes::{RouteDeriver, RoutingView};
+use problem::ProblemReporter;
+use proxy::plane::DataPlaneRunner;
+use routes::{CatalogWithRoutes, RouteDeriver};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
     net::TcpListener,
@@ -44,10 +44,10 @@ use tracing::info;
 
 use self::{
     api::HandlerState,
-    mirror::{ApplyOutcome, StateMirror},
+    mirror::{CatalogMirror, CatalogUpdateOutcome},
     settings::Settings,
-    source::StateClient,
-    unpublished::UnpublishedPort,
+    source::CatalogFetchClient,
+    unpublished::UnroutableServicePort,
 };
 
 /// Timeout for open requests during shutdown.
@@ -76,10 +76,10 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
-    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
-    let planes = PlaneRunner::new(views_rx, shutdown.clone());
+    let (views_tx, views_rx) = watch::channel(Arc::new(CatalogWithRoutes::empty("", "")));
+    let planes = DataPlaneRunner::new(views_rx, shutdown.clone());
     let api = HandlerState {
-        mirror: Arc::new(Mutex::new(StateMirror::new(settings.subscribe.clone()))),
+        mirror: Arc::new(Mutex::new(CatalogMirror::new(settings.subscribe.clone()))),
         reports: planes.reports.clone(),
         changes_tx,
         refetch_tx: refetch_tx.clone(),
@@ -94,7 +94,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             url = without_credentials(&url),
             "fetching states from this URL"
         );
-        let source = StateClient::new(client.clone(), &url);
+        let source = CatalogFetchClient::new(client.clone(), &url);
         // With `follow`, each watch event triggers a fetch. Otherwise states are posted, and
         // fetched only at the start and after a possibly missed change.
         let every = match settings.follow {
@@ -119,7 +119,8 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         publish_to_haproxy_driver(api.clone(), changes_rx, views_tx),
     );
 
-    let (bind, problem) = bind_address::prepare_bind_address(settings.bind_ip, "HAProxy");
+    let (bind, problem) =
+        bind_address::assign_bind_address_or_fall_back(settings.bind_ip, "HAProxy");
     sys::task::spawn_in_join_set(
         &mut sources,
         bind_address::keep_bind_address_assigned(bind, problem),
@@ -127,7 +128,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let reserved = vec![settings.http_bind.port()];
     sys::task::spawn_tracked(
         &tasks,
-        planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
+        planes.start_control_loop(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
     );
 
     let server = http_server::serve(
@@ -147,18 +148,22 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 
 /// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
 async fn refetch_state_on_request(
-    mut source: StateClient,
+    mut source: CatalogFetchClient,
     api: HandlerState,
     mut refetch_rx: mpsc::Receiver<()>,
     every: Duration,
 ) {
     while refetch_rx.recv().await.is_some() {
         loop {
-            let before = api.lock_mirror().accepted_count;
+            let before = api.lock_catalog_mirror().accepted_count;
             let document = source
-                .fetch_state_with_retry(|| api.lock_mirror().alive_count())
+                .fetch_state_with_retry(|| api.lock_catalog_mirror().alive_instance_count())
                 .await;
-            if api.lock_mirror().apply_fetched(document, before) == ApplyOutcome::Accepted {
+            if api
+                .lock_catalog_mirror()
+                .apply_fetched_catalog(document, before)
+                == CatalogUpdateOutcome::Accepted
+            {
                 break;
             }
         }
@@ -173,22 +178,22 @@ async fn refetch_state_on_request(
 async fn publish_to_haproxy_driver(
     api: HandlerState,
     mut changes_rx: mpsc::Receiver<()>,
-    views_tx: watch::Sender<Arc<RoutingView>>,
+    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
 ) {
-    let mut deriver = RouteDeriver::for_host_at(Ipv4Addr::UNSPECIFIED.into());
-    let mut unpublished = Reporter::default();
+    let mut deriver = RouteDeriver::with_advertised_ip(Ipv4Addr::UNSPECIFIED.into());
+    let mut unpublished = ProblemReporter::default();
     while changes_rx.recv().await.is_some() {
-        unpublished.set(
-            api.lock_mirror()
-                .unpublished_ports()
-                .map(UnpublishedPort::to_problem),
+        unpublished.replace_problems(
+            api.lock_catalog_mirror()
+                .unroutable_service_ports()
+                .map(UnroutableServicePort::to_problem),
         );
-        if let Some(snapshot) = api.lock_mirror().snapshot() {
-            views_tx.send_replace(Arc::new(RoutingView {
-                routes: deriver.derive(&snapshot, &LocalHost::default()),
+        if let Some(snapshot) = api.lock_catalog_mirror().snapshot() {
+            views_tx.send_replace(Arc::new(CatalogWithRoutes {
+                routes: deriver.derive_routes_and_report_problems(&snapshot, &LocalHost::default()),
                 is_routing: true,
                 pending_steps: Vec::new(),
-                ..RoutingView::from_snapshot(snapshot)
+                ..CatalogWithRoutes::from_snapshot(snapshot)
             }));
         }
     }

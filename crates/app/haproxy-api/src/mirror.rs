@@ -10,30 +10,30 @@ use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
 use sys::text::pluralize;
 
-use super::unpublished::UnpublishedPort;
+use super::unpublished::UnroutableServicePort;
 
 /// An agent's catalog state, decoded from JSON, together with the original text.
 #[derive(Debug)]
-pub(super) struct DecodedState {
+pub(super) struct DecodedCatalog {
     text: String,
     last_changed: Timestamp,
     snapshot: Snapshot,
     /// Unpublished container ports, which are left out of the snapshot.
-    unpublished: BTreeSet<UnpublishedPort>,
+    unpublished: BTreeSet<UnroutableServicePort>,
     /// Number of records that could not be decoded.
     pub(super) undecodable_record_count: usize,
 }
 
 /// The webhook message that an agent posts: its whole state, and the instance that changed.
 #[derive(Debug)]
-pub(super) struct PostedState {
-    pub(super) state: DecodedState,
+pub(super) struct PostedCatalogChange {
+    pub(super) state: DecodedCatalog,
     /// The instance whose change triggered the post, as raw JSON.
     service: Option<Value>,
 }
 
 #[derive(Deserialize)]
-struct StateMetadata {
+struct CatalogMetadata {
     #[serde(rename = "LastChanged", default)]
     last_changed: String,
     #[serde(rename = "Hostname", default)]
@@ -43,7 +43,7 @@ struct StateMetadata {
 }
 
 #[derive(Deserialize)]
-struct PostedMessage<'a> {
+struct RawWebhookBody<'a> {
     #[serde(rename = "State", borrow)]
     state: &'a RawValue,
     #[serde(rename = "ChangeEvent", default)]
@@ -52,7 +52,7 @@ struct PostedMessage<'a> {
 
 /// Result of applying a received state to the mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ApplyOutcome {
+pub(super) enum CatalogUpdateOutcome {
     /// The document has replaced the current state.
     Accepted,
     /// The current state is newer, so the document is ignored.
@@ -61,22 +61,22 @@ pub(super) enum ApplyOutcome {
 
 /// Local copy of the newest catalog state received from the agent.
 #[derive(Debug)]
-pub(super) struct StateMirror {
+pub(super) struct CatalogMirror {
     subscribed: BTreeSet<String>,
-    current: Option<DecodedState>,
+    current: Option<DecodedCatalog>,
     /// The JSON of the instance whose change triggered the last accepted post.
     pub(super) last_service_changed: Value,
     /// Number of accepted states.
     pub(super) accepted_count: u64,
 }
 
-impl DecodedState {
+impl DecodedCatalog {
     /// Decodes a state document, without the records that cannot be decoded.
     ///
     /// # Errors
     /// If it is not a state document, or none of its records can be decoded.
     pub(super) fn decode(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let head: StateMetadata = sys::json::decode(text)?;
+        let head: CatalogMetadata = sys::json::decode(text)?;
         let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
         let mut state = CatalogState::new(&head.hostname, &head.cluster_name);
         let records = json::decode_state_records(text.as_bytes())?;
@@ -86,8 +86,8 @@ impl DecodedState {
         }
         let mut unpublished = BTreeSet::new();
         for record in records.into_iter().flatten() {
-            unpublished.extend(UnpublishedPort::from_record(&record));
-            add_mirrored_record(&mut state, record, now);
+            unpublished.extend(UnroutableServicePort::from_record(&record));
+            add_record_without_host_local_fields(&mut state, record, now);
         }
         Ok(Self {
             text: text.to_owned(),
@@ -99,7 +99,7 @@ impl DecodedState {
     }
 
     /// Returns the number of instances that receive traffic.
-    pub(super) fn alive_count(&self) -> usize {
+    pub(super) fn alive_instance_count(&self) -> usize {
         let services = self.snapshot.services();
         services.filter(|service| service.is_alive()).count()
     }
@@ -108,22 +108,26 @@ impl DecodedState {
 /// Adds a record to `state`, after removing its locality preference and its private ports. Neither
 /// is usable here: the agent's state document does not say where hosts are, and this process may
 /// run on a machine that cannot reach private ports.
-fn add_mirrored_record(state: &mut CatalogState, mut record: Service, monotonic: Instant) {
+fn add_record_without_host_local_fields(
+    state: &mut CatalogState,
+    mut record: Service,
+    monotonic: Instant,
+) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
-        ports.retain(|port| !port.is_private());
+        ports.retain(|port| !port.has_host_only_address());
     }
-    state.add_mirrored_record(record.into(), monotonic);
+    state.add_record_from_agent_snapshot(record.into(), monotonic);
 }
 
-impl PostedState {
+impl PostedCatalogChange {
     /// Decodes a posted message.
     ///
     /// # Errors
     /// If the message or its state cannot be decoded.
     pub(super) fn decode(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let envelope: PostedMessage<'_> = sys::json::decode(text)?;
-        let state = DecodedState::decode(envelope.state.get(), now)?;
+        let envelope: RawWebhookBody<'_> = sys::json::decode(text)?;
+        let state = DecodedCatalog::decode(envelope.state.get(), now)?;
         let service = envelope.event.get("Service");
         Ok(Self {
             state,
@@ -132,7 +136,7 @@ impl PostedState {
     }
 }
 
-impl StateMirror {
+impl CatalogMirror {
     pub(super) fn new(subscribed: impl IntoIterator<Item = String>) -> Self {
         Self {
             subscribed: subscribed.into_iter().collect(),
@@ -143,42 +147,51 @@ impl StateMirror {
     }
 
     /// Accepts a fetched state with any timestamp, since it is current. `before` is the value of
-    /// [`StateMirror::accepted_count`] at the start of the fetch. If a newer state was posted since
-    /// then, the fetched one is ignored.
-    pub(super) fn apply_fetched(&mut self, document: DecodedState, before: u64) -> ApplyOutcome {
+    /// [`CatalogMirror::accepted_count`] at the start of the fetch. If a newer state was posted
+    /// since then, the fetched one is ignored.
+    pub(super) fn apply_fetched_catalog(
+        &mut self,
+        document: DecodedCatalog,
+        before: u64,
+    ) -> CatalogUpdateOutcome {
         if self.accepted_count != before && self.is_newer_than(&document) {
-            return ApplyOutcome::Stale;
+            return CatalogUpdateOutcome::Stale;
         }
-        self.replace_state(document);
-        ApplyOutcome::Accepted
+        self.replace_catalog(document);
+        CatalogUpdateOutcome::Accepted
     }
 
-    fn replace_state(&mut self, document: DecodedState) {
+    fn replace_catalog(&mut self, document: DecodedCatalog) {
         self.accepted_count += 1;
         self.current = Some(document);
     }
 
-    fn is_newer_than(&self, document: &DecodedState) -> bool {
+    fn is_newer_than(&self, document: &DecodedCatalog) -> bool {
         let current = self.current.as_ref();
         current.is_some_and(|current| document.last_changed < current.last_changed)
     }
 
     /// Accepts a posted state unless it is older than the current one. If the timestamps are equal,
     /// the posted state is accepted, because several changes may share a timestamp.
-    pub(super) fn apply_post(&mut self, post: PostedState) -> ApplyOutcome {
+    pub(super) fn apply_posted_catalog(
+        &mut self,
+        post: PostedCatalogChange,
+    ) -> CatalogUpdateOutcome {
         if self.is_newer_than(&post.state) {
-            return ApplyOutcome::Stale;
+            return CatalogUpdateOutcome::Stale;
         }
         if let Some(service) = post.service {
             self.last_service_changed = service;
         }
-        self.replace_state(post.state);
-        ApplyOutcome::Accepted
+        self.replace_catalog(post.state);
+        CatalogUpdateOutcome::Accepted
     }
 
     /// Returns the number of instances in the current state that receive traffic.
-    pub(super) fn alive_count(&self) -> Option<usize> {
-        self.current.as_ref().map(DecodedState::alive_count)
+    pub(super) fn alive_instance_count(&self) -> Option<usize> {
+        self.current
+            .as_ref()
+            .map(DecodedCatalog::alive_instance_count)
     }
 
     /// Returns the snapshot that HAProxy serves, which contains only the subscribed services;
@@ -190,7 +203,11 @@ impl StateMirror {
             let mut state = CatalogState::new(&snapshot.hostname, &snapshot.cluster_name);
             let subscribed = |service: &&Arc<Service>| self.subscribed.contains(&service.name);
             for service in snapshot.services().filter(subscribed) {
-                add_mirrored_record(&mut state, (**service).clone(), Instant::now());
+                add_record_without_host_local_fields(
+                    &mut state,
+                    (**service).clone(),
+                    Instant::now(),
+                );
             }
             snapshot = state.snapshot().clone();
         }
@@ -200,7 +217,7 @@ impl StateMirror {
     }
 
     /// Returns the ports of subscribed services that HAProxy cannot reach.
-    pub(super) fn unpublished_ports(&self) -> impl Iterator<Item = &UnpublishedPort> {
+    pub(super) fn unroutable_service_ports(&self) -> impl Iterator<Item = &UnroutableServicePort> {
         let ports = self.current.iter().flat_map(|current| &current.unpublished);
         ports.filter(|port| self.subscribed.is_empty() || self.subscribed.contains(&port.service))
     }
@@ -248,52 +265,67 @@ mod tests {
         )
     }
 
-    fn post(second: u32, names: &[&str]) -> PostedState {
+    fn post(second: u32, names: &[&str]) -> PostedCatalogChange {
         let state = state(second, names);
         let text = format!(
             r#"{{"State":{state},"ChangeEvent":{{"Service":{{"Name":"x{second}"}},"PreviousStatus":0}}}}"#
         );
-        PostedState::decode(&text, Instant::now()).unwrap()
+        PostedCatalogChange::decode(&text, Instant::now()).unwrap()
     }
 
-    fn served(mirror: &StateMirror) -> Vec<String> {
+    fn served(mirror: &CatalogMirror) -> Vec<String> {
         let routes = Routes::from_snapshot(&mirror.snapshot().unwrap()).by_port;
         routes.values().map(|route| route.service.clone()).collect()
     }
 
     #[test]
     fn posts_of_go_sidecar_are_decoded() {
-        let post = PostedState::decode(RECORDED, Instant::now()).unwrap();
+        let post = PostedCatalogChange::decode(RECORDED, Instant::now()).unwrap();
         assert_eq!(post.state.undecodable_record_count, 0);
-        let mut mirror = StateMirror::new([]);
-        assert_eq!(mirror.apply_post(post), ApplyOutcome::Accepted);
-        assert!(mirror.alive_count().unwrap() > 3);
+        let mut mirror = CatalogMirror::new([]);
+        assert_eq!(
+            mirror.apply_posted_catalog(post),
+            CatalogUpdateOutcome::Accepted
+        );
+        assert!(mirror.alive_instance_count().unwrap() > 3);
         assert!(!served(&mirror).is_empty());
         assert!(mirror.last_service_changed["Name"].is_string());
     }
 
     #[test]
     fn older_posts_are_ignored_and_equally_old_ones_applied() {
-        let mut mirror = StateMirror::new([]);
+        let mut mirror = CatalogMirror::new([]);
         assert_eq!(mirror.snapshot().map(|snapshot| snapshot.version), None);
-        assert_eq!(mirror.apply_post(post(5, &["a"])), ApplyOutcome::Accepted);
-        assert_eq!(mirror.apply_post(post(4, &["b"])), ApplyOutcome::Stale);
+        assert_eq!(
+            mirror.apply_posted_catalog(post(5, &["a"])),
+            CatalogUpdateOutcome::Accepted
+        );
+        assert_eq!(
+            mirror.apply_posted_catalog(post(4, &["b"])),
+            CatalogUpdateOutcome::Stale
+        );
         assert_eq!(served(&mirror), ["a"]);
         assert_eq!(mirror.last_service_changed["Name"], "x5");
-        assert_eq!(mirror.apply_post(post(5, &["c"])), ApplyOutcome::Accepted);
+        assert_eq!(
+            mirror.apply_posted_catalog(post(5, &["c"])),
+            CatalogUpdateOutcome::Accepted
+        );
         assert_eq!(served(&mirror), ["c"]);
         // A fetched state is current, even after a clock has gone back.
         let fetched =
-            |second| DecodedState::decode(&state(second, &["d"]), Instant::now()).unwrap();
+            |second| DecodedCatalog::decode(&state(second, &["d"]), Instant::now()).unwrap();
         let before = mirror.accepted_count;
-        let outcome = mirror.apply_fetched(fetched(3), before);
-        assert_eq!(outcome, ApplyOutcome::Accepted);
+        let outcome = mirror.apply_fetched_catalog(fetched(3), before);
+        assert_eq!(outcome, CatalogUpdateOutcome::Accepted);
         assert_eq!(served(&mirror), ["d"]);
         assert_eq!(mirror.snapshot().unwrap().changes, 3);
         // A fetched state is ignored if a newer one was posted after the fetch started.
-        assert_eq!(mirror.apply_post(post(4, &["e"])), ApplyOutcome::Accepted);
-        let outcome = mirror.apply_fetched(fetched(3), before + 1);
-        assert_eq!(outcome, ApplyOutcome::Stale);
+        assert_eq!(
+            mirror.apply_posted_catalog(post(4, &["e"])),
+            CatalogUpdateOutcome::Accepted
+        );
+        let outcome = mirror.apply_fetched_catalog(fetched(3), before + 1);
+        assert_eq!(outcome, CatalogUpdateOutcome::Stale);
         assert_eq!(served(&mirror), ["e"]);
     }
 
@@ -303,9 +335,9 @@ mod tests {
             state(1, &["web", "web"]).replacen("\"Hostname\":\"h\"", "\"Hostname\":\"g\"", 1);
         let near = near.replace("\"Status\"", "\"Locality\":\"host\",\"Status\"");
         let near = near.replace("9001", "9000");
-        let mut mirror = StateMirror::new([]);
-        let document = DecodedState::decode(&near, Instant::now()).unwrap();
-        mirror.apply_fetched(document, 0);
+        let mut mirror = CatalogMirror::new([]);
+        let document = DecodedCatalog::decode(&near, Instant::now()).unwrap();
+        mirror.apply_fetched_catalog(document, 0);
         let routes = Routes::from_snapshot(&mirror.snapshot().unwrap());
         assert_eq!(routes.by_port[&9000].endpoints.len(), 2);
     }
@@ -314,7 +346,7 @@ mod tests {
     fn private_port_takes_no_route_from_published_ones() {
         let text = state(1, &["web", "web"]).replace("9001", "9000");
         let text = text.replacen("\"Ports\"", "\"PrivatePorts\"", 1);
-        let document = DecodedState::decode(&text, Instant::now()).unwrap();
+        let document = DecodedCatalog::decode(&text, Instant::now()).unwrap();
         let route = &Routes::from_snapshot(&document.snapshot).by_port[&9000];
         assert_eq!(
             (route.endpoints.len(), route.needs_builtin_proxy()),
@@ -325,11 +357,11 @@ mod tests {
     #[test]
     fn unpublished_ports_of_running_subscribed_services_are_reported() {
         let reported = |text: &str, subscribed: &[&str]| {
-            let mut mirror = StateMirror::new(subscribed.iter().map(ToString::to_string));
-            mirror.apply_fetched(DecodedState::decode(text, Instant::now()).unwrap(), 0);
+            let mut mirror = CatalogMirror::new(subscribed.iter().map(ToString::to_string));
+            mirror.apply_fetched_catalog(DecodedCatalog::decode(text, Instant::now()).unwrap(), 0);
             Vec::from_iter(
                 mirror
-                    .unpublished_ports()
+                    .unroutable_service_ports()
                     .map(|port| port.to_problem().to_string()),
             )
         };
@@ -353,26 +385,26 @@ mod tests {
 
     #[test]
     fn only_subscribed_services_are_served() {
-        let mut mirror = StateMirror::new(["b".to_owned()]);
-        mirror.apply_post(post(1, &["a", "b", "c"]));
+        let mut mirror = CatalogMirror::new(["b".to_owned()]);
+        mirror.apply_posted_catalog(post(1, &["a", "b", "c"]));
         assert_eq!(served(&mirror), ["b"]);
-        assert_eq!(mirror.alive_count(), Some(3));
+        assert_eq!(mirror.alive_instance_count(), Some(3));
     }
 
     #[test]
     fn invalid_documents_fail_and_invalid_records_are_skipped() {
         let now = Instant::now();
         for text in ["", "[]", "{}", "{\"State\":null}", "{\"State\":3}"] {
-            assert!(PostedState::decode(text, now).is_err(), "{text:?}");
+            assert!(PostedCatalogChange::decode(text, now).is_err(), "{text:?}");
         }
         let text = state(1, &["a", "b"]).replace("\"Name\":\"b\"", "\"Name\":7");
         assert_eq!(
-            DecodedState::decode(&text, now)
+            DecodedCatalog::decode(&text, now)
                 .unwrap()
                 .undecodable_record_count,
             1
         );
         let text = text.replace("\"Name\":\"a\"", "\"Name\":7");
-        assert!(DecodedState::decode(&text, now).is_err());
+        assert!(DecodedCatalog::decode(&text, now).is_err());
     }
 }

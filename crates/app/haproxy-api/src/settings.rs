@@ -15,7 +15,7 @@ use clap::Args;
 use config::{
     ConfigError, FlagValues, SettingsReader,
     parse::{from_str, log_level, optional_text, optional_value, required_value},
-    row::{SettingRow, row},
+    row::{SettingRow, setting_row},
     variables as agent,
 };
 use drivers::haproxy::HaproxyConfig;
@@ -33,20 +33,23 @@ const LOG_LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 /// Default port of an agent's API.
 const DEFAULT_AGENT_API_PORT: u16 = 7777;
 
-const BIND_IP: SettingRow<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
-    required_value(text, "an IP address", from_str)
-});
-const BIND_PORT: SettingRow<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
-    required_value(text, "a port", from_str)
-});
+const BIND_IP: SettingRow<IpAddr> =
+    setting_row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
+        required_value(text, "an IP address", from_str)
+    });
+const BIND_PORT: SettingRow<u16> =
+    setting_row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
+        required_value(text, "a port", from_str)
+    });
 const LOGGING_LEVEL: SettingRow<tracing::Level> =
-    row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", log_level)
-        .fallback_names(&[LOG_LEVEL_VARIABLE]);
-const FOLLOWED_AGENT: SettingRow<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
-    optional_value(text, "HOST:PORT of an agent's API", parse_agent_address)
-});
+    setting_row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", log_level)
+        .with_fallback_env_names(&[LOG_LEVEL_VARIABLE]);
+const FOLLOWED_AGENT_ADDRESS: SettingRow<Option<String>> =
+    setting_row("HAPROXY_API_FOLLOW", "", |text| {
+        optional_value(text, "HOST:PORT of an agent's API", parse_agent_address)
+    });
 const STATE_URL: SettingRow<Option<String>> =
-    row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
+    setting_row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
 
 type EnvironmentVariables = BTreeMap<String, String>;
 
@@ -163,7 +166,7 @@ impl Settings {
             Err(error) if named.is_none() && error.kind() == NotFound => ConfigFile::default(),
             Err(error) => bail!("{}: {error}", file.display()),
         };
-        resolve(document, flags, environment)
+        merge_setting_sources(document, flags, environment)
     }
 }
 
@@ -187,7 +190,7 @@ fn parse(text: &str) -> Result<ConfigFile, String> {
     })
 }
 
-fn resolve(
+fn merge_setting_sources(
     file: ConfigFile,
     flags: HaproxyApiFlags,
     environment: &EnvironmentVariables,
@@ -202,7 +205,7 @@ fn resolve(
         (BIND_IP.variable, server.bind_ip),
         (BIND_PORT.variable, port),
         (LOGGING_LEVEL.variable, server.logging_level),
-        (FOLLOWED_AGENT.variable, None),
+        (FOLLOWED_AGENT_ADDRESS.variable, None),
         (STATE_URL.variable, sidecar.state_url),
         (agent::BIND_IP.variable, haproxy.bind_ip),
         (agent::HAPROXY_TEMPLATE_FILE.variable, haproxy.template),
@@ -224,7 +227,7 @@ fn resolve(
     texts.extend(
         flags
             .follow
-            .map(|agent| (FOLLOWED_AGENT.name().to_owned(), agent)),
+            .map(|agent| (FOLLOWED_AGENT_ADDRESS.name().to_owned(), agent)),
     );
     // If the user names an HAProxy configuration file, it must be written, so default to classic
     // mode.
@@ -241,7 +244,7 @@ fn resolve(
             reader.read_setting(&BIND_PORT),
         ),
         log_level: reader.read_setting(&LOGGING_LEVEL),
-        follow: reader.read_setting(&FOLLOWED_AGENT),
+        follow: reader.read_setting(&FOLLOWED_AGENT_ADDRESS),
         state_url: reader.read_setting(&STATE_URL),
         bind_ip: reader.read_setting(&agent::BIND_IP),
         haproxy: reader.read_haproxy_config(),
@@ -272,7 +275,8 @@ mod tests {
 
     fn settings(file: &str, variables: &[(&str, &str)]) -> Result<Settings, String> {
         let flags = HaproxyApiFlags::default();
-        resolve(parse(file)?, flags, &environment_map(variables)).map_err(|error| error.to_string())
+        merge_setting_sources(parse(file)?, flags, &environment_map(variables))
+            .map_err(|error| error.to_string())
     }
 
     /// The configuration file shipped in the container image of the original haproxy-api.

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use sys::{backoff::Backoff, text::pluralize};
 use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
-use super::mirror::DecodedState;
+use super::mirror::DecodedCatalog;
 
 /// Fetch timeout, the same as in the original haproxy-api.
 const STATE_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ pub(super) enum FetchError {
 }
 
 /// HTTP client that fetches the catalog state from one agent.
-pub(super) struct StateClient {
+pub(super) struct CatalogFetchClient {
     client: HttpClient,
     /// URL from which the state is fetched.
     url: String,
@@ -63,7 +63,7 @@ pub(super) struct StateClient {
     was_unreachable: bool,
 }
 
-impl StateClient {
+impl CatalogFetchClient {
     pub(super) fn new(client: HttpClient, url: &str) -> Self {
         Self {
             client,
@@ -78,7 +78,7 @@ impl StateClient {
     pub(super) async fn fetch_state(
         &mut self,
         previous: Option<usize>,
-    ) -> Result<DecodedState, FetchError> {
+    ) -> Result<DecodedCatalog, FetchError> {
         let fetched = self.fetch_state_if_ready(previous).await;
         if let Err(FetchError::Http(_)) = fetched {
             self.responding_since = None;
@@ -90,7 +90,7 @@ impl StateClient {
     async fn fetch_state_if_ready(
         &mut self,
         previous: Option<usize>,
-    ) -> Result<DecodedState, FetchError> {
+    ) -> Result<DecodedCatalog, FetchError> {
         let reports_readiness = self.check_readiness().await?;
         let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
         let url = without_credentials(&self.url);
@@ -101,9 +101,12 @@ impl StateClient {
         if status != 200 {
             return Err(FetchError::Status { url, status });
         }
-        let document =
-            parse_state(&bytes).map_err(|reason| FetchError::InvalidState { url, reason })?;
-        let (healthy, previous) = (document.alive_count(), previous.unwrap_or_default());
+        let document = parse_catalog_json(&bytes)
+            .map_err(|reason| FetchError::InvalidState { url, reason })?;
+        let (healthy, previous) = (
+            document.alive_instance_count(),
+            previous.unwrap_or_default(),
+        );
         if !reports_readiness
             && self.was_unreachable
             && healthy < previous
@@ -136,9 +139,9 @@ impl StateClient {
     pub(super) async fn fetch_state_with_retry(
         &mut self,
         previous: impl Fn() -> Option<usize>,
-    ) -> DecodedState {
+    ) -> DecodedCatalog {
         let mut retries = AGENT_RETRY_BACKOFF;
-        let mut reporter = Reporter::default();
+        let mut reporter = ProblemReporter::default();
         loop {
             match self.fetch_state(previous()).await {
                 Ok(document) => return document,
@@ -146,7 +149,7 @@ impl StateClient {
                     let problem =
                         Problem::failed("source", "cannot get the state, keeping the previous one");
                     let remedy = "check that the agent is running and ready, and that --follow and the state URL point to it";
-                    reporter.set([problem.because(&error).fix(remedy)]);
+                    reporter.replace_problems([problem.with_cause(&error).with_remedy(remedy)]);
                     if matches!(error, FetchError::NotReady(_) | FetchError::Settling { .. }) {
                         retries.reset();
                     }
@@ -157,10 +160,10 @@ impl StateClient {
     }
 }
 
-fn parse_state(bytes: &Bytes) -> Result<DecodedState, String> {
+fn parse_catalog_json(bytes: &Bytes) -> Result<DecodedCatalog, String> {
     let text = String::from_utf8_lossy(bytes);
     let document =
-        DecodedState::decode(&text, Instant::now()).map_err(|error| error.to_string())?;
+        DecodedCatalog::decode(&text, Instant::now()).map_err(|error| error.to_string())?;
     if document.undecodable_record_count > 0 {
         warn!(
             records = document.undecodable_record_count,
@@ -188,14 +191,14 @@ pub(super) async fn watch_agent_for_changes(
     let url = format!("http://{authority}/watch");
     let public_url = without_credentials(&url);
     let mut retries = AGENT_RETRY_BACKOFF;
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     loop {
         let reason = match client.get_streaming(&url, STATE_FETCH_TIMEOUT).await {
             Ok(response) if response.status != 200 => format!("status {}", response.status),
             Ok(mut response) => {
                 info!(url = public_url, "watching the agent for changes");
                 retries.reset();
-                reporter.set(None);
+                reporter.replace_problems(None);
                 loop {
                     // If the channel is full, a notification is already pending.
                     let _ = refetch_tx.try_send(());
@@ -211,7 +214,9 @@ pub(super) async fn watch_agent_for_changes(
         };
         let what = format!("cannot watch {public_url} for changes, retrying");
         let remedy = "check that --follow is the API address of a running sidecar agent";
-        reporter.set([Problem::warning("source", what).because(reason).fix(remedy)]);
+        reporter.replace_problems([Problem::warning("source", what)
+            .with_cause(reason)
+            .with_remedy(remedy)]);
         tokio::time::sleep_until(retries.schedule_next_attempt()).await;
     }
 }
@@ -290,16 +295,23 @@ mod tests {
     #[tokio::test]
     async fn states_of_an_unready_agent_are_rejected() {
         let url = server(vec![(503, "join"), (200, "ready"), (200, EMPTY)]).await;
-        let mut source = StateClient::new(client(), &url);
+        let mut source = CatalogFetchClient::new(client(), &url);
         let error = source.fetch_state(Some(3)).await.unwrap_err();
         assert!(matches!(error, FetchError::NotReady(awaited) if awaited == "join"));
-        assert_eq!(source.fetch_state(Some(3)).await.unwrap().alive_count(), 0);
+        assert_eq!(
+            source
+                .fetch_state(Some(3))
+                .await
+                .unwrap()
+                .alive_instance_count(),
+            0
+        );
     }
 
     #[tokio::test]
     async fn returning_agent_without_readiness_has_time_to_settle() {
         let url = server([(404, ""), (200, EMPTY)].repeat(2)).await;
-        let mut source = StateClient::new(client(), &url);
+        let mut source = CatalogFetchClient::new(client(), &url);
         assert!(
             source.fetch_state(Some(3)).await.is_ok(),
             "never unreachable"

@@ -14,11 +14,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A container of this host with private ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrivateContainer {
+pub struct ContainerWithPrivatePorts {
     /// The address in the container's record.
     pub ip: IpAddr,
     /// Evidence that the container still has this address.
-    pub residence: AddressOwnership,
+    pub residence: ContainerIpOwnershipEvidence,
     /// The container's network namespace, if connections must be opened from inside it.
     pub namespace: Option<NetworkNamespace>,
 }
@@ -26,14 +26,14 @@ pub struct PrivateContainer {
 /// Evidence that an address still belongs to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AddressOwnership {
+pub enum ContainerIpOwnershipEvidence {
     /// The Docker daemon has not confirmed the address, so it may belong to any container.
     Unknown,
     /// The container owns the address for as long as `port` and `process` still exist.
     Known {
         /// The host's end of the container's veth pair, if it is on a bridge. Docker deletes it
         /// before freeing the address.
-        port: Option<BridgePort>,
+        port: Option<BridgeMemberInterface>,
         /// PID of the container's first process, if this host can see it. Needed because the bridge
         /// port may belong to a shared network, or be left behind by a crashed Docker daemon.
         process: Option<u32>,
@@ -42,7 +42,7 @@ pub enum AddressOwnership {
 
 /// An interface of this host that is part of a bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BridgePort {
+pub struct BridgeMemberInterface {
     /// The interface index. The kernel assigns these in increasing order within each network
     /// namespace.
     pub index: u32,
@@ -65,7 +65,7 @@ pub struct NetworkNamespace {
     pub ip: IpAddr,
 }
 
-impl BridgePort {
+impl BridgeMemberInterface {
     /// The interface with this index and name.
     pub fn new(index: u32, name: &str, bridge: u32) -> Self {
         let name_hash = xxh3_64(name.as_bytes());

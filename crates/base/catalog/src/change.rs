@@ -9,7 +9,7 @@ use crate::{Port, Service, Status, Timestamp};
 
 /// A change to an instance that matters to readers, as opposed to a mere refresh.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct CatalogInstanceChange {
     /// The instance after the change, as snapshots show it.
     pub service: Arc<Service>,
     /// The instance's status before the change; [`Status::Unknown`] for an instance never seen.
@@ -24,10 +24,14 @@ pub struct Change {
     pub derived: bool,
 }
 
-impl Change {
+impl CatalogInstanceChange {
     /// Creates a change that this host inferred itself, without a new record. `before` is the
     /// instance as previous snapshots showed it, if they contained it.
-    pub fn derived(before: Option<&Service>, service: Arc<Service>, time: Timestamp) -> Self {
+    pub fn inferred_locally(
+        before: Option<&Service>,
+        service: Arc<Service>,
+        time: Timestamp,
+    ) -> Self {
         Self {
             previous: before.map_or(Status::Unknown, |before| before.status),
             address_changes: before
@@ -75,9 +79,9 @@ impl AddressChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{PortAccess, service::tests::service};
+    use crate::{PortReachability, service::tests::service};
 
-    fn at(ip: &str, status: Status, access: PortAccess) -> Service {
+    fn at(ip: &str, status: Status, access: PortReachability) -> Service {
         let mut record = service("a", "1", 1, status);
         let port = &mut record.ports.as_mut().unwrap()[0];
         (port.ip, port.port, port.service_port, port.access) = (ip.into(), 5432, 10_432, access);
@@ -86,26 +90,26 @@ mod tests {
 
     #[test]
     fn only_public_ports_of_a_running_instance_change_their_address() {
-        let before = at("10.0.0.1", Status::Alive, PortAccess::Public);
+        let before = at("10.0.0.1", Status::Alive, PortReachability::Public);
         let changes = |after| AddressChange::between(&before, &after);
         let expected = AddressChange {
             from: "10.0.0.1:5432".into(),
             to: "[fd00::2]:5432".into(),
         };
         assert_eq!(
-            changes(at("fd00::2", Status::Draining, PortAccess::Public)),
+            changes(at("fd00::2", Status::Draining, PortReachability::Public)),
             [expected]
         );
         assert_eq!(
-            changes(at("10.0.0.1", Status::Unhealthy, PortAccess::Public)),
+            changes(at("10.0.0.1", Status::Unhealthy, PortReachability::Public)),
             []
         );
         assert_eq!(
-            changes(at("10.0.0.2", Status::Tombstone, PortAccess::Public)),
+            changes(at("10.0.0.2", Status::Tombstone, PortReachability::Public)),
             []
         );
         assert_eq!(
-            changes(at("10.0.0.2", Status::Alive, PortAccess::Tunnel)),
+            changes(at("10.0.0.2", Status::Alive, PortReachability::Tunnel)),
             []
         );
     }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use serde::{Deserialize, Serialize};
 
-use crate::{ClaimState, Port, Protocol, ProxyMode, Service};
+use crate::{Port, Protocol, ProxyMode, Service, ServicePortOwnership};
 
 /// A service's claim on a ServicePort. Instances of the service that use different proxy modes make
 /// separate claims.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PortClaim {
+pub struct ServicePortClaim {
     /// Protocol of the port.
     pub protocol: Protocol,
     /// The ServicePort.
@@ -25,7 +25,7 @@ pub struct PortClaim {
     pub mode: Option<ProxyMode>,
 }
 
-impl PortClaim {
+impl ServicePortClaim {
     /// Returns the claim of a port of `record`; `None` without a ServicePort, or for an unknown
     /// protocol or mode.
     pub fn from_port(record: &Service, port: &Port) -> Option<Self> {
@@ -69,7 +69,7 @@ impl PortClaim {
 
 /// Selects a group of instances in the claim index. Tombstones are in no group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ClaimantGroup {
+pub enum PortClaimantFilter {
     /// The instances of this service that claim any port.
     OfService(String),
     /// The instances of this service that are part of a Compose project. They are reached by the
@@ -87,48 +87,54 @@ type InstanceKey = Arc<(String, String)>;
 
 /// Index of the ServicePort claims of all instances that are not tombstones.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ClaimIndex {
+pub(crate) struct ServicePortClaimIndex {
     /// The number of instance ports that make each claim. `modes` counts the same ports by service
     /// and proxy mode.
-    claims: RedBlackTreeMapSync<PortClaim, usize>,
+    claims: RedBlackTreeMapSync<ServicePortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
-    claimants: RedBlackTreeSetSync<(ClaimantGroup, InstanceKey)>,
+    claimants: RedBlackTreeSetSync<(PortClaimantFilter, InstanceKey)>,
 }
 
-impl ClaimIndex {
+impl ServicePortClaimIndex {
     /// Updates the index for a changed instance: removes the claims of its previous record
     /// `before`, and adds those of its current record `now`. Both are records as snapshots show
     /// them.
-    pub(crate) fn replace_instance_claims(
+    pub(crate) fn replace_instance_port_claims(
         &mut self,
         before: Option<&Service>,
         now: Option<&Service>,
     ) {
         let [before, now] =
             [before, now].map(|record| record.filter(|record| !record.is_tombstone()));
-        if matches!((before, now), (Some(before), Some(now)) if before.has_same_content(now)) {
+        if matches!((before, now), (Some(before), Some(now)) if before.eq_ignoring_status_and_timestamp(now))
+        {
             return;
         }
         for (record, step) in [(before, -1), (now, 1)] {
             let Some(record) = record else { continue };
             let key = Arc::new((record.hostname.clone(), record.id.clone()));
-            if record.tags.is_in_project() {
-                self.update_group_membership(
-                    ClaimantGroup::InProject(record.name.clone()),
+            if record.tags.is_in_compose_project() {
+                self.add_or_remove_port_claimant(
+                    PortClaimantFilter::InProject(record.name.clone()),
                     &key,
                     step,
                 );
             }
             for port in record.port_list() {
-                let Some(claim) = PortClaim::from_port(record, port) else {
+                let Some(claim) = ServicePortClaim::from_port(record, port) else {
                     continue;
                 };
                 let of_port = match port.claim_state {
-                    ClaimState::Waiting => ClaimantGroup::Waiting(claim.protocol, claim.port),
-                    _ => ClaimantGroup::Holding(claim.protocol, claim.port),
+                    ServicePortOwnership::Waiting => {
+                        PortClaimantFilter::Waiting(claim.protocol, claim.port)
+                    }
+                    _ => PortClaimantFilter::Holding(claim.protocol, claim.port),
                 };
-                for group in [of_port, ClaimantGroup::OfService(claim.service.clone())] {
-                    self.update_group_membership(group, &key, step);
+                for group in [
+                    of_port,
+                    PortClaimantFilter::OfService(claim.service.clone()),
+                ] {
+                    self.add_or_remove_port_claimant(group, &key, step);
                 }
                 if let Some(mode) = claim.mode {
                     adjust_count(&mut self.modes, (claim.service.clone(), mode), step);
@@ -138,7 +144,12 @@ impl ClaimIndex {
         }
     }
 
-    fn update_group_membership(&mut self, group: ClaimantGroup, key: &InstanceKey, step: isize) {
+    fn add_or_remove_port_claimant(
+        &mut self,
+        group: PortClaimantFilter,
+        key: &InstanceKey,
+        step: isize,
+    ) {
         let entry = (group, key.clone());
         if step > 0 {
             self.claimants.insert_mut(entry);
@@ -148,9 +159,9 @@ impl ClaimIndex {
     }
 
     /// Returns the host and ID of each instance in a group.
-    pub(crate) fn claimants(
+    pub(crate) fn port_claiming_instance_keys(
         &self,
-        group: ClaimantGroup,
+        group: PortClaimantFilter,
     ) -> impl Iterator<Item = &(String, String)> {
         let entries = self
             .claimants
@@ -161,7 +172,7 @@ impl ClaimIndex {
 
     /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
     /// claims count as well as those in effect.
-    pub(crate) fn has_conflict(&self, claim: &PortClaim) -> bool {
+    pub(crate) fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
         let claims = self.claims.range(claim.lowest_claim_for_same_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));
         // Find all modes of this service. The range starts at the default mode, which sorts first.
@@ -190,21 +201,25 @@ mod tests {
     #[test]
     fn claimant_follows_its_claim_state_and_its_end() {
         let holder = service("a", "1", 1, Status::Alive);
-        let waiting = holder.clone().with_claim_state(ClaimState::Waiting);
-        let claim = PortClaim::from_port(&holder, &holder.port_list()[0]).unwrap();
+        let waiting = holder
+            .clone()
+            .with_service_port_ownership(ServicePortOwnership::Waiting);
+        let claim = ServicePortClaim::from_port(&holder, &holder.port_list()[0]).unwrap();
         let groups = [
-            ClaimantGroup::OfService(claim.service),
-            ClaimantGroup::Holding(claim.protocol, claim.port),
-            ClaimantGroup::Waiting(claim.protocol, claim.port),
+            PortClaimantFilter::OfService(claim.service),
+            PortClaimantFilter::Holding(claim.protocol, claim.port),
+            PortClaimantFilter::Waiting(claim.protocol, claim.port),
         ];
-        let mut index = ClaimIndex::default();
+        let mut index = ServicePortClaimIndex::default();
         for (before, now, expected) in [
             (None, Some(&holder), [1, 1, 0]),
             (Some(&holder), Some(&waiting), [1, 0, 1]),
             (Some(&waiting), None, [0, 0, 0]),
         ] {
-            index.replace_instance_claims(before, now);
-            let counts = groups.clone().map(|group| index.claimants(group).count());
+            index.replace_instance_port_claims(before, now);
+            let counts = groups
+                .clone()
+                .map(|group| index.port_claiming_instance_keys(group).count());
             assert_eq!(counts, expected);
         }
     }
@@ -212,25 +227,25 @@ mod tests {
     #[test]
     fn claim_has_a_rival_while_another_service_or_mode_exists() {
         let web = service("a", "1", 1, Status::Alive);
-        let claim = PortClaim::from_port(&web, &web.port_list()[0]).unwrap();
+        let claim = ServicePortClaim::from_port(&web, &web.port_list()[0]).unwrap();
         let (mut other_service, mut other_mode) = (web.clone(), web.clone());
         other_service.name = "wiki".into();
         other_mode.proxy_mode = "tcp".into();
         other_mode.ports.get_or_insert_default()[0].service_port = 1;
         for rival in [other_service, other_mode] {
-            let mut index = ClaimIndex::default();
-            index.replace_instance_claims(None, Some(&web));
-            assert!(!index.has_conflict(&claim));
-            index.replace_instance_claims(None, Some(&rival));
-            index.replace_instance_claims(None, Some(&rival));
-            index.replace_instance_claims(Some(&rival), None);
-            assert!(index.has_conflict(&claim));
+            let mut index = ServicePortClaimIndex::default();
+            index.replace_instance_port_claims(None, Some(&web));
+            assert!(!index.has_conflicting_port_claim(&claim));
+            index.replace_instance_port_claims(None, Some(&rival));
+            index.replace_instance_port_claims(None, Some(&rival));
+            index.replace_instance_port_claims(Some(&rival), None);
+            assert!(index.has_conflicting_port_claim(&claim));
             let gone = Service {
                 status: Status::Tombstone,
                 ..rival.clone()
             };
-            index.replace_instance_claims(Some(&rival), Some(&gone));
-            assert!(!index.has_conflict(&claim));
+            index.replace_instance_port_claims(Some(&rival), Some(&gone));
+            assert!(!index.has_conflicting_port_claim(&claim));
         }
     }
 }

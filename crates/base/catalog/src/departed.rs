@@ -13,7 +13,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{MemberKind, Service, Status, Timestamp, entry::with_status, json};
+use crate::{MemberImplementation, Service, Status, Timestamp, entry::with_status, json};
 
 /// How long a departed host stays listed. Gossip tries to reconnect to a dead host for just as
 /// long.
@@ -43,7 +43,7 @@ pub struct DepartedHost {
     /// The host's last gossip address.
     pub address: SocketAddr,
     /// The software that the host ran, if known.
-    pub kind: Option<MemberKind>,
+    pub kind: Option<MemberImplementation>,
     /// Whether the host died or left.
     pub departure: DepartureKind,
     /// Time at which the departure was noticed.
@@ -107,7 +107,7 @@ impl DepartedHost {
 
     /// Reduces `instances` to a limited number of this dead host's own tombstones, sorted and
     /// unique by ID. This is needed because the entry may come from a peer or from disk.
-    pub(crate) fn normalise_instances(&mut self) {
+    pub(crate) fn prune_and_sort_tombstones(&mut self) {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;
         instances.retain(|instance| is_dead && instance.hostname == *name);

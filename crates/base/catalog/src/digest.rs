@@ -25,9 +25,9 @@ pub const DIGEST_BYTES: usize = BUCKET_COUNT * size_of::<u64>();
 
 /// Hash of the host name and instance ID that identify a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct IdentityHash(u64);
+pub(crate) struct RecordKeyHash(u64);
 
-impl IdentityHash {
+impl RecordKeyHash {
     pub(crate) fn new(hostname: &str, id: &str) -> Self {
         // NUL is a safe separator: neither part may contain control characters.
         Self(xxh3_64(
@@ -121,7 +121,7 @@ impl Digest {
     }
 
     /// Replaces a record's hash in its bucket. A hash of 0 means that the record is absent.
-    pub(crate) fn replace_record_hash(&mut self, identity: IdentityHash, before: u64, now: u64) {
+    pub(crate) fn replace_record_hash(&mut self, identity: RecordKeyHash, before: u64, now: u64) {
         let bucket = identity.bucket();
         Arc::make_mut(&mut self.pages[bucket / BUCKETS_PER_PAGE])[bucket % BUCKETS_PER_PAGE] ^=
             before ^ now;
@@ -131,7 +131,7 @@ impl Digest {
 
 /// Bucket of this record, below [`BUCKET_COUNT`].
 pub fn bucket_of(record: &Service) -> usize {
-    IdentityHash::new(&record.hostname, &record.id).bucket()
+    RecordKeyHash::new(&record.hostname, &record.id).bucket()
 }
 
 /// Hashes all fields of a record except its status and timestamp. The result is the same in all
@@ -160,12 +160,12 @@ pub fn content_hash(record: &Service) -> u64 {
     for part in [hostname, id, name, image, proxy_mode] {
         add(part);
     }
-    let tags_entry = record.tags_gossip_entry();
+    let tags_entry = record.tags_as_gossip_port_entry();
     for port in ports
         .iter()
         .flatten()
         .chain(&tags_entry)
-        .filter_map(Port::to_gossip_entry)
+        .filter_map(Port::to_gossip_port_entry)
     {
         add(&port.kind);
         add(&port.ip);
@@ -208,8 +208,8 @@ mod tests {
     use super::*;
     use crate::service::tests::service;
 
-    fn insert(digest: &mut Digest, id: &str, updated: i128) -> (IdentityHash, u64) {
-        let identity = IdentityHash::new("h", id);
+    fn insert(digest: &mut Digest, id: &str, updated: i128) -> (RecordKeyHash, u64) {
+        let identity = RecordKeyHash::new("h", id);
         let hash =
             identity.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(updated)));
         digest.replace_record_hash(identity, 0, hash);
@@ -264,14 +264,14 @@ mod tests {
 
     #[test]
     fn stamp_and_status_change_the_hash() {
-        let identity = IdentityHash::new("h", "a");
+        let identity = RecordKeyHash::new("h", "a");
         let at = |nanos| Some(Timestamp::from_unix_nanos(nanos));
         let hashes = [
             identity.hash_with_status(Status::Alive, at(5)),
             identity.hash_with_status(Status::Alive, at(6)),
             identity.hash_with_status(Status::Unhealthy, at(5)),
             identity.hash_with_status(Status::Alive, None),
-            IdentityHash::new("ha", "").hash_with_status(Status::Alive, at(5)),
+            RecordKeyHash::new("ha", "").hash_with_status(Status::Alive, at(5)),
         ];
         for (index, hash) in hashes.iter().enumerate() {
             assert!(!hashes[..index].contains(hash));
@@ -282,7 +282,7 @@ mod tests {
     fn hashes_are_the_same_in_every_version() {
         // Peers of other versions compute the same values; a change here is a change of the
         // protocol.
-        let identity = IdentityHash::new("host-1", "c0ffee");
+        let identity = RecordKeyHash::new("host-1", "c0ffee");
         let hash =
             identity.hash_with_status(Status::Alive, Some(Timestamp::from_unix_nanos(1_700)));
         // Computed with another implementation of XXH3.

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{ExpiryPolicy, Service, Status, digest::IdentityHash};
+use crate::{RecordExpiryPolicy, Service, Status, digest::RecordKeyHash};
 
 /// How long a record that needs refreshes stays valid without one. After that, snapshots show it as
 /// a tombstone. Go Sidecar also uses 80 s.
@@ -23,14 +23,14 @@ pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 pub(crate) enum HostMembership {
     /// No member of this name was ever seen: its records arrived first, or the host runs no agent.
     Unknown,
-    Up(ExpiryPolicy),
+    Up(RecordExpiryPolicy),
     /// The host has died or left the cluster.
     Down,
 }
 
 /// Whether this host still considers a stored record up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RecordValidity {
+pub(crate) enum RecordFreshness {
     Valid,
     /// The record was not refreshed in time.
     Overdue,
@@ -57,13 +57,13 @@ impl RecordEntry {
     pub(crate) fn new(
         record: Arc<Service>,
         membership: HostMembership,
-        validity: RecordValidity,
+        validity: RecordFreshness,
         hides_ports: bool,
         before: Option<&Self>,
     ) -> Self {
         let status = match (validity, membership) {
-            (RecordValidity::Overdue, _) | (_, HostMembership::Down) => Status::Tombstone,
-            (RecordValidity::Unverified, _) if record.is_alive() => Status::Unknown,
+            (RecordFreshness::Overdue, _) | (_, HostMembership::Down) => Status::Tombstone,
+            (RecordFreshness::Unverified, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
         };
         Self::with_visible_status(record, status, hides_ports, before)
@@ -108,13 +108,13 @@ impl RecordEntry {
 
     /// Returns whether snapshots show a tombstone only because the host is down or the record has
     /// expired.
-    pub(crate) fn is_derived_tombstone(&self) -> bool {
+    pub(crate) fn is_tombstoned_by_expiry_or_host_down(&self) -> bool {
         self.visible_record().is_tombstone() && !self.record.is_tombstone()
     }
 
     /// Returns whether snapshots hide the instance's ports, because its host exceeds the port
     /// limit.
-    pub(crate) fn hides_ports(&self) -> bool {
+    pub(crate) fn has_ports_hidden_by_limit(&self) -> bool {
         self.visible_record().port_list().len() != self.record.port_list().len()
     }
 
@@ -124,7 +124,7 @@ impl RecordEntry {
     }
 
     /// Returns whether both entries share the same allocations, rather than merely being equal.
-    pub(crate) fn shares_allocation(&self, other: &Self) -> bool {
+    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         let derived = match (&self.derived, &other.derived) {
             (Some(ours), Some(theirs)) => Arc::ptr_eq(ours, theirs),
             (ours, theirs) => ours.is_none() && theirs.is_none(),
@@ -134,11 +134,11 @@ impl RecordEntry {
 
     /// Returns this record's hash for the digest. Returns 0 if snapshots show a tombstone, because
     /// digests leave tombstones out.
-    pub(crate) fn digest_hash(&self, identity: IdentityHash, membership: HostMembership) -> u64 {
+    pub(crate) fn digest_hash(&self, identity: RecordKeyHash, membership: HostMembership) -> u64 {
         if self.visible_record().is_tombstone() {
             return 0;
         }
-        let needs_no_refresh = membership == HostMembership::Up(ExpiryPolicy::Membership);
+        let needs_no_refresh = membership == HostMembership::Up(RecordExpiryPolicy::Membership);
         identity.hash_with_status(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
@@ -148,12 +148,15 @@ impl RecordEntry {
     /// Returns the time from the record's receipt until its deadline. At the deadline, a live
     /// record expires and a tombstone is deleted. `None` if the record has no deadline, because its
     /// host is down or needs no refreshes.
-    pub(crate) fn time_to_deadline(&self, membership: HostMembership) -> Option<Duration> {
+    pub(crate) fn time_to_expiry_or_deletion(
+        &self,
+        membership: HostMembership,
+    ) -> Option<Duration> {
         match membership {
             HostMembership::Down => None,
             _ if self.visible_record().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
-            HostMembership::Up(ExpiryPolicy::Membership) => None,
-            HostMembership::Unknown | HostMembership::Up(ExpiryPolicy::Refresh) => {
+            HostMembership::Up(RecordExpiryPolicy::Membership) => None,
+            HostMembership::Unknown | HostMembership::Up(RecordExpiryPolicy::Refresh) => {
                 Some(lifespan_without_refresh(self.record.status))
             }
         }

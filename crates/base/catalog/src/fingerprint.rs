@@ -12,11 +12,11 @@ impl Fingerprint {
     /// Length in bytes.
     pub const BYTES: usize = 16;
     /// Number of digits that tables and messages show.
-    pub const SHORT_DIGITS: usize = 12;
+    pub const SHORT_HEX_DIGITS: usize = 12;
 
     /// Returns the first hexadecimal digits, which are enough to tell hosts apart.
     pub fn to_short_hex(self) -> String {
-        self.to_string()[..Self::SHORT_DIGITS].to_owned()
+        self.to_string()[..Self::SHORT_HEX_DIGITS].to_owned()
     }
 }
 

@@ -13,8 +13,8 @@ pub struct GuestScope(pub Vec<String>);
 
 impl GuestScope {
     /// Whether the scope includes this instance.
-    pub fn allows(&self, instance: &Service) -> bool {
-        self.allows_service(&instance.name, instance.project().is_some())
+    pub fn allows_instance(&self, instance: &Service) -> bool {
+        self.allows_service(&instance.name, instance.compose_project_name().is_some())
     }
 
     /// Whether the scope includes the instances of this service. `is_in_project` is needed because
@@ -22,12 +22,12 @@ impl GuestScope {
     /// after its image, such as `grafana/loki`.
     pub fn allows_service(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
-        self.includes_name(service)
-            || project.is_some_and(|(project, _)| self.includes_name(project))
+        self.includes_service_or_project(service)
+            || project.is_some_and(|(project, _)| self.includes_service_or_project(project))
     }
 
     /// Whether the scope is unrestricted, or lists exactly this service or project name.
-    pub fn includes_name(&self, name: &str) -> bool {
+    pub fn includes_service_or_project(&self, name: &str) -> bool {
         self.0.is_empty() || self.0.iter().any(|own| own == name)
     }
 }

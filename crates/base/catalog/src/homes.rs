@@ -159,7 +159,7 @@ impl HomeDecision {
         )
     }
 
-    fn merge_duplicate(&mut self, same: &Self) {
+    fn merge_duplicate_decision(&mut self, same: &Self) {
         // Keep all fields of one duplicate, rather than merging field by field. A mix of fields
         // could have a precedence that neither decision had.
         let order = |one: &Self| {
@@ -198,15 +198,18 @@ impl Home {
     /// decision is one that lost to the current decision, although neither was made with knowledge
     /// of the other.
     pub fn conflicting_hosts(&self) -> Vec<&str> {
-        self.other_hosts(|decision| !decision.is_replaced)
+        self.other_hosts_in_matching_decisions(|decision| !decision.is_replaced)
     }
 
     /// Returns the other hosts that were once the service's home, most recent first.
     pub fn former_hosts(&self) -> Vec<&str> {
-        self.other_hosts(|_| true)
+        self.other_hosts_in_matching_decisions(|_| true)
     }
 
-    fn other_hosts(&self, is_wanted: impl Fn(&HomeDecision) -> bool) -> Vec<&str> {
+    fn other_hosts_in_matching_decisions(
+        &self,
+        is_wanted: impl Fn(&HomeDecision) -> bool,
+    ) -> Vec<&str> {
         let wanted = self.0.iter().filter(|decision| is_wanted(decision));
         let mut hosts = Vec::new();
         for host in wanted.filter_map(|decision| decision.host.as_deref()) {
@@ -224,7 +227,7 @@ impl Home {
                 .iter_mut()
                 .find(|own| own.has_same_generation_and_host(decision))
             {
-                Some(own) => own.merge_duplicate(decision),
+                Some(own) => own.merge_duplicate_decision(decision),
                 None => self.0.push(decision.clone()),
             }
         }
@@ -273,7 +276,7 @@ impl Homes {
 
     /// Whether an instance must not get traffic, because it stores data locally but runs on another
     /// host than the service's home.
-    pub fn excludes_from_routing(&self, instance: &Service) -> bool {
+    pub fn is_data_instance_away_from_home(&self, instance: &Service) -> bool {
         instance.tags.is_routed_only_at_home()
             && self
                 .host_of(&instance.name)
@@ -312,7 +315,7 @@ impl Homes {
         metadata: HomeDecisionMetadata<'_>,
     ) -> Result<(), HomeError> {
         let mut names = [service].into_iter().chain(host);
-        if let Some(name) = names.find(|name| !is_valid_name(name)) {
+        if let Some(name) = names.find(|name| !is_valid_service_or_host_name(name)) {
             return Err(HomeError::InvalidName(name.to_owned()));
         }
         let known = self.get(service);
@@ -393,14 +396,19 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
         let mut homes = Self::default();
         for (service, mut decisions) in table {
             decisions.truncate(DECISIONS_PER_SERVICE_MAX);
-            decisions.retain(|decision| decision.host.as_deref().is_none_or(is_valid_name));
+            decisions.retain(|decision| {
+                decision
+                    .host
+                    .as_deref()
+                    .is_none_or(is_valid_service_or_host_name)
+            });
             for decision in decisions
                 .iter_mut()
-                .filter(|decision| !is_valid_name(&decision.by))
+                .filter(|decision| !is_valid_service_or_host_name(&decision.by))
             {
                 decision.by.clear();
             }
-            if is_valid_name(&service) && !decisions.is_empty() {
+            if is_valid_service_or_host_name(&service) && !decisions.is_empty() {
                 // This cannot overflow the table for valid input, because no agent stores or sends
                 // more than `SERVICES_WITH_HOME_MAX` homes. Ignore any excess.
                 let _ = homes.merge_service_decisions(&service, &decisions);
@@ -410,7 +418,7 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
     }
 }
 
-fn is_valid_name(name: &str) -> bool {
+fn is_valid_service_or_host_name(name: &str) -> bool {
     (1..=SERVICE_OR_HOST_NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 

@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{ExpiryPolicy, HostRecords, Service, Snapshot, digest::IdentityHash};
+use crate::{HostRecords, RecordExpiryPolicy, Service, Snapshot, digest::RecordKeyHash};
 
 /// Size of one host's entry in an encoded [`HostDigests`], in bytes.
 pub const HOST_DIGEST_BYTES: usize = 16;
 
 /// Flag bit in a host's root hash: its records are hashed with their timestamps.
-const FLAG_WITH_TIMESTAMPS: u64 = 1;
+const FLAG_HASH_INCLUDES_TIMESTAMPS: u64 = 1;
 /// Flag bit in a host's root hash: the host is considered dead.
 const FLAG_HOST_DOWN: u64 = 2;
-const ROOT_HASH_FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
+const ROOT_HASH_FLAGS_MASK: u64 = FLAG_HASH_INCLUDES_TIMESTAMPS | FLAG_HOST_DOWN;
 
 /// Two hashes of a host's live records, with and without their timestamps. They cover the records
 /// as the host wrote them, regardless of its membership state.
@@ -36,7 +36,7 @@ impl HostDigest {
     /// its current record `now`.
     pub(crate) fn replace_record(
         &mut self,
-        identity: IdentityHash,
+        identity: RecordKeyHash,
         before: Option<&Service>,
         now: Option<&Service>,
     ) {
@@ -50,7 +50,7 @@ impl HostDigest {
     }
 
     fn root_hash_for_flags(self, flags: u64) -> u64 {
-        let root = if flags & FLAG_WITH_TIMESTAMPS == 0 {
+        let root = if flags & FLAG_HASH_INCLUDES_TIMESTAMPS == 0 {
             self.without_timestamps
         } else {
             self.with_timestamps
@@ -115,7 +115,9 @@ impl Snapshot {
     pub fn host_digests(&self) -> HostDigests {
         let hosts = self.hosts.values().filter_map(|host| {
             let root = host.digest.root_hash_for_flags(0)
-                | host.digest.root_hash_for_flags(FLAG_WITH_TIMESTAMPS);
+                | host
+                    .digest
+                    .root_hash_for_flags(FLAG_HASH_INCLUDES_TIMESTAMPS);
             (root != 0).then(|| {
                 let flags = self.host_digest_flags(host);
                 (
@@ -131,12 +133,12 @@ impl Snapshot {
 
     fn host_digest_flags(&self, host: &HostRecords) -> u64 {
         match self.members.get(&*host.name) {
-            Some(ExpiryPolicy::Membership) => FLAG_WITH_TIMESTAMPS,
-            Some(ExpiryPolicy::Refresh) => 0,
+            Some(RecordExpiryPolicy::Membership) => FLAG_HASH_INCLUDES_TIMESTAMPS,
+            Some(RecordExpiryPolicy::Refresh) => 0,
             // The host is neither a member nor known to be dead. Its records need refreshes, so
             // they are hashed without timestamps.
             None if host.live_records().next().is_some() => 0,
-            None => FLAG_HOST_DOWN | FLAG_WITH_TIMESTAMPS,
+            None => FLAG_HOST_DOWN | FLAG_HASH_INCLUDES_TIMESTAMPS,
         }
     }
 
@@ -189,10 +191,13 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::{CatalogState, Now, RecordAuthor, Status, Timestamp, service::tests::service};
+    use crate::{
+        CatalogState, RecordAuthor, Status, Timestamp, WallAndMonotonicTime,
+        service::tests::service,
+    };
 
-    fn now() -> Now {
-        Now {
+    fn now() -> WallAndMonotonicTime {
+        WallAndMonotonicTime {
             wall: Timestamp::from_unix_nanos(1_000),
             monotonic: Instant::now(),
         }
@@ -202,7 +207,7 @@ mod tests {
     fn state(hostname: &str) -> CatalogState {
         let mut state = CatalogState::new(hostname, "");
         for name in ["a", "b", "c"] {
-            state.mark_member_up(name, ExpiryPolicy::Membership, now());
+            state.mark_member_up(name, RecordExpiryPolicy::Membership, now());
             let record = service(name, "1", 500, Status::Alive);
             state
                 .merge_record(record, RecordAuthor::Peer, now())
@@ -258,7 +263,7 @@ mod tests {
         let mut old = state("a");
         old.mark_member_down("c", now());
         let mut new = CatalogState::new("d", "");
-        new.mark_member_up("d", ExpiryPolicy::Membership, now());
+        new.mark_member_up("d", RecordExpiryPolicy::Membership, now());
         let record = service("d", "1", 500, Status::Alive);
         new.merge_record(record, RecordAuthor::Own, now()).unwrap();
         let comparison = new
@@ -277,7 +282,7 @@ mod tests {
     fn outlines_ignore_refreshes_and_tombstones() {
         let (mut one, mut other) = (CatalogState::new("a", ""), CatalogState::new("b", ""));
         for (state, updated) in [(&mut one, 500), (&mut other, 600)] {
-            state.mark_member_up("go", ExpiryPolicy::Refresh, now());
+            state.mark_member_up("go", RecordExpiryPolicy::Refresh, now());
             let record = service("go", "1", updated, Status::Alive);
             state
                 .merge_record(record, RecordAuthor::Peer, now())

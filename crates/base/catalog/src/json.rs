@@ -18,10 +18,11 @@ pub use encode::{
 mod tests {
     use super::*;
     use crate::{
-        ClaimState, Port, PortAccess, Service, Status, content_hash, service::tests::service,
+        Port, PortReachability, Service, ServicePortOwnership, Status, content_hash,
+        service::tests::service,
     };
 
-    fn with_private_port(access: PortAccess) -> Service {
+    fn with_private_port(access: PortReachability) -> Service {
         let mut record = service("a", "1", 1, Status::Alive);
         record.ports.get_or_insert_default().push(Port {
             kind: "udp".into(),
@@ -29,14 +30,14 @@ mod tests {
             service_port: 9053,
             ip: "172.17.0.2".into(),
             access,
-            claim_state: ClaimState::Holding,
+            claim_state: ServicePortOwnership::Holding,
         });
         record
     }
 
     #[test]
     fn tunneled_port_is_gossiped_with_an_unroutable_type() {
-        let record = with_private_port(PortAccess::Tunnel);
+        let record = with_private_port(PortReachability::Tunnel);
         let encoded = encode_service(&record);
         let entry = r#"{"Type":"tunnel-udp-9053","Port":53,"ServicePort":0,"IP":"172.17.0.2"}]"#;
         assert!(
@@ -55,23 +56,26 @@ mod tests {
 
     #[test]
     fn private_ports_are_encoded_under_their_own_key() {
-        let local = with_private_port(PortAccess::Local);
+        let local = with_private_port(PortReachability::Local);
         let encoded = encode_service(&local);
         let public = encode_service(&service("a", "1", 1, Status::Alive));
         let private =
             r#","PrivatePorts":[{"Type":"udp","Port":53,"ServicePort":9053,"IP":"172.17.0.2"}]"#;
         assert_eq!(encoded.replace(private, ""), public);
         assert_eq!(decode_service(encoded.as_bytes()).unwrap(), local);
-        let document = serde_json::to_string(&with_private_port(PortAccess::Tunnel));
+        let document = serde_json::to_string(&with_private_port(PortReachability::Tunnel));
         assert_eq!(document.unwrap(), encoded);
     }
 
     #[test]
     fn content_hash_equals_that_of_an_agent_without_private_ports() {
-        for access in [PortAccess::Tunnel, PortAccess::Local] {
+        for access in [PortReachability::Tunnel, PortReachability::Local] {
             let record = with_private_port(access);
             let mut understood = record.clone();
-            let entries = record.port_list().iter().filter_map(Port::to_gossip_entry);
+            let entries = record
+                .port_list()
+                .iter()
+                .filter_map(Port::to_gossip_port_entry);
             understood.ports = Some(entries.map(|entry| entry.into_owned()).collect());
             assert_eq!(content_hash(&record), content_hash(&understood));
         }
@@ -79,7 +83,8 @@ mod tests {
 
     #[test]
     fn waiting_port_is_gossiped_with_an_unroutable_type() {
-        let record = with_private_port(PortAccess::Tunnel).with_claim_state(ClaimState::Waiting);
+        let record = with_private_port(PortReachability::Tunnel)
+            .with_service_port_ownership(ServicePortOwnership::Waiting);
         let encoded = encode_service(&record);
         for kind in ["waiting-tcp-8080", "waiting-tunnel-udp-9053"] {
             assert!(
@@ -94,14 +99,18 @@ mod tests {
 
     #[test]
     fn every_claim_state_survives_gossip_and_the_api() {
-        for claim_state in [ClaimState::Holding, ClaimState::Acting, ClaimState::Waiting] {
-            for access in [PortAccess::Public, PortAccess::Local] {
-                let record = with_private_port(access).with_claim_state(claim_state);
+        for claim_state in [
+            ServicePortOwnership::Holding,
+            ServicePortOwnership::Acting,
+            ServicePortOwnership::Waiting,
+        ] {
+            for access in [PortReachability::Public, PortReachability::Local] {
+                let record = with_private_port(access).with_service_port_ownership(claim_state);
                 let document = serde_json::to_string(&record).unwrap();
                 assert!(document.contains(r#""Type":"tcp","Port":32768,"ServicePort":8080"#));
                 assert_eq!(
                     document.contains("Standing"),
-                    claim_state != ClaimState::Holding
+                    claim_state != ServicePortOwnership::Holding
                 );
                 for encoded in [encode_service(&record), document] {
                     assert_eq!(decode_service(encoded.as_bytes()).unwrap(), record);
@@ -113,14 +122,16 @@ mod tests {
     #[test]
     fn content_hash_equals_that_of_an_agent_without_claim_states() {
         let plain = service("a", "1", 1, Status::Alive);
-        let acting = plain.clone().with_claim_state(ClaimState::Acting);
+        let acting = plain
+            .clone()
+            .with_service_port_ownership(ServicePortOwnership::Acting);
         assert_eq!(content_hash(&acting), content_hash(&plain));
         assert!(acting.supersedes(&plain), "a copy without the key loses");
 
         let mut understood = plain.clone();
         let entry = &mut understood.ports.get_or_insert_default()[0];
         (entry.kind, entry.service_port) = ("waiting-tcp-8080".into(), 0);
-        let waiting = plain.with_claim_state(ClaimState::Waiting);
+        let waiting = plain.with_service_port_ownership(ServicePortOwnership::Waiting);
         assert_eq!(content_hash(&waiting), content_hash(&understood));
     }
 

@@ -1,8 +1,9 @@
 //! The service model of a sidecar cluster and its replicated state.
 //!
-//! This crate uses no sockets, clocks or environment variables. Its inputs are the time ([`Now`])
-//! and instance records ([`Service`]). Its outputs are immutable [`Snapshot`]s that share
-//! structure. Only the [`json`] module knows the JSON format of Go Sidecar and its clients.
+//! This crate uses no sockets, clocks or environment variables. Its inputs are the time
+//! ([`WallAndMonotonicTime`]) and instance records ([`Service`]). Its outputs are immutable
+//! [`Snapshot`]s that share structure. Only the [`json`] module knows the JSON format of Go Sidecar
+//! and its clients.
 //!
 //! The record lifecycle, merge order and lifespans follow Go Sidecar, with one deliberate
 //! difference. When a host dies or a record expires, snapshots show a tombstone (a *derived* one),
@@ -39,9 +40,12 @@ pub mod template_context;
 mod timestamp;
 mod tunnel;
 
-pub use address_ownership::{AddressOwnership, BridgePort, NetworkNamespace, PrivateContainer};
-pub use change::{AddressChange, Change};
-pub use claims::{ClaimantGroup, PortClaim};
+pub use address_ownership::{
+    BridgeMemberInterface, ContainerIpOwnershipEvidence, ContainerWithPrivatePorts,
+    NetworkNamespace,
+};
+pub use change::{AddressChange, CatalogInstanceChange};
+pub use claims::{PortClaimantFilter, ServicePortClaim};
 pub use departed::{DEPARTED_HOST_LIFESPAN, DepartedHost, DepartureKind};
 pub use digest::{
     BUCKET_BITMAP_BYTES, BUCKET_COUNT, BucketSet, DIGEST_BYTES, Digest, bucket_of, content_hash,
@@ -54,20 +58,22 @@ pub use homes::{
     Home, HomeDecision, HomeDecisionMetadata, HomeError, HomeReason, Homes, SERVICES_WITH_HOME_MAX,
 };
 pub use host_digest::{HOST_DIGEST_BYTES, HostDigestComparison, HostDigests};
-pub use load::{HostLoad, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
+pub use load::{HostInstanceAndPortCounts, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX};
 pub use local_host::LocalHost;
-pub use local_projects::{LocalComposeStatus, PlacementStatus, UnplacedContainer};
+pub use local_projects::{
+    LocalComposeContainerIssues, ServiceHostAssignment, UnmanagedComposeContainer,
+};
 pub use locality::{Locality, LocalityPolicy};
-pub use member_kind::{ExpiryPolicy, MemberKind};
-pub use port::{ClaimState, Port, PortAccess, Protocol};
+pub use member_kind::{MemberImplementation, RecordExpiryPolicy};
+pub use port::{Port, PortReachability, Protocol, ServicePortOwnership};
 pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
-pub use silent::{SILENT_HOST_GRACE_PERIOD, SilenceStage, SilentHost};
+pub use silent::{HostDeathGraceStage, SILENT_HOST_GRACE_PERIOD, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{
-    CatalogState, FUTURE_CLOCK_SKEW_MAX, MergeOutcome, Now, RecordAuthor, RecordRejection,
-    TOMBSTONES_PER_HOST_MAX, UNREFRESHED_RECORD_AGE_MAX,
+    CatalogState, FUTURE_CLOCK_SKEW_MAX, MergeOutcome, RecordAuthor, RecordRejection,
+    TOMBSTONES_PER_HOST_MAX, UNREFRESHED_RECORD_AGE_MAX, WallAndMonotonicTime,
 };
 pub use sticky::StickyMode;
 pub use tags::Tags;
 pub use timestamp::{InvalidTimestamp, Timestamp};
-pub use tunnel::{GuestAccess, TunnelAuthConfig, TunnelHost, TunnelKey};
+pub use tunnel::{GuestTunnelAuthorization, TunnelAuthConfig, TunnelHost, TunnelKey};

@@ -21,14 +21,14 @@ pub const PORTS_PER_HOST_MAX: usize = 32_768;
 
 /// The number of existing instances on a host, and of their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct HostLoad {
+pub struct HostInstanceAndPortCounts {
     /// Number of instances.
     pub instances: usize,
     /// Total number of ports of those instances.
     pub ports: usize,
 }
 
-impl HostLoad {
+impl HostInstanceAndPortCounts {
     /// Counts an instance with this many ports.
     pub fn add_instance(&mut self, ports: usize) {
         self.instances += 1;
@@ -54,17 +54,19 @@ impl HostLoad {
 
 /// Sort key that decides which instances keep their ports when a host exceeds its port limit: those
 /// with the fewest ports first, then the oldest, then by ID.
-pub(crate) type PortLimitRank<'a> = (usize, Timestamp, &'a str);
+pub(crate) type PortRetentionSortKey<'a> = (usize, Timestamp, &'a str);
 
-pub(crate) fn port_limit_rank(record: &Service) -> PortLimitRank<'_> {
+pub(crate) fn port_retention_sort_key(record: &Service) -> PortRetentionSortKey<'_> {
     (record.port_list().len(), record.created, &record.id)
 }
 
-/// Sorts the records by [`PortLimitRank`], and returns the first one whose ports exceed the host's
-/// port limit.
-pub(crate) fn first_beyond_port_limit(mut records: Vec<&Arc<Service>>) -> Option<&Arc<Service>> {
-    records.sort_unstable_by_key(|&record| port_limit_rank(record));
-    let mut load = HostLoad::default();
+/// Sorts the records by [`PortRetentionSortKey`], and returns the first one whose ports exceed the
+/// host's port limit.
+pub(crate) fn first_record_beyond_port_limit(
+    mut records: Vec<&Arc<Service>>,
+) -> Option<&Arc<Service>> {
+    records.sort_unstable_by_key(|&record| port_retention_sort_key(record));
+    let mut load = HostInstanceAndPortCounts::default();
     records.into_iter().find(|record| {
         load.add_instance(record.port_list().len());
         !load.has_capacity_for_ports(0)

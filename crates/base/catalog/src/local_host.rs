@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
-    AddressOwnership, Homes, LocalComposeStatus, NetworkNamespace, Port, PrivateContainer,
-    Protocol, Service, TunnelAuthConfig, TunnelKey,
+    ContainerIpOwnershipEvidence, ContainerWithPrivatePorts, Homes, LocalComposeContainerIssues,
+    NetworkNamespace, Port, Protocol, Service, TunnelAuthConfig, TunnelKey,
 };
 
 /// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
@@ -57,7 +57,7 @@ pub struct LocalHost {
     /// Whether this host connects to other hosts only through tunnels (`SIDECAR_PRIVATE`).
     pub is_private: bool,
     /// Containers with private ports, by the ID of their instances.
-    pub containers: BTreeMap<String, PrivateContainer>,
+    pub containers: BTreeMap<String, ContainerWithPrivatePorts>,
     /// Addresses that this host announces for the DNS names in its static file, by lower-case name.
     pub static_addresses: BTreeMap<String, IpAddr>,
     /// The DNS names in `static_addresses` that refer to this host itself and resolve to a loopback
@@ -77,13 +77,13 @@ pub struct LocalHost {
     pub awaits_homes: bool,
     /// The Compose containers on this host that may need an operator's attention. A service that is
     /// reported here is not also listed in `plain_compose_services`.
-    pub projects: LocalComposeStatus,
+    pub projects: LocalComposeContainerIssues,
 }
 
 impl LocalHost {
     /// Whether `ip` is the bind address or the address of a local bridge. Such an address does not
     /// identify this host, because other hosts may have the same one.
-    pub fn is_host_local_address(&self, ip: IpAddr) -> bool {
+    pub fn is_bind_or_bridge_address(&self, ip: IpAddr) -> bool {
         self.address != Some(ip) && (self.bind == Some(ip) || self.bridge_addresses.contains(&ip))
     }
 
@@ -107,12 +107,20 @@ impl LocalHost {
 
     /// Returns the evidence that the container behind a local instance's port still owns its
     /// address; `None` for a port of the host itself.
-    pub fn address_ownership(&self, service: &Service, port: &Port) -> Option<AddressOwnership> {
-        let ip =
-            Service::port_ip_address(port).filter(|ip| port.is_private() && !ip.is_loopback())?;
+    pub fn container_ip_ownership_evidence(
+        &self,
+        service: &Service,
+        port: &Port,
+    ) -> Option<ContainerIpOwnershipEvidence> {
+        let ip = Service::port_ip_address(port)
+            .filter(|ip| port.has_host_only_address() && !ip.is_loopback())?;
         let container = self.containers.get(&service.id);
         let container = container.filter(|container| container.ip == ip);
-        Some(container.map_or(AddressOwnership::Unknown, |container| container.residence))
+        Some(
+            container.map_or(ContainerIpOwnershipEvidence::Unknown, |container| {
+                container.residence
+            }),
+        )
     }
 
     /// Returns the local containers that can only be reached from inside their own network

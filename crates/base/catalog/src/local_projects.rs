@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// This host's Compose containers that may need an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct LocalComposeStatus {
+pub struct LocalComposeContainerIssues {
     /// Running containers that were not started as part of the services assigned to this host,
     /// keyed by `PROJECT/SERVICE`.
-    pub uncovered: BTreeMap<String, UnplacedContainer>,
+    pub uncovered: BTreeMap<String, UnmanagedComposeContainer>,
     /// Services for which a stand-in (the local placeholder for a remote service) may still be
     /// waiting, by `PROJECT/SERVICE`. Each maps to all known services of its project.
     pub pending: BTreeMap<String, BTreeSet<String>>,
@@ -28,20 +28,20 @@ pub struct LocalComposeStatus {
 /// A running Compose container that was not started as part of this host's placement (the services
 /// assigned to it).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnplacedContainer {
+pub struct UnmanagedComposeContainer {
     /// The container's name.
     pub container: String,
     /// Whether the container may store data.
     pub has_data: bool,
     /// Whether the container's service is assigned to this host, to another one, or to none.
-    pub placement_status: PlacementStatus,
+    pub placement_status: ServiceHostAssignment,
 }
 
 /// Whether a running container's service is assigned to this host, to another host, or to none. In
 /// all variants but `Tool`, the container was started without the override file that `sidecar
 /// compose` generates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PlacementStatus {
+pub enum ServiceHostAssignment {
     /// The service is assigned to this host.
     PlacedHere,
     /// The service is assigned to other hosts.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The software that a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum MemberKind {
+pub enum MemberImplementation {
     /// An agent of this implementation.
     Ours,
     /// Go Sidecar: it drops records that are not refreshed, and does not support digests.
@@ -16,7 +16,7 @@ pub enum MemberKind {
 
 /// The rule that decides how long a host's records stay valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExpiryPolicy {
+pub enum RecordExpiryPolicy {
     /// Records are valid as long as their host is a member. Applies to agents of this
     /// implementation.
     Membership,
@@ -25,12 +25,12 @@ pub enum ExpiryPolicy {
     Refresh,
 }
 
-impl MemberKind {
+impl MemberImplementation {
     /// Returns the policy by which the records of this kind of member expire.
-    pub fn expiry_policy(self) -> ExpiryPolicy {
+    pub fn expiry_policy(self) -> RecordExpiryPolicy {
         match self {
-            Self::Ours => ExpiryPolicy::Membership,
-            Self::Go | Self::Foreign => ExpiryPolicy::Refresh,
+            Self::Ours => RecordExpiryPolicy::Membership,
+            Self::Go | Self::Foreign => RecordExpiryPolicy::Refresh,
         }
     }
 }

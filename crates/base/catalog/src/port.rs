@@ -21,10 +21,10 @@ use std::{borrow::Cow, net::IpAddr};
 use serde::{Deserialize, Serialize};
 
 /// Prefix of a tunnelled port's type in gossip.
-const TUNNEL_TYPE_PREFIX: &str = "tunnel-";
-/// Prefix of a port's type in gossip if its claim is [`ClaimState::Waiting`]. If the type also has
-/// [`TUNNEL_TYPE_PREFIX`], this prefix comes first.
-const WAITING_TYPE_PREFIX: &str = "waiting-";
+const TUNNEL_PORT_TYPE_PREFIX: &str = "tunnel-";
+/// Prefix of a port's type in gossip if its claim is [`ServicePortOwnership::Waiting`]. If the type
+/// also has [`TUNNEL_PORT_TYPE_PREFIX`], this prefix comes first.
+const WAITING_CLAIM_PORT_TYPE_PREFIX: &str = "waiting-";
 
 /// Transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -68,15 +68,15 @@ pub struct Port {
     /// IP address or DNS name at which the instance listens; empty in records of very old peers.
     pub ip: String,
     /// How other hosts can reach the port.
-    pub access: PortAccess,
+    pub access: PortReachability,
     /// State of the port's ServicePort claim, as decided by the instance's own host.
-    pub claim_state: ClaimState,
+    pub claim_state: ServicePortOwnership,
 }
 
 /// Whether a service gets to use the ServicePort that it claims. The variants are ordered from
 /// strongest to weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum ClaimState {
+pub enum ServicePortOwnership {
     /// The service owns the ServicePort. Claims from older agents and Go Sidecar always have this
     /// state.
     #[default]
@@ -91,7 +91,7 @@ pub enum ClaimState {
     Waiting,
 }
 
-impl ClaimState {
+impl ServicePortOwnership {
     /// Value of the JSON key `Standing`; `None` for a port that holds its ServicePort, which omits
     /// the key.
     pub(crate) fn name(self) -> Option<&'static str> {
@@ -112,7 +112,7 @@ impl ClaimState {
 
 /// How other hosts can reach a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum PortAccess {
+pub enum PortReachability {
     /// Every host can connect to the port's address.
     #[default]
     Public,
@@ -142,26 +142,26 @@ impl Port {
     /// default. The record does not say whether Docker or the user chose it.
     pub(crate) fn is_ephemeral(&self) -> bool {
         const EPHEMERAL_PORT_MIN: u16 = 32_768;
-        !self.is_private() && self.port >= EPHEMERAL_PORT_MIN
+        !self.has_host_only_address() && self.port >= EPHEMERAL_PORT_MIN
     }
 
     /// Whether the port's address is valid only on the instance's host, as that of a container
     /// without a published port.
-    pub fn is_private(&self) -> bool {
-        self.access != PortAccess::Public
+    pub fn has_host_only_address(&self) -> bool {
+        self.access != PortReachability::Public
     }
 
     /// Whether this is a tunnel to a port that is published only on a loopback address.
     pub fn is_tunnel_to_loopback(&self) -> bool {
         let is_loopback = || self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        self.access == PortAccess::Tunnel && self.service_port != 0 && is_loopback()
+        self.access == PortReachability::Tunnel && self.service_port != 0 && is_loopback()
     }
 
     /// Whether this is a *named* port: a private port without a ServicePort. Clients connect to
     /// `SERVICE:PORT`, and a local stand-in container forwards the connection. Older versions do
     /// not route such ports.
     pub fn is_routed_by_name(&self) -> bool {
-        self.is_private() && self.service_port == 0
+        self.has_host_only_address() && self.service_port == 0
     }
 
     /// Whether proxies route clients to this port, by a ServicePort or by name.
@@ -170,38 +170,42 @@ impl Port {
     }
 
     /// Returns the port's entry in the gossiped `Ports` list, if it has one.
-    pub(crate) fn to_gossip_entry(&self) -> Option<Cow<'_, Self>> {
+    pub(crate) fn to_gossip_port_entry(&self) -> Option<Cow<'_, Self>> {
         let tunnel = match self.access {
-            PortAccess::Public if self.claim_state != ClaimState::Waiting => {
+            PortReachability::Public if self.claim_state != ServicePortOwnership::Waiting => {
                 return Some(Cow::Borrowed(self));
             }
-            PortAccess::Public => "",
-            PortAccess::Tunnel => TUNNEL_TYPE_PREFIX,
-            PortAccess::Local => return None,
+            PortReachability::Public => "",
+            PortReachability::Tunnel => TUNNEL_PORT_TYPE_PREFIX,
+            PortReachability::Local => return None,
         };
         let (waiting, claim_state) = match self.claim_state {
-            ClaimState::Waiting => (WAITING_TYPE_PREFIX, ClaimState::Holding),
+            ServicePortOwnership::Waiting => (
+                WAITING_CLAIM_PORT_TYPE_PREFIX,
+                ServicePortOwnership::Holding,
+            ),
             claim_state => ("", claim_state),
         };
         Some(Cow::Owned(Self {
             kind: format!("{waiting}{tunnel}{}-{}", self.kind, self.service_port),
             service_port: 0,
-            access: PortAccess::Public,
+            access: PortReachability::Public,
             claim_state,
             ..self.clone()
         }))
     }
 
-    /// Returns the port for an entry in `Ports`: the inverse of [`Self::to_gossip_entry`].
-    pub(crate) fn from_gossip_entry(entry: Self) -> Self {
+    /// Returns the port for an entry in `Ports`: the inverse of [`Self::to_gossip_port_entry`].
+    pub(crate) fn from_gossip_port_entry(entry: Self) -> Self {
         let unwrapped = || {
-            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_TYPE_PREFIX) {
-                Some(kind) => (ClaimState::Waiting, kind),
+            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_CLAIM_PORT_TYPE_PREFIX)
+            {
+                Some(kind) => (ServicePortOwnership::Waiting, kind),
                 None => (entry.claim_state, &*entry.kind),
             };
-            let (access, kind) = match kind.strip_prefix(TUNNEL_TYPE_PREFIX) {
-                Some(kind) => (PortAccess::Tunnel, kind),
-                None => (PortAccess::Public, kind),
+            let (access, kind) = match kind.strip_prefix(TUNNEL_PORT_TYPE_PREFIX) {
+                Some(kind) => (PortReachability::Tunnel, kind),
+                None => (PortReachability::Public, kind),
             };
             let (kind, service_port) = kind.split_once('-')?;
             let port = Self {
@@ -213,7 +217,7 @@ impl Port {
             };
             // Decode the entry only if encoding the port reproduces it exactly. Otherwise keep it
             // as it is, so that the record is relayed unchanged.
-            (*port.to_gossip_entry()? == entry).then_some(port)
+            (*port.to_gossip_port_entry()? == entry).then_some(port)
         };
         unwrapped().unwrap_or(entry)
     }

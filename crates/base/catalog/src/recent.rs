@@ -15,7 +15,7 @@ const RECORDS_PER_RETAINED_CHANGE: usize = 8;
 
 /// A node in the linked list of recent changes. It identifies a record that was stored or removed.
 #[derive(Debug)]
-pub(crate) struct RecentChange {
+pub(crate) struct RecordChangeLogNode {
     host: Arc<str>,
     id: Arc<str>,
     older: Option<Arc<Self>>,
@@ -23,7 +23,7 @@ pub(crate) struct RecentChange {
     length: usize,
 }
 
-impl RecentChange {
+impl RecordChangeLogNode {
     /// Prepends a change to the list. `records` is the number of records that the host has.
     pub(crate) fn push(
         list: &mut Option<Arc<Self>>,
@@ -47,7 +47,7 @@ impl RecentChange {
     /// Returns the host and ID of each record that changed between two versions of the list.
     /// Returns `None` if `newer` does not extend `older`, for example because the list was
     /// restarted.
-    pub(crate) fn changed_between<'a>(
+    pub(crate) fn record_keys_changed_between<'a>(
         older: Option<&Arc<Self>>,
         newer: Option<&'a Arc<Self>>,
     ) -> Option<BTreeSet<(&'a str, &'a str)>> {

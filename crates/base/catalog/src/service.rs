@@ -9,7 +9,7 @@ use std::{fmt, net::IpAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClaimState, LocalityPolicy, Port, Protocol, Tags, Timestamp};
+use crate::{LocalityPolicy, Port, Protocol, ServicePortOwnership, Tags, Timestamp};
 
 /// Health of an instance. The numbers are those on the wire and keep Go Sidecar's order.
 #[derive(
@@ -175,23 +175,25 @@ impl Service {
 
     /// The ports that other hosts can connect to without a tunnel.
     pub fn public_ports(&self) -> impl Iterator<Item = &Port> {
-        self.port_list().iter().filter(|port| !port.is_private())
+        self.port_list()
+            .iter()
+            .filter(|port| !port.has_host_only_address())
     }
 
     /// Returns the entry that carries the tags in the gossiped `Ports` list, if they are sent that
     /// way.
-    pub(crate) fn tags_gossip_entry(&self) -> Option<Port> {
-        let entry = self.tags.to_gossip_entry()?;
+    pub(crate) fn tags_as_gossip_port_entry(&self) -> Option<Port> {
+        let entry = self.tags.to_gossip_port_entry()?;
         let mut ports = self.ports.as_ref()?.iter();
         ports
-            .all(|port| port.access != crate::PortAccess::Local)
+            .all(|port| port.access != crate::PortReachability::Local)
             .then_some(entry)
     }
 
     /// Name of the instance's Compose project, if it is [part of one](Tags::is_in_project).
-    pub fn project(&self) -> Option<&str> {
+    pub fn compose_project_name(&self) -> Option<&str> {
         let (project, _) = self.name.rsplit_once('/')?;
-        self.tags.is_in_project().then_some(project)
+        self.tags.is_in_compose_project().then_some(project)
     }
 
     /// Parses the `proxy_mode` field. Returns `None` if the mode is unknown.
@@ -214,7 +216,7 @@ impl Service {
     pub fn has_port_without_tunnel(&self) -> bool {
         self.port_list()
             .iter()
-            .any(|port| port.access == crate::PortAccess::Local)
+            .any(|port| port.access == crate::PortReachability::Local)
     }
 
     /// Whether the instance has an ephemeral port, which Docker may give to another container after
@@ -237,7 +239,7 @@ impl Service {
 
     /// Returns the record with this claim state for all its ServicePorts.
     #[must_use]
-    pub fn with_claim_state(mut self, claim_state: ClaimState) -> Self {
+    pub fn with_service_port_ownership(mut self, claim_state: ServicePortOwnership) -> Self {
         let ports = self.ports.iter_mut().flatten();
         for port in ports.filter(|port| port.service_port != 0) {
             port.claim_state = claim_state;
@@ -269,11 +271,11 @@ impl Service {
 
     /// Returns whether any field but the timestamp differs.
     pub fn differs_ignoring_timestamp(&self, other: &Self) -> bool {
-        self.status != other.status || !self.has_same_content(other)
+        self.status != other.status || !self.eq_ignoring_status_and_timestamp(other)
     }
 
     /// Returns whether all fields but status and timestamp are equal.
-    pub fn has_same_content(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_status_and_timestamp(&self, other: &Self) -> bool {
         let Self {
             id,
             name,
@@ -317,7 +319,7 @@ impl Service {
                 return Err(InvalidService::Empty { field });
             }
         }
-        let tags_entry = self.tags.to_gossip_entry();
+        let tags_entry = self.tags.to_gossip_port_entry();
         let ports = self.port_list().iter().chain(&tags_entry);
         let length = ports.clone().count();
         if length > PORTS_PER_INSTANCE_MAX {
@@ -378,8 +380,8 @@ pub(crate) mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".into(),
-                access: crate::PortAccess::Public,
-                claim_state: ClaimState::Holding,
+                access: crate::PortReachability::Public,
+                claim_state: ServicePortOwnership::Holding,
             }]),
             updated: Timestamp::from_unix_nanos(updated),
             proxy_mode: "http".into(),

@@ -24,11 +24,11 @@ use crate::Service;
 pub const SILENT_HOST_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time allowed for a host that was wrongly declared dead to refute that in gossip.
-const DEATH_REFUTATION_WINDOW: Duration = Duration::from_secs(2);
+const FALSE_DEATH_REFUTATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SilenceStage {
+pub enum HostDeathGraceStage {
     /// The report of the host's death may be false. A host that returns from an outage gossips that
     /// the hosts it could not reach are dead.
     Alleged,
@@ -44,17 +44,17 @@ pub struct SilentHost {
     /// The host's alive and draining instances, as readers saw them before its death.
     pub instances: Vec<Arc<Service>>,
     /// Current stage of the grace period.
-    pub stage: SilenceStage,
+    pub stage: HostDeathGraceStage,
     /// Time at which this agent learned that the host was declared dead.
     pub since: Instant,
 }
 
 impl SilentHost {
     /// When the current stage ends.
-    pub(crate) fn deadline(&self) -> Instant {
+    pub(crate) fn grace_stage_deadline(&self) -> Instant {
         match self.stage {
-            SilenceStage::Alleged => self.since + DEATH_REFUTATION_WINDOW,
-            SilenceStage::Confirmed => self.since + SILENT_HOST_GRACE_PERIOD,
+            HostDeathGraceStage::Alleged => self.since + FALSE_DEATH_REFUTATION_WINDOW,
+            HostDeathGraceStage::Confirmed => self.since + SILENT_HOST_GRACE_PERIOD,
         }
     }
 }

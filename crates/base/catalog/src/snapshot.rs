@@ -14,12 +14,12 @@ use std::{
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use crate::{
-    BucketSet, DepartedHost, Digest, ExpiryPolicy, HostLoad, Locality, Service, SilentHost,
-    Timestamp, TunnelHost, bucket_of,
-    digest::IdentityHash,
+    BucketSet, DepartedHost, Digest, HostInstanceAndPortCounts, Locality, RecordExpiryPolicy,
+    Service, SilentHost, Timestamp, TunnelHost, bucket_of,
+    digest::RecordKeyHash,
     entry::{HostMembership, RecordEntry},
     host_digest::HostDigest,
-    recent::RecentChange,
+    recent::RecordChangeLogNode,
 };
 
 /// The records of one host.
@@ -41,9 +41,9 @@ pub struct HostRecords {
     pub(crate) digest: HostDigest,
     /// The number of the host's instances that are not tombstones, and of their ports. Ports that
     /// are hidden because of the port limit count too.
-    pub(crate) load: HostLoad,
-    /// The first record, in `port_limit_rank` order, whose ports are hidden because the host
-    /// exceeds its port limit. The ports of all later records are hidden too.
+    pub(crate) load: HostInstanceAndPortCounts,
+    /// The first record, in `port_retention_sort_key` order, whose ports are hidden because the
+    /// host exceeds its port limit. The ports of all later records are hidden too.
     pub(crate) first_over_port_limit: Option<Arc<Service>>,
     /// Whether changes may have affected `first_over_port_limit`, so that it must be recomputed.
     pub(crate) needs_port_limit_check: bool,
@@ -59,7 +59,7 @@ impl HostRecords {
             tombstones: RedBlackTreeSetSync::new_sync(),
             entries: RedBlackTreeMapSync::new_sync(),
             digest: HostDigest::default(),
-            load: HostLoad::default(),
+            load: HostInstanceAndPortCounts::default(),
             first_over_port_limit: None,
             needs_port_limit_check: false,
         }
@@ -73,23 +73,23 @@ impl HostRecords {
     }
 
     /// Returns the instance with this ID, as [`HostRecords::services`] shows it.
-    pub fn service(&self, id: &str) -> Option<&Arc<Service>> {
+    pub fn instance_by_id(&self, id: &str) -> Option<&Arc<Service>> {
         self.entries.get(id).map(RecordEntry::visible_record)
     }
 
     /// Returns the records as their own host wrote them, ordered by ID. Omits records that have
     /// expired, and all live records if the host is dead.
-    pub fn records_as_written(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn records_as_announced(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
             .entries
             .values()
-            .filter(|entry| !entry.is_derived_tombstone());
+            .filter(|entry| !entry.is_tombstoned_by_expiry_or_host_down());
         written.map(|entry| &entry.record)
     }
 
-    /// Records of [`HostRecords::records_as_written`] that are not tombstones.
+    /// Records of [`HostRecords::records_as_announced`] that are not tombstones.
     pub fn live_records(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.records_as_written()
+        self.records_as_announced()
             .filter(|record| !record.is_tombstone())
     }
 }
@@ -106,7 +106,7 @@ pub struct Snapshot {
     pub hosts: RedBlackTreeMapSync<Arc<str>, Arc<HostRecords>>,
     /// The gossip members that are not known to be dead, including this host. Each name maps to the
     /// policy by which that member's records expire.
-    pub members: RedBlackTreeMapSync<Arc<str>, ExpiryPolicy>,
+    pub members: RedBlackTreeMapSync<Arc<str>, RecordExpiryPolicy>,
     /// Former members, by name. None of them is in `members`.
     pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
     /// Hosts that were just declared dead and may still return, by name.
@@ -127,7 +127,7 @@ pub struct Snapshot {
     pub cluster_name: Arc<str>,
     /// Name of the host that made the snapshot.
     pub hostname: Arc<str>,
-    pub(crate) recent: Option<Arc<RecentChange>>,
+    pub(crate) recent: Option<Arc<RecordChangeLogNode>>,
 }
 
 /// The old and new version of an instance that differs between two snapshots. At least one is
@@ -190,7 +190,7 @@ impl Snapshot {
 
     /// Returns the last known instances of hosts that were just declared dead and may still return.
     /// [`Snapshot::services`] lists the same instances as tombstones.
-    pub fn silent_instances(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn instances_of_silent_hosts(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.silent.values().flat_map(|host| &host.instances)
     }
 
@@ -207,7 +207,7 @@ impl Snapshot {
 
     /// Whether an instance of [`Snapshot::services_including_departed`] is a tombstone only because
     /// its host is dead.
-    pub fn is_lost_with_dead_host(&self, instance: &Service) -> bool {
+    pub fn is_tombstoned_by_host_death(&self, instance: &Service) -> bool {
         if !instance.is_tombstone() {
             return false;
         }
@@ -221,20 +221,20 @@ impl Snapshot {
         let records = self
             .hosts
             .values()
-            .flat_map(|host| host.records_as_written());
+            .flat_map(|host| host.records_as_announced());
         records.filter(|record| buckets.contains(&bucket_of(record)))
     }
 
     /// Returns the instance with this host and ID.
-    pub fn service(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
-        self.hosts.get(hostname)?.service(id)
+    pub fn instance_by_host_and_id(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+        self.hosts.get(hostname)?.instance_by_id(id)
     }
 
     /// Returns an instance's record as its own host wrote it; `None` if it is unknown, has expired,
     /// or its host is down.
-    pub fn record_as_written(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
+    pub fn record_as_announced(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         let entry = self.hosts.get(hostname)?.entries.get(id)?;
-        (!entry.is_derived_tombstone()).then_some(&entry.record)
+        (!entry.is_tombstoned_by_expiry_or_host_down()).then_some(&entry.record)
     }
 
     /// Returns the digest's root hash without this host's own records. Agents that do not count
@@ -243,8 +243,8 @@ impl Snapshot {
     pub fn digest_root_of_other_hosts(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
-            let identity = IdentityHash::new(&self.hostname, id);
-            entry.digest_hash(identity, HostMembership::Up(ExpiryPolicy::Membership))
+            let identity = RecordKeyHash::new(&self.hostname, id);
+            entry.digest_hash(identity, HostMembership::Up(RecordExpiryPolicy::Membership))
         });
         own.fold(self.digest.root_hash(), |root, hash| root ^ hash)
     }
@@ -260,7 +260,10 @@ impl Snapshot {
     /// ordered by host and ID. If there were only a few changes, the cost does not depend on the
     /// size of the catalog.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
-        match RecentChange::changed_between(older.recent.as_ref(), self.recent.as_ref()) {
+        match RecordChangeLogNode::record_keys_changed_between(
+            older.recent.as_ref(),
+            self.recent.as_ref(),
+        ) {
             Some(changed) => self.diff_instances(older, &changed),
             None => self.diff_by_full_scan(older),
         }
@@ -272,8 +275,8 @@ impl Snapshot {
         changed: &BTreeSet<(&str, &str)>,
     ) -> Vec<InstanceDiff<'a>> {
         let differences = changed.iter().map(|(host, id)| InstanceDiff {
-            before: older.service(host, id),
-            after: self.service(host, id),
+            before: older.instance_by_host_and_id(host, id),
+            after: self.instance_by_host_and_id(host, id),
         });
         let differs = |difference: &InstanceDiff<'_>| match (difference.before, difference.after) {
             (Some(before), Some(after)) => !Arc::ptr_eq(before, after),

@@ -25,12 +25,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use self::{deadlines::Deadlines, host_update::HostUpdate};
+use self::{deadlines::ExpiryDeadlines, host_update::HostRecordsUpdate};
 use crate::{
-    Change, ExpiryPolicy, HostRecords, Locality, PortClaim, Service, Snapshot, Status,
-    TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
-    claims::{ClaimIndex, ClaimantGroup},
-    entry::{HostMembership, RecordEntry, RecordValidity, lifespan_without_refresh},
+    CatalogInstanceChange, HostRecords, Locality, RecordExpiryPolicy, Service, ServicePortClaim,
+    Snapshot, Status, TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
+    claims::{PortClaimantFilter, ServicePortClaimIndex},
+    entry::{HostMembership, RecordEntry, RecordFreshness, lifespan_without_refresh},
 };
 
 /// Maximum number of tombstones kept for one host. The oldest are dropped first.
@@ -50,7 +50,7 @@ pub const FUTURE_CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 /// The current time on both clocks. Record timestamps are compared with the wall clock, and ages
 /// are measured with the monotonic clock.
 #[derive(Debug, Clone, Copy)]
-pub struct Now {
+pub struct WallAndMonotonicTime {
     /// Wall-clock time.
     pub wall: Timestamp,
     /// Time on the monotonic clock.
@@ -67,8 +67,8 @@ pub enum RecordAuthor {
     ///
     /// If the stored instance is draining and the record reports it as alive, the instance stays
     /// draining. Go Sidecar never gossips a drain, so its next refresh would otherwise undo the
-    /// drain. This rule does not apply to hosts under [`ExpiryPolicy::Membership`], which announce
-    /// both the start and the end of a drain.
+    /// drain. This rule does not apply to hosts under [`RecordExpiryPolicy::Membership`], which
+    /// announce both the start and the end of a drain.
     Peer,
     /// The instance's own host sent the record. It is treated as for `Peer`, with one exception: a
     /// record of an unknown instance is accepted even if it is no newer than
@@ -81,7 +81,7 @@ pub enum RecordAuthor {
 pub enum MergeOutcome {
     /// The record was new. The change is `None` when only the timestamp changed, or when the change
     /// is invisible because the host is dead.
-    New(Option<Change>),
+    New(Option<CatalogInstanceChange>),
     /// The state already holds the same or a newer record.
     Known,
 }
@@ -113,8 +113,8 @@ pub enum RecordRejection {
 #[derive(Debug, Clone)]
 pub struct CatalogState {
     view: Snapshot,
-    deadlines: Deadlines,
-    claims: ClaimIndex,
+    deadlines: ExpiryDeadlines,
+    claims: ServicePortClaimIndex,
     /// Hosts that have reached their limit on instances or ports.
     hosts_at_limit: BTreeSet<Arc<str>>,
 }
@@ -124,14 +124,14 @@ impl CatalogState {
     pub fn new(hostname: &str, cluster_name: &str) -> Self {
         Self {
             view: Snapshot::empty(hostname, cluster_name),
-            deadlines: Deadlines::default(),
-            claims: ClaimIndex::default(),
+            deadlines: ExpiryDeadlines::default(),
+            claims: ServicePortClaimIndex::default(),
             hosts_at_limit: BTreeSet::new(),
         }
     }
 
     /// Returns a clone of the state with `hostname` as the local host.
-    pub fn clone_for_host(&self, hostname: &str) -> Self {
+    pub fn clone_with_local_hostname(&self, hostname: &str) -> Self {
         let mut other = self.clone();
         other.view.hostname = hostname.into();
         other
@@ -150,12 +150,12 @@ impl CatalogState {
     pub fn check_timestamp_plausible(
         &self,
         record: &Service,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Result<(), RecordRejection> {
         // A host that is down is not in `members`, so the age limit applies to any of its records
         // that arrive late.
         let needs_no_refresh =
-            self.view.members.get(&*record.hostname) == Some(&ExpiryPolicy::Membership);
+            self.view.members.get(&*record.hostname) == Some(&RecordExpiryPolicy::Membership);
         if !needs_no_refresh && record.updated < now.wall.minus(UNREFRESHED_RECORD_AGE_MAX) {
             return Err(RecordRejection::Stale(record.updated));
         }
@@ -175,7 +175,7 @@ impl CatalogState {
         &mut self,
         record: impl Into<Arc<Service>>,
         author: RecordAuthor,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Result<MergeOutcome, RecordRejection> {
         let mut record = record.into();
         if author != RecordAuthor::Own {
@@ -193,7 +193,7 @@ impl CatalogState {
                 && stored.status == Status::Draining
                 && record.status == Status::Alive
                 && self.host_membership(&record.hostname)
-                    != HostMembership::Up(ExpiryPolicy::Membership)
+                    != HostMembership::Up(RecordExpiryPolicy::Membership)
             {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
@@ -207,7 +207,8 @@ impl CatalogState {
                 return Err(RecordRejection::Unconfirmed(record.updated));
             }
         }
-        if author != RecordAuthor::Own && host.is_some_and(|host| host.lacks_capacity_for(&record))
+        if author != RecordAuthor::Own
+            && host.is_some_and(|host| host.would_drop_at_instance_limit(&record))
         {
             return Err(RecordRejection::TooManyInstances);
         }
@@ -228,18 +229,20 @@ impl CatalogState {
             // record.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set_deadline(&name, None, Some(forgotten));
-            self.remove_changed_silent_instance(&record);
+            self.remove_from_silent_host_if_changed(&record);
         }
         let mut changes =
             self.update_host_records(&name, (membership, membership), updated, |update| {
-                update.store_record(record, RecordValidity::Valid, now.monotonic);
+                update.store_record(record, RecordFreshness::Valid, now.monotonic);
             });
         // `update_host_records` marks every change as `derived` (inferred by this host), but this
         // change was caused by a new record.
         let change = changes.pop();
-        Ok(MergeOutcome::New(change.map(|change| Change {
-            derived: false,
-            ..change
+        Ok(MergeOutcome::New(change.map(|change| {
+            CatalogInstanceChange {
+                derived: false,
+                ..change
+            }
         })))
     }
 
@@ -248,12 +251,12 @@ impl CatalogState {
     /// The record's host is always marked as up, because the other agent has already turned the
     /// records of dead hosts into tombstones. The record's own timestamp is used as the current
     /// time, so that the record is never rejected as being in the future.
-    pub fn add_mirrored_record(&mut self, record: Arc<Service>, monotonic: Instant) {
-        let now = Now {
+    pub fn add_record_from_agent_snapshot(&mut self, record: Arc<Service>, monotonic: Instant) {
+        let now = WallAndMonotonicTime {
             wall: record.updated,
             monotonic,
         };
-        self.mark_member_up(&record.hostname, ExpiryPolicy::Membership, now);
+        self.mark_member_up(&record.hostname, RecordExpiryPolicy::Membership, now);
         // A duplicate that is not newer leaves the state unchanged.
         let _ = self.merge_record(record, RecordAuthor::Own, now);
     }
@@ -263,9 +266,9 @@ impl CatalogState {
     pub fn mark_member_up(
         &mut self,
         name: &str,
-        expiry_policy: ExpiryPolicy,
-        now: Now,
-    ) -> Vec<Change> {
+        expiry_policy: RecordExpiryPolicy,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         self.mark_up_and_reevaluate(name, expiry_policy, None, now)
     }
 
@@ -275,25 +278,25 @@ impl CatalogState {
     /// Docker may have reassigned ephemeral ports while the member was down. If a healthy instance
     /// has such a port and its record is older than `started`, snapshots therefore show it as
     /// `Unknown` until a newer record arrives. Peers still get the unchanged record.
-    pub fn mark_member_returned(
+    pub fn mark_down_member_up_again(
         &mut self,
         name: &str,
         started: Timestamp,
-        now: Now,
-    ) -> Vec<Change> {
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         if self.host_membership(name) != HostMembership::Down {
             return Vec::new();
         }
-        self.mark_up_and_reevaluate(name, ExpiryPolicy::Membership, Some(started), now)
+        self.mark_up_and_reevaluate(name, RecordExpiryPolicy::Membership, Some(started), now)
     }
 
     fn mark_up_and_reevaluate(
         &mut self,
         name: &str,
-        expiry_policy: ExpiryPolicy,
+        expiry_policy: RecordExpiryPolicy,
         valid_since: Option<Timestamp>,
-        now: Now,
-    ) -> Vec<Change> {
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         let before = self.host_membership(name);
         if before == HostMembership::Up(expiry_policy) {
             return Vec::new();
@@ -301,12 +304,12 @@ impl CatalogState {
         let name = self.intern_host_name(name);
         self.view.members.insert_mut(name.clone(), expiry_policy);
         self.view.departed.remove_mut(&name);
-        self.unmark_host_silent(&name);
+        self.end_silent_host_grace_period(&name);
         self.view.topology_version += 1;
         self.deadlines.set_deadline(&name, None, None);
         // Restart the lifespan of all the host's records, because no refresh could arrive while it
         // was down.
-        self.reevaluate_host_records(
+        self.reevaluate_records_on_host_up_or_down(
             &name,
             (before, HostMembership::Up(expiry_policy)),
             valid_since,
@@ -330,7 +333,7 @@ impl CatalogState {
     }
 
     /// Sets whether and where a member accepts tunnels.
-    pub fn set_tunnel_host(&mut self, name: &str, host: Option<TunnelHost>) {
+    pub fn set_member_tunnel_endpoint(&mut self, name: &str, host: Option<TunnelHost>) {
         if self.view.tunnel_hosts.get(name) == host.as_ref() {
             return;
         }
@@ -345,7 +348,11 @@ impl CatalogState {
 
     /// Marks a member as down after it has died or left. Snapshots show its records as tombstones
     /// until the member returns.
-    pub fn mark_member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
+    pub fn mark_member_down(
+        &mut self,
+        name: &str,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         let before = self.host_membership(name);
         if before == HostMembership::Down {
             return Vec::new();
@@ -359,13 +366,16 @@ impl CatalogState {
         self.view.topology_version += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set_deadline(&name, None, Some(forgotten));
-        self.reevaluate_host_records(&name, (before, HostMembership::Down), None, now)
+        self.reevaluate_records_on_host_up_or_down(&name, (before, HostMembership::Down), None, now)
     }
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
     /// are deleted.
-    pub fn process_expired_deadlines(&mut self, now: Now) -> Vec<Change> {
-        self.advance_silence_stages(now);
+    pub fn expire_records_and_tombstones(
+        &mut self,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
+        self.advance_silent_host_grace_periods(now);
         let mut changes = Vec::new();
         while let Some((at, (host, id))) = self.deadlines.pop_expired(now.monotonic) {
             let Some(id) = id else {
@@ -387,10 +397,10 @@ impl CatalogState {
             let host_changes =
                 self.update_host_records(&host, (membership, membership), now.wall, |update| {
                     if gone {
-                        update.forget_record(&id);
+                        update.remove_record_without_tombstone(&id);
                     } else {
                         let received = at - lifespan_without_refresh(record.status);
-                        update.store_record(record, RecordValidity::Overdue, received);
+                        update.store_record(record, RecordFreshness::Overdue, received);
                     }
                 });
             changes.extend(host_changes);
@@ -401,16 +411,24 @@ impl CatalogState {
     /// Removes every record with a timestamp after `limit`, including those of the local host. No
     /// tombstone is left behind, so older versions of these records can be accepted again. Takes
     /// time linear in the number of records.
-    pub fn forget_records_newer_than(&mut self, limit: Timestamp, now: Now) -> Vec<Change> {
-        self.forget_matching_records(now, |_, updated| updated > limit)
+    pub fn forget_records_newer_than(
+        &mut self,
+        limit: Timestamp,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
+        self.remove_records_without_tombstones(now, |_, updated| updated > limit)
     }
 
     /// Removes all records, tombstones included, of every host except `hostname`, and forgets which
     /// hosts are down. The list of members is unchanged. Takes time linear in the number of
     /// records.
-    pub fn forget_other_hosts(&mut self, hostname: &str, now: Now) -> Vec<Change> {
+    pub fn remove_records_of_other_hosts(
+        &mut self,
+        hostname: &str,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         self.unmark_silent_hosts_where(|_| true);
-        let changes = self.forget_matching_records(now, |host, _| host != hostname);
+        let changes = self.remove_records_without_tombstones(now, |host, _| host != hostname);
         let down: Vec<Arc<str>> = self.deadlines.down_hosts().cloned().collect();
         for name in down.iter().filter(|name| ***name != *hostname) {
             self.deadlines.set_deadline(name, None, None);
@@ -419,22 +437,26 @@ impl CatalogState {
     }
 
     /// Removes one record, as if never received.
-    pub fn forget_record(&mut self, record: &Service, now: Now) -> Vec<Change> {
+    pub fn remove_record_without_tombstone(
+        &mut self,
+        record: &Service,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         let (name, membership) = (
             self.intern_host_name(&record.hostname),
             self.host_membership(&record.hostname),
         );
         let id = Arc::from(record.id.as_str());
         self.update_host_records(&name, (membership, membership), now.wall, |update| {
-            update.forget_record(&id);
+            update.remove_record_without_tombstone(&id);
         })
     }
 
-    fn forget_matching_records(
+    fn remove_records_without_tombstones(
         &mut self,
-        now: Now,
+        now: WallAndMonotonicTime,
         should_remove: impl Fn(&str, Timestamp) -> bool,
-    ) -> Vec<Change> {
+    ) -> Vec<CatalogInstanceChange> {
         let mut changes = Vec::new();
         for (name, host) in &self.view.hosts.clone() {
             let ids = host.entries.iter();
@@ -454,7 +476,8 @@ impl CatalogState {
                 (membership, membership),
                 now.wall,
                 |update| {
-                    ids.into_iter().for_each(|id| update.forget_record(id));
+                    ids.into_iter()
+                        .for_each(|id| update.remove_record_without_tombstone(id));
                     update.recompute_last_updated();
                     update.host.newest_dropped_tombstone = dropped_until;
                 },
@@ -463,10 +486,14 @@ impl CatalogState {
         changes
     }
 
-    /// Time at which [`CatalogState::process_expired_deadlines`] next has work to do; `None` when
-    /// nothing can expire.
+    /// Time at which [`CatalogState::expire_records_and_tombstones`] next has work to do; `None`
+    /// when nothing can expire.
     pub fn next_expiry(&self) -> Option<Instant> {
-        let silences = self.view.silent.values().map(|host| host.deadline());
+        let silences = self
+            .view
+            .silent
+            .values()
+            .map(|host| host.grace_stage_deadline());
         silences.chain(self.deadlines.earliest()).min()
     }
 
@@ -484,15 +511,18 @@ impl CatalogState {
 
     /// Whether `claim` conflicts with a claim of any instance that is not a tombstone. Waiting
     /// claims count as well as those in effect.
-    pub fn has_conflicting_claim(&self, claim: &PortClaim) -> bool {
-        self.claims.has_conflict(claim)
+    pub fn has_conflicting_port_claim(&self, claim: &ServicePortClaim) -> bool {
+        self.claims.has_conflicting_port_claim(claim)
     }
 
     /// Returns the instances that belong to a group of ServicePort claimants, as snapshots show
     /// them.
-    pub fn claimants(&self, group: ClaimantGroup) -> impl Iterator<Item = &Service> {
-        let keys = self.claims.claimants(group);
-        keys.filter_map(|(host, id)| self.view.service(host, id).map(Arc::as_ref))
+    pub fn port_claiming_instances(
+        &self,
+        group: PortClaimantFilter,
+    ) -> impl Iterator<Item = &Service> {
+        let keys = self.claims.port_claiming_instance_keys(group);
+        keys.filter_map(|(host, id)| self.view.instance_by_host_and_id(host, id).map(Arc::as_ref))
     }
 
     fn entry(&self, hostname: &str, id: &str) -> Option<&RecordEntry> {
@@ -517,22 +547,22 @@ impl CatalogState {
     /// Re-evaluates all records of a host after it went up or down, as if they had just been
     /// received. Records that have an ephemeral port and are older than `valid_since` become
     /// unverified.
-    fn reevaluate_host_records(
+    fn reevaluate_records_on_host_up_or_down(
         &mut self,
         name: &Arc<str>,
         memberships: (HostMembership, HostMembership),
         valid_since: Option<Timestamp>,
-        now: Now,
-    ) -> Vec<Change> {
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         self.view.version += 1;
         let records: Vec<Arc<Service>> = self.stored_records_of_host(name).cloned().collect();
         self.update_host_records(name, memberships, now.wall, |update| {
             for record in records {
                 let validity = match valid_since {
                     Some(since) if record.updated < since && record.has_ephemeral_port() => {
-                        RecordValidity::Unverified
+                        RecordFreshness::Unverified
                     }
-                    _ => RecordValidity::Valid,
+                    _ => RecordFreshness::Valid,
                 };
                 update.store_record(record, validity, now.monotonic);
             }
@@ -547,13 +577,13 @@ impl CatalogState {
         name: &Arc<str>,
         (before, membership): (HostMembership, HostMembership),
         at: Timestamp,
-        change: impl FnOnce(&mut HostUpdate<'_>),
-    ) -> Vec<Change> {
+        change: impl FnOnce(&mut HostRecordsUpdate<'_>),
+    ) -> Vec<CatalogInstanceChange> {
         let view = &mut self.view;
         let Some(host) = view.hosts.get_mut(name).map(Arc::make_mut) else {
             return Vec::new();
         };
-        let mut update = HostUpdate {
+        let mut update = HostRecordsUpdate {
             host,
             before,
             membership,
@@ -581,8 +611,9 @@ impl CatalogState {
         view.version += 1;
         let time = view.last_changed;
         let changes = changed.into_iter();
-        let changes =
-            changes.map(|(service, before)| Change::derived(before.as_deref(), service, time));
+        let changes = changes.map(|(service, before)| {
+            CatalogInstanceChange::inferred_locally(before.as_deref(), service, time)
+        });
         changes.collect()
     }
 }

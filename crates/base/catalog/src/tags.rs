@@ -11,25 +11,26 @@
 
 use std::net::IpAddr;
 
-use crate::{ClaimState, Port, PortAccess, StickyMode};
+use crate::{Port, PortReachability, ServicePortOwnership, StickyMode};
 
 /// Tags are gossiped as an extra entry in the `Ports` list. That entry's type starts with this
 /// prefix.
-const TAGS_PORT_TYPE_PREFIX: &str = "traits ";
-const PROJECT_TAG: &str = "project";
-const STORES_DATA_TAG: &str = "data";
+const TAGS_GOSSIP_PORT_TYPE_PREFIX: &str = "traits ";
+const COMPOSE_PROJECT_TAG: &str = "project";
+const STORES_LOCAL_DATA_TAG: &str = "data";
 const SEPARATE_COPY_TAG_VALUE: &str = "copy";
 const STICKY_TAG: &str = "sticky";
 const BACKUP_TAG: &str = "backup";
-const CLOSE_CONNECTIONS_TAG: &str = "close";
-const FORMER_ADDRESSES_TAG: &str = "former";
+const CLOSE_CONNECTIONS_ON_FAILURE_TAG: &str = "close";
+const FORMER_DNS_ADDRESSES_TAG: &str = "former";
 const ANY_LOCALITY_TAG: &str = "anywhere";
 const UNDECLARED_PORT_COUNT_TAG: &str = "observed";
 const NON_LISTENING_PORTS_TAG: &str = "refuses";
 const DRAINED_BY_DEPLOY_TAG: &str = "held";
-/// Name of the tag that [`Tags::is_last_resort`] reads. Agents of version 0.5.0 route by the same
-/// tag. Unlike this version, they remove it as soon as the instance's health check has passed once.
-const LAST_RESORT_TAG: &str = "unproven";
+/// Name of the tag that [`Tags::is_routable_when_all_unhealthy`] reads. Agents of version 0.5.0
+/// route by the same tag. Unlike this version, they remove it as soon as the instance's health
+/// check has passed once.
+const ROUTABLE_WHEN_ALL_UNHEALTHY_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
 /// none.
@@ -40,35 +41,39 @@ impl Tags {
     /// Whether the instance is part of a Compose project. Its service is then named
     /// `PROJECT/SERVICE`, and containers on other hosts reach it through a stand-in on their own
     /// host.
-    pub fn is_in_project(&self) -> bool {
-        self.tag_value(PROJECT_TAG).is_some()
+    pub fn is_in_compose_project(&self) -> bool {
+        self.tag_value(COMPOSE_PROJECT_TAG).is_some()
     }
 
     /// Returns the names of all services in the project's Compose file. A host uses them to tell
     /// apart projects with the same name.
-    pub fn project_services(&self) -> impl Iterator<Item = &str> {
-        let names = self.tag_value(PROJECT_TAG).unwrap_or_default().split(',');
+    pub fn compose_service_names(&self) -> impl Iterator<Item = &str> {
+        let names = self
+            .tag_value(COMPOSE_PROJECT_TAG)
+            .unwrap_or_default()
+            .split(',');
         names.filter(|name| !name.is_empty())
     }
 
     /// Marks the instance as part of a Compose project. `services` is a comma-separated list of the
     /// project's services.
-    pub fn set_project_services(&mut self, services: &str) {
-        self.add_tag(PROJECT_TAG, services);
+    pub fn set_compose_service_names(&mut self, services: &str) {
+        self.add_tag(COMPOSE_PROJECT_TAG, services);
     }
 
-    /// Removes the names of [`Self::project_services`].
-    pub fn clear_project_services(&mut self) {
-        self.retain_project_services(|_| false);
+    /// Removes the names of [`Self::compose_service_names`].
+    pub fn clear_compose_service_names(&mut self) {
+        self.retain_compose_service_names(|_| false);
     }
 
-    /// Keeps only the [`Self::project_services`] for which `is_kept` returns `true`.
-    pub fn retain_project_services(&mut self, is_kept: impl Fn(&str) -> bool) {
-        let names = Vec::from_iter(self.project_services().filter(|name| is_kept(name))).join(",");
-        let kept = format!("{PROJECT_TAG}={names}");
+    /// Keeps only the [`Self::compose_service_names`] for which `is_kept` returns `true`.
+    pub fn retain_compose_service_names(&mut self, is_kept: impl Fn(&str) -> bool) {
+        let names =
+            Vec::from_iter(self.compose_service_names().filter(|name| is_kept(name))).join(",");
+        let kept = format!("{COMPOSE_PROJECT_TAG}={names}");
         let words = self.0.split(' ').map(|word| match word.split_once('=') {
-            Some((PROJECT_TAG, _)) if names.is_empty() => PROJECT_TAG,
-            Some((PROJECT_TAG, _)) => &kept,
+            Some((COMPOSE_PROJECT_TAG, _)) if names.is_empty() => COMPOSE_PROJECT_TAG,
+            Some((COMPOSE_PROJECT_TAG, _)) => &kept,
             _ => word,
         });
         self.0 = Vec::from_iter(words).join(" ").into();
@@ -76,24 +81,24 @@ impl Tags {
 
     /// Whether the instance stores data that an instance on another host would not have.
     pub fn stores_local_data(&self) -> bool {
-        self.tag_value(STORES_DATA_TAG).is_some()
+        self.tag_value(STORES_LOCAL_DATA_TAG).is_some()
     }
 
     /// Marks the instance as storing data; see [`Self::stores_local_data`].
     pub fn mark_as_storing_data(&mut self) {
-        self.add_tag(STORES_DATA_TAG, "");
+        self.add_tag(STORES_LOCAL_DATA_TAG, "");
     }
 
     /// Whether the instance stores its own copy of the data, and the user has chosen to let it
     /// serve alongside instances on other hosts anyway.
     pub fn allows_separate_data_copies(&self) -> bool {
-        self.tag_value(STORES_DATA_TAG) == Some(SEPARATE_COPY_TAG_VALUE)
+        self.tag_value(STORES_LOCAL_DATA_TAG) == Some(SEPARATE_COPY_TAG_VALUE)
     }
 
     /// Marks the instance as a copy that may serve alongside others; see
     /// [`Self::allows_separate_data_copies`].
     pub fn set_allows_separate_data_copies(&mut self) {
-        self.add_tag(STORES_DATA_TAG, SEPARATE_COPY_TAG_VALUE);
+        self.add_tag(STORES_LOCAL_DATA_TAG, SEPARATE_COPY_TAG_VALUE);
     }
 
     /// Whether the instance gets traffic only if it runs on its service's [home](crate::Homes), the
@@ -118,51 +123,51 @@ impl Tags {
     }
 
     /// Marks the instance as a backup; see [`Self::is_backup`].
-    pub fn set_backup(&mut self) {
+    pub fn mark_as_backup_instance(&mut self) {
         self.add_tag(BACKUP_TAG, "");
     }
 
     /// Whether proxies close open connections to an instance of this service when that instance
     /// fails.
     pub fn closes_connections_on_failure(&self) -> bool {
-        self.tag_value(CLOSE_CONNECTIONS_TAG).is_some()
+        self.tag_value(CLOSE_CONNECTIONS_ON_FAILURE_TAG).is_some()
     }
 
     /// Makes proxies close open connections to failed instances; see
     /// [`Self::closes_connections_on_failure`].
     pub fn set_closes_connections_on_failure(&mut self) {
-        self.add_tag(CLOSE_CONNECTIONS_TAG, "");
+        self.add_tag(CLOSE_CONNECTIONS_ON_FAILURE_TAG, "");
     }
 
     /// Addresses that the instance's DNS names no longer resolve to. With
     /// [`Self::closes_connections_on_failure`], connections to them are closed.
-    pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn former_dns_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self
-            .tag_value(FORMER_ADDRESSES_TAG)
+            .tag_value(FORMER_DNS_ADDRESSES_TAG)
             .unwrap_or_default()
             .split(',');
         addresses.filter_map(|address| address.parse().ok())
     }
 
-    /// Replaces the [`Self::former_addresses`].
-    pub fn set_former_addresses(&mut self, addresses: &[IpAddr]) {
-        self.remove_tag(FORMER_ADDRESSES_TAG);
+    /// Replaces the [`Self::former_dns_addresses`].
+    pub fn set_former_dns_addresses(&mut self, addresses: &[IpAddr]) {
+        self.remove_tag(FORMER_DNS_ADDRESSES_TAG);
         if !addresses.is_empty() {
             let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
-            self.add_tag(FORMER_ADDRESSES_TAG, &addresses.join(","));
+            self.add_tag(FORMER_DNS_ADDRESSES_TAG, &addresses.join(","));
         }
     }
 
     /// Whether the instance has the label `Locality=any` and is published on a loopback address.
     /// The tag is recorded only for such instances, because `any` is already the default for all
     /// others.
-    pub fn prefers_any_locality(&self) -> bool {
+    pub fn has_any_locality_tag(&self) -> bool {
         self.tag_value(ANY_LOCALITY_TAG).is_some()
     }
 
     /// Records that the instance has the label `Locality=any`, so its clients do not prefer nearby
-    /// instances; see [`Self::prefers_any_locality`].
-    pub fn set_any_locality(&mut self) {
+    /// instances; see [`Self::has_any_locality_tag`].
+    pub fn add_any_locality_tag(&mut self) {
         self.add_tag(ANY_LOCALITY_TAG, "");
     }
 
@@ -204,20 +209,20 @@ impl Tags {
     /// Whether the instance gets connections to its service name even when no instance of the
     /// service is healthy. This applies if its only check is a Docker `healthcheck`, which would
     /// not block any traffic under plain Compose.
-    pub fn is_last_resort(&self) -> bool {
-        self.tag_value(LAST_RESORT_TAG).is_some()
+    pub fn is_routable_when_all_unhealthy(&self) -> bool {
+        self.tag_value(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG).is_some()
     }
 
     /// Lets the instance get connections while its service has no healthy one; see
-    /// [`Self::is_last_resort`].
+    /// [`Self::is_routable_when_all_unhealthy`].
     pub fn mark_as_last_resort(&mut self) {
-        self.add_tag(LAST_RESORT_TAG, "");
+        self.add_tag(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG, "");
     }
 
-    /// Removes the tag that [`Self::is_last_resort`] reads. The instance then gets traffic only if
-    /// its status allows it.
-    pub fn clear_last_resort(&mut self) {
-        self.remove_tag(LAST_RESORT_TAG);
+    /// Removes the tag that [`Self::is_routable_when_all_unhealthy`] reads. The instance then gets
+    /// traffic only if its status allows it.
+    pub fn clear_routable_when_all_unhealthy(&mut self) {
+        self.remove_tag(ROUTABLE_WHEN_ALL_UNHEALTHY_TAG);
     }
 
     /// Whether the instance is draining only because a deploy is keeping traffic away from it. A
@@ -233,7 +238,7 @@ impl Tags {
 
     /// Whether a failed health check must be announced even while the instance is draining. That is
     /// the case if a failure makes proxies close connections or move sticky sessions.
-    pub fn reports_failure_while_draining(&self) -> bool {
+    pub fn announces_unhealthy_while_draining(&self) -> bool {
         self.closes_connections_on_failure() || self.sticky_mode() == Some(StickyMode::OwnCookie)
     }
 
@@ -263,30 +268,30 @@ impl Tags {
 
     /// Returns the entry that carries the tags in the gossiped `Ports` list; `None` if there are no
     /// tags.
-    pub(crate) fn to_gossip_entry(&self) -> Option<Port> {
+    pub(crate) fn to_gossip_port_entry(&self) -> Option<Port> {
         (!self.0.is_empty()).then(|| Port {
-            kind: format!("{TAGS_PORT_TYPE_PREFIX}{}", self.0),
+            kind: format!("{TAGS_GOSSIP_PORT_TYPE_PREFIX}{}", self.0),
             port: 0,
             service_port: 0,
             ip: String::new(),
-            access: PortAccess::Public,
-            claim_state: ClaimState::Holding,
+            access: PortReachability::Public,
+            claim_state: ServicePortOwnership::Holding,
         })
     }
 
     /// Removes and parses the tags entry of a gossiped `Ports` list: the inverse of
-    /// [`Self::to_gossip_entry`].
+    /// [`Self::to_gossip_port_entry`].
     pub(crate) fn take_from_gossip_ports(ports: &mut Vec<Port>) -> Option<Self> {
         let tags = Self(
             ports
                 .last()?
                 .kind
-                .strip_prefix(TAGS_PORT_TYPE_PREFIX)?
+                .strip_prefix(TAGS_GOSSIP_PORT_TYPE_PREFIX)?
                 .into(),
         );
         // Remove the entry only if encoding the tags reproduces it exactly. Otherwise keep it, so
         // that the record is relayed unchanged.
-        let entry = tags.to_gossip_entry()?;
+        let entry = tags.to_gossip_port_entry()?;
         ports.pop_if(|last| *last == entry)?;
         Some(tags)
     }
@@ -302,7 +307,7 @@ mod tests {
 
     fn database() -> Service {
         let mut record = service("a", "1", 1, Status::Alive);
-        record.tags.set_project_services("db, web");
+        record.tags.set_compose_service_names("db, web");
         record.tags.mark_as_storing_data();
         record
     }
@@ -311,7 +316,7 @@ mod tests {
     fn older_agent_relays_them_and_has_the_same_hash() {
         let record = database();
         let mut older = service("a", "1", 1, Status::Alive);
-        let entry = record.tags.to_gossip_entry().unwrap();
+        let entry = record.tags.to_gossip_port_entry().unwrap();
         assert_eq!(entry.kind, "traits project=db,web data");
         older.ports.as_mut().unwrap().push(entry);
         assert_eq!(content_hash(&older), content_hash(&record));
@@ -331,7 +336,7 @@ mod tests {
     #[test]
     fn host_without_a_key_gives_go_sidecar_no_port() {
         let mut record = database();
-        record.ports.as_mut().unwrap()[0].access = crate::PortAccess::Local;
+        record.ports.as_mut().unwrap()[0].access = crate::PortReachability::Local;
         let text = encode_service(&record);
         assert!(text.contains(r#""Ports":[]"#), "{text}");
         assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
@@ -341,11 +346,11 @@ mod tests {
     fn former_addresses_are_replaced_without_a_trace() {
         let mut record = database();
         let addresses = ["10.0.0.1", "fd00::2"].map(|address| address.parse().unwrap());
-        record.tags.set_former_addresses(&addresses[..1]);
-        record.tags.set_former_addresses(&addresses);
+        record.tags.set_former_dns_addresses(&addresses[..1]);
+        record.tags.set_former_dns_addresses(&addresses);
         let relayed = decode_service(encode_service(&record).as_bytes()).unwrap();
-        assert!(relayed.tags.former_addresses().eq(addresses));
-        record.tags.set_former_addresses(&[]);
+        assert!(relayed.tags.former_dns_addresses().eq(addresses));
+        record.tags.set_former_dns_addresses(&[]);
         assert_eq!(record, database());
     }
 
@@ -354,7 +359,7 @@ mod tests {
         let text = encode_service(&database()).replace(" data", " colour=red data");
         let record = decode_service(text.as_bytes()).unwrap();
         assert!(record.tags.stores_local_data());
-        assert!(record.tags.project_services().eq(["db", "web"]));
+        assert!(record.tags.compose_service_names().eq(["db", "web"]));
         assert_eq!(encode_service(&record), text);
     }
 }

@@ -2,7 +2,7 @@
 //! check arguments and HAProxy configuration files are evaluated with it.
 
 use crate::{Port, Protocol, Service, Status, Timestamp};
-use gotemplate::{Object, Record, Time, Value};
+use gotemplate::{Object, PlainStruct, Time, Value};
 
 /// Name of the type in Go; error messages quote it, and template functions check for it.
 pub const GO_TYPE_NAME: &str = "*service.Service";
@@ -11,13 +11,13 @@ pub const GO_TYPE_NAME: &str = "*service.Service";
 #[derive(Debug)]
 pub struct TemplateInstance {
     service: Service,
-    fields: Record,
+    fields: PlainStruct,
 }
 
 impl TemplateInstance {
     /// Converts an instance record into a template value.
     pub fn new(service: &Service) -> Self {
-        let fields = Record::new(
+        let fields = PlainStruct::new(
             GO_TYPE_NAME,
             [
                 ("ID", service.id.as_str().into()),
@@ -105,7 +105,7 @@ impl Object for TemplateInstance {
 }
 
 fn port_to_value(port: &Port) -> Value {
-    Value::object(Record::new(
+    Value::object(PlainStruct::new(
         "service.Port",
         [
             ("Type", port.kind.as_str().into()),

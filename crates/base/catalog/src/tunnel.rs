@@ -14,7 +14,7 @@ use crate::{Fingerprint, GuestScope, Timestamp};
 /// What a proxy needs to know to admit a guest: a machine that uses services through tunnels
 /// without being a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GuestAccess {
+pub struct GuestTunnelAuthorization {
     /// Key with which members prove to the guest that they belong to the cluster. It grants no
     /// access by itself.
     pub key: TunnelKey,
@@ -44,7 +44,7 @@ pub struct TunnelAuthConfig {
     pub expelled: BTreeSet<Fingerprint>,
     /// Access rights of guests (non-member machines), by the fingerprint of their public key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub guests: BTreeMap<Fingerprint, GuestAccess>,
+    pub guests: BTreeMap<Fingerprint, GuestTunnelAuthorization>,
 }
 
 impl TunnelAuthConfig {

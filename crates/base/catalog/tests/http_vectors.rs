@@ -16,8 +16,8 @@ use std::{
 };
 
 use catalog::{
-    CatalogState, Change, ExpiryPolicy, Now, RecordAuthor, Service, Snapshot, Status, Timestamp,
-    json,
+    CatalogInstanceChange, CatalogState, RecordAuthor, RecordExpiryPolicy, Service, Snapshot,
+    Status, Timestamp, WallAndMonotonicTime, json,
 };
 use serde_json::Value;
 
@@ -37,13 +37,13 @@ fn time(value: &Value) -> Timestamp {
 }
 
 /// State that received `records` at the time of the newest one, and that time.
-fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, Now) {
+fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, WallAndMonotonicTime) {
     let wall = records.iter().map(|record| record.updated).max().unwrap();
     let monotonic = Instant::now();
-    let now = Now { wall, monotonic };
+    let now = WallAndMonotonicTime { wall, monotonic };
     let mut state = CatalogState::new("web-01", "lab");
     for member in members {
-        state.mark_member_up(member, ExpiryPolicy::Refresh, now);
+        state.mark_member_up(member, RecordExpiryPolicy::Refresh, now);
     }
     for record in records {
         state.merge_record(record, RecordAuthor::Peer, now).unwrap();
@@ -145,7 +145,7 @@ fn services_after_host_death_match_recording() {
     let document: Value = serde_json::from_str(&recorded).unwrap();
     let mut snapshot = merged(records_by_name(&document["Services"]));
     let names = document["ClusterMembers"].as_object().unwrap().keys();
-    let members = names.map(|name| (Arc::from(name.as_str()), ExpiryPolicy::Refresh));
+    let members = names.map(|name| (Arc::from(name.as_str()), RecordExpiryPolicy::Refresh));
     snapshot.members = members.collect();
     assert_eq!(snapshot.members.size(), 2);
     assert_eq!(json::encode_services_and_members(&snapshot), recorded);
@@ -214,7 +214,7 @@ fn listener_event_matches_recording() {
     let recorded = vector("http/listener-post.json");
     let document: Value = serde_json::from_str(&recorded).unwrap();
     let event = &document["ChangeEvent"];
-    let change = Change {
+    let change = CatalogInstanceChange {
         service: Arc::new(json::decode_service(event["Service"].to_string().as_bytes()).unwrap()),
         previous: Status::from_wire(event["PreviousStatus"].as_i64().unwrap()),
         address_changes: Vec::new(),
@@ -344,7 +344,7 @@ fn empty_snapshot_is_a_valid_document() {
     let mut alone = empty;
     alone
         .members
-        .insert_mut("web-01".into(), ExpiryPolicy::Membership);
+        .insert_mut("web-01".into(), RecordExpiryPolicy::Membership);
     assert!(
         json::encode_services_and_members(&alone)
             .contains("\"LastUpdated\": \"1970-01-01T00:00:00Z\",\n      \"ServiceCount\": 0\n")
@@ -356,7 +356,7 @@ fn expired_record_is_left_out_of_the_replica() {
     let records = records_of_state(&vector("http/api-state.json"));
     let (mut state, start) = received(&[], records);
     let later = Duration::from_secs(80);
-    state.process_expired_deadlines(Now {
+    state.expire_records_and_tombstones(WallAndMonotonicTime {
         wall: start.wall.plus(later),
         monotonic: start.monotonic + later,
     });

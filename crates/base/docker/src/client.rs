@@ -36,8 +36,8 @@ use crate::{
     transport::{RequestBody, Transport},
     types::{
         self, Container, ContainerDetails, ContainerInspect, ContainerListing, DaemonInfo,
-        EngineEvent, EventAction, IdResponse, Image, LastRun, Network, Volume, VolumeListResponse,
-        short_id,
+        EngineEvent, EventAction, IdResponse, Image, LastContainerRun, Network, Volume,
+        VolumeListResponse, short_id,
     },
 };
 
@@ -176,7 +176,7 @@ impl DockerClient {
 
     /// Whether the Docker daemon runs on this host, as determined by the last
     /// [`DockerClient::negotiate_api_version`].
-    pub fn is_local(&self) -> bool {
+    pub fn is_daemon_on_this_host(&self) -> bool {
         self.is_local
     }
 
@@ -216,7 +216,10 @@ impl DockerClient {
     }
 
     /// Lists only the container with this full ID. The listing is empty if it is not running.
-    pub async fn list_running_by_id(&mut self, id: &str) -> Result<ContainerListing, EngineError> {
+    pub async fn list_running_container_by_id(
+        &mut self,
+        id: &str,
+    ) -> Result<ContainerListing, EngineError> {
         let path = format!(
             "/containers/json?{}",
             filters_query_string(&[Filter::Id(id)])
@@ -272,7 +275,7 @@ impl DockerClient {
     }
 
     /// Subscribes to the start, kill, OOM, exit and remove events of containers with this label, as
-    /// input for a [`RunTracker`](types::RunTracker). `since` works as in
+    /// input for a [`ContainerRunTracker`](types::ContainerRunTracker). `since` works as in
     /// [`DockerClient::watch_discovery_events`].
     pub async fn watch_run_events_by_label(
         &self,
@@ -286,7 +289,7 @@ impl DockerClient {
     }
 
     /// The last completed run of a container, from the Docker daemon's recent events.
-    pub async fn fetch_last_container_run(&self, id: &str) -> LastRun {
+    pub async fn fetch_last_container_run(&self, id: &str) -> LastContainerRun {
         let filter =
             json!({ "type": ["container"], "event": CONTAINER_RUN_EVENTS, "container": [id] });
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -301,7 +304,7 @@ impl DockerClient {
             self.get_body(&path, LIST_RESPONSE_BYTES_MAX),
         )
         .await;
-        LastRun::from_events(
+        LastContainerRun::from_events(
             lines
                 .unwrap_or_default()
                 .split(|byte| *byte == b'\n')
@@ -487,7 +490,7 @@ impl DockerClient {
         let untagged = listing.containers.iter_mut();
         let untagged = untagged.filter(|container| container.is_image_listed_by_id());
         for container in untagged.filter(|container| !container.is_stopped()) {
-            if let Some(image) = self.original_image_reference(&container.id).await {
+            if let Some(image) = self.image_reference_at_creation(&container.id).await {
                 container.set_image(image);
             }
         }
@@ -496,7 +499,7 @@ impl DockerClient {
 
     /// Returns the image reference with which a container was created. Listings show the image ID
     /// instead once the tag has moved to a newer image.
-    async fn original_image_reference(&mut self, id: &str) -> Option<String> {
+    async fn image_reference_at_creation(&mut self, id: &str) -> Option<String> {
         if !self.original_image_references.contains_key(id) {
             let image = self.inspect_container_or_log(id).await?.image?;
             self.original_image_references.insert(id.to_owned(), image);

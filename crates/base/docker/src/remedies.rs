@@ -23,7 +23,7 @@ impl EngineError {
     /// Converts the error to a problem with a remedy, for the daemon at `endpoint`.
     pub fn to_problem(&self, endpoint: &EngineEndpoint) -> Problem {
         let summary = format!("Docker is unreachable at {endpoint}");
-        let problem = Problem::failed("docker", summary).because(self);
+        let problem = Problem::failed("docker", summary).with_cause(self);
         let remedy = match (self, endpoint) {
             (Self::Connect(error), EngineEndpoint::Unix(socket)) => {
                 return match error.kind() {
@@ -42,10 +42,10 @@ impl EngineError {
                 let command = container::own_container_id()
                     .map(|id| format!("docker restart {}", short_id(&id)));
                 return problem
-                    .fix(remedy)
+                    .with_remedy(remedy)
                     .with_command(command.unwrap_or_default());
             }
-            (Self::Connect(_), _) => return problem.fix(no_listener_remedy(endpoint)),
+            (Self::Connect(_), _) => return problem.with_remedy(no_listener_remedy(endpoint)),
             (Self::CommandLine(_), _) => CHECK_DAEMON_REMEDY,
             (Self::Resolve(_), _) => "check the host in DOCKER_URL",
             (Self::Tls(_), _) => {
@@ -65,7 +65,7 @@ impl EngineError {
                 "check that DOCKER_URL points to a Docker daemon, and set DOCKER_TLS_VERIFY if it requires TLS"
             }
         };
-        problem.fix(remedy)
+        problem.with_remedy(remedy)
     }
 }
 
@@ -113,10 +113,10 @@ fn with_missing_socket_remedy(
     let [default, _] = DEFAULT_SOCKETS;
     match (found, endpoint.is_default()) {
         (SocketPathState::OtherFile, _) => problem
-            .because(format!("{path} is not a socket"))
-            .fix("set DOCKER_URL to the socket of the Docker daemon or of its socket proxy"),
+            .with_cause(format!("{path} is not a socket"))
+            .with_remedy("set DOCKER_URL to the socket of the Docker daemon or of its socket proxy"),
         (SocketPathState::Missing | SocketPathState::MissingDirectory, true) if is_in_container => {
-            problem.fix(format!(
+            problem.with_remedy(format!(
                 "{CHECK_DAEMON_REMEDY}, and start the agent's container with -v {default}:{path}"
             ))
         }
@@ -124,13 +124,13 @@ fn with_missing_socket_remedy(
             let remedy = "start Docker (on a host without Docker, set SIDECAR_DISCOVERY=static for a \
                           static file, or SIDECAR_DISCOVERY= for no services)";
             problem
-                .fix(remedy)
+                .with_remedy(remedy)
                 .with_command("sudo systemctl start docker")
         }
-        (SocketPathState::MissingDirectory, false) if is_in_container => problem.fix(format!(
+        (SocketPathState::MissingDirectory, false) if is_in_container => problem.with_remedy(format!(
             "{CHECK_DAEMON_REMEDY}, and mount the directory of {path} into the agent's container"
         )),
-        (_, false) => problem.fix(no_listener_remedy(&endpoint)),
+        (_, false) => problem.with_remedy(no_listener_remedy(&endpoint)),
     }
 }
 
@@ -146,17 +146,18 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     let metadata =
         metadata.filter(|socket| socket.mode() & GROUP_READ_WRITE_BITS == GROUP_READ_WRITE_BITS);
     let Some(gid) = metadata.map(|socket| socket.gid()) else {
-        return problem.fix("no group may use the socket: run the agent as its owner, or as root");
+        return problem
+            .with_remedy("no group may use the socket: run the agent as its owner, or as root");
     };
     if container::own_container_id().is_some() {
-        return problem.fix(format!(
+        return problem.with_remedy(format!(
             "start the agent's container with --group-add {gid}"
         ));
     }
     // Never suggest joining root's group, which would grant much more than socket access.
     let group = quoted_user_or_group_name("/etc/group", gid).filter(|_| gid != 0);
     let (Some(user), Some(group)) = (quoted_user_or_group_name("/etc/passwd", uid), group) else {
-        return problem.fix(format!(
+        return problem.with_remedy(format!(
             "run the agent as root, or in the socket's group {gid}"
         ));
     };
@@ -164,10 +165,10 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     let command = format!("sudo usermod -aG {group} {user}");
     match own_systemd_unit() {
         Some(unit) => problem
-            .fix(remedy)
+            .with_remedy(remedy)
             .with_command(format!("{command} && sudo systemctl restart {unit}")),
         None => problem
-            .fix(format!("{remedy}, then start the agent from a new login"))
+            .with_remedy(format!("{remedy}, then start the agent from a new login"))
             .with_command(command),
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     endpoint::{Encryption, EngineEndpoint},
     error::{EngineError, with_timeout},
     response::Response,
-    stale_mount::is_stale_mount,
+    stale_mount::is_bind_mount_of_deleted_path,
     tls,
 };
 
@@ -135,7 +135,7 @@ async fn connect(
     Ok(match endpoint {
         EngineEndpoint::Unix(socket) => match UnixStream::connect(socket).await {
             Ok(stream) => HttpConnection::open(stream).await?,
-            Err(_) if is_stale_mount(socket) => return Err(EngineError::StaleMount),
+            Err(_) if is_bind_mount_of_deleted_path(socket) => return Err(EngineError::StaleMount),
             Err(error) => return Err(EngineError::Connect(error)),
         },
         EngineEndpoint::Tcp {

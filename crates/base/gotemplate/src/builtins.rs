@@ -74,7 +74,7 @@ pub(crate) fn call_builtin(name: &str, arguments: &[Value]) -> Result<Value, Bui
 fn capture_output(write: impl FnOnce(&mut BoundedOutput)) -> Result<Value, BuiltinError> {
     let mut output = BoundedOutput::new(OUTPUT_BYTES_MAX);
     write(&mut output);
-    if output.overflowed() {
+    if output.has_exceeded_size_limit() {
         Err(BuiltinError::Overflow)
     } else {
         Ok(output.into_text().into())
@@ -117,9 +117,9 @@ fn builtin_index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     }
     for index in indexes {
         value = match &value {
-            Value::List(items) => items[checked_position(index, items.len(), false)?].clone(),
+            Value::List(items) => items[bounds_checked_index(index, items.len(), false)?].clone(),
             Value::String(text) => {
-                Value::Int(text.as_bytes()[checked_position(index, text.len(), false)?].into())
+                Value::Int(text.as_bytes()[bounds_checked_index(index, text.len(), false)?].into())
             }
             Value::Map(map) => {
                 let key = index.as_str().ok_or_else(|| {
@@ -136,7 +136,7 @@ fn builtin_index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
 
 /// Converts `index` to a position in a sequence with `length` elements. The position `length`
 /// itself is valid only if `end_allowed` is set, as for the end of a slice.
-fn checked_position(index: &Value, length: usize, end_allowed: bool) -> Result<usize, String> {
+fn bounds_checked_index(index: &Value, length: usize, end_allowed: bool) -> Result<usize, String> {
     let number = match index {
         Value::Nil => return Err("cannot index slice/array with nil".to_owned()),
         other => other
@@ -164,7 +164,7 @@ fn builtin_slice(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     };
     let mut bounds = [0, length, length];
     for (bound, index) in bounds.iter_mut().zip(indexes) {
-        *bound = checked_position(index, length, true)?;
+        *bound = bounds_checked_index(index, length, true)?;
     }
     let [start, end, capacity] = bounds;
     if start > end || end > capacity {

@@ -56,7 +56,7 @@ impl<'t> Executor<'t, '_> {
         command: &'t Command,
         last: Option<&Value>,
     ) -> ExecResult<Value> {
-        self.count_step(command.span, 0)?;
+        self.count_step_against_limit(command.span, 0)?;
         let Some((first, operands)) = command.operands.split_first() else {
             return Ok(Value::Nil);
         };
@@ -148,7 +148,7 @@ impl<'t> Executor<'t, '_> {
         span: Span,
         given: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
-        self.count_step(span, 0)?;
+        self.count_step_against_limit(span, 0)?;
         if matches!(receiver, Value::Nil) {
             return Ok(Value::Nil);
         }
@@ -226,7 +226,7 @@ impl<'t> Executor<'t, '_> {
         let arguments = self.eval_arguments(dot, span, given, parameter)?;
         if let (None, "slice", Some(Value::List(items))) = (custom, name, arguments.first()) {
             // Slicing a list copies it, so count its size against the step limit.
-            self.count_step(span, size_of_val::<[Value]>(items))?;
+            self.count_step_against_limit(span, size_of_val::<[Value]>(items))?;
         }
         let result = match custom {
             Some(function) => (function.closure)(&arguments).map_err(BuiltinError::Message),
@@ -294,7 +294,7 @@ impl<'t> Executor<'t, '_> {
             Expression::String(text) => text.len(),
             _ => 0,
         };
-        self.count_step(span, literal_bytes)?;
+        self.count_step_against_limit(span, literal_bytes)?;
         let value = match (&operand.expression, parameter) {
             (Expression::Nil, ParameterType::Any) => Some(Value::Nil),
             (Expression::Nil, _) => {
@@ -335,7 +335,7 @@ impl<'t> Executor<'t, '_> {
         parameter: ParameterType,
         span: Span,
     ) -> ExecResult<Value> {
-        self.count_step(span, string_byte_len(&value))?;
+        self.count_step_against_limit(span, string_byte_len(&value))?;
         if parameter.accepts(&value) {
             return Ok(value);
         }
@@ -357,7 +357,7 @@ impl<'t> Executor<'t, '_> {
         if bytes > OUTPUT_BYTES_MAX {
             return Err(self.limit_error(span, ExecLimit::Output));
         }
-        self.count_step(span, bytes)?;
+        self.count_step_against_limit(span, bytes)?;
         Ok(value)
     }
 }

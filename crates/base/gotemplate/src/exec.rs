@@ -92,7 +92,7 @@ impl<'t> Executor<'t, '_> {
 
     /// Counts one execution step, plus one for every [`TEXT_BYTES_PER_STEP`] of the `bytes` of text
     /// that it handles. Fails if the step limit is exceeded.
-    pub(crate) fn count_step(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
+    pub(crate) fn count_step_against_limit(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
         self.steps += 1 + (bytes / TEXT_BYTES_PER_STEP) as u64;
         if self.steps > EXEC_STEPS_MAX {
             Err(self.limit_error(span, ExecLimit::Steps))
@@ -183,13 +183,13 @@ impl<'t> Executor<'t, '_> {
     }
 
     fn exec_text(&mut self, span: Span) -> ExecResult<()> {
-        self.count_step(span, 0)?;
+        self.count_step_against_limit(span, 0)?;
         self.output.push_str(self.source_text(span));
         self.check_output_limit(span)
     }
 
     fn check_output_limit(&self, span: Span) -> ExecResult<()> {
-        if self.output.overflowed() {
+        if self.output.has_exceeded_size_limit() {
             Err(self.limit_error(span, ExecLimit::Output))
         } else {
             Ok(())
@@ -285,7 +285,7 @@ impl<'t> Executor<'t, '_> {
         element: &Value,
     ) -> ExecResult<LoopFlow> {
         let pipeline = &range.pipeline;
-        self.count_step(pipeline.span, 0)?;
+        self.count_step_against_limit(pipeline.span, 0)?;
         let bindings = match pipeline.variables.as_slice() {
             [] => [None, None],
             [only] => [Some((only, element.clone())), None],
@@ -310,7 +310,7 @@ impl<'t> Executor<'t, '_> {
             Some(pipeline) => self.eval_pipeline(dot, pipeline)?,
             None => Value::Nil,
         };
-        self.count_step(call.span, 0)?;
+        self.count_step_against_limit(call.span, 0)?;
         let variables = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
         let caller = std::mem::replace(&mut self.current_template, name);
         let flow = self.run_nested(call.span, |executor| executor.exec_list(&dot, list));

@@ -28,7 +28,7 @@ impl FormatSpec {
     }
 
     pub(crate) fn write_value(&self, value: &Value, output: &mut BoundedOutput) {
-        if output.overflowed() {
+        if output.has_exceeded_size_limit() {
             return;
         }
         if self.verb == 'T' {
@@ -77,7 +77,7 @@ impl FormatSpec {
     fn write_list(&self, items: &[Value], output: &mut BoundedOutput) {
         output.push('[');
         for (index, item) in items.iter().enumerate() {
-            if output.overflowed() {
+            if output.has_exceeded_size_limit() {
                 return;
             }
             if index > 0 {

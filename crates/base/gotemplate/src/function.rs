@@ -41,11 +41,11 @@ impl ParameterType {
     }
 }
 
-type Closure<'a> = Box<dyn Fn(&[Value]) -> Result<Value, String> + 'a>;
+type TemplateFunctionBody<'a> = Box<dyn Fn(&[Value]) -> Result<Value, String> + 'a>;
 
 pub(crate) struct Function<'a> {
     pub(crate) parameters: Vec<ParameterType>,
-    pub(crate) closure: Closure<'a>,
+    pub(crate) closure: TemplateFunctionBody<'a>,
 }
 
 /// Functions by name. A function with the name of a built-in one replaces it.

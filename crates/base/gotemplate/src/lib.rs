@@ -50,7 +50,7 @@ pub use error::{ExecError, ExecLimit, ParseError};
 pub use function::{Functions, ParameterType};
 pub use literal::split_radix;
 pub use time::{Duration, Time};
-pub use value::{Map, NamedInt, Object, Record, Value};
+pub use value::{Map, NamedInt, Object, PlainStruct, Value};
 
 /// Maximum size of a source, in bytes. Far above any HAProxy template written by hand.
 pub const TEMPLATE_SOURCE_BYTES_MAX: usize = 1024 * 1024;

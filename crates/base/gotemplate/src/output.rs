@@ -40,7 +40,7 @@ impl BoundedOutput {
     }
 
     /// Whether text was dropped; the content is then incomplete.
-    pub(crate) fn overflowed(&self) -> bool {
+    pub(crate) fn has_exceeded_size_limit(&self) -> bool {
         self.overflowed
     }
 
@@ -58,14 +58,14 @@ mod tests {
         let mut output = BoundedOutput::new(4);
         output.push_str("abc");
         output.push('é');
-        assert!(output.overflowed());
+        assert!(output.has_exceeded_size_limit());
         output.push('d');
         assert_eq!(output.into_text(), "abc");
 
         let mut output = BoundedOutput::new(4);
         output.repeat('x', 4);
-        assert!(!output.overflowed());
+        assert!(!output.has_exceeded_size_limit());
         output.repeat('x', usize::MAX);
-        assert!(output.overflowed());
+        assert!(output.has_exceeded_size_limit());
     }
 }

@@ -65,7 +65,7 @@ pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut BoundedOutp
         output.push_str(&format[printer.position..printer.position + percent]);
         printer.position += percent + 1;
         printer.write_directive(output);
-        if output.overflowed() {
+        if output.has_exceeded_size_limit() {
             return;
         }
     }
@@ -310,7 +310,7 @@ mod tests {
     fn wide_directive_stops_at_the_limit() {
         let mut output = BoundedOutput::new(100);
         printf("%1000000d%1000000d", &[1, 2].map(Value::Int), &mut output);
-        assert!(output.overflowed());
+        assert!(output.has_exceeded_size_limit());
         assert!(output.into_text().len() <= 100);
     }
 }

@@ -70,7 +70,7 @@ pub struct NamedInt {
 
 /// An object with fields and methods.
 ///
-/// [`Record`] is an object with fields alone.
+/// [`PlainStruct`] is an object with fields alone.
 pub trait Object: Any + fmt::Debug + Send + Sync {
     /// Returns Go's name of the type. Errors quote it, and
     /// [`ParameterType::Object`](crate::ParameterType) compares it.
@@ -92,12 +92,12 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
 
 /// An object that has ordered fields and no methods.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct PlainStruct {
     type_name: String,
     fields: Vec<(String, Value)>,
 }
 
-impl Record {
+impl PlainStruct {
     /// Creates a record of `fields`, printed in this order.
     pub fn new<N: Into<String>>(
         type_name: impl Into<String>,
@@ -113,7 +113,7 @@ impl Record {
     }
 }
 
-impl Object for Record {
+impl Object for PlainStruct {
     fn type_name(&self) -> &str {
         &self.type_name
     }
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn values_print_as_go_prints_them() {
-        let record = Record::new("T", [("A", Value::from("x")), ("B", Value::Nil)]);
+        let record = PlainStruct::new("T", [("A", Value::from("x")), ("B", Value::Nil)]);
         assert_eq!(Value::object(record).to_string(), "{x <nil>}");
         let map = Value::map(
             [("b", Value::Int(2)), ("a", Value::list(["x".into()]))],
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn object_is_downcast_and_nil_is_not() {
-        let value = Value::object(Record::new("T", [("A", Value::Int(1))]));
-        assert!(value.downcast::<Record>().is_some());
-        assert!(Value::Nil.downcast::<Record>().is_none());
+        let value = Value::object(PlainStruct::new("T", [("A", Value::Int(1))]));
+        assert!(value.downcast::<PlainStruct>().is_some());
+        assert!(Value::Nil.downcast::<PlainStruct>().is_none());
     }
 }

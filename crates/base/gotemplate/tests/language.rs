@@ -8,7 +8,7 @@
 
 mod support;
 
-use gotemplate::{ExecError, ExecLimit, Functions, Map, ParseError, Record, Template, Value};
+use gotemplate::{ExecError, ExecLimit, Functions, Map, ParseError, PlainStruct, Template, Value};
 
 /// A template with its output or its error.
 struct Rendered<'a>(&'a str, Result<String, String>);
@@ -22,7 +22,7 @@ fn render(source: &str) -> Rendered<'_> {
         entries: [("a".to_owned(), Value::Int(1))].into(),
         missing: Value::Nil,
     };
-    let data = Value::object(Record::new(
+    let data = Value::object(PlainStruct::new(
         "Data",
         [
             ("List", Value::list(["x".into(), "y".into()])),
@@ -240,7 +240,7 @@ fn large_haproxy_file_is_within_the_limits() {
             ("Hostname", format!("node-{index}").into()),
             ("ID", "a1b2c3d4e5f6".into()),
         ];
-        Value::object(Record::new("Service", fields))
+        Value::object(PlainStruct::new("Service", fields))
     };
     let instances = Value::list((0..20).map(instance));
     let services = (0..2_000).map(|name| (format!("service-{name}"), instances.clone()));

@@ -63,14 +63,14 @@ pub fn write_preformatted_line(line: &str) {
 fn level_filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
     let is_logged = move |event: &Metadata<'_>| {
         *event.level() <= level
-            && (*event.level() <= Level::WARN || event.file().is_some_and(is_workspace_file))
+            && (*event.level() <= Level::WARN || event.file().is_some_and(is_workspace_source_file))
     };
     FilterFn::new(is_logged).with_max_level_hint(level)
 }
 
 /// Whether a source file belongs to a crate of this workspace: it is below the same directory as
 /// this crate.
-fn is_workspace_file(file: &str) -> bool {
+fn is_workspace_source_file(file: &str) -> bool {
     let crates = file!().strip_suffix("base/logging/src/lib.rs");
     crates.is_some_and(|crates| file.starts_with(crates))
 }
@@ -179,12 +179,12 @@ mod tests {
 
     #[test]
     fn distinguishes_workspace_crates_from_libraries() {
-        assert!(is_workspace_file(file!()));
-        assert!(is_workspace_file("crates/future/src/lib.rs"));
-        assert!(!is_workspace_file(
+        assert!(is_workspace_source_file(file!()));
+        assert!(is_workspace_source_file("crates/future/src/lib.rs"));
+        assert!(!is_workspace_source_file(
             "cargo/registry/src/index/h2-0.4.20/src/lib.rs"
         ));
-        assert!(!is_workspace_file(
+        assert!(!is_workspace_source_file(
             "/home/a/.cargo/registry/src/index/h2/src/lib.rs"
         ));
     }

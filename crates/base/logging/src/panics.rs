@@ -26,7 +26,7 @@ pub(super) fn install_hook() {
             // A panic on the main thread ends the process before a queued line would be written, so
             // print it directly.
             print(panic);
-        } else if try_acquire_log_slot(Instant::now()) {
+        } else if may_log_panic_now(Instant::now()) {
             log_panic(panic, total);
         }
     }));
@@ -34,7 +34,7 @@ pub(super) fn install_hook() {
 
 /// Rate-limits panic logging: returns whether a line may be written now, and if so records the
 /// time.
-fn try_acquire_log_slot(now: Instant) -> bool {
+fn may_log_panic_now(now: Instant) -> bool {
     let mut logged_at = lock(&LAST_PANIC_LOGGED_AT);
     let is_due = logged_at.is_none_or(|at| now >= at + PANIC_LOG_INTERVAL);
     if is_due {

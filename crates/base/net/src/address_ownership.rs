@@ -1,5 +1,6 @@
-//! Checks that a container still owns its IP address; see [`AddressOwnership`]. The check needs no
-//! privilege, Docker daemon or agent, takes two system calls, and waits for no kernel lock.
+//! Checks that a container still owns its IP address; see [`ContainerIpOwnershipEvidence`]. The
+//! check needs no privilege, Docker daemon or agent, takes two system calls, and waits for no
+//! kernel lock.
 //!
 //! The check must pass after each connect to a private port (one reached at a container's
 //! host-local address), and before each datagram sent to such a port.
@@ -10,7 +11,7 @@ use std::{
     os::{fd::AsFd, unix::net::UnixDatagram},
 };
 
-use catalog::{AddressOwnership, BridgePort};
+use catalog::{BridgeMemberInterface, ContainerIpOwnershipEvidence};
 use rustix::{
     io::Errno,
     process::{Pid, test_kill_process},
@@ -24,11 +25,16 @@ use rustix::{
 ///
 /// # Errors
 /// `ConnectionRefused` if the container has lost the address, or Docker has not confirmed it.
-pub fn verify_ownership(ownership: Option<AddressOwnership>, socket: impl AsFd) -> io::Result<()> {
+pub fn verify_container_owns_address(
+    ownership: Option<ContainerIpOwnershipEvidence>,
+    socket: impl AsFd,
+) -> io::Result<()> {
     let reason = match ownership {
         None => return Ok(()),
-        Some(AddressOwnership::Unknown) => "Docker has not confirmed the address of its container",
-        Some(AddressOwnership::Known { port, process }) => {
+        Some(ContainerIpOwnershipEvidence::Unknown) => {
+            "Docker has not confirmed the address of its container"
+        }
+        Some(ContainerIpOwnershipEvidence::Known { port, process }) => {
             let has_port = port.is_none_or(|port| {
                 bridge_port_by_index(port.index, port.bridge, socket) == Some(port)
             });
@@ -44,9 +50,13 @@ pub fn verify_ownership(ownership: Option<AddressOwnership>, socket: impl AsFd) 
 /// Binds `socket`, which is about to connect to a container at `address`, to that container's
 /// bridge interface. Otherwise a route added later, for example by a VPN, could send the socket's
 /// packets to another machine. Linux before 5.7 requires `CAP_NET_RAW` for this.
-pub fn bind_to_bridge(ownership: Option<AddressOwnership>, socket: impl AsFd, address: SocketAddr) {
+pub fn bind_socket_to_container_bridge(
+    ownership: Option<ContainerIpOwnershipEvidence>,
+    socket: impl AsFd,
+    address: SocketAddr,
+) {
     #[cfg(target_os = "linux")]
-    if let Some(AddressOwnership::Known {
+    if let Some(ContainerIpOwnershipEvidence::Known {
         port: Some(port), ..
     }) = ownership
     {
@@ -64,29 +74,31 @@ pub fn bind_to_bridge(ownership: Option<AddressOwnership>, socket: impl AsFd, ad
 }
 
 /// Returns whether the container was known to own its address, and no longer does.
-pub fn has_lost_address(ownership: AddressOwnership) -> bool {
+pub fn container_has_lost_address(ownership: ContainerIpOwnershipEvidence) -> bool {
     // The check needs a socket. If none can be opened, as when file descriptors run out, assume
     // that the container still has its address.
     let Ok(socket) = UnixDatagram::unbound() else {
         return false;
     };
-    ownership != AddressOwnership::Unknown && verify_ownership(Some(ownership), socket).is_err()
+    ownership != ContainerIpOwnershipEvidence::Unknown
+        && verify_container_owns_address(Some(ownership), socket).is_err()
 }
 
-/// Looks up the interface with this index, and returns it as a [`BridgePort`] of `bridge`; `None`
-/// if no such interface exists. Does not check that the interface is really attached to the bridge.
+/// Looks up the interface with this index, and returns it as a [`BridgeMemberInterface`] of
+/// `bridge`; `None` if no such interface exists. Does not check that the interface is really
+/// attached to the bridge.
 #[cfg(target_os = "linux")]
 pub(crate) fn bridge_port_by_index(
     index: u32,
     bridge: u32,
     socket: impl AsFd,
-) -> Option<BridgePort> {
+) -> Option<BridgeMemberInterface> {
     let name = rustix::net::netdevice::index_to_name_inlined(socket, index).ok()?;
-    Some(BridgePort::new(index, name.as_str(), bridge))
+    Some(BridgeMemberInterface::new(index, name.as_str(), bridge))
 }
 
 #[cfg(not(target_os = "linux"))]
-fn bridge_port_by_index(_: u32, _: u32, _: impl AsFd) -> Option<BridgePort> {
+fn bridge_port_by_index(_: u32, _: u32, _: impl AsFd) -> Option<BridgeMemberInterface> {
     None
 }
 
@@ -103,9 +115,9 @@ mod tests {
     use super::*;
     use crate::interfaces::LOOPBACK_INDEX;
 
-    fn is_confirmed(ownership: Option<AddressOwnership>) -> bool {
+    fn is_confirmed(ownership: Option<ContainerIpOwnershipEvidence>) -> bool {
         let socket = UnixDatagram::unbound().expect("a socket");
-        verify_ownership(ownership, socket).is_ok()
+        verify_container_owns_address(ownership, socket).is_ok()
     }
 
     #[test]
@@ -113,29 +125,39 @@ mod tests {
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
         let (running, ended) = (Some(std::process::id()), Some(child.id()));
-        let present = Some(BridgePort::new(LOOPBACK_INDEX, "lo", 0));
+        let present = Some(BridgeMemberInterface::new(LOOPBACK_INDEX, "lo", 0));
         for (port, process, is_there) in [
             (present, running, true),
             (present, None, true),
             (None, running, true),
             (present, ended, false),
             (
-                Some(BridgePort::new(LOOPBACK_INDEX, "veth1", 0)),
+                Some(BridgeMemberInterface::new(LOOPBACK_INDEX, "veth1", 0)),
                 running,
                 false,
             ),
-            (Some(BridgePort::new(1 << 30, "lo", 0)), running, false),
+            (
+                Some(BridgeMemberInterface::new(1 << 30, "lo", 0)),
+                running,
+                false,
+            ),
         ] {
-            let ownership = AddressOwnership::Known { port, process };
+            let ownership = ContainerIpOwnershipEvidence::Known { port, process };
             assert_eq!(is_confirmed(Some(ownership)), is_there, "{ownership:?}");
-            assert_eq!(has_lost_address(ownership), !is_there, "{ownership:?}");
+            assert_eq!(
+                container_has_lost_address(ownership),
+                !is_there,
+                "{ownership:?}"
+            );
         }
     }
 
     #[test]
     fn unknown_residence_is_refused_but_has_not_ended() {
         assert!(is_confirmed(None));
-        assert!(!is_confirmed(Some(AddressOwnership::Unknown)));
-        assert!(!has_lost_address(AddressOwnership::Unknown));
+        assert!(!is_confirmed(Some(ContainerIpOwnershipEvidence::Unknown)));
+        assert!(!container_has_lost_address(
+            ContainerIpOwnershipEvidence::Unknown
+        ));
     }
 }

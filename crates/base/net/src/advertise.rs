@@ -17,7 +17,7 @@ use super::interfaces::{Interface, InterfaceReachability, reachability};
 
 /// The rule by which the advertised address was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressSelectionRule {
+pub enum AdvertisedAddressSource {
     /// The address was set explicitly, with `SIDECAR_ADVERTISE_IP`.
     Configured,
     /// Gossip is bound to the address (`SIDECAR_GOSSIP_BIND_IP`).
@@ -32,7 +32,7 @@ pub enum AddressSelectionRule {
     LoopbackFallback,
 }
 
-impl fmt::Display for AddressSelectionRule {
+impl fmt::Display for AdvertisedAddressSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Configured => "SIDECAR_ADVERTISE_IP",
@@ -50,12 +50,12 @@ impl fmt::Display for AddressSelectionRule {
 pub struct AdvertisedAddress {
     pub ip: IpAddr,
     /// The rule that chose the address.
-    pub rule: AddressSelectionRule,
+    pub rule: AdvertisedAddressSource,
 }
 
 /// A seed's address, and the source address of packets to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SeedRoute {
+pub struct SeedAndSourceAddress {
     /// The address of the seed.
     pub seed: IpAddr,
     /// The source address of packets to the seed; `None` if there is no route to it.
@@ -65,9 +65,9 @@ pub struct SeedRoute {
 /// Chooses the address that this host advertises. Never chooses one in `exclude`, which holds
 /// `SIDECAR_EXCLUDE_IPS` and the services' bind address (the same on every host). Keeps `current`
 /// unless another address is better.
-pub fn choose_address(
+pub fn choose_advertised_address(
     interfaces: &[Interface],
-    seeds: &[SeedRoute],
+    seeds: &[SeedAndSourceAddress],
     exclude: &[IpAddr],
     current: Option<IpAddr>,
 ) -> Option<AdvertisedAddress> {
@@ -84,29 +84,29 @@ pub fn choose_address(
     let routed = routed
         .filter_map(|route| route.source.filter(fits))
         .collect();
-    pick(named, AddressSelectionRule::Seed)
-        .or_else(|| pick(routed, AddressSelectionRule::Route))
+    pick(named, AdvertisedAddressSource::Seed)
+        .or_else(|| pick(routed, AdvertisedAddressSource::Route))
         .or_else(|| {
             pick(
-                best_interface_addresses(interfaces, fits),
-                AddressSelectionRule::Interface,
+                top_ranked_interface_addresses(interfaces, fits),
+                AdvertisedAddressSource::Interface,
             )
         })
 }
 
 /// Returns the interface addresses that rank best, and equally, as this host's advertised address.
-/// Without seeds, [`choose_address`] takes the first of them. That choice is a guess, since only
-/// the operator knows which network connects the hosts.
+/// Without seeds, [`choose_advertised_address`] takes the first of them. That choice is a guess,
+/// since only the operator knows which network connects the hosts.
 pub fn best_advertise_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
-    best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
+    top_ranked_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }
 
 /// Returns all interface addresses that share the best rank.
-fn best_interface_addresses(
+fn top_ranked_interface_addresses(
     interfaces: &[Interface],
     fits: impl Fn(&IpAddr) -> bool,
 ) -> Vec<IpAddr> {
-    let mut ranked: Vec<((InterfaceReachability, AddressClass), IpAddr)> = Vec::new();
+    let mut ranked: Vec<((InterfaceReachability, AdvertiseAddressRank), IpAddr)> = Vec::new();
     for interface in interfaces.iter().filter(|interface| interface.is_up) {
         let reach = reachability(interface, interfaces);
         if reach == InterfaceReachability::HostOnly {
@@ -123,18 +123,18 @@ fn best_interface_addresses(
 
 /// Kinds of addresses, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum AddressClass {
+enum AdvertiseAddressRank {
     PrivateV4,
     PublicV4,
     V6,
 }
 
 /// Classifies an address for ranking; `None` for link-local addresses.
-fn address_class(ip: IpAddr) -> Option<AddressClass> {
+fn address_class(ip: IpAddr) -> Option<AdvertiseAddressRank> {
     match ip {
-        IpAddr::V4(ip) if ip.is_private() => Some(AddressClass::PrivateV4),
-        IpAddr::V4(ip) => (!ip.is_link_local()).then_some(AddressClass::PublicV4),
-        IpAddr::V6(ip) => (!ip.is_unicast_link_local()).then_some(AddressClass::V6),
+        IpAddr::V4(ip) if ip.is_private() => Some(AdvertiseAddressRank::PrivateV4),
+        IpAddr::V4(ip) => (!ip.is_link_local()).then_some(AdvertiseAddressRank::PublicV4),
+        IpAddr::V6(ip) => (!ip.is_unicast_link_local()).then_some(AdvertiseAddressRank::V6),
     }
 }
 
@@ -155,8 +155,8 @@ mod tests {
     }
 
     /// Seeds with the source addresses towards them; empty without a route.
-    fn seeds(seeds: &[(&str, &str)]) -> Vec<SeedRoute> {
-        let routes = seeds.iter().map(|(seed, source)| SeedRoute {
+    fn seeds(seeds: &[(&str, &str)]) -> Vec<SeedAndSourceAddress> {
+        let routes = seeds.iter().map(|(seed, source)| SeedAndSourceAddress {
             seed: seed.parse().unwrap(),
             source: source.parse().ok(),
         });
@@ -165,7 +165,8 @@ mod tests {
 
     fn chosen(interfaces: &[Interface], routes: &[(&str, &str)], current: &str) -> String {
         let exclude = ["192.168.168.168".parse().unwrap()];
-        let chosen = choose_address(interfaces, &seeds(routes), &exclude, current.parse().ok());
+        let chosen =
+            choose_advertised_address(interfaces, &seeds(routes), &exclude, current.parse().ok());
         chosen.map_or_else(String::new, |choice| {
             format!("{} {:?}", choice.ip, choice.rule)
         })

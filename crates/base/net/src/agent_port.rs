@@ -17,14 +17,14 @@ const FREE_PORT_SEARCH_RANGE: u16 = 20;
 
 /// One of the ports on which the agent itself listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AgentPort {
+pub enum AgentListenerKind {
     Gossip,
     Api,
     Dns,
     Xds,
 }
 
-impl AgentPort {
+impl AgentListenerKind {
     /// Returns four strings for error messages: the component name for [`Problem`], the port's
     /// display name, and the environment variables that set its number and its address.
     pub fn names_for_error_messages(self) -> [&'static str; 4] {
@@ -46,15 +46,15 @@ impl AgentPort {
     pub fn bind_failure_problem(self, address: SocketAddr, error: &io::Error) -> Problem {
         let [part, name, of_number, of_address] = self.names_for_error_messages();
         let what = format!("{name} port {address} cannot be opened");
-        let problem = Problem::failed(part, what).because(error);
+        let problem = Problem::failed(part, what).with_cause(error);
         match error.kind() {
             io::ErrorKind::AddrInUse => {
                 self.port_in_use_problem(address, self.find_port_owner(address))
             }
-            io::ErrorKind::AddrNotAvailable => problem.fix(format!(
+            io::ErrorKind::AddrNotAvailable => problem.with_remedy(format!(
                 "set {of_address} to an address that `ip address` shows"
             )),
-            _ => problem.fix(format!(
+            _ => problem.with_remedy(format!(
                 "run as root, or choose another port with {of_number}"
             )),
         }
@@ -74,9 +74,9 @@ impl AgentPort {
         let owner = owner.as_deref();
         let owner = owner.unwrap_or("another program, of another user or container");
         let problem = Problem::failed(part, format!("{name} port {address} is in use"))
-            .because(format!("{owner} holds it"));
+            .with_cause(format!("{owner} holds it"));
         if self == Self::Dns && address.port() == STANDARD_DNS_PORT {
-            return problem.fix("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
+            return problem.with_remedy("stop it, or set SIDECAR_DNS_BIND to port 53 of another address, such as the bind address");
         }
         let setting = self
             .suggest_free_port(address)
@@ -85,7 +85,7 @@ impl AgentPort {
                 false => format!("{of_number}={}", free.port()),
             });
         problem
-            .fix("stop it, or start the agent with another port")
+            .with_remedy("stop it, or start the agent with another port")
             .with_command(setting.unwrap_or_default())
     }
 
@@ -127,8 +127,8 @@ mod tests {
     fn taken_port_names_its_owner_and_a_free_one() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
-        let problem =
-            AgentPort::Api.bind_failure_problem(address, &TcpListener::bind(address).unwrap_err());
+        let problem = AgentListenerKind::Api
+            .bind_failure_problem(address, &TcpListener::bind(address).unwrap_err());
         assert_eq!(problem.what, format!("API port {address} is in use"));
         let owner = format!("(pid {})", std::process::id());
         assert!(cfg!(not(target_os = "linux")) || problem.cause.contains(&owner));
@@ -140,14 +140,14 @@ mod tests {
     fn udp_socket_takes_only_the_ports_that_need_udp() {
         let taken = UdpSocket::bind("127.0.0.245:0").unwrap();
         let address = taken.local_addr().unwrap();
-        AgentPort::Api.try_bind(address).unwrap();
-        AgentPort::Gossip.try_bind(address).unwrap_err();
+        AgentListenerKind::Api.try_bind(address).unwrap();
+        AgentListenerKind::Gossip.try_bind(address).unwrap_err();
     }
 
     #[test]
     fn foreign_address_names_the_variable_of_the_address() {
         let address = "192.0.2.1:7946".parse().unwrap();
-        let problem = AgentPort::Gossip
+        let problem = AgentListenerKind::Gossip
             .bind_failure_problem(address, &io::ErrorKind::AddrNotAvailable.into());
         assert!(problem.remedy.starts_with("set SIDECAR_GOSSIP_BIND_IP"));
     }

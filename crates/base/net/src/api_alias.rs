@@ -20,7 +20,7 @@ const API_ALIAS_IPV4_PREFIX: [u8; 2] = [127, 168];
 /// An additional loopback address for the agent's API. Proxies connect to this alias, so that the
 /// API can tell proxied clients from local processes.
 #[derive(Debug, Clone, Copy)]
-pub struct ApiAlias {
+pub struct ApiLoopbackAlias {
     /// The address on which the API listens.
     bound: SocketAddr,
     /// The alias IP address, with the API's port.
@@ -32,7 +32,7 @@ pub fn is_api_alias(ip: IpAddr) -> bool {
     matches!(ip.to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&API_ALIAS_IPV4_PREFIX))
 }
 
-impl ApiAlias {
+impl ApiLoopbackAlias {
     /// Returns the loopback alias for an API that listens on `bound`. The gossip port distinguishes
     /// several agents on one host.
     pub const fn new(bound: SocketAddr, gossip_port: u16) -> Self {
@@ -51,7 +51,10 @@ impl ApiAlias {
     /// would reach the API. The predicate reads the host's addresses lazily: at most once, and only
     /// when given an address with the API's port. `advertised` always counts as an address of this
     /// host.
-    pub fn reaches_api_predicate(self, advertised: Option<IpAddr>) -> impl Fn(SocketAddr) -> bool {
+    pub fn connection_reaches_api_matcher(
+        self,
+        advertised: Option<IpAddr>,
+    ) -> impl Fn(SocketAddr) -> bool {
         let own = LazyCell::new(own_addresses);
         move |to| self.is_api_destination(to, |ip| advertised == Some(ip) || own.contains(&ip))
     }
@@ -103,7 +106,7 @@ mod tests {
             ("10.0.0.1:7777", "10.0.0.1:7777", true),
             ("10.0.0.1:7777", "127.0.0.1:7777", false),
         ] {
-            let entrance = ApiAlias::new(bound.parse().unwrap(), 7946);
+            let entrance = ApiLoopbackAlias::new(bound.parse().unwrap(), 7946);
             let is_api = entrance.is_api_destination(to.parse().unwrap(), is_own);
             assert_eq!(is_api, expected, "{bound} {to}");
             assert_eq!(entrance.address.to_string(), "127.168.31.10:7777");

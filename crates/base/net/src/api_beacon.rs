@@ -8,7 +8,7 @@
 use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
 /// Prefix of the abstract socket's name. The API's address follows it.
-const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
+const API_BEACON_SOCKET_PREFIX: &str = "sidecar-api-";
 /// Maximum number of bytes to read from `/proc/net/unix`.
 const PROC_NET_UNIX_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of agent addresses that [`published_api_addresses`] returns.
@@ -19,7 +19,8 @@ const DISCOVERED_AGENTS_MAX: usize = 16;
 #[cfg(target_os = "linux")]
 pub fn publish_api_address(bound: SocketAddr) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt as _, unix::net};
-    let name = net::SocketAddr::from_abstract_name(format!("{SOCKET_NAME_PREFIX}{bound}")).ok()?;
+    let name =
+        net::SocketAddr::from_abstract_name(format!("{API_BEACON_SOCKET_PREFIX}{bound}")).ok()?;
     UnixDatagram::bind_addr(&name).ok()
 }
 
@@ -48,7 +49,7 @@ fn parse_api_addresses(table: &str) -> Vec<SocketAddr> {
         .lines()
         .filter_map(|line| line.split_once('@'))
         .filter_map(|(_, name)| {
-            name.strip_prefix(SOCKET_NAME_PREFIX)?
+            name.strip_prefix(API_BEACON_SOCKET_PREFIX)?
                 .parse::<SocketAddr>()
                 .ok()
         });

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use tracing::{info, warn};
 
 use crate::interfaces::interfaces;
@@ -24,8 +24,8 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Adds the services' bind address `wanted` to this host if possible, and returns the address on
 /// which the data plane should listen. If that has to be a fallback address, also returns a
 /// problem, which names the data plane as `plane`.
-pub fn prepare_bind_address(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
-    let place = match ensure_assigned(wanted) {
+pub fn assign_bind_address_or_fall_back(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
+    let place = match add_to_loopback_if_missing(wanted) {
         Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
         Ok(true) => {
@@ -41,20 +41,20 @@ pub fn prepare_bind_address(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Prob
 
 /// Watches the bind address `bind`, and adds it to the loopback interface again whenever it
 /// disappears, as in a network restart. If that is not possible, reports the address as missing.
-/// Also reports `startup_problem`, from [`prepare_bind_address`]. Never returns.
+/// Also reports `startup_problem`, from [`assign_bind_address_or_fall_back`]. Never returns.
 ///
 /// The address is restored even if this agent did not add it, because an earlier agent may have. It
 /// is not restored if it was ever seen on an interface other than loopback, because it may then
 /// have moved to another host.
 pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     loop {
         may_restore = may_restore && (is_on_loopback(bind) || !host_has_address(bind));
-        reporter.set(
+        reporter.replace_problems(
             startup_problem
                 .clone()
-                .or_else(|| restore_if_missing(bind, may_restore)),
+                .or_else(|| restore_bind_address_if_missing(bind, may_restore)),
         );
         tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
     }
@@ -62,16 +62,16 @@ pub async fn keep_bind_address_assigned(bind: IpAddr, startup_problem: Option<Pr
 
 /// Checks once that this host still has the address `bind`, and adds it again if `may_restore` is
 /// set. Returns a problem if the address is still missing afterwards.
-fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
+fn restore_bind_address_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
     const ADDRESS_REMOVED_MESSAGE: &str = "it was removed, so services are unreachable";
     if host_has_address(bind) {
         return None;
     }
     if !may_restore {
-        return Some(missing_bind_address_problem(bind).because(ADDRESS_REMOVED_MESSAGE));
+        return Some(missing_bind_address_problem(bind).with_cause(ADDRESS_REMOVED_MESSAGE));
     }
     if let Err(reason) = add_to_loopback(bind) {
-        return Some(missing_bind_address_problem(bind).because(format!(
+        return Some(missing_bind_address_problem(bind).with_cause(format!(
             "{ADDRESS_REMOVED_MESSAGE}; adding it again failed: {reason}"
         )));
     }
@@ -118,7 +118,7 @@ pub fn reachable_ip_for_bound(ip: IpAddr, advertised: IpAddr) -> IpAddr {
 ///
 /// # Errors
 /// The host lacks the address, and this process cannot add it.
-pub fn ensure_assigned(wanted: IpAddr) -> Result<bool, Problem> {
+pub fn add_to_loopback_if_missing(wanted: IpAddr) -> Result<bool, Problem> {
     if host_has_address(wanted) {
         return Ok(false);
     }
@@ -130,10 +130,10 @@ pub fn ensure_assigned(wanted: IpAddr) -> Result<bool, Problem> {
 pub fn cannot_add_address_problem(wanted: IpAddr, reason: &str) -> Problem {
     let used = loopback_of_same_family(wanted);
     missing_bind_address_problem(wanted)
-        .because(format!(
+        .with_cause(format!(
             "it cannot be added, so services are at {used}: {reason}"
         ))
-        .fix("give the agent CAP_NET_ADMIN, or add the address and restart the agent")
+        .with_remedy("give the agent CAP_NET_ADMIN, or add the address and restart the agent")
 }
 
 /// Builds the problem report for a bind address that no interface has.
@@ -145,7 +145,8 @@ pub fn missing_bind_address_problem(wanted: IpAddr) -> Problem {
     .with_command(format!("sudo {}", shell_command_to_add_address(wanted)))
 }
 
-/// Whether this host already has the address. Unlike [`ensure_assigned`], this never adds it.
+/// Whether this host already has the address. Unlike [`add_to_loopback_if_missing`], this never
+/// adds it.
 pub fn host_has_address(wanted: IpAddr) -> bool {
     is_always_assigned(wanted) || is_assigned(wanted)
 }
@@ -177,7 +178,7 @@ fn shell_command_to_add_address(wanted: IpAddr) -> String {
 pub fn check_can_add_address() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
-        let tried = crate::linux::rtnetlink::check_address_privilege();
+        let tried = crate::linux::rtnetlink::check_may_change_ip_addresses();
         tried.map_err(|error| error.to_string())
     }
     #[cfg(not(target_os = "linux"))]
@@ -270,7 +271,7 @@ mod tests {
     fn loopback_and_unspecified_addresses_are_always_present() {
         for text in ["127.0.0.1", "0.0.0.0", "::", "::1"] {
             let wanted = text.parse().unwrap();
-            assert_eq!(ensure_assigned(wanted), Ok(false));
+            assert_eq!(add_to_loopback_if_missing(wanted), Ok(false));
         }
     }
 
@@ -279,11 +280,16 @@ mod tests {
         let removed = "192.0.2.1".parse().unwrap();
         assert!(!is_on_loopback(removed));
         assert_eq!(
-            restore_if_missing(removed, false).unwrap().what,
+            restore_bind_address_if_missing(removed, false)
+                .unwrap()
+                .what,
             missing_bind_address_problem(removed).what
         );
         assert!(!host_has_address(removed));
-        assert_eq!(restore_if_missing(Ipv4Addr::LOCALHOST.into(), false), None);
+        assert_eq!(
+            restore_bind_address_if_missing(Ipv4Addr::LOCALHOST.into(), false),
+            None
+        );
     }
 
     #[test]

@@ -39,12 +39,12 @@ pub struct InstancePort {
 
 /// Lists the open connections of a fixed set of ports; meant to be polled repeatedly.
 #[derive(Debug)]
-pub struct ConnectionObserver(
+pub struct OpenConnectionLister(
     #[cfg(target_os = "linux")] Vec<Option<tables::ConnectionSocketFilter>>,
     #[cfg(not(target_os = "linux"))] usize,
 );
 
-impl ConnectionObserver {
+impl OpenConnectionLister {
     /// Finds the socket table to read for each port. Blocks, as it scans all processes.
     pub fn new(ports: &[InstancePort]) -> Self {
         #[cfg(target_os = "linux")]

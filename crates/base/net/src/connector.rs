@@ -40,14 +40,14 @@ pub struct Dialer {
     resolver: Resolver,
     /// TLS client configuration, loaded on first use and shared by all application protocols.
     tls: Arc<OnceCell<ClientConfig>>,
-    namespace_lookup: Option<NamespaceLookup>,
+    namespace_lookup: Option<NetworkNamespaceFinder>,
 }
 
 /// Looks up the network namespace for an address that is reachable only from inside that namespace.
 #[derive(Clone)]
-struct NamespaceLookup(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
+struct NetworkNamespaceFinder(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
 
-impl fmt::Debug for NamespaceLookup {
+impl fmt::Debug for NetworkNamespaceFinder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Entrances")
     }
@@ -284,7 +284,7 @@ impl Dialer {
         self,
         find: impl Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync + 'static,
     ) -> Self {
-        let lookup = Some(NamespaceLookup(Arc::new(find)));
+        let lookup = Some(NetworkNamespaceFinder(Arc::new(find)));
         Self {
             namespace_lookup: lookup,
             ..self
@@ -342,7 +342,7 @@ impl Dialer {
     ) -> Result<TcpStream, DialError> {
         let endpoints = self.resolve(address, deadline).await?;
         let connect = |address| async move {
-            let (socket, address) = tcp_socket(address, self.namespace_for(address))?;
+            let (socket, address) = tcp_socket(address, self.network_namespace_for(address))?;
             socket.connect(address).await
         };
         connect_to_first_accepting(&endpoints, deadline, connect).await
@@ -360,13 +360,14 @@ impl Dialer {
     ) -> Result<SocketAddr, DialError> {
         let endpoints = self.resolve(address, deadline).await?;
         let test = |address| async move {
-            let tested = half_open::probe_in_namespace(address, self.namespace_for(address)).await;
+            let tested =
+                half_open::probe_in_namespace(address, self.network_namespace_for(address)).await;
             tested.map(|()| address)
         };
         connect_to_first_accepting(&endpoints, deadline, test).await
     }
 
-    fn namespace_for(&self, address: SocketAddr) -> Option<NetworkNamespace> {
+    fn network_namespace_for(&self, address: SocketAddr) -> Option<NetworkNamespace> {
         self.namespace_lookup.as_ref()?.0(address.ip())
     }
 

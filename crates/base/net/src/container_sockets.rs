@@ -35,7 +35,7 @@ static PROC_ROOT: LazyLock<&str> =
 
 /// The PID of a process in a container. It may belong to another PID namespace than the agent's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ContainerProcess(pub u32);
+pub struct ContainerPid(pub u32);
 
 /// A network namespace's socket counts, used to detect changes cheaply. They change when a process
 /// opens or closes a port, but rarely when connections come and go.
@@ -90,7 +90,7 @@ fn is_in_container(root: &str, process: u32, id: &str) -> bool {
     groups.contains(id) && !groups.contains("conmon")
 }
 
-impl ContainerProcess {
+impl ContainerPid {
     /// Finds a process of the container `id`, trying `likely` first; see
     /// [`find_container_process`].
     pub fn find(id: &str, likely: Option<Self>) -> Option<Self> {
@@ -220,7 +220,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let [server, client] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         client.connect(server.local_addr().unwrap()).unwrap();
-        let process = ContainerProcess(std::process::id());
+        let process = ContainerPid(std::process::id());
         let sockets = process.bound_sockets("").unwrap();
         assert!(sockets.tcp.contains(&listener.local_addr().unwrap()));
         assert!(!sockets.tcp.contains(&stream.local_addr().unwrap()));

@@ -31,7 +31,7 @@ pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
 /// # Errors
 /// If `connect` fails.
 pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
-    let stream = half_open::connect(public, None).await?;
+    let stream = half_open::connect_delaying_final_ack(public, None).await?;
     Ok(has_tcp_connection_between_ports(
         stream.local_addr()?.port(),
         public.port(),

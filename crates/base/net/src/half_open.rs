@@ -18,7 +18,7 @@ use crate::namespace::tcp_socket;
 /// Succeeds if a socket listens at `address`.
 ///
 /// # Errors
-/// If `connect` fails.
+/// If `connect_delaying_final_ack` fails.
 pub async fn probe(address: SocketAddr) -> io::Result<()> {
     probe_in_namespace(address, None).await
 }
@@ -26,17 +26,19 @@ pub async fn probe(address: SocketAddr) -> io::Result<()> {
 /// Like [`probe()`], but connects from inside the network `namespace`, if one is given.
 ///
 /// # Errors
-/// If [`tcp_socket`] or `connect` fails.
+/// If [`tcp_socket`] or `connect_delaying_final_ack` fails.
 pub async fn probe_in_namespace(
     address: SocketAddr,
     namespace: Option<NetworkNamespace>,
 ) -> io::Result<()> {
-    connect(address, namespace).await.map(drop)
+    connect_delaying_final_ack(address, namespace)
+        .await
+        .map(drop)
 }
 
 /// Connects to `address`, but delays the final ACK of the TCP handshake. If the returned stream is
 /// dropped at once, the server application never sees the connection.
-pub(crate) async fn connect(
+pub(crate) async fn connect_delaying_final_ack(
     address: SocketAddr,
     namespace: Option<NetworkNamespace>,
 ) -> io::Result<TcpStream> {

@@ -41,13 +41,14 @@ use subtle::ConstantTimeEq as _;
 /// Salt of the keys that are derived from gossip keys.
 const KEY_DERIVATION_SALT: &[u8] = b"sidecar-tunnel/1";
 /// Domain-separation prefix of the HMAC input for a [`GossipKeyProof`].
-const KEY_PROOF_HMAC_LABEL: &[u8] = b"sidecar-pass/1";
+const GOSSIP_KEY_PROOF_HMAC_PREFIX: &[u8] = b"sidecar-pass/1";
 /// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key (RFC 8410, section 7).
-const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+const ED25519_PKCS8_PREFIX: &[u8] =
+    b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// Derives from a gossip key the HMAC key for [`GossipKeyProof`]s. Only the derived key leaves the
 /// agent's process.
-pub fn derive_proof_key(gossip_key: &[u8]) -> TunnelKey {
+pub fn derive_gossip_proof_key(gossip_key: &[u8]) -> TunnelKey {
     let mut seed = [0; 32];
     let secret = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(gossip_key);
     let filled = secret
@@ -83,7 +84,7 @@ pub struct KeyPair {
 impl KeyPair {
     /// Derives the key pair from a 32-byte seed.
     pub fn new(seed: &TunnelKey) -> Self {
-        let encoded = PrivatePkcs8KeyDer::from([PKCS8_PREFIX, &seed.0].concat());
+        let encoded = PrivatePkcs8KeyDer::from([ED25519_PKCS8_PREFIX, &seed.0].concat());
         let private = any_eddsa_type(&encoded).expect("invariant: any 32 bytes are a seed");
         let public = private.public_key().map(|public| public.to_vec());
         let public = public.expect("invariant: an Ed25519 key has a public key");
@@ -117,7 +118,7 @@ impl GossipKeyProof {
     /// Computes the proof that the host with this fingerprint has `key`.
     pub fn new(key: &TunnelKey, host: Fingerprint) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
-        let tag = hmac::sign(&key, &[KEY_PROOF_HMAC_LABEL, &host.0].concat());
+        let tag = hmac::sign(&key, &[GOSSIP_KEY_PROOF_HMAC_PREFIX, &host.0].concat());
         Self(first_half_of_sha256(tag.as_ref()))
     }
 }
@@ -262,7 +263,7 @@ mod tests {
 
     #[test]
     fn pass_holds_only_for_its_host_and_its_key() {
-        let [key, other_key] = [b"one", b"two"].map(|key| derive_proof_key(key));
+        let [key, other_key] = [b"one", b"two"].map(|key| derive_gossip_proof_key(key));
         let [host, other_host] = [1, 2].map(|fill| Fingerprint([fill; 16]));
         let proofs = [GossipKeyProof::new(&key, host)];
         assert!(has_valid_proof(host, &proofs, &key));
@@ -275,7 +276,7 @@ mod tests {
     /// Python's `hmac` and OpenSSL.
     #[test]
     fn derived_values_are_stable() {
-        let key = derive_proof_key(b"0123456789abcdef");
+        let key = derive_gossip_proof_key(b"0123456789abcdef");
         assert_eq!(key.0[..8], [166, 102, 163, 97, 232, 100, 142, 245]);
         let fingerprint = KeyPair::new(&TunnelKey([7; 32])).fingerprint;
         assert_eq!(fingerprint.to_string(), "324be2dea8bc44461b0233e51fa48902");

@@ -92,7 +92,7 @@ pub struct Response {
 
 /// Parts of a request besides its URL.
 #[derive(Debug, Clone, Default)]
-struct RequestParts {
+struct RequestBodyAndHeaders {
     /// The JSON request body. If it is set, the request is a POST.
     json: Option<Bytes>,
     cookie: String,
@@ -222,7 +222,7 @@ impl StreamingResponse {
 }
 
 /// Result of a single request in the redirect loop.
-enum ExchangeOutcome {
+enum ResponseOrRedirect {
     Done(StreamingResponse),
     /// The server redirected the request. `keeps_body` is set if the body must be sent again.
     Redirect {
@@ -253,9 +253,9 @@ impl HttpClient {
         headers: HeaderMap,
         limit: Duration,
     ) -> Result<Response, HttpError> {
-        let content = RequestParts {
+        let content = RequestBodyAndHeaders {
             headers,
-            ..RequestParts::default()
+            ..RequestBodyAndHeaders::default()
         };
         self.send_and_read_preview(url, content, limit).await
     }
@@ -273,10 +273,10 @@ impl HttpClient {
         document: String,
         limit: Duration,
     ) -> Result<Response, HttpError> {
-        let content = RequestParts {
+        let content = RequestBodyAndHeaders {
             json: Some(document.into()),
             cookie: cookie.to_owned(),
-            ..RequestParts::default()
+            ..RequestBodyAndHeaders::default()
         };
         self.send_and_read_preview(url, content, limit).await
     }
@@ -292,7 +292,7 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<StreamingResponse, HttpError> {
         let deadline = Deadline::after(limit);
-        self.follow_redirects(url, RequestParts::default(), deadline)
+        self.follow_redirects(url, RequestBodyAndHeaders::default(), deadline)
             .await
     }
 
@@ -309,7 +309,7 @@ impl HttpClient {
     ) -> Result<(u16, Bytes), HttpError> {
         let deadline = Deadline::after(limit);
         let response = self
-            .follow_redirects(url, RequestParts::default(), deadline)
+            .follow_redirects(url, RequestBodyAndHeaders::default(), deadline)
             .await?;
         let status = response.status;
         Ok((status, response.read_body(bytes_max, deadline).await?))
@@ -331,15 +331,15 @@ impl HttpClient {
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
         let target = HttpUrl::parse(url)?;
-        let content = RequestParts {
+        let content = RequestBodyAndHeaders {
             force_post,
             headers,
             json: json.map(Bytes::from),
-            ..RequestParts::default()
+            ..RequestBodyAndHeaders::default()
         };
         match self.connect_and_send(&target, &content, deadline).await? {
-            ExchangeOutcome::Done(response) => Ok(response),
-            ExchangeOutcome::Redirect { to, .. } => Err(HttpError::InvalidResponse {
+            ResponseOrRedirect::Done(response) => Ok(response),
+            ResponseOrRedirect::Redirect { to, .. } => Err(HttpError::InvalidResponse {
                 url: target.to_string(),
                 reason: format!("it redirects to {:?}", without_credentials(&to)),
             }),
@@ -349,7 +349,7 @@ impl HttpClient {
     async fn send_and_read_preview(
         &self,
         url: &str,
-        content: RequestParts,
+        content: RequestBodyAndHeaders,
         limit: Duration,
     ) -> Result<Response, HttpError> {
         let deadline = Deadline::after(limit);
@@ -366,12 +366,12 @@ impl HttpClient {
     async fn follow_redirects(
         &self,
         url: &str,
-        content: RequestParts,
+        content: RequestBodyAndHeaders,
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
         let has_headers = !content.headers.is_empty();
         let mut is_redirected = false;
-        let response = self.redirect_loop(url, content, deadline, &mut is_redirected);
+        let response = self.send_until_not_redirected(url, content, deadline, &mut is_redirected);
         response
             .await
             .map_err(|error| match is_redirected && has_headers {
@@ -383,18 +383,18 @@ impl HttpClient {
             })
     }
 
-    async fn redirect_loop(
+    async fn send_until_not_redirected(
         &self,
         url: &str,
-        mut content: RequestParts,
+        mut content: RequestBodyAndHeaders,
         deadline: Deadline,
         is_redirected: &mut bool,
     ) -> Result<StreamingResponse, HttpError> {
         let mut target = HttpUrl::parse(url)?;
         for _ in 0..=REDIRECTS_MAX {
             match self.connect_and_send(&target, &content, deadline).await? {
-                ExchangeOutcome::Done(response) => return Ok(response),
-                ExchangeOutcome::Redirect { to, keeps_body } => {
+                ResponseOrRedirect::Done(response) => return Ok(response),
+                ResponseOrRedirect::Redirect { to, keeps_body } => {
                     *is_redirected = true;
                     let next = target.join(&to)?;
                     if !next.is_same_origin(&target) {
@@ -416,9 +416,9 @@ impl HttpClient {
     fn connect_and_send<'a>(
         &'a self,
         target: &'a HttpUrl,
-        content: &'a RequestParts,
+        content: &'a RequestBodyAndHeaders,
         deadline: Deadline,
-    ) -> BoxFuture<'a, Result<ExchangeOutcome, HttpError>> {
+    ) -> BoxFuture<'a, Result<ResponseOrRedirect, HttpError>> {
         Box::pin(async move {
             let fail = |error| dial_error(target, error);
             let stream = self.dialer.connect(&target.address, deadline).await;
@@ -452,9 +452,9 @@ fn dial_error(target: &HttpUrl, error: DialError) -> HttpError {
 async fn send_request<S>(
     stream: S,
     target: &HttpUrl,
-    content: &RequestParts,
+    content: &RequestBodyAndHeaders,
     deadline: Deadline,
-) -> Result<ExchangeOutcome, HttpError>
+) -> Result<ResponseOrRedirect, HttpError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -494,13 +494,13 @@ where
             head.status,
             StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
         );
-        return Ok(ExchangeOutcome::Redirect { to, keeps_body });
+        return Ok(ResponseOrRedirect::Redirect { to, keeps_body });
     }
     let status = head.status.as_u16();
     let cookies = head.headers.get_all(SET_COOKIE).iter();
     let cookies = cookies.filter_map(|cookie| cookie.to_str().ok().map(str::to_owned));
     let cookies = cookies.take(RESPONSE_COOKIES_MAX).collect();
-    Ok(ExchangeOutcome::Done(StreamingResponse {
+    Ok(ResponseOrRedirect::Done(StreamingResponse {
         status,
         cookies,
         url: target.to_string(),
@@ -516,7 +516,7 @@ fn may_be_http_response(bytes: &[u8]) -> bool {
 
 fn build_request(
     target: &HttpUrl,
-    content: &RequestParts,
+    content: &RequestBodyAndHeaders,
 ) -> Result<Request<Full<Bytes>>, HttpError> {
     let path = target.path.as_str();
     let mut request = match content.json {

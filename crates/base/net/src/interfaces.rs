@@ -13,7 +13,7 @@ use crate::linux::rtnetlink;
 
 /// Returns `None`, as only Linux has bridges with containers.
 #[cfg(not(target_os = "linux"))]
-pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
+pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgeMemberInterface> {
     None
 }
 
@@ -71,7 +71,11 @@ pub fn reachability(interface: &Interface, all: &[Interface]) -> InterfaceReacha
 /// Container runtimes attach containers with veth pairs, either on a bridge or with a route to each
 /// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too. An
 /// uplink is recognised by having the address `host`, or an address with a subnet.
-pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Option<IpAddr>) -> bool {
+pub fn leads_only_to_local_containers(
+    interface: &Interface,
+    all: &[Interface],
+    host: Option<IpAddr>,
+) -> bool {
     let is_pair = |interface: &Interface| VETH_KINDS.contains(&interface.kind.as_str());
     if host.is_some_and(|host| interface.addresses.contains(&host)) {
         false
@@ -121,7 +125,7 @@ fn placeholder_interface_list() -> Vec<Interface> {
 }
 
 /// Local address for a socket that sends to `destination`: any address of its family, and any port.
-pub fn unspecified_source_for(destination: IpAddr) -> SocketAddr {
+pub fn wildcard_bind_address_for(destination: IpAddr) -> SocketAddr {
     match destination {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -131,7 +135,7 @@ pub fn unspecified_source_for(destination: IpAddr) -> SocketAddr {
 /// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket
 /// only looks up the route and sends nothing.
 pub fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
-    let socket = match UdpSocket::bind(unspecified_source_for(destination)) {
+    let socket = match UdpSocket::bind(wildcard_bind_address_for(destination)) {
         // All UDP ports are in use, so ask the kernel for the route through netlink instead.
         #[cfg(target_os = "linux")]
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
@@ -220,7 +224,7 @@ mod tests {
             let port = |(index, kind): (u32, &&str)| interface(index, "port", kind, Some(2));
             let mut all = Vec::from_iter((4..).zip(ports).map(port));
             all.push(interface(3, "eno1", "", None));
-            let actual = leads_to_containers(&subject, &all, Some(host));
+            let actual = leads_only_to_local_containers(&subject, &all, Some(host));
             assert_eq!(actual, expected, "{subject:?} with {ports:?}");
         }
     }

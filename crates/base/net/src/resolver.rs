@@ -55,13 +55,13 @@ const DNS_PORT: u16 = 53;
 /// clones share the cache.
 #[derive(Debug, Clone)]
 pub struct Resolver {
-    inner: Arc<SharedResolverState>,
+    inner: Arc<ReloadableResolverConfig>,
     /// Source of static addresses that override DNS; see [`Self::with_static_addresses`].
     host_rx: Option<watch::Receiver<LocalHost>>,
 }
 
 #[derive(Debug)]
-struct SharedResolverState {
+struct ReloadableResolverConfig {
     resolv_conf: PathBuf,
     hosts: PathBuf,
     port: u16,
@@ -88,7 +88,7 @@ struct ResolvedAddresses {
 }
 
 impl ResolvedAddresses {
-    fn from_complete_list(listed: Vec<IpAddr>) -> Self {
+    fn from_all_address_families(listed: Vec<IpAddr>) -> Self {
         Self {
             ips: listed,
             is_partial: false,
@@ -117,7 +117,7 @@ impl Default for Resolver {
 
 impl Resolver {
     fn from_files(resolv_conf: PathBuf, hosts: PathBuf, port: u16) -> Self {
-        let inner = SharedResolverState {
+        let inner = ReloadableResolverConfig {
             resolv_conf,
             hosts,
             port,
@@ -129,15 +129,15 @@ impl Resolver {
         }
     }
 
-    /// Answers the names in [`LocalHost::overriding_static_addresses`] without asking DNS. A health
-    /// check then tests the address that clients get, and passes while DNS is down.
+    /// Answers the names in [`LocalHost::static_addresses_overriding_dns`] without asking DNS. A
+    /// health check then tests the address that clients get, and passes while DNS is down.
     #[must_use]
     pub fn with_static_addresses(mut self, host_rx: watch::Receiver<LocalHost>) -> Self {
         self.host_rx = Some(host_rx);
         self
     }
 
-    fn overriding_static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
+    fn static_addresses_overriding_dns(&self, name: &str) -> Option<Vec<IpAddr>> {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
         if host.own_dns_names.contains(&name) {
@@ -166,19 +166,20 @@ impl Resolver {
             .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(name);
         if let Ok(address) = bare.parse() {
-            return Ok(ResolvedAddresses::from_complete_list(vec![address]));
+            return Ok(ResolvedAddresses::from_all_address_families(vec![address]));
         }
         let system = self.inner.system_config();
         let known = self
-            .overriding_static_addresses(name)
+            .static_addresses_overriding_dns(name)
             .or_else(|| system.lookup_without_dns(name))
-            .map(ResolvedAddresses::from_complete_list)
+            .map(ResolvedAddresses::from_all_address_families)
             .or_else(|| system.cached_addresses(name));
         let mut addresses = match known {
             Some(addresses) => addresses,
             None => {
                 let answer =
-                    query_with_search_list(&system.settings, name, LookupKind::Addresses).await?;
+                    query_with_search_list(&system.settings, name, LookupRecordKind::Addresses)
+                        .await?;
                 let addresses = ResolvedAddresses {
                     ips: answer.records.iter().filter_map(RData::ip_addr).collect(),
                     is_partial: answer.is_partial,
@@ -223,7 +224,8 @@ impl Resolver {
     /// The SRV records of a name, by priority. Never empty.
     async fn srv_targets(&self, name: &str) -> Result<Vec<SRV>, ResolveError> {
         let system = self.inner.system_config();
-        let answer = query_with_search_list(&system.settings, name, LookupKind::Services).await?;
+        let answer =
+            query_with_search_list(&system.settings, name, LookupRecordKind::Services).await?;
         let mut targets: Vec<SRV> = answer
             .records
             .into_iter()
@@ -246,7 +248,7 @@ fn is_srv_name(name: &str) -> bool {
     is_service && matches!(labels.next(), Some("_tcp" | "_udp"))
 }
 
-impl SharedResolverState {
+impl ReloadableResolverConfig {
     /// Returns the system's resolver configuration, rereading its files if they have changed.
     fn system_config(&self) -> Arc<ResolverConfigAndCache> {
         let fingerprints =
@@ -318,7 +320,7 @@ impl ResolverConfigAndCache {
 
 /// The kind of DNS records that a lookup asks for.
 #[derive(Debug, Clone, Copy)]
-enum LookupKind {
+enum LookupRecordKind {
     Addresses,
     Services,
 }
@@ -330,7 +332,7 @@ enum LookupKind {
 fn query_with_search_list<'a>(
     settings: &'a ResolvConf,
     name: &'a str,
-    lookup: LookupKind,
+    lookup: LookupRecordKind,
 ) -> BoxFuture<'a, Result<QueryAnswer, ResolveError>> {
     Box::pin(async move {
         let fail = |reason: String, local_error| ResolveError {
@@ -338,13 +340,13 @@ fn query_with_search_list<'a>(
             reason,
             local_error,
         };
-        let candidates = settings.candidate_names(name);
+        let candidates = settings.expand_with_search_list(name);
         let candidates = candidates.map_err(|reason| fail(reason, None))?;
         let mut failure = None;
         for candidate in &candidates {
             let answer = match lookup {
-                LookupKind::Addresses => query_addresses(settings, candidate).await,
-                LookupKind::Services => query(settings, candidate, RecordType::SRV).await,
+                LookupRecordKind::Addresses => query_addresses(settings, candidate).await,
+                LookupRecordKind::Services => query(settings, candidate, RecordType::SRV).await,
             };
             match answer {
                 Ok(answer) if !answer.records.is_empty() => return Ok(answer),
@@ -356,8 +358,8 @@ fn query_with_search_list<'a>(
             }
         }
         let missing = match lookup {
-            LookupKind::Addresses => "the name servers have no address for it",
-            LookupKind::Services => "the name servers have no SRV record for it",
+            LookupRecordKind::Addresses => "the name servers have no address for it",
+            LookupRecordKind::Services => "the name servers have no SRV record for it",
         };
         let (reason, local_error) = failure.unwrap_or_else(|| (missing.to_owned(), None));
         Err(fail(reason, local_error))

@@ -51,12 +51,12 @@ pub enum ServerNameCheck {
 
 /// Locations of root certificates.
 #[derive(Debug, Default)]
-struct CertPaths {
+struct RootCertPaths {
     file: Option<PathBuf>,
     directories: Vec<PathBuf>,
 }
 
-impl CertPaths {
+impl RootCertPaths {
     /// Reads the locations from `SSL_CERT_FILE` and `SSL_CERT_DIR`. An empty variable counts as
     /// unset.
     fn from_env_variables(variable: impl Fn(&str) -> Option<OsString>) -> Self {
@@ -100,13 +100,13 @@ impl CertPaths {
 /// If no certificate is found, if the variables are set but point to no certificate, or if file
 /// descriptors have run out.
 pub fn load_system_roots() -> io::Result<Vec<CertificateDer<'static>>> {
-    let named = CertPaths::from_env_variables(|name| env::var_os(name));
-    load_roots(&named, CertPaths::system_defaults())
+    let named = RootCertPaths::from_env_variables(|name| env::var_os(name));
+    load_roots(&named, RootCertPaths::system_defaults())
 }
 
 fn load_roots(
-    named: &CertPaths,
-    mut default: CertPaths,
+    named: &RootCertPaths,
+    mut default: RootCertPaths,
 ) -> io::Result<Vec<CertificateDer<'static>>> {
     let is_named = named.file.is_some() || !named.directories.is_empty();
     let mut loaded = CertificateResult::default();

@@ -11,7 +11,7 @@ use crate::{Problem, ProblemCode, join_non_empty, printable};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
 #[repr(u8)]
-pub enum Exit {
+pub enum CommandExitCode {
     /// Success. For a command that checks something, the result is positive.
     Ok = 0,
     /// Negative result: the service or host does not exist or is not routed, or this host has a
@@ -34,15 +34,15 @@ pub enum Exit {
     Unrouted = 7,
 }
 
-impl From<Exit> for u8 {
-    fn from(exit: Exit) -> Self {
+impl From<CommandExitCode> for u8 {
+    fn from(exit: CommandExitCode) -> Self {
         exit as Self
     }
 }
 
 /// Converts an exit code received from another host. Zero and unknown codes become a generic
 /// failure.
-impl From<u8> for Exit {
+impl From<u8> for CommandExitCode {
     fn from(code: u8) -> Self {
         match code {
             2 => Self::Usage,
@@ -59,15 +59,15 @@ impl From<u8> for Exit {
 /// The error of a failed CLI command. `sidecar up` also passes it between hosts, as JSON over SSH.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
-    /// The process exit code. It is [`Exit::Ok`] only if the command stopped because its output
-    /// pipe was closed, as by `head`.
-    pub exit: Exit,
+    /// The process exit code. It is [`CommandExitCode::Ok`] only if the command stopped because its
+    /// output pipe was closed, as by `head`.
+    pub exit: CommandExitCode,
     /// The error message. May contain control characters from the network, which `Display` escapes.
     pub problem: Box<Problem>,
 }
 
 impl Error {
-    pub fn new(exit: Exit, problem: Problem) -> Self {
+    pub fn new(exit: CommandExitCode, problem: Problem) -> Self {
         let problem = Box::new(problem);
         Self { exit, problem }
     }
@@ -81,18 +81,18 @@ impl Error {
 
     /// Creates an error about the command line.
     pub fn usage(text: impl Into<String>) -> Self {
-        Self::msg(text).with_exit_code(Exit::Usage)
+        Self::msg(text).with_exit_code(CommandExitCode::Usage)
     }
 
     #[must_use]
-    pub fn with_exit_code(self, exit: Exit) -> Self {
+    pub fn with_exit_code(self, exit: CommandExitCode) -> Self {
         Self { exit, ..self }
     }
 
     /// Sets the remedy.
     #[must_use]
-    pub fn fix(self, remedy: impl Into<String>) -> Self {
-        Self::new(self.exit, self.problem.fix(remedy))
+    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self::new(self.exit, self.problem.with_remedy(remedy))
     }
 
     /// Prepends `outcome` to the remedy. It tells the user what the command did after the failure,
@@ -100,7 +100,7 @@ impl Error {
     #[must_use]
     pub fn prepend_to_remedy(self, outcome: &str) -> Self {
         let remedy = join_non_empty(outcome, "; ", &self.problem.remedy);
-        self.fix(remedy)
+        self.with_remedy(remedy)
     }
 
     /// Whether the agent responded with 404: the API path or the requested resource is unknown.
@@ -111,7 +111,7 @@ impl Error {
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        Self::new(Exit::No, problem)
+        Self::new(CommandExitCode::No, problem)
     }
 }
 

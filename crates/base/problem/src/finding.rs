@@ -22,7 +22,8 @@ pub enum FindingStatus {
 
 /// One step of an explanation or diagnosis.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Finding {
+#[schemars(rename = "Finding")]
+pub struct DiagnosticStep {
     /// Stable identifier of what the step checked, for use in scripts.
     pub step: String,
     /// Whether the step passed, has a warning, or failed.
@@ -41,7 +42,7 @@ pub struct Finding {
     pub code: Option<ProblemCode>,
 }
 
-impl Finding {
+impl DiagnosticStep {
     /// Creates a step without a problem.
     pub fn ok(step: &str, what: impl Into<String>) -> Self {
         Self::from(Problem::failed(step, what)).into_passed()
@@ -55,7 +56,7 @@ impl Finding {
     }
 }
 
-impl From<Problem> for Finding {
+impl From<Problem> for DiagnosticStep {
     fn from(problem: Problem) -> Self {
         let present = |text: String| (!text.is_empty()).then_some(text);
         Self {

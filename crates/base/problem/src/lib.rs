@@ -1,9 +1,9 @@
 //! Problems that an operator can correct, the registry of current problems, and the [`Error`] type
 //! of CLI commands.
 //!
-//! The component that detects a fault creates a [`Problem`] and passes it to a [`Reporter`]. The
-//! log, `/api/v2/local`, the metrics, the web UI, `doctor` and `explain` all show that value and
-//! add no text of their own. One-off events, such as a dropped message, are plain log lines.
+//! The component that detects a fault creates a [`Problem`] and passes it to a [`ProblemReporter`].
+//! The log, `/api/v2/local`, the metrics, the web UI, `doctor` and `explain` all show that value
+//! and add no text of their own. One-off events, such as a dropped message, are plain log lines.
 
 mod error;
 mod finding;
@@ -16,9 +16,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    error::{Error, Exit},
-    finding::{Finding, FindingStatus},
-    register::{Reporter, current_problems},
+    error::{CommandExitCode, Error},
+    finding::{DiagnosticStep, FindingStatus},
+    register::{ProblemReporter, current_problems},
 };
 
 /// How severely a problem affects the agent.
@@ -115,21 +115,21 @@ impl Problem {
 
     /// Sets the subject: the affected container, seed, peer, port or file.
     #[must_use]
-    pub fn about(mut self, subject: impl ToString) -> Self {
+    pub fn with_subject(mut self, subject: impl ToString) -> Self {
         self.subject = subject.to_string();
         self
     }
 
     /// Sets the cause.
     #[must_use]
-    pub fn because(mut self, cause: impl ToString) -> Self {
+    pub fn with_cause(mut self, cause: impl ToString) -> Self {
         self.cause = cause.to_string();
         self
     }
 
     /// Sets the remedy.
     #[must_use]
-    pub fn fix(mut self, remedy: impl Into<String>) -> Self {
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = remedy.into();
         self
     }
@@ -153,7 +153,7 @@ impl Problem {
     /// health check. Unauthorised readers see only `headline`, which must therefore quote neither
     /// the arguments nor the output.
     #[must_use]
-    pub fn mark_confidential(mut self, headline: &str) -> Self {
+    pub fn redact_for_unauthorized_readers(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());
         self
     }
@@ -199,7 +199,10 @@ mod tests {
         let problem = problem.with_command("kill 7");
         assert_eq!(problem.to_string(), "port 53 is in use; kill 7");
         assert_eq!(
-            problem.because("named holds it").fix("stop it").to_string(),
+            problem
+                .with_cause("named holds it")
+                .with_remedy("stop it")
+                .to_string(),
             "port 53 is in use: named holds it; stop it: kill 7"
         );
     }

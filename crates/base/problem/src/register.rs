@@ -45,7 +45,7 @@ fn lock_registry() -> MutexGuard<'static, BTreeMap<u64, Vec<Problem>>> {
 /// Handle through which one component reports its problems. Dropping it clears them without
 /// logging.
 #[derive(Debug)]
-pub struct Reporter {
+pub struct ProblemReporter {
     key: u64,
     /// The remedies already logged for each current problem, keyed by the problem's `what`.
     logged: BTreeMap<String, BTreeSet<String>>,
@@ -53,7 +53,7 @@ pub struct Reporter {
     is_quiet: bool,
 }
 
-impl Default for Reporter {
+impl Default for ProblemReporter {
     fn default() -> Self {
         Self {
             key: NEXT_REPORTER_KEY.fetch_add(1, Ordering::Relaxed),
@@ -63,7 +63,7 @@ impl Default for Reporter {
     }
 }
 
-impl Reporter {
+impl ProblemReporter {
     /// Makes this reporter log only at `debug` level from now on. Use this for problems that the
     /// reader of this process's log cannot fix.
     pub fn log_at_debug_level(&mut self) {
@@ -73,7 +73,7 @@ impl Reporter {
     /// Replaces the problems of this reporter. Logs a problem when it appears, when its remedy
     /// changes, and when it is resolved. A changed cause is not logged, as causes may alternate
     /// between retries.
-    pub fn set(&mut self, problems: impl IntoIterator<Item = Problem>) {
+    pub fn replace_problems(&mut self, problems: impl IntoIterator<Item = Problem>) {
         let mut problems: Vec<Problem> = problems.into_iter().take(REPORTED_PROBLEMS_MAX).collect();
         problems.dedup();
         if problems.is_empty() && self.logged.is_empty() {
@@ -105,7 +105,7 @@ impl Reporter {
     }
 
     /// Replaces this reporter's problem without logging it, for conditions that usually resolve
-    /// themselves. Do not mix this with [`Self::set`] on one reporter.
+    /// themselves. Do not mix this with [`Self::replace_problems`] on one reporter.
     pub fn set_without_logging(&mut self, problem: Option<Problem>) {
         lock_registry().insert(self.key, Vec::from_iter(problem));
     }
@@ -116,7 +116,7 @@ impl Reporter {
     }
 }
 
-impl Drop for Reporter {
+impl Drop for ProblemReporter {
     fn drop(&mut self) {
         lock_registry().remove(&self.key);
     }
@@ -152,22 +152,26 @@ mod tests {
         let subscriber = format.with_writer(move || writer.clone()).finish();
         let _default = tracing::subscriber::set_default(subscriber);
 
-        let outage = |cause, remedy| Problem::failed("docker", "down").because(cause).fix(remedy);
-        let (mut labels, mut engine) = (Reporter::default(), Reporter::default());
+        let outage = |cause, remedy| {
+            Problem::failed("docker", "down")
+                .with_cause(cause)
+                .with_remedy(remedy)
+        };
+        let (mut labels, mut engine) = (ProblemReporter::default(), ProblemReporter::default());
         let typo = Problem::warning("docker", "typo");
-        labels.set([typo.clone()]);
+        labels.replace_problems([typo.clone()]);
         for _ in 0..1000 {
-            engine.set([outage("refused", "start it")]);
-            engine.set([outage("reset", "start it")]);
-            engine.set([outage("denied", "allow it")]);
+            engine.replace_problems([outage("refused", "start it")]);
+            engine.replace_problems([outage("reset", "start it")]);
+            engine.replace_problems([outage("denied", "allow it")]);
         }
         assert_eq!(
             current_problems(),
             [outage("denied", "allow it"), typo.clone()]
         );
-        engine.set(None);
+        engine.replace_problems(None);
         assert_eq!(current_problems(), [typo]);
-        engine.set([outage("reset", "start it")]);
+        engine.replace_problems([outage("reset", "start it")]);
         drop((labels, engine));
         assert_eq!(current_problems(), []);
 

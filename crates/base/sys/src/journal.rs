@@ -43,7 +43,7 @@ impl<T> Journal<T> {
     }
 
     /// Drops the oldest entries, as long as they have expired.
-    pub fn expire(&mut self, has_expired: impl Fn(&T) -> bool) {
+    pub fn drop_expired_entries(&mut self, has_expired: impl Fn(&T) -> bool) {
         while self.entries.front().is_some_and(&has_expired) {
             self.entries.pop_front();
         }
@@ -81,7 +81,7 @@ pub struct Cursor<T> {
 /// Number of entries dropped before the reader got to them. The reader continues with the oldest
 /// remaining entry.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Lagged(pub u64);
+pub struct MissedEntryCount(pub u64);
 
 impl<T: Clone> Cursor<T> {
     /// Creates a reader of the entries from now on.
@@ -98,12 +98,12 @@ impl<T: Clone> Cursor<T> {
     }
 
     /// Takes the next entry, if there is one.
-    pub fn try_next(&mut self) -> Option<Result<T, Lagged>> {
+    pub fn try_next(&mut self) -> Option<Result<T, MissedEntryCount>> {
         let journal = self.journal_rx.borrow_and_update();
         let Some(mut unread) = journal.entries_after(self.position) else {
             let missed = journal.last - journal.entries.len() as u64 - self.position;
             self.position += missed;
-            return Some(Err(Lagged(missed)));
+            return Some(Err(MissedEntryCount(missed)));
         };
         let entry = unread.next()?;
         self.position += 1;
@@ -112,7 +112,7 @@ impl<T: Clone> Cursor<T> {
 
     /// Waits for the next entry; `None` after the last one of a journal that was dropped. Cancel
     /// safe.
-    pub async fn next(&mut self) -> Option<Result<T, Lagged>> {
+    pub async fn next(&mut self) -> Option<Result<T, MissedEntryCount>> {
         // A reader with a long backlog must not block other tasks.
         tokio::task::coop::consume_budget().await;
         loop {
@@ -154,7 +154,12 @@ mod tests {
             assert_eq!(read, Some(Ok(entry)));
         }
         drop(journal);
-        for expected in [Some(Err(Lagged(2))), Some(Ok('d')), Some(Ok('e')), None] {
+        for expected in [
+            Some(Err(MissedEntryCount(2))),
+            Some(Ok('d')),
+            Some(Ok('e')),
+            None,
+        ] {
             assert_eq!(slow.next().await, expected);
         }
     }

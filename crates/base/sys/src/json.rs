@@ -14,7 +14,7 @@ pub fn encode(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
 }
 
 /// Like [`encode`], but returns a `String`.
-pub fn encode_text(value: &impl Serialize) -> String {
+pub fn encode_to_string(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect(ENCODE_PANIC_MESSAGE)
 }
 

@@ -40,7 +40,7 @@ pub fn fixture_files(name: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the distinct lines of the file `list`, across all releases.
-pub fn fixture_lines(list: &str) -> BTreeSet<String> {
+pub fn distinct_lines_across_releases(list: &str) -> BTreeSet<String> {
     let files = fixture_files(list);
     let lines = files.iter().flat_map(|(_, text)| text.lines());
     lines.map(str::to_owned).collect()
@@ -51,7 +51,7 @@ pub fn fixture_lines(list: &str) -> BTreeSet<String> {
 /// # Panics
 /// If there are none.
 pub fn recorded_gossip_messages(kind: &str) -> Vec<String> {
-    let lines = fixture_lines("gossip");
+    let lines = distinct_lines_across_releases("gossip");
     let texts = (lines.iter()).filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let texts = Vec::from_iter(texts.map(str::to_owned));
     assert!(!texts.is_empty(), "no release has a {kind}");

@@ -55,7 +55,7 @@ pub(super) enum QueryOutcome {
 
 /// Summary of an answer, for the query counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AnswerSummary {
+pub(super) struct AnswerStatsSample {
     /// Record type of the question, if it could be parsed.
     pub(super) kind: Option<RecordType>,
     pub(super) outcome: QueryOutcome,
@@ -71,7 +71,7 @@ pub(super) fn answer_query(
     zone: &Zone,
     rotation: usize,
     out: &mut Vec<u8>,
-) -> Option<AnswerSummary> {
+) -> Option<AnswerStatsSample> {
     let question = Question::parse(message)?;
     out.clear();
     let written = write_response(&question, transport, zone, rotation, out);
@@ -84,7 +84,7 @@ fn write_response(
     zone: &Zone,
     rotation: usize,
     out: &mut Vec<u8>,
-) -> Result<AnswerSummary, ProtoError> {
+) -> Result<AnswerStatsSample, ProtoError> {
     let edns = question.edns.as_ref();
     let longest = match (transport, edns) {
         (QueryTransport::Stream, _) => u16::MAX,
@@ -134,7 +134,7 @@ fn write_response(
         ..
     } = writer;
     head.replace(&mut encoder, Header { metadata, counts })?;
-    Ok(AnswerSummary {
+    Ok(AnswerStatsSample {
         kind: question.query.as_ref().map(|(query, _)| query.query_type),
         outcome,
         truncated: metadata.truncation,

@@ -35,9 +35,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use net::agent_port::AgentPort;
+use net::agent_port::AgentListenerKind;
 use problem::Problem;
-use routes::{Routes, RoutingView};
+use routes::{CatalogWithRoutes, Routes};
 pub use status::{DnsStatus, SharedDnsStatus};
 use zone::Zone;
 pub use zone::ZoneSettings;
@@ -49,7 +49,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub fn run(
     address: SocketAddr,
     settings: ZoneSettings,
-    views_rx: watch::Receiver<Arc<RoutingView>>,
+    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     status: &Arc<SharedDnsStatus>,
     shutdown: &CancellationToken,
 ) {
@@ -61,15 +61,15 @@ pub fn run(
         runtime.block_on(served).unwrap_or(Ok(()))
     });
     if let Err(error) = served {
-        let problem = Problem::failed("dns", "the DNS server has failed").because(error);
-        status.set_listen_result(Err(problem.fix("restart the agent")));
+        let problem = Problem::failed("dns", "the DNS server has failed").with_cause(error);
+        status.set_listen_result(Err(problem.with_remedy("restart the agent")));
     }
 }
 
 async fn serve(
     address: SocketAddr,
     settings: ZoneSettings,
-    mut views_rx: watch::Receiver<Arc<RoutingView>>,
+    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     status: &Arc<SharedDnsStatus>,
 ) -> io::Result<()> {
     let (datagrams, streams) = bind_with_retry(address, status).await;
@@ -96,7 +96,7 @@ async fn serve(
 /// Rebuilds the zone whenever routes or UDP ports may have changed. Returns when the agent stops
 /// publishing routing updates.
 async fn rebuild_zone_on_changes(
-    mut views_rx: watch::Receiver<Arc<RoutingView>>,
+    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     zones_tx: &watch::Sender<Arc<Zone>>,
     status: &SharedDnsStatus,
 ) {
@@ -141,7 +141,9 @@ async fn bind_with_retry(
         // Finding the process that holds the port requires a scan of all processes, so do it only
         // when the kind of error changes.
         if explained.replace(error.kind()) != Some(error.kind()) {
-            status.set_listen_result(Err(AgentPort::Dns.bind_failure_problem(address, &error)));
+            status.set_listen_result(Err(
+                AgentListenerKind::Dns.bind_failure_problem(address, &error)
+            ));
         }
         tokio::time::sleep(BIND_RETRY_DELAY).await;
     }

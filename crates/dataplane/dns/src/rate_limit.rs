@@ -17,21 +17,21 @@ const RATE_COUNTER_SLOTS: usize = 1024;
 const IP_UDP_HEADER_BYTES: usize = 28;
 
 #[derive(Debug, Clone, Copy, Default)]
-struct RateCounter {
+struct BytesSentInSecond {
     second: u64,
     sent: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct ResponseRateLimiter {
-    slots: Vec<RateCounter>,
+    slots: Vec<BytesSentInSecond>,
     hash: RandomState,
 }
 
 impl Default for ResponseRateLimiter {
     fn default() -> Self {
         Self {
-            slots: vec![RateCounter::default(); RATE_COUNTER_SLOTS],
+            slots: vec![BytesSentInSecond::default(); RATE_COUNTER_SLOTS],
             hash: RandomState::new(),
         }
     }
@@ -40,7 +40,7 @@ impl Default for ResponseRateLimiter {
 impl ResponseRateLimiter {
     /// Charges a response to the byte budget of the client at `source`, and returns whether the
     /// response may be sent. `now_secs` returns the current time in seconds, on any clock.
-    pub(super) fn try_charge_response(
+    pub(super) fn try_spend_client_byte_budget(
         &mut self,
         source: IpAddr,
         query_bytes: usize,
@@ -63,7 +63,7 @@ impl ResponseRateLimiter {
         let slot = &mut self.slots[place as usize];
         let now_secs = now_secs();
         if slot.second != now_secs {
-            *slot = RateCounter {
+            *slot = BytesSentInSecond {
                 second: now_secs,
                 sent: 0,
             };
@@ -82,7 +82,8 @@ mod tests {
         let mut rate_limiter = ResponseRateLimiter::default();
         let mut long = |source: &str, second| {
             let source = source.parse().unwrap();
-            let mut allows = || rate_limiter.try_charge_response(source, 50, 1232, || second);
+            let mut allows =
+                || rate_limiter.try_spend_client_byte_budget(source, 50, 1232, || second);
             (0..1000).take_while(|_| allows()).count()
         };
         let permitted = BYTES_PER_SECOND_PER_CLIENT_MAX / (1232 + 28 - 2 * (50 + 28));
@@ -94,6 +95,6 @@ mod tests {
         assert_eq!(long("2001:db8::2", 3), 0);
         assert_eq!(long("127.0.0.1", 3), 1000);
         let source = "10.0.0.1".parse().unwrap();
-        assert!(rate_limiter.try_charge_response(source, 50, 128, || 2));
+        assert!(rate_limiter.try_spend_client_byte_budget(source, 50, 128, || 2));
     }
 }

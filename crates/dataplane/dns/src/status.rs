@@ -10,14 +10,14 @@ use std::{
 };
 
 use hickory_proto::rr::RecordType;
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{answer::AnswerSummary, zone::Zone};
+use super::{answer::AnswerStatsSample, zone::Zone};
 
 /// Maximum number of services without a DNS name that the status lists.
-const UNNAMED_SERVICES_LISTED_MAX: usize = 1024;
+const LISTED_SERVICES_WITHOUT_DNS_MAX: usize = 1024;
 
 /// Record types that have their own query counter. One more counter covers all other types, and
 /// queries that could not be parsed.
@@ -58,7 +58,7 @@ pub struct DnsStatus {
 #[derive(Debug, Default)]
 pub struct SharedDnsStatus {
     state: Mutex<DnsStatus>,
-    reporter: Mutex<Reporter>,
+    reporter: Mutex<ProblemReporter>,
     queries: [[AtomicU64; QUERY_OUTCOME_NAMES.len()]; COUNTED_RECORD_TYPES.len() + 1],
     truncated: AtomicU64,
     unsent: AtomicU64,
@@ -93,7 +93,7 @@ impl SharedDnsStatus {
         let mut state = self.lock();
         state.listening = at.as_ref().ok().copied();
         state.trouble = at.as_ref().err().map(Problem::to_string);
-        sys::lock(&self.reporter).set(at.err());
+        sys::lock(&self.reporter).replace_problems(at.err());
     }
 
     pub(super) fn update_zone_summary(&self, zone: &Zone) {
@@ -102,12 +102,12 @@ impl SharedDnsStatus {
         state.nameless = zone
             .nameless
             .iter()
-            .take(UNNAMED_SERVICES_LISTED_MAX)
+            .take(LISTED_SERVICES_WITHOUT_DNS_MAX)
             .cloned()
             .collect();
     }
 
-    pub(super) fn count_answer(&self, answer: &AnswerSummary) {
+    pub(super) fn count_answer(&self, answer: &AnswerStatsSample) {
         let mut kinds = COUNTED_RECORD_TYPES.iter();
         let kind = kinds.position(|kind| Some(*kind) == answer.kind);
         let counts = &self.queries[kind.unwrap_or(COUNTED_RECORD_TYPES.len())];

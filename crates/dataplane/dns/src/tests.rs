@@ -5,8 +5,8 @@ mod foreign_bytes;
 use std::{net::IpAddr, time::Instant};
 
 use catalog::{
-    CatalogState, LocalHost, Now, Port, PortAccess, RecordAuthor, Service, Status, Timestamp,
-    TunnelHost, TunnelKey,
+    CatalogState, LocalHost, Port, PortReachability, RecordAuthor, Service, Status, Timestamp,
+    TunnelHost, TunnelKey, WallAndMonotonicTime,
 };
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
@@ -29,8 +29,8 @@ fn instance(name: &str, id: &str, ip: &str, ports: &[(&str, u16, u16)]) -> Servi
         port,
         service_port,
         ip: ip.into(),
-        access: PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     };
     Service {
         id: id.into(),
@@ -58,8 +58,8 @@ fn zone_settings() -> ZoneSettings {
     }
 }
 
-fn now() -> Now {
-    Now {
+fn now() -> WallAndMonotonicTime {
+    WallAndMonotonicTime {
         wall: Timestamp::from_unix_nanos(3),
         monotonic: Instant::now(),
     }
@@ -206,7 +206,8 @@ fn starting_service_has_a_name_unless_its_port_is_not_its_own() {
         let zone = zone(&[
             starting("api", 9000),
             starting("rival", 9000),
-            starting("waiting", 9001).with_claim_state(catalog::ClaimState::Waiting),
+            starting("waiting", 9001)
+                .with_service_port_ownership(catalog::ServicePortOwnership::Waiting),
             starting("unrouted", 0),
         ]);
         let answers = ["api", "rival", "waiting", "unrouted"]
@@ -217,7 +218,11 @@ fn starting_service_has_a_name_unless_its_port_is_not_its_own() {
 }
 
 /// Returns the SRV records, by TCP and by UDP, of one instance on this host and one on a peer.
-fn contacts(facts: ZoneSettings, access: PortAccess, is_peer_private: bool) -> [Vec<String>; 2] {
+fn contacts(
+    facts: ZoneSettings,
+    access: PortReachability,
+    is_peer_private: bool,
+) -> [Vec<String>; 2] {
     let mut state = CatalogState::new("here", "test");
 
     for (hostname, ip) in [("here", "10.0.0.1"), ("there", "10.0.0.2")] {
@@ -233,7 +238,7 @@ fn contacts(facts: ZoneSettings, access: PortAccess, is_peer_private: bool) -> [
         address: ([10, 0, 0, 2], 7946).into(),
         is_private: is_peer_private,
     };
-    state.set_tunnel_host("there", Some(peer));
+    state.set_member_tunnel_endpoint("there", Some(peer));
     let mut router = Router::default();
     router.set_host(&LocalHost {
         tunnel_keys: vec![TunnelKey([1; 32])],
@@ -253,12 +258,22 @@ fn private_and_tunneled_instances_have_the_bind_address() {
     let (mut private, mut no_plane) = (zone_settings(), zone_settings());
     (private.is_private, no_plane.services) = (true, None);
     for (facts, access, is_peer_private, expected) in [
-        (zone_settings(), PortAccess::Public, false, &[own, peer][..]),
-        (zone_settings(), PortAccess::Public, true, &[own, proxy]),
-        (private, PortAccess::Public, false, &[proxy]),
-        (zone_settings(), PortAccess::Tunnel, false, &[proxy]),
-        (zone_settings(), PortAccess::Local, false, &[proxy]),
-        (no_plane, PortAccess::Tunnel, false, &[NO_NAME]),
+        (
+            zone_settings(),
+            PortReachability::Public,
+            false,
+            &[own, peer][..],
+        ),
+        (
+            zone_settings(),
+            PortReachability::Public,
+            true,
+            &[own, proxy],
+        ),
+        (private, PortReachability::Public, false, &[proxy]),
+        (zone_settings(), PortReachability::Tunnel, false, &[proxy]),
+        (zone_settings(), PortReachability::Local, false, &[proxy]),
+        (no_plane, PortReachability::Tunnel, false, &[NO_NAME]),
     ] {
         let case = format!("{facts:?} {access:?} {is_peer_private}");
         let records = contacts(facts, access, is_peer_private);

@@ -21,7 +21,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{ClaimState, Protocol, Snapshot, Timestamp};
+use catalog::{Protocol, ServicePortOwnership, Snapshot, Timestamp};
 use hickory_proto::rr::{
     Name, RData,
     rdata::{NS, SOA},
@@ -113,7 +113,10 @@ fn has_ports_listed_in_dns(instance: &catalog::Service) -> bool {
 /// Returns the services that own a ServicePort. Unhealthy services are included so that their names
 /// keep resolving: programs such as nginx resolve a name once, at startup, and exit if it does not
 /// exist.
-fn services_owning_ports<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
+fn services_owning_service_ports<'a>(
+    routes: &'a Routes,
+    snapshot: &'a Snapshot,
+) -> BTreeSet<&'a str> {
     let routed = routes.by_port.values().chain(routes.udp.values());
     let mut owners = BTreeSet::from_iter(routed.map(|route| &*route.service));
     if routes.vacant.is_empty() {
@@ -128,7 +131,7 @@ fn services_owning_ports<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTre
     for service in snapshot.services().filter(|record| !record.is_tombstone()) {
         let is_owned = |port: &catalog::Port| {
             port.protocol().is_some_and(|protocol| {
-                port.claim_state != ClaimState::Waiting
+                port.claim_state != ServicePortOwnership::Waiting
                     && routes.vacant.contains_key(&(protocol, port.service_port))
                     && !excluded.contains(&(protocol, port.service_port, &*service.name))
             })
@@ -165,10 +168,11 @@ impl Zone {
         let datagrams = udp_endpoints(snapshot, &routes.excluded, self.settings.one_machine);
         let mut inputs_by_service: BTreeMap<&str, ServiceRecordInputs> = BTreeMap::new();
         let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
-            let is_public = || endpoint.is_public((protocol, port), snapshot);
+            let is_public =
+                || endpoint.is_reachable_from_outside_cluster((protocol, port), snapshot);
             !route.is_private || (!self.settings.is_private && is_public())
         };
-        for owner in services_owning_ports(routes, snapshot) {
+        for owner in services_owning_service_ports(routes, snapshot) {
             inputs_by_service.entry(owner).or_default().owns_port = true;
         }
         for (port, route) in routes.tcp_routes_with_endpoints() {
@@ -181,7 +185,8 @@ impl Zone {
                 // host's NAT.
                 if is_direct
                     && *endpoint.hostname == *snapshot.hostname
-                    && let Some(record) = snapshot.service(&endpoint.hostname, &endpoint.id)
+                    && let Some(record) =
+                        snapshot.instance_by_host_and_id(&endpoint.hostname, &endpoint.id)
                 {
                     contact.address =
                         routes::announced_address(record, Protocol::Tcp, endpoint.address);

@@ -10,7 +10,7 @@ use crate::{
     envoy,
     haproxy::{HaproxyConfig, HaproxyPlane},
 };
-use proxy::plane::{Plane, PlaneRunner};
+use proxy::plane::{DataPlane, DataPlaneRunner};
 
 /// The combination of data planes that a host runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum DataPlaneKind {
 
 /// Ports that the built-in proxy serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BuiltinProxyPorts {
+pub enum BuiltinProxyPortScope {
     /// All ports.
     All,
     /// Only ports that other data planes cannot serve: UDP ports, private ports, and those that
@@ -40,12 +40,12 @@ pub enum BuiltinProxyPorts {
     None,
 }
 
-impl BuiltinProxyPorts {
+impl BuiltinProxyPortScope {
     /// Returns the subset of `routes` that the built-in proxy serves.
-    pub fn select_routes(self, routes: &Routes) -> Routes {
+    pub fn filter_to_served_routes(self, routes: &Routes) -> Routes {
         match self {
             Self::All => routes.clone(),
-            Self::Fallback => routes.for_builtin_proxy(),
+            Self::Fallback => routes.subset_served_by_builtin_proxy(),
             Self::None => Routes {
                 tunnels: routes.tunnels.clone(),
                 named: routes.named.clone(),
@@ -65,7 +65,7 @@ impl BuiltinProxyPorts {
 pub struct DataPlaneSetup<'a> {
     /// The channel that sends route updates to the data planes, and the registry of their status
     /// reports.
-    pub planes: &'a PlaneRunner,
+    pub planes: &'a DataPlaneRunner,
     /// Tasks that the agent awaits on shutdown.
     pub tasks: &'a TaskTracker,
     /// The bind address: the IP address at which clients on this host reach services.
@@ -80,7 +80,7 @@ pub struct DataPlaneSetup<'a> {
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
     /// Client for Envoy's admin interface, from which its counters are read.
-    pub envoy_admin: envoy::AdminClient,
+    pub envoy_admin: envoy::EnvoyAdminClient,
 }
 
 impl DataPlaneKind {
@@ -122,11 +122,11 @@ impl DataPlaneKind {
     }
 
     /// Returns which ports the built-in proxy serves when the host runs this kind of data plane.
-    pub fn builtin_ports(self) -> BuiltinProxyPorts {
+    pub fn builtin_proxy_port_scope(self) -> BuiltinProxyPortScope {
         match self {
-            Self::Builtin | Self::Kernel => BuiltinProxyPorts::All,
-            Self::Haproxy | Self::Envoy => BuiltinProxyPorts::Fallback,
-            Self::None => BuiltinProxyPorts::None,
+            Self::Builtin | Self::Kernel => BuiltinProxyPortScope::All,
+            Self::Haproxy | Self::Envoy => BuiltinProxyPortScope::Fallback,
+            Self::None => BuiltinProxyPortScope::None,
         }
     }
 
@@ -135,26 +135,28 @@ impl DataPlaneKind {
         match self {
             Self::Kernel => start_kernel(setup),
             Self::Haproxy => start_haproxy(setup),
-            Self::Envoy => register_envoy_counters(setup),
+            Self::Envoy => register_envoy_call_counters(setup),
             Self::Builtin | Self::None => {}
         }
     }
 }
 
 impl DataPlaneSetup<'_> {
-    fn spawn_plane(&self, plane: impl Plane) {
-        sys::task::spawn_tracked(self.tasks, self.planes.drive(plane));
+    fn spawn_plane(&self, plane: impl DataPlane) {
+        sys::task::spawn_tracked(self.tasks, self.planes.start_control_loop(plane));
     }
 }
 
 #[cfg(target_os = "linux")]
 fn start_kernel(setup: DataPlaneSetup<'_>) {
-    setup.spawn_plane(crate::kernel::KernelPlane::new(crate::kernel::Settings {
-        bind: setup.bind,
-        gossip_port: setup.gossip_port,
-        reserved_ports: setup.reserved_ports.clone(),
-        control_group: setup.control_group.clone(),
-    }));
+    setup.spawn_plane(crate::kernel::KernelPlane::new(
+        crate::kernel::KernelPlaneSettings {
+            bind: setup.bind,
+            gossip_port: setup.gossip_port,
+            reserved_ports: setup.reserved_ports.clone(),
+            control_group: setup.control_group.clone(),
+        },
+    ));
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -174,7 +176,7 @@ fn start_haproxy(setup: DataPlaneSetup<'_>) {
 
 /// Registers only Envoy's counters. The xDS server is started elsewhere, as it runs with every kind
 /// of data plane.
-fn register_envoy_counters(setup: DataPlaneSetup<'_>) {
+fn register_envoy_call_counters(setup: DataPlaneSetup<'_>) {
     let counters = Arc::new(setup.envoy_admin);
     setup
         .planes

@@ -22,7 +22,7 @@ const TIME_WITHOUT_ACK_MAX: Duration = Duration::from_secs(10);
 const RETRANSMISSIONS_BEFORE_LOSS: u8 = 6;
 
 /// Interval between checks of data in flight. The kernel retransmits after 0.2 s at the earliest.
-const IN_FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const UNACKED_DATA_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `INET_DIAG_INFO`, an attribute with a `struct tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
@@ -45,12 +45,12 @@ pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
 
 /// Waits until the peer has acknowledged all data or the kernel starts to retransmit. Returns
 /// `true` in the second case.
-pub(crate) async fn are_acks_overdue(stream: &TcpStream) -> bool {
+pub(crate) async fn wait_for_ack_or_retransmission(stream: &TcpStream) -> bool {
     loop {
         match read_ack_state(stream) {
             Ok(Some(seen)) if seen.retransmissions > 0 => return true,
             Ok(Some(seen)) if seen.in_flight > 0 => {
-                tokio::time::sleep(IN_FLIGHT_CHECK_INTERVAL).await;
+                tokio::time::sleep(UNACKED_DATA_POLL_INTERVAL).await;
             }
             _ => return false,
         }

@@ -8,8 +8,8 @@ use std::{
 };
 
 use catalog::{
-    CatalogState, ExpiryPolicy, Now, Port, PortAccess, ProxyMode, RecordAuthor, Service, Snapshot,
-    Status,
+    CatalogState, Port, PortReachability, ProxyMode, RecordAuthor, RecordExpiryPolicy, Service,
+    Snapshot, Status, WallAndMonotonicTime,
 };
 use routes::{Endpoint, Route, Routes};
 
@@ -74,8 +74,8 @@ pub fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
     routes
 }
 
-pub fn now() -> Now {
-    Now {
+pub fn now() -> WallAndMonotonicTime {
+    WallAndMonotonicTime {
         wall: "2026-02-03T09:15:27.123456789Z".parse().unwrap(),
         monotonic: Instant::now(),
     }
@@ -89,8 +89,8 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     };
     Service {
         id: id.into(),
@@ -113,7 +113,7 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
 pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
     let mut state = CatalogState::new("here", "test");
     for service in services {
-        state.mark_member_up(&service.hostname, ExpiryPolicy::Membership, now());
+        state.mark_member_up(&service.hostname, RecordExpiryPolicy::Membership, now());
         state
             .merge_record(service, RecordAuthor::Own, now())
             .unwrap();

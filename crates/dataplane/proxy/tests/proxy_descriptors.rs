@@ -6,9 +6,9 @@ use std::{fs::File, net::SocketAddr, sync::Arc, time::Duration};
 use catalog::ProxyMode;
 use proxy::{
     builtin::{self, ListenState},
-    plane::PlaneRunner,
+    plane::DataPlaneRunner,
 };
-use routes::{Endpoint, Route, Routes, RoutingView};
+use routes::{CatalogWithRoutes, Endpoint, Route, Routes};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -38,7 +38,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     options.limits.status_interval = Duration::from_millis(10);
     let plane = builtin::BuiltinPlane::new(&options, free.ip(), None);
     let mut status_rx = plane.status();
-    let plane = PlaneRunner::new(views_rx, shutdown.clone()).drive(plane);
+    let plane = DataPlaneRunner::new(views_rx, shutdown.clone()).start_control_loop(plane);
     let plane = tokio::spawn(plane);
     let listening = status_rx.wait_for(|status| {
         let mut ports = status.ports.values();
@@ -79,7 +79,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     timeout(STEP_TIMEOUT, plane).await.unwrap().unwrap();
 }
 
-fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
+fn view(address: SocketAddr, port: u16) -> Arc<CatalogWithRoutes> {
     let endpoint = Endpoint {
         hostname: "host".into(),
         id: "1".into(),
@@ -95,7 +95,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    RoutingView::from_routes(Routes {
+    CatalogWithRoutes::from_routes_without_catalog(Routes {
         by_port,
         ..Routes::default()
     })

@@ -46,16 +46,20 @@ pub(crate) fn command_error(what: &str, cause: &str) -> Error {
     let problem = Problem::failed("compose", what);
     // Replace Docker's message: it quotes the whole request, which would bury the fix.
     if cause.to_lowercase().contains(SOCKET_DENIED_MESSAGE) {
-        let problem = problem.because("this user has no permission to use Docker's socket");
-        return Error::from(problem.fix("run the command again with sudo"));
+        let problem = problem.with_cause("this user has no permission to use Docker's socket");
+        return Error::from(problem.with_remedy("run the command again with sudo"));
     }
     if cause.contains(DAEMON_DOWN_MESSAGE) {
-        return Error::from(problem.because(cause).fix("start Docker on the host"));
+        return Error::from(
+            problem
+                .with_cause(cause)
+                .with_remedy("start Docker on the host"),
+        );
     }
     let quotation = ENV_LINE_ERROR_PHRASES
         .iter()
         .find_map(|words| Some(cause.find(words)? + words.len()));
-    Error::from(problem.because(&cause[..quotation.unwrap_or(cause.len())]))
+    Error::from(problem.with_cause(&cause[..quotation.unwrap_or(cause.len())]))
 }
 
 #[cfg(test)]

@@ -9,14 +9,14 @@ use problem::{Error, Problem, Severity};
 use crate::{
     console::Console,
     data::{
-        hazards::{ChangedDataPathTarget, changed_data_path},
+        hazards::{ChangedDataPathTarget, locate_changed_data_path},
         local::{current_mount_records, is_subject_to_data_checks},
     },
     engine::{image, volumes::mount_source_has_files_at},
     options::DeployOptions,
     plan::Plan,
-    project::{FileState, MountRecord, Project, container::parse_data_path_variables},
-    rules::{FailedCheck, data::image_data_path_error},
+    project::{DataMountRecord, MountFilesKind, Project, container::parse_data_path_variables},
+    rules::{FailedCheck, data::data_path_variable_mismatch_error},
 };
 
 /// The variables such as `PGDATA` that the next container of a service gets from its image.
@@ -35,7 +35,7 @@ async fn image_data_path_variables(
 
 /// The variables such as `PGDATA` of a service's next container, from its image and the Compose
 /// file.
-pub async fn data_path_variables(
+pub async fn data_directory_env_vars(
     docker: &DockerClient,
     project: &Project,
     name: &str,
@@ -88,9 +88,9 @@ async fn check_image_keeps_data_path(
         async |path: &str| mounts_have_files_at(docker, plan, &container.records, path).await;
     // Only look at mounts whose source stays the same. The other data checks cover a change of
     // source.
-    let keeps_data = |record: &&MountRecord| {
-        project.scan.contents_of(Some(&record.source)).files == FileState::Data
-            && project.next_mount_source(name, record).as_ref() == Some(&record.source)
+    let keeps_data = |record: &&DataMountRecord| {
+        project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
+            && project.next_container_mount_source(name, record).as_ref() == Some(&record.source)
     };
     for (variable, new) in image_data_path_variables(docker, project, name).await {
         let Some((_, old)) = container
@@ -102,7 +102,7 @@ async fn check_image_keeps_data_path(
         };
         let mut records = container.records.iter().filter(keeps_data);
         let is_migrated =
-            match records.find_map(|record| changed_data_path(service, record, old, &new)) {
+            match records.find_map(|record| locate_changed_data_path(service, record, old, &new)) {
                 None => continue,
                 // If the new data directory already has files, the user has probably migrated the
                 // data, as with `pg_upgrade`. That does not hold if the new directory is a parent
@@ -113,13 +113,19 @@ async fn check_image_keeps_data_path(
                 Some(ChangedDataPathTarget::OutsideOfMount) => false,
             };
         if has_files(old).await {
-            let mut check = image_data_path_error(name, &variable, old, &new, plan.fix_wording());
+            let mut check = data_path_variable_mismatch_error(
+                name,
+                &variable,
+                old,
+                &new,
+                plan.fix_advice_wording(),
+            );
             if is_migrated {
                 let what = format!(
                     "the new image of {name} changes {variable}, so {name} will use the existing \
                      files in {new} instead of those in {old}"
                 );
-                check.problem = Problem::warning("data", what).fix(
+                check.problem = Problem::warning("data", what).with_remedy(
                     "no action is needed if you migrated the data; otherwise deploy the previous \
                      image again, whose files are kept",
                 );
@@ -140,9 +146,9 @@ async fn unverified_data_path_warning(
 ) -> Option<FailedCheck> {
     let records = current_mount_records(plan, name);
     let filled = records.iter().find(|record| {
-        plan.project.scan.contents_of(Some(&record.source)).files == FileState::Data
+        plan.project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
     })?;
-    let mut variables = data_path_variables(docker, plan.project, name).await;
+    let mut variables = data_directory_env_vars(docker, plan.project, name).await;
     // Keep only `PGDATA` and the variables that point into a data mount. Any other value may be an
     // unrelated path, or a secret that begins with a slash.
     variables.retain(|(variable, path)| {
@@ -158,10 +164,10 @@ async fn unverified_data_path_warning(
         "data",
         format!("{name} may start without its data in {}", filled.source),
     )
-    .because(format!(
+    .with_cause(format!(
         "{variable}={path} leads to none of it, and the previous value was not recorded"
     ))
-    .fix(format!(
+    .with_remedy(format!(
         "if {variable} has changed, restore its previous value; the files are kept"
     ));
     Some(FailedCheck::data_at_risk(name, problem))
@@ -172,7 +178,7 @@ async fn unverified_data_path_warning(
 async fn mounts_have_files_at(
     docker: &DockerClient,
     plan: &Plan<'_>,
-    mounts: &[MountRecord],
+    mounts: &[DataMountRecord],
     path: &str,
 ) -> bool {
     let around = mounts

@@ -8,7 +8,7 @@ use sys::text::suggest::similar_names;
 use crate::{
     compose_cli::OutputCache,
     console::Console,
-    options::{DeployOptions, Stage},
+    options::{DeployOptions, DeployStage},
     plan::Placement,
     project::Project,
 };
@@ -34,7 +34,7 @@ pub enum ServiceSelection {
     Previous,
     Named(Vec<String>),
     /// The services that `sidecar up` placed here in this stage.
-    Stage(Stage),
+    Stage(DeployStage),
 }
 
 impl Invocation {
@@ -48,13 +48,13 @@ impl Invocation {
 
     /// Whether the command names no services, and so reuses the services that the previous deploy
     /// placed on this host.
-    pub fn repeats_previous_placement(&self) -> bool {
+    pub fn reuses_previous_service_selection(&self) -> bool {
         matches!(self.services, ServiceSelection::Previous)
     }
 
     /// Returns the deploy stage that `sidecar up` requested, or `None` for a command typed on this
     /// host.
-    pub fn stage(&self) -> Option<&Stage> {
+    pub fn stage(&self) -> Option<&DeployStage> {
         match &self.services {
             ServiceSelection::Stage(stage) => Some(stage),
             ServiceSelection::Previous | ServiceSelection::Named(_) => None,
@@ -106,7 +106,8 @@ impl Invocation {
     /// Returns the Compose profiles to use. A run without services or profiles reuses the previous
     /// ones.
     pub(super) fn effective_profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
-        let is_repeated = self.repeats_previous_placement() && self.options.profiles.is_empty();
+        let is_repeated =
+            self.reuses_previous_service_selection() && self.options.profiles.is_empty();
         match previous.filter(|_| is_repeated) {
             Some(previous) => previous.profiles.clone().unwrap_or_default(),
             None => self.options.profiles.iter().cloned().collect(),
@@ -115,7 +116,7 @@ impl Invocation {
 
     /// Returns the services that get the proxy mode `http`: those of the previous deploy, plus
     /// those named with `--http`. An empty `--http` value drops those of the previous deploy.
-    pub(super) fn http_services(
+    pub(super) fn services_in_http_proxy_mode(
         &self,
         project: &Project,
         previous: Option<&Placement>,
@@ -130,7 +131,7 @@ impl Invocation {
                 ))),
             }
         };
-        let kept = previous.filter(|_| !self.clears_http_services());
+        let kept = previous.filter(|_| !self.resets_http_mode_services());
         let mut services = kept
             .map(|previous| previous.http.clone())
             .unwrap_or_default();
@@ -140,7 +141,7 @@ impl Invocation {
         Ok(services)
     }
 
-    pub(super) fn clears_http_services(&self) -> bool {
+    pub(super) fn resets_http_mode_services(&self) -> bool {
         self.http.iter().any(String::is_empty)
     }
 }

@@ -4,38 +4,40 @@ use std::{collections::BTreeSet, fmt};
 
 use api_types::Mode;
 use catalog::ProxyMode;
-use discovery::docker::project::{CALLED_DIRECTLY_LABEL, PUBLISHED_BY_STAND_IN_LABEL};
+use discovery::docker::project::{BYPASSES_STAND_IN_LABEL, PUBLISHED_BY_STAND_IN_LABEL};
 use problem::{Problem, printable};
 use sys::text::format_list;
 
 use crate::{
     data::{
         homes::services_gaining_home_here,
-        local::{changes_data_source, find_empty_data_mount, has_files_in_data_mounts},
+        local::{
+            find_empty_data_mount, has_files_in_data_mounts, moves_data_to_other_mount_source,
+        },
     },
-    deploy::{DeployChanges, Release, release::format_service_names},
+    deploy::{DeployChanges, ProjectReleaseOnHost, release::format_service_names},
     engine::image,
     override_file::{
         renewal::{any_stand_in_keeps_older_image, outdated_stand_ins},
         unmanaged,
     },
-    plan::{Plan, StaleSettingsIssue, differences},
+    plan::{Plan, StaleContainerSettingsProblem, differences},
     project::{mount::DataPersistence, sections::unescape_dollars},
 };
 
-enum Note {
+enum DeployNote {
     Info(String),
     Warning(String),
 }
 
-impl Note {
+impl DeployNote {
     fn into_text(self) -> String {
         let (Self::Info(text) | Self::Warning(text)) = self;
         text
     }
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for DeployNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Info(text) => f.write_str(text),
@@ -57,7 +59,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     for name in plan
         .service_names()
-        .filter(|name| plan.is_skipped_job(name))
+        .filter(|name| plan.is_job_skipped_on_guest(name))
     {
         notes.push(format!(
             "{name} is a one-off job, which is skipped under `sidecar connect`, even with `docker \
@@ -74,7 +76,7 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             format_list(leaving)
         ));
     }
-    notes.extend(notes_on_profiles(plan));
+    notes.extend(profile_service_placement_notes(plan));
     notes.extend(notes_on_data_inside_code_mounts(
         plan,
         &(&plan.local | &plan.tools),
@@ -119,7 +121,9 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     // Skip this note if a similar project under another name was found. In that case, following the
     // note's advice could start a second database.
-    if !missing_dependencies.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
+    if !missing_dependencies.is_empty()
+        && unmanaged::same_services_other_project_warnings(plan).is_empty()
+    {
         let missing_dependencies = format_list(missing_dependencies);
         let unseen = if plan.cluster.is_guest {
             ", or your invitation does not include it"
@@ -132,21 +136,21 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         ));
     }
     let notes = notes.iter().map(|note| printable::escape_message(note));
-    notes.chain(placement_independent_notes(plan)).collect()
+    notes.chain(notes_for_unchanged_placement(plan)).collect()
 }
 
 /// Returns the notes that can arise even when the placement is unchanged.
-pub fn placement_independent_notes(plan: &Plan<'_>) -> Vec<String> {
+pub fn notes_for_unchanged_placement(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local
         .iter()
         .filter_map(|name| note_on_proxy_mode(plan, name));
     let notes = modes
-        .chain(notes_on_new_settings(plan))
+        .chain(notes_on_new_proxy_settings(plan))
         .chain(note_on_outdated_stand_ins(plan))
-        .map(Note::Info)
+        .map(DeployNote::Info)
         .chain(notes_on_data_homes(plan))
-        .chain(notes_on_recreation(plan));
+        .chain(recreated_or_stale_container_notes(plan));
     notes
         .map(|note| printable::escape_message(&note.to_string()))
         .collect()
@@ -161,7 +165,7 @@ pub struct UpCommandNotes {
 }
 
 /// Collects the notes for `sidecar up`. `is_deployed` selects the services that the user named.
-pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCommandNotes {
+pub fn notes_for_up_command(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCommandNotes {
     let (mut warnings, mut routine) = (Vec::new(), Vec::new());
     for name in &plan.local {
         let notes = if forwards_client_ip_in_header(plan, name) {
@@ -169,15 +173,17 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCo
         } else {
             &mut warnings
         };
-        notes.extend(note_on_ingress(plan, name).filter(|_| gains_ingress(plan, name)));
+        notes.extend(
+            note_on_ingress(plan, name).filter(|_| needs_new_ingress_container(plan, name)),
+        );
         routine.extend(note_on_direct_label(plan, name));
-        warnings.extend(note_on_trusted_proxy(plan, name));
-        warnings.extend(note_on_missing_data_at_home(plan, name).map(Note::into_text));
+        warnings.extend(note_on_trusted_proxy_hostname(plan, name));
+        warnings.extend(note_on_missing_data_at_home(plan, name).map(DeployNote::into_text));
     }
     warnings.extend(note_on_outdated_stand_ins(plan));
     for (name, issue) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
-        let note = note_on_recreation(plan, name, issue.as_ref()).map(Note::into_text);
-        if changes_data_source(plan, name) {
+        let note = note_on_recreation(plan, name, issue.as_ref()).map(DeployNote::into_text);
+        if moves_data_to_other_mount_source(plan, name) {
             warnings.extend(note);
         } else if issue.is_some() {
             // Only mention a recreation that sidecar causes. Otherwise the user has changed the
@@ -188,7 +194,8 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCo
     for (name, issue) in &plan.stale_settings_issues {
         let may_fail = !matches!(
             issue,
-            StaleSettingsIssue::NoLink(_) | StaleSettingsIssue::NeedlessStandIn(_)
+            StaleContainerSettingsProblem::NoLink(_)
+                | StaleContainerSettingsProblem::NeedlessStandIn(_)
         );
         let notes = if may_fail {
             &mut warnings
@@ -216,17 +223,19 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpCo
 
 /// Returns notes on the settings that first apply on this host in this run: `SidecarIngress`,
 /// `SidecarDirect`, and variables that name a trusted proxy.
-fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
+fn notes_on_new_proxy_settings(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {
-        notes.extend(note_on_ingress(plan, name).filter(|_| gains_ingress(plan, name)));
+        notes.extend(
+            note_on_ingress(plan, name).filter(|_| needs_new_ingress_container(plan, name)),
+        );
         notes.extend(note_on_direct_label(plan, name));
-        notes.extend(note_on_trusted_proxy(plan, name));
+        notes.extend(note_on_trusted_proxy_hostname(plan, name));
     }
     notes
 }
 
-fn note_on_trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn note_on_trusted_proxy_hostname(plan: &Plan<'_>, name: &str) -> Option<String> {
     differences::trusted_proxy_hostname_note(plan, name)
         .filter(|_| plan.container_kept_by_plan(name).is_none())
 }
@@ -239,7 +248,7 @@ fn note_on_hidden_service(plan: &Plan<'_>, name: &str) -> Option<String> {
         })
 }
 
-fn note_on_missing_data_at_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
+fn note_on_missing_data_at_home(plan: &Plan<'_>, name: &str) -> Option<DeployNote> {
     plan.home_if_stateful(name)
         .filter(|home| home.host == plan.cluster.hostname)?;
     let mount = find_empty_data_mount(plan, name)?.display_name();
@@ -248,7 +257,7 @@ fn note_on_missing_data_at_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
     } else {
         " The service starts empty; restore a backup if you need the data."
     };
-    Some(Note::Warning(format!(
+    Some(DeployNote::Warning(format!(
         "{name} last had its data on {}, but {mount} has no data.{effect}",
         plan.cluster.hostname
     )))
@@ -268,7 +277,7 @@ fn note_on_outdated_stand_ins(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
-fn gains_ingress(plan: &Plan<'_>, name: &str) -> bool {
+fn needs_new_ingress_container(plan: &Plan<'_>, name: &str) -> bool {
     plan.has_ingress(name) && !plan.has_ingress_container(name)
 }
 
@@ -295,31 +304,33 @@ fn note_on_proxy_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-fn describe_stale_settings(issue: &StaleSettingsIssue) -> String {
+fn describe_stale_settings(issue: &StaleContainerSettingsProblem) -> String {
     match issue {
-        StaleSettingsIssue::WrongLink(host) => {
+        StaleContainerSettingsProblem::WrongLink(host) => {
             format!("the hostname {host} now refers to a different service")
         }
-        StaleSettingsIssue::NewAddress(callee) => format!("{callee} may get a new IP address"),
-        StaleSettingsIssue::NoLink(callee) => {
+        StaleContainerSettingsProblem::NewAddress(callee) => {
+            format!("{callee} may get a new IP address")
+        }
+        StaleContainerSettingsProblem::NoLink(callee) => {
             format!("it would connect to the local {callee} directly instead of through sidecar")
         }
-        StaleSettingsIssue::NeedlessStandIn(callee) => {
+        StaleContainerSettingsProblem::NeedlessStandIn(callee) => {
             format!(
                 "its connections to {callee} still go through sidecar despite the label \
                  SidecarDirect"
             )
         }
-        StaleSettingsIssue::Dependency(other) => {
+        StaleContainerSettingsProblem::Dependency(other) => {
             format!("its dependency {other} changes, and Compose is older than 2.29.3")
         }
-        StaleSettingsIssue::UnknownPort(port) => {
+        StaleContainerSettingsProblem::UnknownPort(port) => {
             format!("other hosts do not know its port {port} yet")
         }
     }
 }
 
-fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
+fn recreated_or_stale_container_notes(plan: &Plan<'_>) -> Vec<DeployNote> {
     let recreated = plan
         .recreated
         .iter()
@@ -327,37 +338,37 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
     let kept = plan
         .stale_settings_issues
         .iter()
-        .map(|(name, issue)| Note::Info(note_on_stale_settings(name, issue)));
+        .map(|(name, issue)| DeployNote::Info(note_on_stale_settings(name, issue)));
     recreated.chain(kept).collect()
 }
 
 fn note_on_recreation(
     plan: &Plan<'_>,
     name: &str,
-    issue: Option<&StaleSettingsIssue>,
-) -> Option<Note> {
+    issue: Option<&StaleContainerSettingsProblem>,
+) -> Option<DeployNote> {
     let reason = issue.map(describe_stale_settings);
-    if changes_data_source(plan, name) {
-        return Some(Note::Warning(format!(
+    if moves_data_to_other_mount_source(plan, name) {
+        return Some(DeployNote::Warning(format!(
             "Compose recreates {name} with a different volume or bind mount for its data. The \
                  old one is not deleted."
         )));
     }
     if plan.container_data_persistence(name) == DataPersistence::Stateful {
         let reason = reason.as_deref().unwrap_or("its configuration changed");
-        return Some(Note::Warning(format!(
+        return Some(DeployNote::Warning(format!(
             "Compose recreates {name}, which is stateful: {reason}. Its volumes are kept."
         )));
     }
-    Some(Note::Info(format!(
+    Some(DeployNote::Info(format!(
         "Compose recreates {name}: {}.",
         reason?
     )))
 }
 
-fn note_on_stale_settings(name: &str, issue: &StaleSettingsIssue) -> String {
+fn note_on_stale_settings(name: &str, issue: &StaleContainerSettingsProblem) -> String {
     let remedy = match issue {
-        StaleSettingsIssue::NewAddress(_) => {
+        StaleContainerSettingsProblem::NewAddress(_) => {
             "If it caches DNS results, as nginx does, restart it afterwards"
         }
         _ => {
@@ -371,7 +382,7 @@ fn note_on_stale_settings(name: &str, issue: &StaleSettingsIssue) -> String {
     )
 }
 
-fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
+fn profile_service_placement_notes(plan: &Plan<'_>) -> Vec<String> {
     let note = |name: &str| {
         if plan.remote_tools.contains_key(name) {
             return Some(format!(
@@ -422,7 +433,7 @@ fn notes_on_data_inside_code_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> 
     notes
 }
 
-fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<Note> {
+fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<DeployNote> {
     let (cluster, mut notes) = (plan.cluster, Vec::new());
     let names = plan.service_names();
     for (name, home) in names.filter_map(|name| Some((name, plan.home_if_stateful(name)?))) {
@@ -432,7 +443,7 @@ fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<Note> {
         if plan.local.contains(name.as_str()) {
             notes.extend(note_on_missing_data_at_home(plan, name));
         } else {
-            notes.push(Note::Info(format!(
+            notes.push(DeployNote::Info(format!(
                 "The data of {name} is still registered on this host (its home), so clients \
                  cannot reach {name}. Add it to the arguments of this command on its new host."
             )));
@@ -446,7 +457,7 @@ fn notes_on_data_homes(plan: &Plan<'_>) -> Vec<Note> {
         && has_data
         && services_gaining_home_here(plan).is_empty()
     {
-        notes.push(Note::Warning(format!("{older}.")));
+        notes.push(DeployNote::Warning(format!("{older}.")));
     }
     notes
 }
@@ -458,7 +469,7 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
         notes.push(format!(
             "{name} is a job: it runs on each host that needs it, one host at a time. If it waits \
              or does not start, see `{compose} logs {}`.",
-            plan.lock_service_name(name)
+            plan.job_lock_helper_name(name)
         ));
     } else if plan.project.is_job(name) {
         let reason = match plan.cluster.is_guest {
@@ -469,14 +480,14 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
             "{name} is a job, and may run on another host at the same time: {reason}."
         ));
     }
-    // The note on a new ingress comes from `placement_independent_notes`.
-    if !gains_ingress(plan, name) {
+    // The note on a new ingress comes from `notes_for_unchanged_placement`.
+    if !needs_new_ingress_container(plan, name) {
         notes.extend(note_on_ingress(plan, name));
     }
     if let Some(label) = service.label("ServiceName") {
         notes.push(format!(
             "{name} is known as {} in the cluster; its label ServiceName={label} is ignored.",
-            plan.project.qualified_name(name)
+            plan.project.cluster_wide_service_name(name)
         ));
     }
     if plan.placement.copies.contains(name) {
@@ -497,7 +508,10 @@ fn notes_on_local_service(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<Str
 
 /// Returns warnings about the limits of this deploy: services removed from the Compose file keep
 /// running, and requests to containers of plain Compose may fail.
-pub fn deploy_warnings(release: &Release<'_>, changes: &DeployChanges) -> Vec<Problem> {
+pub fn deploy_warnings(
+    release: &ProjectReleaseOnHost<'_>,
+    changes: &DeployChanges,
+) -> Vec<Problem> {
     let mut warnings = Vec::new();
     let orphans = Vec::from_iter(release.orphan_containers().cloned());
     if !orphans.is_empty() && !changes.options.remove_orphans {
@@ -505,9 +519,9 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &DeployChanges) -> Vec<Pr
             "found orphan containers for services that are no longer in the Compose file: {}",
             format_service_names(&orphans)
         );
-        warnings.push(Problem::warning("compose", what).fix(format!(
+        warnings.push(Problem::warning("compose", what).with_remedy(format!(
             "to remove them, {}",
-            release.plan.fix_wording().how_to_pass_project_flag("--remove-orphans")
+            release.plan.fix_advice_wording().how_to_pass_project_flag("--remove-orphans")
         )));
     }
     let mut unmanaged = release.plan.containers.to_vec();
@@ -519,7 +533,7 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &DeployChanges) -> Vec<Pr
             "requests to {} may fail during this first deploy",
             format_service_names(&unmanaged)
         );
-        warnings.push(Problem::warning("compose", what).because(
+        warnings.push(Problem::warning("compose", what).with_cause(
             "containers that plain `docker compose` started connect directly, not through sidecar",
         ));
     }
@@ -529,9 +543,9 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &DeployChanges) -> Vec<Pr
 /// Explains the drawbacks of the label `SidecarDirect` in the first deploy in which a service has
 /// it. Returns `None` on a guest, where the label has no drawbacks.
 fn note_on_direct_label(plan: &Plan<'_>, name: &str) -> Option<String> {
-    (plan.is_direct(name) && !plan.container_has_direct_label(name) && !plan.cluster.is_guest).then(|| {
+    (plan.is_local_with_sidecar_direct_label(name) && !plan.container_has_direct_label(name) && !plan.cluster.is_guest).then(|| {
         format!(
-            "With the label {CALLED_DIRECTLY_LABEL}, containers connect only to the {name} on their own host. \
+            "With the label {BYPASSES_STAND_IN_LABEL}, containers connect only to the {name} on their own host. \
              These connections fail while it is down or being replaced, and `sidecar top` does \
              not count them."
         )
@@ -559,7 +573,7 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     }
     let remedy = match plan.project.services[name].label("ProxyMode") {
         Some(_) => "ProxyMode=http".to_owned(),
-        None => plan.fix_wording().http_setting_hint(name),
+        None => plan.fix_advice_wording().how_to_enable_http_mode(name),
     };
     let address = if forwards_client_ip_in_header(plan, name) {
         "The client's IP address is the last one in X-Forwarded-For; with TLS and other \
@@ -581,7 +595,7 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
 /// Warns if a service's current container has variables or an image that its next container would
 /// lose, also when the service moves to another host. If plain Compose created the current
 /// container, the values may have come from a shell, so every change causes the warning.
-pub fn lost_settings_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+pub fn lost_env_or_image_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (
         &plan.project.services[name],
         plan.newest_non_stand_in_container(name)?,
@@ -613,7 +627,7 @@ pub fn lost_settings_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         lost.join(", ")
     );
     (!lost.is_empty()).then(|| {
-        Problem::warning("variables", what).fix(
+        Problem::warning("variables", what).with_remedy(
             "if the old value came from a shell variable, export it in your shell and list it \
              under `environment` in sidecar.yaml",
         )

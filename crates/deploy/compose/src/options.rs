@@ -28,7 +28,7 @@ pub struct DeployOptions {
 /// updates the host's stand-ins. This type is part of the SSH protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Stage {
+pub struct DeployStage {
     /// The services placed on the host from this stage on.
     pub services: Vec<String>,
     /// The services whose data moves in this run.
@@ -37,7 +37,7 @@ pub struct Stage {
     /// here while the services still run on their old host.
     pub arriving: Vec<String>,
     #[serde(rename = "stage")]
-    pub kind: StageKind,
+    pub kind: DeployStageKind,
     /// The services that this stage acts on. For the preflight checks, these are the services named
     /// on the command line.
     pub subjects: Vec<String>,
@@ -64,7 +64,7 @@ pub struct Stage {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StageKind {
+pub enum DeployStageKind {
     /// Starts containers without waiting for their health, which may depend on other hosts.
     Start,
     /// Waits for the health of started containers.

@@ -22,9 +22,9 @@ pub const NOTE_PREFIX: &str = "· ";
 pub const BUILD_ACTION: &str = "build";
 pub const PULL_ACTION: &str = "pull";
 /// The action text in the progress line for watching a new container's error rate under traffic.
-pub const WATCH_CALLS_ACTION: &str = "watch under calls";
+pub const WATCH_ERROR_RATE_ACTION: &str = "watch under calls";
 /// The start of the message that a progress line shows if the error rate watch
-/// ([`WATCH_CALLS_ACTION`]) saw no traffic.
+/// ([`WATCH_ERROR_RATE_ACTION`]) saw no traffic.
 pub const NO_REQUESTS_REASON: &str = "no requests seen";
 /// The word for stand-ins in a progress line, which gives their number instead of their names.
 pub const STAND_IN_NOUN: &str = "stand-in";

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use discovery::{
-    docker::project::{CALLED_DIRECTLY_LABEL, PUBLISHED_BY_STAND_IN_LABEL},
+    docker::project::{BYPASSES_STAND_IN_LABEL, PUBLISHED_BY_STAND_IN_LABEL},
     parse_bool,
 };
 use problem::{Error, Problem};
@@ -16,7 +16,7 @@ use crate::{
     data::{hazard_errors, hazards},
     plan::{Plan, links::external_links},
     project::LocalContainer,
-    rules::{CheckCode, DataMoveMode, FailedCheck, HostDataFacts, data},
+    rules::{DataMoveMode, FailedCheck, PreflightCheckCode, ServiceDataReportFromHost, data},
 };
 
 const PROBLEM_CATEGORY: &str = "compose";
@@ -36,22 +36,23 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
         } else {
             DataMoveMode::No
         };
-        let facts = service_data_facts(plan, name, containers);
+        let facts = local_data_placement_facts(plan, name, containers);
         failed_checks.extend(
-            data::decide_data_placement(name, &[facts], copying, plan.fix_wording()).failed_checks,
+            data::decide_data_placement(name, &[facts], copying, plan.fix_advice_wording())
+                .failed_checks,
         );
     }
     failed_checks.extend(check_sharing_services_colocated(plan));
     failed_checks
 }
 
-pub(crate) fn service_data_facts<'a>(
+pub(crate) fn local_data_placement_facts<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> HostDataFacts<'a> {
+) -> ServiceDataReportFromHost<'a> {
     let hazards = hazards::find_hazards(plan, name, containers).into_iter();
-    HostDataFacts {
+    ServiceDataReportFromHost {
         display_name: &plan.cluster.hostname,
         member: &plan.cluster.hostname,
         data: hazards::local_data_state(plan, name),
@@ -69,12 +70,12 @@ fn check_agent_has_key_and_is_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
         let problem = Problem::failed(PROBLEM_CATEGORY, "the agent has no gossip key")
-            .because("sidecar needs that key to encrypt the traffic between hosts")
-            .fix(
+            .with_cause("sidecar needs that key to encrypt the traffic between hosts")
+            .with_remedy(
                 "run `sudo sidecar invite` on one host, and paste its output into `sudo sidecar \
                  join` on the others",
             );
-        let check = FailedCheck::new(CheckCode::NoGossipKey, NO_CHECK_SUBJECTS, problem);
+        let check = FailedCheck::new(PreflightCheckCode::NoGossipKey, NO_CHECK_SUBJECTS, problem);
         // A missing key is not an error during `sidecar up`, which gives the hosts a cluster key
         // before its first stage.
         return plan.stage.is_none().then_some(check);
@@ -83,9 +84,13 @@ fn check_agent_has_key_and_is_ready(plan: &Plan<'_>) -> Option<FailedCheck> {
         let what =
             "the sidecar agent is still starting, and may not know the services on other hosts yet";
         let problem = Problem::failed(PROBLEM_CATEGORY, what)
-            .because(format!("it is waiting for: {}", status.awaited.join(", ")))
-            .fix("try again in a few seconds");
-        FailedCheck::new(CheckCode::AgentNotReady, NO_CHECK_SUBJECTS, problem)
+            .with_cause(format!("it is waiting for: {}", status.awaited.join(", ")))
+            .with_remedy("try again in a few seconds");
+        FailedCheck::new(
+            PreflightCheckCode::AgentNotReady,
+            NO_CHECK_SUBJECTS,
+            problem,
+        )
     })
 }
 
@@ -102,7 +107,7 @@ fn check_project_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
         .cluster
         .instances
         .iter()
-        .filter(|instance| !instance.is_removed())
+        .filter(|instance| !instance.is_removed_by_live_host())
     {
         let Some(part) = instance
             .project
@@ -130,13 +135,13 @@ fn check_project_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
                 format_list(&hosts)
             ),
         )
-        .because(format!(
+        .with_cause(format!(
             "it has services that are not in your Compose file: {}",
             format_list(foreign)
         ))
-        .fix(plan.fix_wording().how_to_rename_project());
+        .with_remedy(plan.fix_advice_wording().how_to_rename_project());
         FailedCheck::new(
-            CheckCode::NameConflict,
+            PreflightCheckCode::NameConflict,
             [&project.name].into_iter().chain(hosts),
             problem,
         )
@@ -162,16 +167,16 @@ fn check_guest_sees_project(plan: &Plan<'_>) -> Option<FailedCheck> {
     let problem = Problem::failed(PROBLEM_CATEGORY, what);
     let problem = match BTreeSet::from_iter(parts.map(|part| &part.name)) {
         seen if seen.is_empty() => problem
-            .because("no host runs the project, or your invitation does not include it")
-            .fix("deploy the project, or ask for an invitation that includes it"),
+            .with_cause("no host runs the project, or your invitation does not include it")
+            .with_remedy("deploy the project, or ask for an invitation that includes it"),
         seen => problem
-            .because(format!("it sees only {}", format_list(seen)))
-            .fix(
+            .with_cause(format!("it sees only {}", format_list(seen)))
+            .with_remedy(
                 "set COMPOSE_PROJECT_NAME in .env to the name that the project has in the cluster",
             ),
     };
     Some(FailedCheck::new(
-        CheckCode::UnseenProject,
+        PreflightCheckCode::UnseenProject,
         [&project.name],
         problem,
     ))
@@ -205,7 +210,7 @@ fn check_sharing_services_colocated(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let alternative_fix = if shared_resource.starts_with('`') {
             String::new()
         } else {
-            let hint = plan.fix_wording().how_to_mark_sharers_disposable();
+            let hint = plan.fix_advice_wording().how_to_mark_sharers_disposable();
             format!(
                 "; if they only read it, mount it with :ro; if each host may have its own copy, \
                  {hint}"
@@ -214,9 +219,9 @@ fn check_sharing_services_colocated(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let what =
             format!("{one} and {other} share {shared_resource}, but would run on different hosts");
         let problem = Problem::failed(PROBLEM_CATEGORY, what)
-            .fix(format!("run them on the same host{alternative_fix}"));
+            .with_remedy(format!("run them on the same host{alternative_fix}"));
         FailedCheck::new(
-            CheckCode::Separation,
+            PreflightCheckCode::Separation,
             [shared_resource].into_iter().chain(lists),
             problem,
         )
@@ -227,14 +232,14 @@ fn check_sharing_services_colocated(plan: &Plan<'_>) -> Vec<FailedCheck> {
 /// Fails if `SidecarIngress` or `SidecarDirect` has an invalid value or cannot take effect.
 pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     for name in &plan.local {
-        for label in [PUBLISHED_BY_STAND_IN_LABEL, CALLED_DIRECTLY_LABEL] {
+        for label in [PUBLISHED_BY_STAND_IN_LABEL, BYPASSES_STAND_IN_LABEL] {
             if let Some(cause) = label_error(plan, name, label) {
                 let what =
                     format!("cannot apply the label {label} of {name}, so nothing was changed");
-                let problem = Problem::failed("compose", what).because(cause);
-                return Err(Error::from(
-                    problem.fix("fix that in the Compose file, or remove the setting"),
-                ));
+                let problem = Problem::failed("compose", what).with_cause(cause);
+                return Err(Error::from(problem.with_remedy(
+                    "fix that in the Compose file, or remove the setting",
+                )));
             }
         }
     }
@@ -258,18 +263,18 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
 
 /// Fails if Podman would reject a container's links. Without this check, `docker compose up` would
 /// fail halfway through the deploy.
-pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
+pub(crate) fn check_podman_link_support(plan: &Plan<'_>) -> Result<(), Error> {
     let mut local = plan.local.iter().filter(|_| plan.cluster.engine.is_podman);
     let Some(name) = local.find(|name| !external_links(plan, name).is_empty()) else {
         return Ok(());
     };
     let what = format!("Podman cannot run {name}, so nothing was changed");
     let problem = Problem::failed("compose", what)
-        .because(
+        .with_cause(
             "Podman does not support `external_links`, which sidecar needs to route traffic \
              between services",
         )
-        .fix("use Docker on the host, or plain Compose with ServicePort labels");
+        .with_remedy("use Docker on the host, or plain Compose with ServicePort labels");
     Err(problem.into())
 }
 
@@ -279,8 +284,8 @@ pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, cluster) = (plan.project, plan.cluster);
     let is_reached = cluster.instances.iter().any(|instance| {
         instance.hostname == cluster.hostname
-            && !instance.is_gone()
-            && instance.named_ports().next().is_some()
+            && !instance.is_tombstone()
+            && instance.private_ports_behind_stand_ins().next().is_some()
     });
     if !cluster.engine.is_rootless || cluster.is_guest || is_reached {
         return None;
@@ -306,14 +311,14 @@ pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
             cluster.hostname
         ),
     )
-    .because("the agent cannot enter the network namespace of a rootless daemon")
-    .fix(
+    .with_cause("the agent cannot enter the network namespace of a rootless daemon")
+    .with_remedy(
         "run the Docker daemon as root; use --force only if nothing connects to the host's \
          services, or if the agent runs as the daemon's user with CAP_SYS_ADMIN and \
          CAP_SYS_PTRACE",
     );
     Some(FailedCheck::new(
-        CheckCode::RootlessEngine,
+        PreflightCheckCode::RootlessEngine,
         [&project.name],
         problem,
     ))

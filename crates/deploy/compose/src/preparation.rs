@@ -7,7 +7,8 @@ use std::{
 };
 
 use api_types::{
-    DockerDaemonIdentity, HomeChangeResponse, ProjectDataInventories, StandInDirectory,
+    DockerDaemonIdentity, HomeChangeResponse, ProjectContainersAndVolumesByHost,
+    StandInMountDirectory,
 };
 use catalog::HomeReason;
 use docker::DockerClient;
@@ -31,13 +32,13 @@ use crate::{
     files::{Manifest, ProjectDirectory},
     options::DeployOptions,
     override_file::{
-        self, addresses::StandInAddresses, recreation::plan_recreations,
+        self, addresses::StandInAddresses, recreation::plan_container_recreations,
         renewal::mark_stand_ins_for_recreation, unmanaged,
     },
     plan::{ClusterFacts, Placement, Plan},
     preflight,
     project::{LocalContainer, Project},
-    rules::{CheckCode, FailedCheck},
+    rules::{FailedCheck, PreflightCheckCode},
 };
 
 /// Requests to this host's agent about the cluster. Services are identified by their cluster-wide
@@ -50,11 +51,11 @@ pub trait ClusterClient {
     async fn fetch_cluster_facts(
         &self,
         probes_homes: bool,
-    ) -> Result<(ClusterFacts, StandInDirectory), Error>;
-    async fn fetch_service_inventories(
+    ) -> Result<(ClusterFacts, StandInMountDirectory), Error>;
+    async fn fetch_project_data_inventories(
         &self,
         project: &str,
-    ) -> Result<ProjectDataInventories, Error>;
+    ) -> Result<ProjectContainersAndVolumesByHost, Error>;
     async fn set_data_home(
         &self,
         service: &str,
@@ -144,7 +145,9 @@ impl ProjectSource {
             invocation.compose_cache.clone(),
         )
         .await?;
-        compose.inputs = invocation.stage().map(|_| config_fingerprints(uploaded));
+        compose.inputs = invocation
+            .stage()
+            .map(|_| compose_and_env_file_fingerprints(uploaded));
         let variables = compose
             .query_variables(Path::new("."), &ComposeVariables::FILE_SELECTOR_VARIABLES)
             .await;
@@ -262,16 +265,20 @@ impl PlanInputs {
         };
         let last = previous.as_ref();
         let services = invocation.selected_services(project, last, console)?;
-        let http = invocation.http_services(project, last)?;
+        let http = invocation.services_in_http_proxy_mode(project, last)?;
         // The effect of `--force` depends on whether the host with a service's data still responds,
         // so probe those hosts.
         let (mut cluster, directory) = agent.fetch_cluster_facts(invocation.options.force).await?;
         let (containers, store) = engine?;
         // A Docker socket proxy may reject this request.
-        cluster.engine = docker.daemon_info().await.unwrap_or_default().kind();
+        cluster.engine = docker
+            .daemon_info()
+            .await
+            .unwrap_or_default()
+            .daemon_variant();
         let has_instance = |name: &str| {
-            let mut instances = cluster.instances_of(project.qualified_name(name));
-            instances.any(|instance| !instance.is_removed())
+            let mut instances = cluster.instances_of(project.cluster_wide_service_name(name));
+            instances.any(|instance| !instance.is_removed_by_live_host())
         };
         let may_have_finished = project.services.iter().any(|(name, service)| {
             service.profiles.is_empty()
@@ -281,7 +288,7 @@ impl PlanInputs {
                 && !has_instance(name)
         });
         if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
-            cluster.inventories = agent.fetch_service_inventories(&project.name).await?;
+            cluster.inventories = agent.fetch_project_data_inventories(&project.name).await?;
         }
         engine::fill_in_external_network_details(docker, project).await;
         let directory = engine::resolve_stand_in_dir_on_host(docker, &directory).await?;
@@ -292,8 +299,13 @@ impl PlanInputs {
         let profiles = invocation.effective_profiles(last);
         compose.profiles.clone_from(&profiles);
         let active = compose.active_services(project, files, &profiles).await;
-        let kept_tools =
-            unmanaged::mark_active_profile_services(project, &active, &services, last, &containers);
+        let kept_tools = unmanaged::mark_services_enabled_by_profile(
+            project,
+            &active,
+            &services,
+            last,
+            &containers,
+        );
         Ok(Self {
             source,
             console,
@@ -319,8 +331,8 @@ impl PlanInputs {
             "agent",
             "the running sidecar agent does not support deploys",
         )
-        .because("it is older than this command, or does not watch Docker")
-        .fix("restart the agent with this version, and with `docker` in SIDECAR_DISCOVERY");
+        .with_cause("it is older than this command, or does not watch Docker")
+        .with_remedy("restart the agent with this version, and with `docker` in SIDECAR_DISCOVERY");
         Err(problem.into())
     }
 
@@ -335,13 +347,16 @@ impl PlanInputs {
             // so drop a failed `Separation` check. Keep it only if the user has overridden it, so
             // that the override is recorded.
             report.failed_checks.retain(|FailedCheck { id, .. }| {
-                id.code != CheckCode::Separation
+                id.code != PreflightCheckCode::Separation
                     || options.force
-                    || plan.previous.is_check_overridden(id)
+                    || plan.previous.was_failed_check_forced(id)
             });
             require_checks_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
         } else {
-            console.warn(plan.previous.changed_files_warning(&plan.placement.files));
+            console.warn(
+                plan.previous
+                    .changed_compose_files_warning(&plan.placement.files),
+            );
             console.warn(report.warnings);
             require_checks_passed_or_forced(&mut plan, report.failed_checks, options, console)?;
             console.warn(
@@ -374,14 +389,14 @@ impl PlanInputs {
             stage,
         );
         plan.unfinished_copies = services_with_unfinished_copies(&plan, self.source.sent.as_ref());
-        preflight::check_links(&plan)?;
+        preflight::check_podman_link_support(&plan)?;
         preflight::check_labels(&plan)?;
         plan.placement.directory = files.absolute_directory().to_str().map(str::to_owned);
         plan.placement.sets_name = self.source.sent.is_some();
         plan.placement.files = files.file_names();
         plan.placement.http.clone_from(&self.http);
-        if !invocation.clears_http_services() {
-            plan.inherit_proxy_modes();
+        if !invocation.resets_http_mode_services() {
+            plan.inherit_http_mode_from_other_hosts();
         }
         plan.placement.profiles = Some(self.profiles.clone());
         let is_tool = |name: &&String| plan.tools.contains(name.as_str());
@@ -391,7 +406,7 @@ impl PlanInputs {
         plan.placement.is_passed = is_passed && files.needs_file_flag(target);
         plan.placement.was_listed = files.is_in_compose_file_variable(target)
             || (plan.previous.was_listed && !containers.is_empty());
-        if invocation.repeats_previous_placement() {
+        if invocation.reuses_previous_service_selection() {
             let earlier = &plan.previous.services | &plan.previous.missing;
             plan.placement.missing = &earlier - &plan.placement.services;
         }
@@ -400,12 +415,12 @@ impl PlanInputs {
             unmanaged::is_unplanned_stateful_container(&plan, container)
         });
         let mut warnings: Vec<_> = strays
-            .map(|stray| unmanaged::stray_container_warning(&plan, &stray))
+            .map(|stray| unmanaged::duplicate_stateful_container_warning(&plan, &stray))
             .collect();
         planned.retain(|container| {
             !invocation.options.remove_orphans || project.services.contains_key(&container.service)
         });
-        warnings.extend(unmanaged::similar_project_warnings(&plan));
+        warnings.extend(unmanaged::same_services_other_project_warnings(&plan));
         let failed_checks = preflight::failed_checks(&plan, &planned);
         let report = PreflightReport {
             failed_checks,
@@ -420,15 +435,15 @@ impl PlanInputs {
         &self,
         plan: &mut Plan<'_>,
     ) -> Result<(DraftFile, Project), Error> {
-        let kept = override_file::render(plan, &self.directory);
+        let kept = override_file::render_override_file(plan, &self.directory);
         let checked = self.write_and_validate_override(&kept).await?;
         if !self.containers.is_empty() {
             let hashes = self.source.compose.config_hashes(&checked.1).await;
-            plan_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
+            plan_container_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
             self.console.warn_if_failed(hashes.map(drop));
         }
         StandInAddresses::assign(plan).require_enough_free_addresses()?;
-        let text = override_file::render(plan, &self.directory);
+        let text = override_file::render_override_file(plan, &self.directory);
         if text == kept {
             return Ok(checked);
         }
@@ -440,7 +455,7 @@ impl PlanInputs {
     /// Writes the override file under a temporary name, and validates it with Compose.
     async fn write_and_validate_override(&self, text: &str) -> Result<(DraftFile, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
-        let draft = source.target.write_draft(text, files)?;
+        let draft = source.target.write_temporary_copy(text, files)?;
         let validated = source
             .compose
             .validate_override(files, draft.path(), text)
@@ -448,9 +463,9 @@ impl PlanInputs {
         Ok((draft, validated))
     }
 
-    /// Whether this plan is already in effect, so that [`PlanInputs::commit_plan`] would change
-    /// nothing. `plan` comes from the preflight checks, and `installed` is the text of the current
-    /// override file.
+    /// Whether this plan is already in effect, so that [`PlanInputs::persist_plan_and_data_homes`]
+    /// would change nothing. `plan` comes from the preflight checks, and `installed` is the text of
+    /// the current override file.
     pub fn is_plan_already_applied(&self, mut plan: Plan<'_>, installed: &str) -> bool {
         record_mounts_in_placement(&mut plan);
         // Ignore the fields that depend on where the Compose files are, since the preflight checks
@@ -466,7 +481,7 @@ impl PlanInputs {
             .sent
             .iter()
             .any(|sent| !sent.record.copies.is_empty());
-        override_file::render(&plan, &self.directory) == installed
+        override_file::render_override_file(&plan, &self.directory) == installed
             && self.store.has_stored_placement_of(&plan)
             && services_gaining_home_here(&plan).is_empty()
             && !has_copies
@@ -474,7 +489,7 @@ impl PlanInputs {
 
     /// Records the plan in the cluster, the override file and Docker. Returns the services whose
     /// home (the host recorded as holding their data) is now this host.
-    pub async fn commit_plan(
+    pub async fn persist_plan_and_data_homes(
         &self,
         plan: &Plan<'_>,
         draft: DraftFile,
@@ -485,7 +500,10 @@ impl PlanInputs {
         // never changes a home.
         let mut moved = Vec::new();
         for (name, reason) in services_gaining_home_here(plan) {
-            let (service, host) = (plan.project.qualified_name(name), &self.cluster.hostname);
+            let (service, host) = (
+                plan.project.cluster_wide_service_name(name),
+                &self.cluster.hostname,
+            );
             moved.push(agent.set_data_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
@@ -511,7 +529,7 @@ impl PlanInputs {
 
 /// Returns the fingerprints of a release's Compose files and env files, including those that only
 /// the host has.
-fn config_fingerprints(manifest: &Manifest) -> Vec<String> {
+fn compose_and_env_file_fingerprints(manifest: &Manifest) -> Vec<String> {
     let sent = manifest
         .entries
         .iter()
@@ -543,7 +561,7 @@ fn require_checks_passed_or_forced(
     options: &DeployOptions,
     console: Console,
 ) -> Result<(), Error> {
-    let is_new = |check: &&FailedCheck| !plan.previous.is_check_overridden(&check.id);
+    let is_new = |check: &&FailedCheck| !plan.previous.was_failed_check_forced(&check.id);
     let new = Vec::from_iter(failed_checks.iter().filter(is_new));
     // A data check that passed in the preflight checks of `sidecar up` can fail here, if the
     // cluster has changed since then.

@@ -21,8 +21,8 @@ use crate::{
     override_file::{self, addresses},
     plan::{ClusterFacts, Placement, Plan},
     preflight,
-    project::{FileState, LocalContainer, MountContents, MountSource, Project},
-    rules::{CheckCode, CheckId, FixWording},
+    project::{LocalContainer, MountFilesKind, MountSource, Project, ScannedMountSummary},
+    rules::{FixAdviceWording, PreflightCheckCode, PreflightCheckId},
 };
 
 /// Builds a project. Services are in the default network unless they name others.
@@ -40,9 +40,9 @@ fn project(mut services: Value) -> Project {
 
 /// Gives this host a volume that looks like a fresh copy of data.
 fn fill(project: &mut Project, volume: &str) {
-    let contents = MountContents {
-        files: FileState::Data,
-        ..MountContents::default()
+    let contents = ScannedMountSummary {
+        files: MountFilesKind::Data,
+        ..ScannedMountSummary::default()
     };
     project
         .scan
@@ -102,7 +102,7 @@ fn failed_checks(
 
 fn file(project: &Project, chosen: &str, previous: &str) -> String {
     let (previous, cluster) = (Placement::from_override_file(previous), cluster(&[]));
-    override_file::render(
+    override_file::render_override_file(
         &Plan::new(project, names(chosen), previous.as_ref(), &cluster, &[]),
         "/state",
     )
@@ -313,7 +313,7 @@ fn death_of_a_host_rewords_the_objection_to_a_second_copy_but_keeps_its_identity
     );
     assert_eq!(one_dead.id, both_dead.id);
     assert_eq!(
-        both_dead.id.legacy_override_text().unwrap(),
+        both_dead.id.v0_4_forced_check_sentence().unwrap(),
         "shop/db already runs on old, there"
     );
 }
@@ -386,7 +386,7 @@ fn tool_has_its_own_program_or_names_the_right_host() {
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     assert_eq!(plan.tools, ["dump", "upload"].into());
     assert!(plan.placement.stand_ins.keys().eq(["cache", "db"]));
-    let file = override_file::render(&plan, "/state");
+    let file = override_file::render_override_file(&plan, "/state");
     for tool in ["repair", "verify"] {
         assert!(
             settings(&file, tool).contains("shop/db, such as there"),
@@ -448,7 +448,7 @@ fn stand_ins_take_no_fixed_address() {
     );
     let describe = |project: &mut Project, described: &Value| {
         let network = project.networks.entry("net".into()).or_default();
-        network.add_inspected_details(&serde_json::from_value(described.clone()).unwrap());
+        network.fill_from_docker_inspect(&serde_json::from_value(described.clone()).unwrap());
     };
     let pool = json!({ "Subnet": "10.0.0.0/29", "Gateway": "10.0.0.1" });
     let mut described = json!({ "Driver": "bridge", "IPAM": { "Config": [pool] } });
@@ -477,7 +477,7 @@ fn stand_ins_take_no_fixed_address() {
 }
 
 /// One failed check for each code that version 0.4.0 has, with the sentence that it stores.
-fn released_failed_checks() -> impl Iterator<Item = (CheckId, &'static str)> {
+fn released_failed_checks() -> impl Iterator<Item = (PreflightCheckId, &'static str)> {
     let rows = json!([{ "type": "volume", "source": "rows" }]);
     let project = project(
         json!({ "db": { "volumes": rows }, "a": { "volumes": rows }, "b": { "volumes": rows } }),
@@ -526,11 +526,11 @@ fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
         assert!(
             Placement::from_override_file(&released)
                 .unwrap()
-                .is_check_overridden(&check),
+                .was_failed_check_forced(&check),
             "{sentence}"
         );
         let mut placement = Placement::default();
-        assert!(!placement.is_check_overridden(&check));
+        assert!(!placement.was_failed_check_forced(&check));
         placement.record_check_overridden(check);
         let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
         assert!(
@@ -551,12 +551,12 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
     });
     let placement =
         Placement::from_override_file(&format!("# sidecar-compose-1: {stored}")).unwrap();
-    let on = |host: &str| CheckId {
-        code: CheckCode::EmptyCopy,
+    let on = |host: &str| PreflightCheckId {
+        code: PreflightCheckCode::EmptyCopy,
         subjects: vec!["db".into(), host.into()],
     };
-    assert!(placement.is_check_overridden(&on("there")));
-    assert!(!placement.is_check_overridden(&on("elsewhere")));
+    assert!(placement.was_failed_check_forced(&on("there")));
+    assert!(!placement.was_failed_check_forced(&on("elsewhere")));
 }
 
 /// Compose recreates a container whose settings change, so the same command must produce the same
@@ -584,7 +584,7 @@ fn override_files_of_released_versions_are_read_and_written() {
         plan.placement.directory.clone_from(&previous.directory);
         plan.placement.files.clone_from(&previous.files);
         plan.placement.records.clone_from(&previous.records);
-        let ours = override_file::render(&plan, "/run/alpha/stand-ins");
+        let ours = override_file::render_override_file(&plan, "/run/alpha/stand-ins");
 
         let body = |file: &str| file.split_once("\nservices:\n").unwrap().1.to_owned();
         assert_eq!(body(&ours), body(&recorded), "{release}");

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::containers::{DeployedContainer, RunState};
-use docker::LastRun;
+use docker::LastContainerRun;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ pub struct PreDeployBaseline {
 
 /// The classification of a container exit that Docker follows with a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExitVerdict {
+pub enum ContainerExitVerdict {
     Expected,
     /// The exit may be a crash; it causes a warning but no failure.
     Suspicious,
@@ -54,12 +54,12 @@ impl PreDeployBaseline {
     /// Decides whether a container's exit is expected, suspicious or a crash, given how its service
     /// ran before the deploy. The initial watch of a new container, the later checks and `sidecar
     /// status` all use this rule.
-    pub fn classify_exit(&self, run: &LastRun, has_port: bool) -> ExitVerdict {
+    pub fn classify_exit(&self, run: &LastContainerRun, has_port: bool) -> ContainerExitVerdict {
         if run.exit_code.is_none() && self.behaviour == PreDeployBehaviour::Recycling {
-            return ExitVerdict::Expected;
+            return ContainerExitVerdict::Expected;
         }
-        if !run.did_work_and_succeeded() {
-            return ExitVerdict::Crash;
+        if !run.succeeded_after_min_duration() {
+            return ContainerExitVerdict::Crash;
         }
         // The duration is unknown only if Docker has discarded the start event. That takes a while,
         // so assume a long run.
@@ -67,18 +67,24 @@ impl PreDeployBaseline {
         let barely_served = has_port && ran_for < SERVING_UPTIME_MIN;
         let is_usual = ran_for * UNUSUALLY_SHORT_RUN_FACTOR >= self.usual_run_duration();
         match self.behaviour {
-            PreDeployBehaviour::Steady if has_port && self.is_replaced => ExitVerdict::Crash,
-            _ if ran_for > CONTAINER_STARTUP_TIME_MAX => ExitVerdict::Expected,
-            PreDeployBehaviour::Recycling if is_usual && !barely_served => ExitVerdict::Expected,
+            PreDeployBehaviour::Steady if has_port && self.is_replaced => {
+                ContainerExitVerdict::Crash
+            }
+            _ if ran_for > CONTAINER_STARTUP_TIME_MAX => ContainerExitVerdict::Expected,
+            PreDeployBehaviour::Recycling if is_usual && !barely_served => {
+                ContainerExitVerdict::Expected
+            }
             PreDeployBehaviour::Recycling if !is_usual && barely_served && self.is_replaced => {
-                ExitVerdict::Crash
+                ContainerExitVerdict::Crash
             }
-            PreDeployBehaviour::Steady | PreDeployBehaviour::Recycling => ExitVerdict::Suspicious,
-            _ if barely_served => ExitVerdict::Crash,
+            PreDeployBehaviour::Steady | PreDeployBehaviour::Recycling => {
+                ContainerExitVerdict::Suspicious
+            }
+            _ if barely_served => ContainerExitVerdict::Crash,
             PreDeployBehaviour::Absent | PreDeployBehaviour::Other(_) if !has_port => {
-                ExitVerdict::Expected
+                ContainerExitVerdict::Expected
             }
-            _ => ExitVerdict::Suspicious,
+            _ => ContainerExitVerdict::Suspicious,
         }
     }
 
@@ -111,7 +117,8 @@ impl PreDeployBaseline {
                 recycling(restart.ran_for())
             }
             Some(restart)
-                if restart.last_run.did_work_and_succeeded() || is_in_restart_loop(container) =>
+                if restart.last_run.succeeded_after_min_duration()
+                    || is_in_restart_loop(container) =>
             {
                 recycling(restart.ran_for().max(container.uptime))
             }

@@ -4,10 +4,10 @@ use catalog::Status;
 use discovery::{describe_exit, describe_last_exit};
 
 use super::{
-    baseline::{ExitVerdict, is_in_restart_loop},
+    baseline::{ContainerExitVerdict, is_in_restart_loop},
     containers::{DeployedContainer, RestartInfo, RunState},
     record::{DeployRecord, ServiceDeployRecord, containers_of_service},
-    types::{CallCount, ContainerStatus, ServiceStatus, StateDifference},
+    types::{CallCount, ContainerStatus, DesiredStateMismatch, ServiceStatus},
 };
 use api_types::{DeployProgress, DifferenceKind};
 
@@ -60,7 +60,7 @@ impl ServiceDeployRecord {
         &self,
         containers: &[&DeployedContainer],
         is_deploying: bool,
-    ) -> Option<StateDifference> {
+    ) -> Option<DesiredStateMismatch> {
         let (old, mut new): (Vec<&DeployedContainer>, Vec<_>) =
             containers.iter().partition(|own| self.is_outdated(own));
         // During a deploy, accept a service that may finish as done even without `has_finished`,
@@ -98,10 +98,10 @@ impl ServiceDeployRecord {
                 ),
             ),
         };
-        Some(StateDifference {
+        Some(DesiredStateMismatch {
             kind,
             text,
-            ..StateDifference::default()
+            ..DesiredStateMismatch::default()
         })
     }
 
@@ -109,7 +109,7 @@ impl ServiceDeployRecord {
         &self,
         container: &DeployedContainer,
         is_done: bool,
-    ) -> Option<StateDifference> {
+    ) -> Option<DesiredStateMismatch> {
         let (kind, fault) = match container.state {
             RunState::Stopped(Some(0)) if is_done => return None,
             RunState::Stopped(Some(code)) => (
@@ -118,14 +118,14 @@ impl ServiceDeployRecord {
             ),
             RunState::Stopped(None) => (DifferenceKind::Stopped, "did not start".to_owned()),
             RunState::Paused => (DifferenceKind::Unhealthy, "is paused".to_owned()),
-            _ if self.classify_restart(container) == ExitVerdict::Crash => {
+            _ if self.classify_restart(container) == ContainerExitVerdict::Crash => {
                 return Some(restart_loop_difference(container));
             }
             RunState::Unhealthy => (
                 DifferenceKind::Unhealthy,
                 "fails its healthcheck".to_owned(),
             ),
-            RunState::Running if self.fails_agent_check(container) => (
+            RunState::Running if self.has_regressed_to_unhealthy(container) => (
                 DifferenceKind::Unhealthy,
                 "fails the agent's health check".to_owned(),
             ),
@@ -134,20 +134,23 @@ impl ServiceDeployRecord {
         Some(container_difference(container, kind, &fault))
     }
 
-    fn suspicious_restart_warning(&self, container: &DeployedContainer) -> Option<StateDifference> {
-        let is_suspicious = self.classify_restart(container) == ExitVerdict::Suspicious;
+    fn suspicious_restart_warning(
+        &self,
+        container: &DeployedContainer,
+    ) -> Option<DesiredStateMismatch> {
+        let is_suspicious = self.classify_restart(container) == ContainerExitVerdict::Suspicious;
         (is_suspicious && !self.is_outdated(container)).then(|| restart_loop_difference(container))
     }
 
-    fn classify_restart(&self, container: &DeployedContainer) -> ExitVerdict {
+    fn classify_restart(&self, container: &DeployedContainer) -> ContainerExitVerdict {
         if !is_in_restart_loop(container) {
-            return ExitVerdict::Expected;
+            return ContainerExitVerdict::Expected;
         }
         let last_run = container.restart.unwrap_or_default().last_run;
         self.baseline.classify_exit(&last_run, !self.goal.is_worker)
     }
 
-    fn fails_agent_check(&self, container: &DeployedContainer) -> bool {
+    fn has_regressed_to_unhealthy(&self, container: &DeployedContainer) -> bool {
         self.passes_check && container.instance == Some(Status::Unhealthy)
     }
 
@@ -160,12 +163,12 @@ impl ServiceDeployRecord {
         }
         let last_run = container.restart.unwrap_or_default().last_run;
         let may_have_crashed = self.is_unproven
-            || (last_run.exit_code.is_some() && !last_run.did_work_and_succeeded());
+            || (last_run.exit_code.is_some() && !last_run.succeeded_after_min_duration());
         container.state == RunState::Unhealthy
-            || (may_have_crashed && self.classify_restart(container) == ExitVerdict::Crash)
+            || (may_have_crashed && self.classify_restart(container) == ContainerExitVerdict::Crash)
             // Ignore a failed agent check during a restart loop, because a container that has just
             // restarted may not listen yet.
-            || (self.fails_agent_check(container) && !is_in_restart_loop(container))
+            || (self.has_regressed_to_unhealthy(container) && !is_in_restart_loop(container))
     }
 }
 
@@ -173,8 +176,8 @@ fn container_difference(
     container: &DeployedContainer,
     kind: DifferenceKind,
     fault: &str,
-) -> StateDifference {
-    StateDifference {
+) -> DesiredStateMismatch {
+    DesiredStateMismatch {
         kind,
         container: Some(container.id.clone()),
         restarts: container.restart.map_or(0, |restart| restart.count),
@@ -182,7 +185,7 @@ fn container_difference(
     }
 }
 
-fn restart_loop_difference(container: &DeployedContainer) -> StateDifference {
+fn restart_loop_difference(container: &DeployedContainer) -> DesiredStateMismatch {
     let restart @ RestartInfo { last_run, .. } = container.restart.unwrap_or_default();
     let exit = describe_last_exit(&last_run);
     let seconds = restart.ran_for().as_secs_f64();

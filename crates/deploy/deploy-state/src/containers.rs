@@ -8,7 +8,8 @@ use std::{
 
 use catalog::{Status, Timestamp};
 use docker::{
-    Container, ContainerInspect, ContainerState, DockerClient, EngineError, LastRun, short_id,
+    Container, ContainerInspect, ContainerState, DockerClient, EngineError, LastContainerRun,
+    short_id,
 };
 
 use discovery::docker::{
@@ -34,10 +35,10 @@ pub struct DeployedContainer {
     /// Whether the container was OOM-killed.
     pub is_out_of_memory: bool,
     /// The container's restart count and last run, if Docker has restarted it or is about to. Read
-    /// only as far back as the requested [`RestartHistoryDepth`].
+    /// only as far back as the requested [`RestartHistoryLookback`].
     pub restart: Option<RestartInfo>,
     /// Time since the container last started; zero if that is outside the requested
-    /// [`RestartHistoryDepth`].
+    /// [`RestartHistoryLookback`].
     pub uptime: Duration,
 }
 
@@ -58,13 +59,13 @@ pub struct RestartInfo {
     pub count: u64,
     /// The container's run before the restart. Its duration is an estimate if Docker no longer has
     /// the start and exit events.
-    pub last_run: LastRun,
+    pub last_run: LastContainerRun,
 }
 
 /// How far back to read the starts and restarts of containers. Reading them costs one or two Docker
 /// requests per container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RestartHistoryDepth {
+pub enum RestartHistoryLookback {
     None,
     LastMinute,
     Complete,
@@ -98,8 +99,8 @@ impl DeployedContainer {
 pub async fn list_deployed_containers(
     client: &DockerClient,
     projects: &[&str],
-    history: RestartHistoryDepth,
-    cached_last_run: &(dyn Fn(&str) -> Option<LastRun> + Sync),
+    history: RestartHistoryLookback,
+    cached_last_run: &(dyn Fn(&str) -> Option<LastContainerRun> + Sync),
 ) -> Result<Vec<DeployedContainer>, EngineError> {
     let mut found = Vec::new();
     for container in client
@@ -128,10 +129,10 @@ pub async fn list_deployed_containers(
             ..DeployedContainer::default()
         };
         let needs_details = match deployed.state {
-            _ if history == RestartHistoryDepth::None => false,
+            _ if history == RestartHistoryLookback::None => false,
             RunState::Stopped(code) => code == Some(SIGKILL_EXIT_CODE),
             RunState::Restarting => true,
-            _ => history == RestartHistoryDepth::Complete || container.is_up_under_a_minute(),
+            _ => history == RestartHistoryLookback::Complete || container.is_up_under_a_minute(),
         };
         if needs_details
             && !is_stand_in
@@ -195,7 +196,7 @@ fn run_state(container: &Container) -> RunState {
 async fn restart_info(
     client: &DockerClient,
     container: &ContainerInspect,
-    cached_last_run: Option<LastRun>,
+    cached_last_run: Option<LastContainerRun>,
 ) -> Option<RestartInfo> {
     let count = Some(container.restart_count).filter(|count| *count > 0)?;
     // Prefer Docker's events, since `cached_last_run` may be out of date.

@@ -7,7 +7,10 @@
 use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration};
 
 use discovery::docker::{compose::ONE_OFF_LABEL, project};
-use docker::{DockerClient, EngineError, EngineEvent, EventAction, LastRun, RunTracker, short_id};
+use docker::{
+    ContainerRunTracker, DockerClient, EngineError, EngineEvent, EventAction, LastContainerRun,
+    short_id,
+};
 use sys::lock;
 use tokio::time::sleep;
 
@@ -18,10 +21,10 @@ const TRACKED_CONTAINERS_MAX: usize = 16_384;
 
 /// The last run of each deployed container, keyed by short container ID.
 #[derive(Debug, Default)]
-pub(super) struct ExitTracker(Mutex<HashMap<String, RunTracker>>);
+pub(super) struct ExitTracker(Mutex<HashMap<String, ContainerRunTracker>>);
 
 impl ExitTracker {
-    pub(super) fn last_run(&self, id: &str) -> Option<LastRun> {
+    pub(super) fn last_run(&self, id: &str) -> Option<LastContainerRun> {
         let last_run = lock(&self.0).get(short_id(id))?.last;
         last_run.exit_code.is_some().then_some(last_run)
     }
@@ -85,7 +88,7 @@ impl ExitTracker {
             trackers.clear();
         }
         let tracker = trackers.entry(short_id(id).to_owned()).or_default();
-        let has_exited = tracker.apply(event);
+        let has_exited = tracker.apply_container_event(event);
         (has_exited && tracker.last.exit_code == Some(0) && !tracker.last.was_signalled)
             .then_some(id)
     }
@@ -109,7 +112,8 @@ mod tests {
         assert!(!finishes(EventAction::Started(id()), 29));
         let last_run = exits.last_run("a").unwrap();
         assert!(
-            last_run.did_work_and_succeeded() && last_run.duration == Some(Duration::from_secs(28))
+            last_run.succeeded_after_min_duration()
+                && last_run.duration == Some(Duration::from_secs(28))
         );
 
         let signal = Some(15);

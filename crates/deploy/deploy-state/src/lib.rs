@@ -17,7 +17,7 @@ mod tests;
 mod types;
 
 pub use self::{
-    baseline::{ExitVerdict, PreDeployBaseline},
+    baseline::{ContainerExitVerdict, PreDeployBaseline},
     record::DeployRecord,
     store::{DOCKER_STATUS_QUERY_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore},
     types::*,

@@ -72,7 +72,7 @@ impl ServiceDeployRecord {
             || (container.is_restored && !outdated.is_empty())
     }
 
-    fn mark_passed(&mut self, containers: &[&DeployedContainer]) {
+    fn mark_deploy_checks_passed(&mut self, containers: &[&DeployedContainer]) {
         self.goal.outdated.clear();
         self.images = containers.iter().map(|own| own.image.clone()).collect();
         self.passes_check |= containers
@@ -88,7 +88,7 @@ impl ServiceDeployRecord {
 
     /// Returns the service's baseline for a deploy that is beginning: how the service ran until
     /// now. `desired` and `revision` describe the new deploy.
-    fn next_baseline(
+    fn baseline_for_new_deploy(
         &self,
         desired: &DesiredServiceState,
         revision: &ProjectRevision,
@@ -162,7 +162,12 @@ impl DeployRecord {
     }
 
     /// Updates the record with a deploy event. `containers` are the project's current containers.
-    pub fn apply(&mut self, event: DeployEvent, containers: &[DeployedContainer], now: Timestamp) {
+    pub fn apply_deploy_event(
+        &mut self,
+        event: DeployEvent,
+        containers: &[DeployedContainer],
+        now: Timestamp,
+    ) {
         match event {
             DeployEvent::Began(desired) => {
                 self.begin_deploy(desired, containers);
@@ -174,7 +179,7 @@ impl DeployRecord {
             } => {
                 for (name, service) in &mut self.services {
                     if services.contains(name) && service.goal.replicas > 0 {
-                        service.mark_passed(&containers_of_service(containers, name));
+                        service.mark_deploy_checks_passed(&containers_of_service(containers, name));
                         service.progress = DeployProgress::Passed;
                         service.error_limit = error_limit.or(service.error_limit);
                     }
@@ -251,13 +256,13 @@ impl DeployRecord {
                 was_serving: own.iter().any(|own| {
                     own.state == RunState::Running && own.instance != Some(Status::Unhealthy)
                 }),
-                baseline: earlier.next_baseline(&desired, &self.revision, &own),
+                baseline: earlier.baseline_for_new_deploy(&desired, &self.revision, &own),
                 is_unproven: true,
                 goal: desired,
                 ..ServiceDeployRecord::default()
             };
             if !service.goal.has_work {
-                service.mark_passed(&own);
+                service.mark_deploy_checks_passed(&own);
                 service.progress = DeployProgress::Unchanged;
             }
             self.services.insert(name, service);

@@ -10,10 +10,10 @@ use crate::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus};
 use api_types::Instance;
 use discovery::docker::images::{self, ServiceImage};
 use docker::DockerClient;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
+    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
     task::run_blocking_work,
 };
 use tokio::{
@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    containers::{self, DeployedContainer, RestartHistoryDepth},
+    containers::{self, DeployedContainer, RestartHistoryLookback},
     exits::ExitTracker,
 };
 
@@ -30,7 +30,7 @@ const DEPLOYS_FILE: StateFile = StateFile {
     name: "deploys.json",
     version: 1,
     bytes_max: 16 << 20,
-    kind: OldCopyPolicy::MustBeFresh,
+    kind: StaleOrCorruptFilePolicy::MustBeFresh,
     consequence_if_lost: "the revision and the services of each project are unknown until its next deploy",
 };
 /// Maximum number of recorded projects. Beyond it, the oldest record is dropped.
@@ -51,7 +51,7 @@ struct DeploysFile {
 /// This host's deploy records. Methods return `None` if the Docker daemon does not respond.
 #[derive(Debug)]
 pub struct DeployStore {
-    views_rx: watch::Receiver<Arc<RoutingView>>,
+    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     docker: Option<DockerClient>,
     directory: StateDirectory,
     records: Mutex<DeploysFile>,
@@ -62,7 +62,7 @@ pub struct DeployStore {
 
 impl DeployStore {
     pub async fn load(
-        views_rx: watch::Receiver<Arc<RoutingView>>,
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
         docker: Option<DockerClient>,
         directory: StateDirectory,
     ) -> Self {
@@ -101,11 +101,15 @@ impl DeployStore {
     }
 
     /// Applies deploy events to a project's record. Returns whether the result was saved to disk.
-    pub async fn apply_events(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
+    pub async fn record_deploy_events(
+        &self,
+        project: &str,
+        events: Vec<DeployEvent>,
+    ) -> Option<bool> {
         // Only `Began` needs the restart history, to compute the baselines.
         let history = match events.first() {
-            Some(DeployEvent::Began(_)) => RestartHistoryDepth::Complete,
-            _ => RestartHistoryDepth::None,
+            Some(DeployEvent::Began(_)) => RestartHistoryLookback::Complete,
+            _ => RestartHistoryLookback::None,
         };
         let containers = timeout(
             DOCKER_TIMEOUT_DURING_DEPLOY,
@@ -124,7 +128,7 @@ impl DeployStore {
             (None, _) => return Some(true),
         };
         for event in events {
-            record.apply(event, &containers, SystemTime::now().into());
+            record.apply_deploy_event(event, &containers, SystemTime::now().into());
         }
         records.deploys.insert(0, record);
         records.deploys.truncate(RECORDED_PROJECTS_MAX);
@@ -172,7 +176,7 @@ impl DeployStore {
         let mut projects = Vec::from_iter(records.iter().map(|record| &*record.project));
         let deploying = Vec::from_iter(projects.iter().copied().map(is_deploying));
         let mut containers = self
-            .list_containers_with_status(&projects, RestartHistoryDepth::LastMinute)
+            .list_containers_with_status(&projects, RestartHistoryLookback::LastMinute)
             .await?;
         projects.retain(|name| {
             containers
@@ -198,8 +202,10 @@ impl DeployStore {
     pub async fn running_images(&self) -> Option<Vec<ServiceImage>> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
-        let has_project =
-            own.is_some_and(|own| own.live_records().any(|record| record.tags.is_in_project()));
+        let has_project = own.is_some_and(|own| {
+            own.live_records()
+                .any(|record| record.tags.is_in_compose_project())
+        });
         match self.docker.clone().filter(|_| has_project) {
             Some(client) => timeout(
                 DOCKER_STATUS_QUERY_TIMEOUT,
@@ -220,7 +226,7 @@ impl DeployStore {
     async fn list_containers_with_status(
         &self,
         projects: &[&str],
-        history: RestartHistoryDepth,
+        history: RestartHistoryLookback,
     ) -> Option<Vec<DeployedContainer>> {
         let Some(client) = self.docker.clone() else {
             return Some(Vec::new());

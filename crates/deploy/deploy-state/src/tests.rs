@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::containers::{DeployedContainer, RestartInfo, RunState};
 use catalog::{Status, Timestamp};
-use docker::LastRun;
+use docker::LastContainerRun;
 
 use super::*;
 use api_types::PreDeployBehaviour;
@@ -45,7 +45,7 @@ fn deployed() -> DeployRecord {
         error_limit: None,
     };
     for event in [began("one", &[]), passed, DeployEvent::Finished] {
-        record.apply(
+        record.apply_deploy_event(
             event,
             &[container("a", RunState::Running)],
             Timestamp::EPOCH,
@@ -99,11 +99,11 @@ fn restarted(exit_code: i64, ran_for: u64, uptime: u64) -> DeployedContainer {
     }
 }
 
-fn run(exit_code: i64, seconds: u64) -> LastRun {
-    LastRun {
+fn run(exit_code: i64, seconds: u64) -> LastContainerRun {
+    LastContainerRun {
         exit_code: Some(exit_code),
         duration: Some(Duration::from_secs(seconds)),
-        ..LastRun::default()
+        ..LastContainerRun::default()
     }
 }
 
@@ -141,7 +141,7 @@ fn lack_of_memory_is_named() {
 
 #[test]
 fn exit_with_zero_is_judged_by_how_the_service_ran_before() {
-    use ExitVerdict::{Crash, Expected, Suspicious};
+    use ContainerExitVerdict::{Crash, Expected, Suspicious};
     use PreDeployBehaviour::{Absent, Failing, Recycling, Steady};
     // The verdicts are those for a replaced server, an unchanged server, and a replaced service
     // without a port.
@@ -192,7 +192,7 @@ fn behaviour_before(
     container: DeployedContainer,
 ) -> PreDeployBehaviour {
     let containers = [container];
-    record.apply(event, &containers, Timestamp::EPOCH);
+    record.apply_deploy_event(event, &containers, Timestamp::EPOCH);
     let status = record
         .compare_with_containers("n1", &containers, true)
         .remove(0);
@@ -219,7 +219,7 @@ fn deploy_notes_how_the_service_runs() {
         (stopped(143), PreDeployBehaviour::Absent),
     ] {
         let mut record = deployed();
-        record.apply(SUCCEEDED, &[], Timestamp::EPOCH);
+        record.apply_deploy_event(SUCCEEDED, &[], Timestamp::EPOCH);
         let behaviour = behaviour_before(&mut record, began("one", &[]), container.clone());
         assert_eq!(behaviour, expected, "{container:?}");
     }
@@ -244,7 +244,7 @@ fn new_exits_with_zero_cause_a_warning_until_a_steady_run_or_the_next_deploy() {
     let mut record = deployed();
     let steady = container("old", RunState::Running);
     behaviour_before(&mut record, began("two", &["old"]), steady);
-    record.apply(SUCCEEDED, &[], Timestamp::EPOCH);
+    record.apply_deploy_event(SUCCEEDED, &[], Timestamp::EPOCH);
     let warns = |record: &DeployRecord, uptime| {
         let status = &record.compare_with_containers("n1", &[restarted(0, 2, uptime)], false)[0];
         assert!(status.difference.is_none());
@@ -285,7 +285,7 @@ fn finished_service_stays_so_although_a_listing_shows_it_running() {
         error_limit: None,
     };
     let stale = [container("a", RunState::Running)];
-    record.apply(passed, &stale, Timestamp::EPOCH);
+    record.apply_deploy_event(passed, &stale, Timestamp::EPOCH);
     let stopped = [container("a", RunState::Stopped(Some(0)))];
     assert_eq!(difference(&record, &stopped), "");
 }
@@ -294,21 +294,21 @@ fn finished_service_stays_so_although_a_listing_shows_it_running() {
 fn restored_container_keeps_its_revision_through_two_failed_deploys() {
     let (mut record, mut running) = (deployed(), [container("a", RunState::Running)]);
     for (commit, restored) in [("two", "b"), ("three", "c")] {
-        record.apply(began(commit, &[&running[0].id]), &running, Timestamp::EPOCH);
+        record.apply_deploy_event(began(commit, &[&running[0].id]), &running, Timestamp::EPOCH);
         running = [DeployedContainer {
             is_restored: true,
             ..container(restored, RunState::Running)
         }];
         let status = &record.compare_with_containers("n1", &running, false)[0];
         assert_eq!(status.containers[0].describe_revision(), "one (old)");
-        assert!(status.unexpected_difference().is_some());
+        assert!(status.difference_unless_deploy_pending().is_some());
         assert!(
             record.compare_with_containers("n1", &running, true)[0]
-                .unexpected_difference()
+                .difference_unless_deploy_pending()
                 .is_none()
         );
     }
-    record.apply(began("one", &[]), &running, Timestamp::EPOCH);
+    record.apply_deploy_event(began("one", &[]), &running, Timestamp::EPOCH);
     assert_eq!(difference(&record, &running), "");
 }
 

@@ -150,11 +150,11 @@ pub struct ServiceStatus {
     pub baseline: PreDeployBaseline,
     pub containers: Vec<ContainerStatus>,
     /// How the service differs from its desired state; null if it runs as it should.
-    pub difference: Option<StateDifference>,
+    pub difference: Option<DesiredStateMismatch>,
     /// A suspicious change in behaviour that does not fail a deploy, or null. It is set if a
     /// container now exits with code 0 and is restarted, although the service did not do so before
     /// the deploy.
-    pub warning: Option<StateDifference>,
+    pub warning: Option<DesiredStateMismatch>,
     /// The calls to the service's new containers in the last minute; null if they are not
     /// evaluated.
     pub calls: Option<CallCount>,
@@ -175,16 +175,16 @@ impl ServiceStatus {
     /// Returns how the service differs from its desired state. Returns `None` if it does not
     /// differ, or if a running deploy has yet to reach the service, so that a difference is
     /// expected.
-    pub fn unexpected_difference(&self) -> Option<&StateDifference> {
+    pub fn difference_unless_deploy_pending(&self) -> Option<&DesiredStateMismatch> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
 
     /// Returns the problem to show for this service. If `difference` is set, this is
-    /// [`Self::unexpected_difference`]. Otherwise it is `warning`.
-    pub fn reported_difference(&self) -> Option<&StateDifference> {
+    /// [`Self::difference_unless_deploy_pending`]. Otherwise it is `warning`.
+    pub fn difference_or_warning_to_show(&self) -> Option<&DesiredStateMismatch> {
         match self.difference {
-            Some(_) => self.unexpected_difference(),
+            Some(_) => self.difference_unless_deploy_pending(),
             None => self.warning.as_ref(),
         }
     }
@@ -238,7 +238,7 @@ impl ContainerStatus {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Difference")]
-pub struct StateDifference {
+pub struct DesiredStateMismatch {
     /// The kind of difference: `outdated`, `stopped`, `restarting` or `unhealthy`.
     pub kind: DifferenceKind,
     /// The ID of the new container that has failed, if there is one.

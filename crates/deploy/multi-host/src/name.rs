@@ -27,7 +27,7 @@ pub fn shell_project_name_error(checkout: &Checkout) -> Option<Problem> {
                  {project:?}"
             ),
         )
-        .fix(format!(
+        .with_remedy(format!(
             "for {project}, unset the variable; for {value}, set `name: {value}` in a copy of {}, \
              and pass that with --config",
             checkout.settings.file_name
@@ -55,7 +55,8 @@ pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Pr
         })
         .collect();
     let is_known = |name: &&str| {
-        settings.is_placed(name) || references.services.iter().any(|known| known == name)
+        settings.is_listed_under_any_host(name)
+            || references.services.iter().any(|known| known == name)
     };
     let (project, file) = (&references.name, &settings.file_name);
     let is_managed = hosts.iter().any(|host| host.teardown.is_managed);
@@ -80,8 +81,8 @@ pub fn unrelated_project_error(checkout: &Checkout, hosts: &[Host]) -> Option<Pr
     let problem = Problem::failed("file", what);
     Some(
         problem
-            .because(cause)
-            .fix(format!("to remove it anyway, {confirmation} in {file}")),
+            .with_cause(cause)
+            .with_remedy(format!("to remove it anyway, {confirmation} in {file}")),
     )
 }
 
@@ -113,7 +114,7 @@ pub fn plain_compose_project_warning(
             plain.name
         ),
     );
-    Some(problem.because(cause).fix(format!(
+    Some(problem.with_cause(cause).with_remedy(format!(
         "always pass `-p {project}` to Compose, and remove the project with `sidecar down`"
     )))
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, fs, process::Command};
 
-use compose::files::{DeployPhase, ProjectDirectory};
+use compose::files::{MountedFileUpdatePhase, ProjectDirectory};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use deploy_state::ServiceStatus;
 use problem::Error;
@@ -14,13 +14,13 @@ use sys::{
 
 use crate::{
     messages::{
-        DiskUsage, HostDescription, HostReport, PendingHostWork, Request, SessionOptions,
+        DiskUsage, HostDescription, HostReport, RemainingHostDeployWork, Request, SessionOptions,
         TeardownPlan,
     },
     project::SidecarYamlSettings,
     transport::{
         Frame,
-        frames::{HELLO_PREFIX, PROTOCOL_VERSION},
+        frames::{HELLO_LINE_PREFIX, PROTOCOL_VERSION},
     },
 };
 
@@ -52,8 +52,8 @@ fn every_key_of_sidecar_yaml_keeps_its_meaning() {
             ["db", "SidecarData", "true"],
         ];
         assert_eq!(
-            json::encode_text(&settings.labels),
-            json::encode_text(&labels)
+            json::encode_to_string(&settings.labels),
+            json::encode_to_string(&labels)
         );
     }
 }
@@ -80,11 +80,11 @@ fn recorded_pending_change_applies_and_rolls_back() {
             "{release}"
         );
         directory
-            .update_mounted_files_for_phase(DeployPhase::Start, None)
+            .update_mounted_files_for_phase(MountedFileUpdatePhase::Start, None)
             .unwrap();
         assert_eq!(read("start"), "exit 3\n");
         directory
-            .update_mounted_files_for_phase(DeployPhase::Rollback, None)
+            .update_mounted_files_for_phase(MountedFileUpdatePhase::Rollback, None)
             .unwrap();
         assert_eq!(read("start"), old_file);
     }
@@ -115,7 +115,7 @@ fn assert_response_round_trips(request: &Request, response: String) {
         // An offer gets two responses, and the second is `null`.
         Request::Offer(_) => assert_messages_round_trip::<Option<Vec<String>>>,
         Request::Check(_) => assert_messages_round_trip::<HostReport>,
-        Request::Prepare => assert_messages_round_trip::<PendingHostWork>,
+        Request::Prepare => assert_messages_round_trip::<RemainingHostDeployWork>,
         Request::Measure(_) => assert_messages_round_trip::<DiskUsage>,
         Request::Invite
         | Request::Send(_)
@@ -134,7 +134,7 @@ fn assert_response_round_trips(request: &Request, response: String) {
 #[test]
 fn recorded_session_messages_round_trip() {
     /// The number of requests that 0.6.0 has.
-    const REQUEST_KINDS: usize = 16;
+    const REQUEST_KIND_COUNT_IN_0_6_0: usize = 16;
     for (release, text) in release_fixtures::fixture_files("sessions") {
         let (mut request, mut kinds) = (Request::Describe, HashSet::new());
         for line in text.lines() {
@@ -149,7 +149,7 @@ fn recorded_session_messages_round_trip() {
                     request = Request::Describe;
                 }
                 ("greeting", hello) => {
-                    assert_eq!(hello, format!("{HELLO_PREFIX}{PROTOCOL_VERSION}"));
+                    assert_eq!(hello, format!("{HELLO_LINE_PREFIX}{PROTOCOL_VERSION}"));
                 }
                 (direction, content) => match parse_recorded_frame(content) {
                     Frame::Message(message) if direction == ">" => {
@@ -163,6 +163,9 @@ fn recorded_session_messages_round_trip() {
                 },
             }
         }
-        assert!(kinds.len() >= REQUEST_KINDS, "{release}: {kinds:?}");
+        assert!(
+            kinds.len() >= REQUEST_KIND_COUNT_IN_0_6_0,
+            "{release}: {kinds:?}"
+        );
     }
 }

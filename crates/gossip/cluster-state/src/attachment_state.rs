@@ -4,7 +4,7 @@
 /// `Member`, the host may miss gossiped changes, so it fetches them; see
 /// [`crate::detached::follower`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Attachment {
+pub enum GossipAttachmentState {
     /// The host takes part in gossip normally.
     #[default]
     Member,
@@ -16,7 +16,7 @@ pub enum Attachment {
     Detached,
 }
 
-impl Attachment {
+impl GossipAttachmentState {
     /// Whether gossip keeps the catalog current.
     pub fn receives_gossip(self) -> bool {
         matches!(self, Self::Member | Self::PartlyReachable)

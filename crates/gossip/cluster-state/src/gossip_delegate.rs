@@ -6,14 +6,14 @@ use bytes::Bytes;
 use catalog::json;
 use futures_util::future::BoxFuture;
 use memberlist::Member;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::sync::watch;
 
 use crate::{
     detached::change_feed::ChangeFeed,
     member_meta,
     peer_query::{QueryResponder, QueryTopic},
-    sync::anti_entropy::{self, FeedPosition},
+    sync::anti_entropy::{self, ChangeFeedPosition},
     writer::suspend::SuspendDetector,
 };
 
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Debug)]
 pub struct CatalogDelegate {
     /// The published catalog.
-    pub view_rx: watch::Receiver<Arc<RoutingView>>,
+    pub view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Detects that this process was stopped or suspended for too long.
     pub suspend_detector: Arc<SuspendDetector>,
     /// Responds to queries from other agents.
@@ -44,7 +44,7 @@ impl memberlist::Delegate for CatalogDelegate {
         let clock = SystemTime::now().into();
         match peer {
             Some(peer) if member_meta::is_agent(&peer.meta) => {
-                anti_entropy::opening_message(&snapshot, clock, None)
+                anti_entropy::encode_root_hash_message(&snapshot, clock, None)
             }
             None if !self.suspend_detector.was_suspended_too_long() => {
                 anti_entropy::hello_message(&snapshot, clock)
@@ -53,9 +53,12 @@ impl memberlist::Delegate for CatalogDelegate {
         }
     }
 
-    fn reply_state(&self, theirs: &Bytes, join: bool) -> Bytes {
-        if let Some(position) = FeedPosition::from_request(theirs) {
-            return self.feed.reply(position).unwrap_or_default();
+    fn app_state_for_push_pull_reply(&self, theirs: &Bytes, join: bool) -> Bytes {
+        if let Some(position) = ChangeFeedPosition::from_request(theirs) {
+            return self
+                .feed
+                .encode_reply_for_position(position)
+                .unwrap_or_default();
         }
         if !anti_entropy::Message::starts_with_magic_byte(theirs) {
             return self.local_state(join);
@@ -68,30 +71,31 @@ impl memberlist::Delegate for CatalogDelegate {
         self.responder.respond(QueryTopic::Keys, theirs)
     }
 
-    fn responds_when_detached(&self, theirs: &Bytes) -> bool {
+    fn is_query_allowed_while_detached(&self, theirs: &Bytes) -> bool {
         let message = anti_entropy::Message::decode(theirs);
         matches!(message, Ok((_, anti_entropy::Message::Reach { .. })))
     }
 
     fn long_poll_wait(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
-        self.feed.hold_long_poll(theirs)
+        self.feed.wait_if_long_poll(theirs)
     }
 
-    fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
+    fn digest_only_push_pull_request(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let snapshot = self.view_rx.borrow().catalog.clone();
         let clock = SystemTime::now().into();
         member_meta::is_agent(&peer.meta)
-            .then(|| anti_entropy::opening_message(&snapshot, clock, Some(members)))
+            .then(|| anti_entropy::encode_root_hash_message(&snapshot, clock, Some(members)))
     }
 
-    fn reply_without_table(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
-        if let Some(position) = FeedPosition::from_request(theirs) {
-            return (position.members == members).then(|| self.feed.reply(position))?;
+    fn digest_only_push_pull_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
+        if let Some(position) = ChangeFeedPosition::from_request(theirs) {
+            return (position.members == members)
+                .then(|| self.feed.encode_reply_for_position(position))?;
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
         let reply = self.responder.reply(&snapshot, theirs);
         reply.or_else(|| {
-            anti_entropy::reply_without_member_table(
+            anti_entropy::reply_to_member_hash_opening(
                 &snapshot,
                 theirs,
                 SystemTime::now().into(),

@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use discovery::docker::{
     EngineEndpoint,
-    inventory::{self, ProjectDataInventories, ProjectDataInventory},
+    inventory::{self, HostProjectServicesAndVolumes, ProjectContainersAndVolumesByHost},
 };
 use memberlist::Handle;
 use net::resolver::Resolver;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::timeout};
 
@@ -22,15 +22,15 @@ const INVENTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks another agent for its inventory of a project.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct InventoryQuery {
+pub struct ProjectDataInventoryQuery {
     /// Name of the project.
     inventory: String,
 }
 
-impl peer_query::PeerQuery for InventoryQuery {
+impl peer_query::PeerQuery for ProjectDataInventoryQuery {
     const TOPIC: QueryTopic = QueryTopic::Inventory;
     const TIMEOUT: Duration = INVENTORY_QUERY_TIMEOUT;
-    type Response = Option<ProjectDataInventory>;
+    type Response = Option<HostProjectServicesAndVolumes>;
 }
 
 /// Reads project inventories from the Docker daemons of this host and its peers.
@@ -39,7 +39,7 @@ pub struct InventoryReader {
     /// Gossip handle, used to query peers.
     pub gossip: Handle,
     /// Provides this host's name and the list of dead hosts.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// This host's discovery sources. If Docker is not among them, its inventory is empty.
     pub sources_rx: watch::Receiver<discovery::DiscoveryStatus>,
     /// Endpoint of the local Docker daemon.
@@ -50,32 +50,35 @@ pub struct InventoryReader {
 
 impl InventoryReader {
     /// Responds to another agent's query with the local inventory.
-    pub async fn respond(&self, query: InventoryQuery) -> Option<ProjectDataInventory> {
+    pub async fn respond(
+        &self,
+        query: ProjectDataInventoryQuery,
+    ) -> Option<HostProjectServicesAndVolumes> {
         self.local_inventory(&query.inventory).await
     }
 
     /// Collects the inventory of `project` from all agents, including this one.
-    pub async fn collect_from_all_hosts(&self, project: &str) -> ProjectDataInventories {
+    pub async fn collect_from_all_hosts(&self, project: &str) -> ProjectContainersAndVolumesByHost {
         let catalog = self.views_rx.borrow().catalog.clone();
         let mut members = self.gossip.members();
         members.retain(|member| {
             *member.name != *catalog.hostname && member_meta::is_agent(&member.meta)
         });
-        let query = InventoryQuery {
+        let query = ProjectDataInventoryQuery {
             inventory: project.to_owned(),
         };
-        let mut inventories = ProjectDataInventories::default();
-        inventories.add_response(
+        let mut inventories = ProjectContainersAndVolumesByHost::default();
+        inventories.add_host_inventory(
             catalog.hostname.to_string(),
             self.local_inventory(project).await,
         );
         for (member, response) in
             peer_query::query_members(&self.gossip, &catalog.hostname, members, &query).await
         {
-            inventories.add_response(member.name, response.ok().flatten());
+            inventories.add_host_inventory(member.name, response.ok().flatten());
         }
         for (name, _) in catalog.departed.iter().filter(|(_, host)| host.is_dead()) {
-            inventories.add_response(name.to_string(), None);
+            inventories.add_host_inventory(name.to_string(), None);
         }
         inventories
     }
@@ -83,23 +86,23 @@ impl InventoryReader {
     /// Returns the [identity](inventory::daemon_identity) of this host's Docker daemon; empty if it
     /// is unknown.
     pub async fn docker_daemon_identity(&self) -> Vec<String> {
-        if !self.watches_docker() {
+        if !self.has_docker_discovery_source() {
             return Vec::new();
         }
         let identity = inventory::daemon_identity(&self.endpoint, &self.resolver).await;
         identity.unwrap_or_default()
     }
 
-    fn watches_docker(&self) -> bool {
+    fn has_docker_discovery_source(&self) -> bool {
         self.sources_rx
             .borrow()
             .sources
             .contains_key(&discovery::SourceName::Docker)
     }
 
-    async fn local_inventory(&self, project: &str) -> Option<ProjectDataInventory> {
-        if !self.watches_docker() {
-            return Some(ProjectDataInventory::default());
+    async fn local_inventory(&self, project: &str) -> Option<HostProjectServicesAndVolumes> {
+        if !self.has_docker_discovery_source() {
+            return Some(HostProjectServicesAndVolumes::default());
         }
         let taking = Box::pin(inventory::take_project_data_inventory(
             &self.endpoint,
@@ -118,11 +121,11 @@ mod tests {
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_round_trip::<InventoryQuery>(recorded_gossip_messages(
+        assert_messages_round_trip::<ProjectDataInventoryQuery>(recorded_gossip_messages(
             "inventory-question",
         ));
-        assert_messages_round_trip::<Option<ProjectDataInventory>>(recorded_gossip_messages(
-            "inventory-answer",
-        ));
+        assert_messages_round_trip::<Option<HostProjectServicesAndVolumes>>(
+            recorded_gossip_messages("inventory-answer"),
+        );
     }
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use catalog::{LocalHost, Snapshot};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
@@ -35,14 +35,14 @@ pub(crate) const PEER_RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
 const STATE_EXCHANGE_FINISH_GRACE: Duration = Duration::from_millis(300);
 
 /// Readiness condition that is pending until the first join was attempted.
-pub(crate) const JOIN_CONDITION: &str = "join";
+pub(crate) const AWAITING_FIRST_JOIN_CONDITION: &str = "join";
 /// Readiness condition that is pending while other agents may be restarting together with this one.
-pub(crate) const RESTARTING_PEERS_CONDITION: &str = "restarting peers";
+pub(crate) const AWAITING_RESTARTING_PEERS_CONDITION: &str = "restarting peers";
 /// Readiness condition that is pending until the members were asked for a newer homes table (which
 /// host holds each service's data).
-const HOMES_SYNC_CONDITION: &str = "homes of data";
+const AWAITING_HOMES_SYNC_CONDITION: &str = "homes of data";
 /// Readiness condition that is pending until the ports that stopped containers publish are known.
-pub(crate) const PUBLISHED_PORTS_CONDITION: &str = "published ports";
+pub(crate) const AWAITING_PUBLISHED_PORTS_CONDITION: &str = "published ports";
 
 /// Returns the readiness condition to report while this host has not yet synced the homes table
 /// (which host holds each service's data) with the members. Without that sync, the host could route
@@ -56,18 +56,21 @@ pub(crate) fn pending_homes_sync_condition(
             .services()
             .any(|record| record.tags.is_routed_only_at_home())
     };
-    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES_SYNC_CONDITION)
+    (host.awaits_homes && (!host.homes.is_empty() || has_data()))
+        .then_some(AWAITING_HOMES_SYNC_CONDITION)
 }
 
 /// Waits until the first join was attempted and restarting peers have had time to return. Returns
 /// `false` if the writer exits first.
-pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> bool {
-    let is_joined = |view: &Arc<RoutingView>| {
+pub(crate) async fn wait_for_first_join(
+    views_rx: &mut watch::Receiver<Arc<CatalogWithRoutes>>,
+) -> bool {
+    let is_joined = |view: &Arc<CatalogWithRoutes>| {
         !view.pending_steps.iter().any(|part| {
             [
-                RoutingView::PENDING_STEP_START,
-                JOIN_CONDITION,
-                RESTARTING_PEERS_CONDITION,
+                CatalogWithRoutes::PENDING_STEP_AGENT_START,
+                AWAITING_FIRST_JOIN_CONDITION,
+                AWAITING_RESTARTING_PEERS_CONDITION,
             ]
             .contains(part)
         })
@@ -144,7 +147,11 @@ pub(crate) struct ReadinessGate {
 impl ReadinessGate {
     /// Opens the gate permanently when the view is complete or the timeout has passed. Returns the
     /// conditions that are still pending.
-    pub(crate) fn update(&mut self, progress: &StartupProgress, now: Instant) -> Vec<&'static str> {
+    pub(crate) fn open_if_ready_and_list_pending(
+        &mut self,
+        progress: &StartupProgress,
+        now: Instant,
+    ) -> Vec<&'static str> {
         if self.checks_until.is_none() && progress.joined {
             self.checks_until = Some(now + FIRST_HEALTH_CHECKS_TIMEOUT);
         }
@@ -168,21 +175,21 @@ impl ReadinessGate {
         pending
     }
 
-    /// Time at which [`ReadinessGate::update`] must be called even without new progress, because
-    /// the wait for health checks times out.
+    /// Time at which [`ReadinessGate::open_if_ready_and_list_pending`] must be called even without
+    /// new progress, because the wait for health checks times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.checks_until.filter(|_| !self.is_open)
     }
 }
 
 /// Readiness condition that is pending while the cluster rejects this host or has expelled it.
-pub const ADMISSION_CONDITION: &str = "admission to the cluster";
+pub const AWAITING_ADMISSION_CONDITION: &str = "admission to the cluster";
 
 /// Publishes the pending conditions for `/ready`: the startup steps, the proxy if it has not
 /// applied the newest routes, [`View::PENDING_STEP_CATALOG_SYNC`] if the catalog is stale, and
-/// [`ADMISSION_CONDITION`] if this host is excluded from its cluster.
-pub async fn publish_pending_conditions(
-    mut view_rx: watch::Receiver<Arc<RoutingView>>,
+/// [`AWAITING_ADMISSION_CONDITION`] if this host is excluded from its cluster.
+pub async fn publish_unmet_readiness_conditions(
+    mut view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     mut following_rx: watch::Receiver<bool>,
     mut is_current_rx: watch::Receiver<bool>,
     mut is_excluded_rx: watch::Receiver<bool>,
@@ -196,10 +203,10 @@ pub async fn publish_pending_conditions(
             pending.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            pending.push(RoutingView::PENDING_STEP_CATALOG_SYNC);
+            pending.push(CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC);
         }
         if *is_excluded_rx.borrow_and_update() {
-            pending.push(ADMISSION_CONDITION);
+            pending.push(AWAITING_ADMISSION_CONDITION);
         }
         ready_tx.send_if_modified(|current| std::mem::replace(current, pending.clone()) != pending);
         tokio::select! {
@@ -232,7 +239,8 @@ mod tests {
         for at in 0..60_000 {
             let step = steps.iter().find(|(when, _)| *when == at);
             current = step.map_or(current, |(_, progress)| progress.clone());
-            let pending = gate.update(&current, start + Duration::from_millis(at));
+            let pending =
+                gate.open_if_ready_and_list_pending(&current, start + Duration::from_millis(at));
             if gate.is_open {
                 assert_eq!(gate.deadline(), None);
                 return (at, pending);
@@ -268,11 +276,11 @@ mod tests {
 
     #[tokio::test]
     async fn proxy_is_awaited_last_and_whenever_it_lags() {
-        let view = RoutingView::empty("a", "lab");
+        let view = CatalogWithRoutes::empty("a", "lab");
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
-        let task = tokio::spawn(publish_pending_conditions(
+        let task = tokio::spawn(publish_unmet_readiness_conditions(
             view_rx,
             following_rx,
             watch::channel(true).1,
@@ -281,7 +289,7 @@ mod tests {
         ));
         let awaits = |part| move |pending: &Vec<&str>| *pending == [part];
         ready_rx.wait_for(awaits("start")).await.unwrap();
-        view_tx.send_replace(Arc::new(RoutingView {
+        view_tx.send_replace(Arc::new(CatalogWithRoutes {
             is_routing: true,
             pending_steps: Vec::new(),
             ..view

@@ -1,5 +1,5 @@
-//! Test cluster: a few [`ClusterMachine`]s that exchange messages in virtual time, without sockets
-//! or message loss. The test controls the membership. Gossip under faults is covered by the
+//! Test cluster: a few [`ClusterStateMachine`]s that exchange messages in virtual time, without
+//! sockets or message loss. The test controls the membership. Gossip under faults is covered by the
 //! simulator instead.
 
 use std::{
@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Now, Port, Service, Status, Timestamp};
+use catalog::{Port, Service, Status, Timestamp, WallAndMonotonicTime};
 use discovery::SourceName;
 use memberlist::{Event, Member, NodeState, ProtocolVersions};
 use rand::{Rng, seq::SliceRandom as _};
@@ -18,9 +18,9 @@ use rand::{Rng, seq::SliceRandom as _};
 use crate::{
     drains::Drain,
     member_meta::MemberMeta,
-    replica::Replica,
+    replica::CatalogReplica,
     route_ack::{AppliedRoutes, RouteAckResult},
-    state_machine::{Action, ClusterCounters, ClusterMachine},
+    state_machine::{Action, ClusterCounters, ClusterStateMachine},
     sync::anti_entropy,
     writer::claims_file::StoredPortClaims,
 };
@@ -43,7 +43,7 @@ pub(super) enum PauseKind {
 /// One simulated host.
 pub(super) struct Host {
     pub(super) name: String,
-    pub(super) core: ClusterMachine,
+    pub(super) core: ClusterStateMachine,
     pub(super) counters: Arc<ClusterCounters>,
     /// Offset of the wall clock, in seconds.
     pub(super) clock_offset: i64,
@@ -130,7 +130,7 @@ impl TestCluster {
     /// Adds a host.
     pub(super) fn add_host(&mut self, clock_offset: i64) -> usize {
         let number = self.add_unjoined_host(clock_offset);
-        self.with_machine(number, ClusterMachine::first_join_attempted);
+        self.with_machine(number, ClusterStateMachine::mark_first_join_attempted);
         number
     }
 
@@ -139,13 +139,13 @@ impl TestCluster {
         let number = self.hosts.len();
         let name = format!("h{number}");
         let counters = Arc::new(ClusterCounters::default());
-        let replica = Replica::new(
+        let replica = CatalogReplica::new(
             &name,
             "c",
             [],
             self.clock_reading(clock_offset, Duration::ZERO),
         );
-        let core = ClusterMachine::new(replica, counters.clone(), number as u64);
+        let core = ClusterStateMachine::new(replica, counters.clone(), number as u64);
         self.hosts.push(Host {
             name,
             core,
@@ -177,9 +177,9 @@ impl TestCluster {
                 .extend(local_state.map(|local_state| (claim, local_state)));
         }
         host.local_claims.retain(|_, _| keeps_files);
-        let replica = Replica::new(&host.name, "c", [SourceName::Static], now);
+        let replica = CatalogReplica::new(&host.name, "c", [SourceName::Static], now);
         let replica = replica.with_stored_port_claims(host.local_claims.clone());
-        host.core = ClusterMachine::new(replica, host.counters.clone(), number as u64);
+        host.core = ClusterStateMachine::new(replica, host.counters.clone(), number as u64);
         host.core.start_wait_for_restarting_peers(now);
         host.members.clear();
         self.in_transit.retain(|(to, _)| *to != number);
@@ -215,16 +215,16 @@ impl TestCluster {
         self.in_transit.make_contiguous().shuffle(rng);
     }
 
-    fn clock_reading(&self, clock_offset: i64, suspended: Duration) -> Now {
+    fn clock_reading(&self, clock_offset: i64, suspended: Duration) -> WallAndMonotonicTime {
         let wall = (1_800_000_000 + i128::from(clock_offset)) * 1_000_000_000;
-        Now {
+        WallAndMonotonicTime {
             wall: Timestamp::from_unix_nanos(wall).plus(self.at),
             monotonic: self.base + (self.at - suspended),
         }
     }
 
     /// Reads a host's own clocks.
-    fn now(&self, host: usize) -> Now {
+    fn now(&self, host: usize) -> WallAndMonotonicTime {
         let host = &self.hosts[host];
         self.clock_reading(host.clock_offset, host.suspended)
     }
@@ -308,7 +308,7 @@ impl TestCluster {
     pub(super) fn with_machine<T>(
         &mut self,
         host: usize,
-        act: impl FnOnce(&mut ClusterMachine, Now) -> T,
+        act: impl FnOnce(&mut ClusterStateMachine, WallAndMonotonicTime) -> T,
     ) -> T {
         let now = self.now(host);
         let done = act(&mut self.hosts[host].core, now);
@@ -327,7 +327,7 @@ impl TestCluster {
         }
         let now = self.now(to);
         let host = &mut self.hosts[to];
-        host.core.set_suspended_total(host.suspended);
+        host.core.set_total_suspended_time(host.suspended);
         host.core.handle_gossip_event(event, now);
         self.execute_actions(to);
     }
@@ -401,8 +401,11 @@ impl TestCluster {
             return;
         }
         let clock = |host| self.now(host).wall;
-        let opening =
-            anti_entropy::opening_message(self.hosts[from].core.snapshot(), clock(from), None);
+        let opening = anti_entropy::encode_root_hash_message(
+            self.hosts[from].core.snapshot(),
+            clock(from),
+            None,
+        );
         let reply = anti_entropy::reply_to_opening_message(
             self.hosts[to].core.snapshot(),
             &opening,
@@ -444,7 +447,7 @@ impl TestCluster {
         let version = host.core.snapshot().version;
         if host.applies_routes && host.routed != version {
             host.routed = version;
-            host.core.set_suspended_total(host.suspended);
+            host.core.set_total_suspended_time(host.suspended);
             let routed = AppliedRoutes {
                 version,
                 ..AppliedRoutes::default()
@@ -458,7 +461,7 @@ impl TestCluster {
             .next_deadline()
             .is_some_and(|due| due <= now.monotonic)
         {
-            host.core.set_suspended_total(host.suspended);
+            host.core.set_total_suspended_time(host.suspended);
             host.core.tick(now);
             self.execute_actions(number);
         }
@@ -492,10 +495,10 @@ impl TestCluster {
 }
 
 /// Returns a time that is `seconds` after the start of the tests, on both clocks.
-pub(super) fn now(seconds: u64) -> Now {
+pub(super) fn now(seconds: u64) -> WallAndMonotonicTime {
     static START_INSTANT: OnceLock<Instant> = OnceLock::new();
     let base = *START_INSTANT.get_or_init(Instant::now);
-    Now {
+    WallAndMonotonicTime {
         wall: Timestamp::EPOCH.plus(Duration::from_secs(seconds)),
         monotonic: base + Duration::from_secs(seconds),
     }
@@ -514,8 +517,8 @@ pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Ser
             port: 32768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
-            access: catalog::PortAccess::Public,
-            claim_state: catalog::ClaimState::Holding,
+            access: catalog::PortReachability::Public,
+            claim_state: catalog::ServicePortOwnership::Holding,
         }]),
         updated: now(seconds).wall,
         proxy_mode: "http".into(),

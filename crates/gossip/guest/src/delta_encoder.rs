@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use catalog::{DepartedHost, Homes, LocalHost, Service, SilenceStage, Snapshot, json};
+use catalog::{DepartedHost, Homes, HostDeathGraceStage, LocalHost, Service, Snapshot, json};
 
 use memberlist::Member;
 use serde_json::value::RawValue;
 
-use crate::messages::{ClusterUpdate, GracePeriodHostEntry, GuestInvitationInfo, MemberEntry};
+use crate::messages::{ClusterStateDelta, DeadHostInGracePeriod, GuestInvitationInfo, MemberEntry};
 
 /// Tracks the state last sent to a guest. The data is shared with the agent and with other guests'
 /// encoders.
@@ -43,12 +43,12 @@ impl DeltaEncoder {
         catalog: &Arc<Snapshot>,
         members: &Arc<Vec<Member>>,
         host: &LocalHost,
-    ) -> ClusterUpdate {
+    ) -> ClusterStateDelta {
         let expelled = &host.tunnel_trust.expelled;
-        let mut update = ClusterUpdate {
+        let mut update = ClusterStateDelta {
             welcome: (!self.has_begun).then(|| self.welcome.clone()),
             expelled: (expelled.len() != self.expelled_count).then(|| expelled.clone()),
-            ..ClusterUpdate::default()
+            ..ClusterStateDelta::default()
         };
         self.has_begun = true;
         self.expelled_count = expelled.len();
@@ -77,30 +77,32 @@ impl DeltaEncoder {
         update
     }
 
-    fn allows_record(&self, record: &Service) -> bool {
-        self.welcome.only.allows(record)
+    fn is_record_visible_to_guest(&self, record: &Service) -> bool {
+        self.welcome.only.allows_instance(record)
     }
 
     /// Returns a record without the names of other services that the guest may not see.
     fn redact_record(&self, record: &Service) -> Service {
         let mut visible = record.clone();
         if record
-            .project()
-            .is_some_and(|project| !self.welcome.only.includes_name(project))
+            .compose_project_name()
+            .is_some_and(|project| !self.welcome.only.includes_service_or_project(project))
         {
-            visible.tags.clear_project_services();
+            visible.tags.clear_compose_service_names();
         }
         visible
     }
 
-    fn add_record_changes(&self, update: &mut ClusterUpdate, catalog: &Snapshot) {
+    fn add_record_changes(&self, update: &mut ClusterStateDelta, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
             // Filter the old and the new record separately, because a static instance may keep its
             // ID while its service name changes.
             let before = difference
                 .before
-                .filter(|record| self.allows_record(record));
-            let after = difference.after.filter(|record| self.allows_record(record));
+                .filter(|record| self.is_record_visible_to_guest(record));
+            let after = difference
+                .after
+                .filter(|record| self.is_record_visible_to_guest(record));
             match (before, after) {
                 (Some(before), Some(after)) if !after.differs_ignoring_timestamp(before) => {}
                 (_, Some(after)) => update.records.extend(self.encode(after)),
@@ -116,16 +118,16 @@ impl DeltaEncoder {
         RawValue::from_string(json::encode_service(&self.redact_record(record))).ok()
     }
 
-    fn hosts_in_grace_period(&self, catalog: &Snapshot) -> Vec<GracePeriodHostEntry> {
+    fn hosts_in_grace_period(&self, catalog: &Snapshot) -> Vec<DeadHostInGracePeriod> {
         let hosts = catalog.silent.iter().map(|(name, host)| {
             let allowed = host
                 .instances
                 .iter()
-                .filter(|record| self.allows_record(record));
-            GracePeriodHostEntry {
+                .filter(|record| self.is_record_visible_to_guest(record));
+            DeadHostInGracePeriod {
                 name: name.to_string(),
                 address: host.address,
-                is_confirmed: host.stage == SilenceStage::Confirmed,
+                is_confirmed: host.stage == HostDeathGraceStage::Confirmed,
                 records: allowed.filter_map(|record| self.encode(record)).collect(),
             }
         });
@@ -137,7 +139,7 @@ impl DeltaEncoder {
             let allowed = host
                 .instances
                 .iter()
-                .filter(|record| self.allows_record(record));
+                .filter(|record| self.is_record_visible_to_guest(record));
             DepartedHost {
                 instances: allowed
                     .map(|record| Arc::new(self.redact_record(record)))
@@ -149,7 +151,7 @@ impl DeltaEncoder {
     }
 }
 
-fn add_member_changes(update: &mut ClusterUpdate, before: &[Member], after: &[Member]) {
+fn add_member_changes(update: &mut ClusterStateDelta, before: &[Member], after: &[Member]) {
     let mut former = BTreeMap::from_iter(before.iter().map(|member| (&*member.name, member)));
     for member in after {
         let known = former.remove(&*member.name);

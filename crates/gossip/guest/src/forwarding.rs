@@ -4,10 +4,10 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use catalog::{GuestScope, Protocol, ProxyMode, Timestamp};
-use routes::{Endpoint, PortKey, Route, Routes, RoutingView};
+use routes::{CatalogWithRoutes, Endpoint, PortKey, Route, Routes};
 
 use crate::{
-    ports::{LocalPortAssignment, PortForward, PortKind, PortState, PortsByService},
+    ports::{LocalPortAssignment, PortAddressingMode, PortForward, PortState, PortsByService},
     serving::{GuestOutputChannels, GuestPublisher, GuestStatus},
 };
 
@@ -68,7 +68,7 @@ impl GuestOutputChannels {
         let number = self.proxy_views_tx.borrow().routes.number + 1;
         routes.number = number;
         self.proxy_views_tx
-            .send_replace(RoutingView::from_routes(routes));
+            .send_replace(CatalogWithRoutes::from_routes_without_catalog(routes));
         let status = GuestStatus {
             member: Some(hostname.to_owned()),
             until: Timestamp::EPOCH,
@@ -89,8 +89,8 @@ fn ports_and_routes<'a>(
         let kinds = offers.entry(name).or_default();
         for port in ports {
             let kind = match port.is_named {
-                true => PortKind::Named,
-                false => PortKind::ServicePort,
+                true => PortAddressingMode::Named,
+                false => PortAddressingMode::ServicePort,
             };
             let known = kinds.entry(port.key).or_insert(kind);
             *known = kind.min(*known);
@@ -112,7 +112,7 @@ fn ports_and_routes<'a>(
                 ..Route::default()
             };
             match (kind, port.key) {
-                (PortKind::Named, key) => {
+                (PortAddressingMode::Named, key) => {
                     let named = Arc::make_mut(&mut routes.named).entry(name.clone());
                     Arc::make_mut(named.or_default()).ports.push((key, route));
                 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use routes::Routes;
 
 use crate::{
-    messages::{ClusterUpdate, GuestReport},
+    messages::{ClusterStateDelta, GuestHeartbeat},
     mirror::ClusterMirror,
 };
 
@@ -14,10 +14,10 @@ use crate::{
 pub fn run(input: &[u8]) {
     let mut mirror = None;
     for line in input.split(|byte| *byte == b'\n') {
-        if let Ok(report) = serde_json::from_slice::<GuestReport>(line) {
-            assert!(serde_json::from_slice::<GuestReport>(&sys::json::encode(&report)).is_ok());
+        if let Ok(report) = serde_json::from_slice::<GuestHeartbeat>(line) {
+            assert!(serde_json::from_slice::<GuestHeartbeat>(&sys::json::encode(&report)).is_ok());
         }
-        let Ok(update) = serde_json::from_slice::<ClusterUpdate>(line) else {
+        let Ok(update) = serde_json::from_slice::<ClusterStateDelta>(line) else {
             continue;
         };
         mirror = mirror.or_else(|| update.welcome.clone().map(ClusterMirror::new));

@@ -1,7 +1,7 @@
 //! Messages on a guest's connection, after the handshake. Keys may be added, but never changed.
 //!
-//! The member sends [`ClusterUpdate`] whenever something changes, and in reply to each
-//! [`GuestReport`]. An idle guest sends an empty report every few seconds, so each side notices
+//! The member sends [`ClusterStateDelta`] whenever something changes, and in reply to each
+//! [`GuestHeartbeat`]. An idle guest sends an empty report every few seconds, so each side notices
 //! when the other is gone.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
@@ -18,12 +18,12 @@ pub(crate) const GUEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for transferring an update, which may contain all service records.
 pub(crate) const FULL_UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of services in a report.
-pub(crate) const REPORTED_SERVICES_MAX: usize = 256;
+pub(crate) const SERVICES_PER_TRAFFIC_REPORT_MAX: usize = 256;
 
 /// Changes since the member's last message. The first message contains the whole state.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ClusterUpdate {
+pub(crate) struct ClusterStateDelta {
     /// The guest's invitation; only in the first message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) welcome: Option<GuestInvitationInfo>,
@@ -38,7 +38,7 @@ pub(crate) struct ClusterUpdate {
     pub(crate) dead: Option<Vec<DepartedHost>>,
     /// The dead hosts that may still return within the grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) silent: Option<Vec<GracePeriodHostEntry>>,
+    pub(crate) silent: Option<Vec<DeadHostInGracePeriod>>,
     /// New and changed service records from the member's catalog, in the JSON format that gossip
     /// uses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -79,7 +79,7 @@ pub(crate) struct MemberEntry {
 /// A dead host that may still return within its grace period; the wire form of
 /// [`catalog::SilentHost`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GracePeriodHostEntry {
+pub(crate) struct DeadHostInGracePeriod {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
     pub(crate) is_confirmed: bool,
@@ -90,14 +90,14 @@ pub(crate) struct GracePeriodHostEntry {
 /// A guest's message to its member: a heartbeat, optionally with traffic counts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct GuestReport {
+pub(crate) struct GuestHeartbeat {
     /// The guest's calls since it last reported any, and its open connections; `None` in a plain
     /// heartbeat.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) calls: Option<Vec<GuestServiceCalls>>,
 }
 
-impl ClusterUpdate {
+impl ClusterStateDelta {
     /// Whether the update contains no changes.
     pub(crate) fn is_empty(&self) -> bool {
         let Self {

@@ -9,14 +9,14 @@ use std::{
 };
 
 use catalog::{
-    CatalogState, DepartedHost, ExpiryPolicy, Fingerprint, Homes, Service, SilenceStage,
-    SilentHost, Snapshot, TunnelHost, json,
+    CatalogState, DepartedHost, Fingerprint, Homes, HostDeathGraceStage, RecordExpiryPolicy,
+    Service, SilentHost, Snapshot, TunnelHost, json,
 };
 use cluster_state::member_meta;
 use memberlist::{Member, NodeState, ProtocolVersions};
 use serde_json::value::RawValue;
 
-use crate::messages::{ClusterUpdate, GracePeriodHostEntry, GuestInvitationInfo};
+use crate::messages::{ClusterStateDelta, DeadHostInGracePeriod, GuestInvitationInfo};
 
 /// A guest's copy of the cluster state. It persists across connections.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct ClusterMirror {
     pub(crate) expelled: BTreeSet<Fingerprint>,
     pub(crate) homes: Arc<Homes>,
     dead: Vec<DepartedHost>,
-    silent: Vec<GracePeriodHostEntry>,
+    silent: Vec<DeadHostInGracePeriod>,
     /// The service records that the guest may see, by host name and instance ID.
     records: BTreeMap<(String, String), Arc<Service>>,
 }
@@ -44,7 +44,7 @@ impl ClusterMirror {
         }
     }
 
-    pub(crate) fn apply(&mut self, update: ClusterUpdate) {
+    pub(crate) fn apply(&mut self, update: ClusterStateDelta) {
         let mut earlier = BTreeMap::new();
         if let Some(welcome) = update.welcome {
             self.welcome = welcome;
@@ -131,7 +131,7 @@ impl ClusterMirror {
         };
         let mut state = CatalogState::new(&own_name, &self.welcome.cluster_name);
         for record in self.records.values() {
-            state.add_mirrored_record(record.clone(), now);
+            state.add_record_from_agent_snapshot(record.clone(), now);
         }
         let mut snapshot = state.snapshot().clone();
         for host in snapshot.hosts.keys() {
@@ -145,7 +145,7 @@ impl ClusterMirror {
         for name in self.members.keys() {
             snapshot
                 .members
-                .insert_mut(name.as_str().into(), ExpiryPolicy::Membership);
+                .insert_mut(name.as_str().into(), RecordExpiryPolicy::Membership);
         }
         for host in &self.dead {
             snapshot
@@ -157,8 +157,8 @@ impl ClusterMirror {
                 address: entry.address,
                 instances: decode_records(&entry.records).map(Arc::new).collect(),
                 stage: match entry.is_confirmed {
-                    true => SilenceStage::Confirmed,
-                    false => SilenceStage::Alleged,
+                    true => HostDeathGraceStage::Confirmed,
+                    false => HostDeathGraceStage::Alleged,
                 },
                 // A placeholder: the guest does not time the grace period, because the member
                 // decides when it ends.

@@ -139,7 +139,7 @@ impl GuestPort {
 
     /// Returns the problem that explains why the port is not served, if it is not.
     pub fn problem(&self) -> Option<Problem> {
-        let problem = Problem::failed("guest", format!("{self} is not served")).about(self);
+        let problem = Problem::failed("guest", format!("{self} is not served")).with_subject(self);
         let (service, detail) = (shell_quote(&self.service), &self.detail);
         let port = self.port.unwrap_or_default();
         let connect = |local: &str| format!("sidecar connect {local}{service}:{port}");
@@ -153,22 +153,24 @@ impl GuestPort {
             PortState::Served => return None,
             PortState::Unasked => {
                 problem
-                    .because("it was not requested")
+                    .with_cause("it was not requested")
                     .with_command(match port {
                         ..UNPRIVILEGED_PORT_MIN => elsewhere(),
                         _ => connect(""),
                     })
             }
             PortState::Down => problem
-                .because("it has no healthy instance")
+                .with_cause("it has no healthy instance")
                 .with_command(format!("sidecar explain {service}")),
-            PortState::Missing => problem.because(detail),
-            PortState::Forbidden => problem.because(format!("the invitation allows only {detail}")),
+            PortState::Missing => problem.with_cause(detail),
+            PortState::Forbidden => {
+                problem.with_cause(format!("the invitation allows only {detail}"))
+            }
             PortState::Ambiguous => problem
-                .because(format!("it has several ports: {detail}"))
-                .fix("add the port after the service name"),
+                .with_cause(format!("it has several ports: {detail}"))
+                .with_remedy("add the port after the service name"),
             PortState::Taken | PortState::Closed => {
-                problem.because(detail).with_command(elsewhere())
+                problem.with_cause(detail).with_command(elsewhere())
             }
         })
     }
@@ -185,20 +187,20 @@ fn suggest_alternative_port(port: u16) -> u16 {
 /// How clients address a port: as a cluster-wide ServicePort, or by service name within a Compose
 /// project. If a service has both with one number, the ServicePort wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum PortKind {
+pub(crate) enum PortAddressingMode {
     ServicePort,
     Named,
 }
 
 /// The ports of each service, by service name. Includes the ports of instances on dead hosts.
-pub(crate) type PortsByService<'a> = BTreeMap<&'a str, BTreeMap<PortKey, PortKind>>;
+pub(crate) type PortsByService<'a> = BTreeMap<&'a str, BTreeMap<PortKey, PortAddressingMode>>;
 
 pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
     let mut offers = PortsByService::new();
     let existing = snapshot.services_including_departed();
-    for instance in existing
-        .filter(|instance| !instance.is_tombstone() || snapshot.is_lost_with_dead_host(instance))
-    {
+    for instance in existing.filter(|instance| {
+        !instance.is_tombstone() || snapshot.is_tombstoned_by_host_death(instance)
+    }) {
         let ports = offers.entry(&instance.name).or_default();
         for port in instance
             .port_list()
@@ -209,8 +211,8 @@ pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
                 continue;
             };
             let (number, kind) = match port.is_routed_by_name() {
-                true => (port.port, PortKind::Named),
-                false => (port.service_port, PortKind::ServicePort),
+                true => (port.port, PortAddressingMode::Named),
+                false => (port.service_port, PortAddressingMode::ServicePort),
             };
             let known = ports.entry((protocol, number)).or_insert(kind);
             *known = kind.min(*known);
@@ -272,8 +274,8 @@ impl<'a> LocalPortAssignment<'a> {
                 for (port, kind) in ports {
                     // Only ServicePorts get a local port automatically. Ports reached by service
                     // name are not unique: several Compose projects may each have a port 5432.
-                    let local_port = (*kind == PortKind::ServicePort).then_some(port.1);
-                    local.add(service, *port, *kind, local_port);
+                    let local_port = (*kind == PortAddressingMode::ServicePort).then_some(port.1);
+                    local.add_service_port(service, *port, *kind, local_port);
                 }
             }
         }
@@ -298,7 +300,7 @@ impl<'a> LocalPortAssignment<'a> {
             ),
             // The invitation does not cover this name, so the member would not reveal such a
             // service even if it exists.
-            (0, None) if !only.includes_name(&forward.service) => (
+            (0, None) if !only.includes_service_or_project(&forward.service) => (
                 PortState::Missing,
                 append_name_suggestions(
                     "no project that the invitation allows runs this service",
@@ -320,7 +322,7 @@ impl<'a> LocalPortAssignment<'a> {
             }
             _ => {
                 for (port, kind) in meant() {
-                    self.add(
+                    self.add_service_port(
                         &forward.service,
                         *port,
                         *kind,
@@ -339,12 +341,18 @@ impl<'a> LocalPortAssignment<'a> {
             detail,
         };
         if let Some(local_port) = port.local_port {
-            self.claim_local_port((Protocol::Tcp, local_port), &mut port, None);
+            self.assign_local_port_if_free((Protocol::Tcp, local_port), &mut port, None);
         }
         self.ports.push(port);
     }
 
-    fn add(&mut self, service: &str, key: PortKey, kind: PortKind, local_port: Option<u16>) {
+    fn add_service_port(
+        &mut self,
+        service: &str,
+        key: PortKey,
+        kind: PortAddressingMode,
+        local_port: Option<u16>,
+    ) {
         let mut port = GuestPort {
             service: service.to_owned(),
             port: Some(key.1),
@@ -354,7 +362,7 @@ impl<'a> LocalPortAssignment<'a> {
             detail: String::new(),
         };
         if let Some(local_port) = local_port {
-            let route = self.route(service, key, kind);
+            let route = self.cluster_route_for_port(service, key, kind);
             port.state = match &route {
                 Some(route) if !route.has_no_endpoints() => PortState::Served,
                 _ => PortState::Down,
@@ -363,22 +371,27 @@ impl<'a> LocalPortAssignment<'a> {
             // does on a member.
             let route =
                 route.filter(|route| !route.has_no_endpoints() || route.mode != ProxyMode::Tcp);
-            self.claim_local_port((key.0, local_port), &mut port, route);
+            self.assign_local_port_if_free((key.0, local_port), &mut port, route);
         }
         if !self.ports.contains(&port) {
             self.ports.push(port);
         }
     }
 
-    fn route(&self, service: &str, (protocol, number): PortKey, kind: PortKind) -> Option<Route> {
+    fn cluster_route_for_port(
+        &self,
+        service: &str,
+        (protocol, number): PortKey,
+        kind: PortAddressingMode,
+    ) -> Option<Route> {
         match kind {
-            PortKind::Named => self
+            PortAddressingMode::Named => self
                 .offered
                 .named
                 .get(service)?
                 .route((protocol, number))
                 .cloned(),
-            PortKind::ServicePort => {
+            PortAddressingMode::ServicePort => {
                 let route = self.offered.for_protocol(protocol).get(&number)?;
                 (route.service == service).then(|| Route::clone(route))
             }
@@ -387,7 +400,12 @@ impl<'a> LocalPortAssignment<'a> {
 
     /// Assigns the local port `local` to the service port `port`, and adds its route. If `local` is
     /// already assigned to another service port, marks `port` as taken instead.
-    fn claim_local_port(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
+    fn assign_local_port_if_free(
+        &mut self,
+        local: PortKey,
+        port: &mut GuestPort,
+        route: Option<Route>,
+    ) {
         let claim = (port.service.clone(), port.port);
         let holder = self.holders.entry(local).or_insert_with(|| claim.clone());
         if *holder != claim {

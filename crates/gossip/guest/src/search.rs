@@ -16,7 +16,7 @@ use keys::{
     trust::TrustRejection,
 };
 use net::connector::{Address, Deadline, Dialer};
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::mirror::ClusterMirror;
@@ -31,7 +31,7 @@ const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const ADDRESSES_PER_CONNECT_ROUND: usize = 4;
 const CONNECT_STAGGER_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are probed for a direct connection at a time.
-const CONCURRENT_PROBES_MAX: usize = 16;
+const CONCURRENT_DIRECT_PATH_PROBES_MAX: usize = 16;
 const DIRECT_PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A connection that a member has accepted.
@@ -128,7 +128,7 @@ impl MemberSearch {
         let mut attempts = ConnectAttempts::new();
         // The latest error of each seed.
         let mut errors = BTreeMap::<String, ConnectError>::new();
-        let mut reporter = Reporter::default();
+        let mut reporter = ProblemReporter::default();
         loop {
             let (address, outcome) = tokio::select! {
                 Some(ended) = attempts.next() => ended,
@@ -143,7 +143,7 @@ impl MemberSearch {
             match outcome {
                 Ok(connection) => {
                     self.last = Some(address);
-                    reporter.set(None);
+                    reporter.replace_problems(None);
                     return Ok(connection);
                 }
                 Err(ConnectError::Ended(rejection)) => return Err(rejection),
@@ -168,7 +168,7 @@ impl MemberSearch {
             if mirror.is_none() && errors.values().all(is_unknown) {
                 return Err(TrustRejection::Forgotten);
             }
-            reporter.set([no_member_problem(&errors)]);
+            reporter.replace_problems([no_member_problem(&errors)]);
         }
     }
 
@@ -227,8 +227,8 @@ fn no_member_problem(errors: &BTreeMap<String, ConnectError>) -> Problem {
          a different address, set SIDECAR_SEEDS to that address"
     };
     Problem::failed("guest", "no cluster member responds; retrying")
-        .because(Vec::from_iter(causes).join("; "))
-        .fix(remedy)
+        .with_cause(Vec::from_iter(causes).join("; "))
+        .with_remedy(remedy)
 }
 
 fn is_closed_by_peer(error: &io::Error) -> bool {
@@ -269,7 +269,7 @@ impl DirectPathProbes {
         let hosts = mirror.guest_serving_members();
         for host in hosts.filter(|host| host.name != member && mirror.has_instance_on(&host.name)) {
             let address = address_of(host.addr);
-            if self.running.len() < CONCURRENT_PROBES_MAX
+            if self.running.len() < CONCURRENT_DIRECT_PATH_PROBES_MAX
                 && !self.results.contains_key(&address.authority())
             {
                 self.results

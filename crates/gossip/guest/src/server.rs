@@ -8,7 +8,7 @@ use keys::{
     store::KeyStore, trust::TrustRejection,
 };
 use memberlist::Handle;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -20,8 +20,8 @@ use traffic::{GuestServiceCalls, HostTrafficHandle};
 use crate::{
     delta_encoder::DeltaEncoder,
     messages::{
-        ClusterUpdate, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestInvitationInfo,
-        GuestReport, REPORTED_SERVICES_MAX,
+        ClusterStateDelta, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestHeartbeat,
+        GuestInvitationInfo, SERVICES_PER_TRAFFIC_REPORT_MAX,
     },
 };
 
@@ -45,7 +45,7 @@ pub struct GuestServer {
     /// Gossip handle, which provides the members.
     pub gossip: Handle,
     /// The published view, which contains the catalog.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Whether this host's catalog is current.
     pub is_current_rx: watch::Receiver<bool>,
     /// Records the call counts that guests report.
@@ -87,9 +87,9 @@ impl GuestServer {
         let rejection = Some(self.serve(&mut connection).await?);
         send(
             &mut connection,
-            &ClusterUpdate {
+            &ClusterStateDelta {
                 refusal: rejection,
-                ..ClusterUpdate::default()
+                ..ClusterStateDelta::default()
             },
         )
         .await
@@ -134,7 +134,7 @@ impl GuestServer {
             is_reply_due = false;
             tokio::select! {
                 biased;
-                report = connection.receive_up_to::<GuestReport>(GUEST_REPORT_BYTES_MAX) => {
+                report = connection.receive_up_to::<GuestHeartbeat>(GUEST_REPORT_BYTES_MAX) => {
                     if let Some(calls) = report?.calls {
                         traffic.record_report(&self.retain_calls_to_allowed_services(calls, &guest));
                     }
@@ -158,14 +158,14 @@ impl GuestServer {
         let catalog = self.views_rx.borrow().catalog.clone();
         let allowed = catalog
             .services()
-            .filter(|record| guest.access.only.allows(record));
+            .filter(|record| guest.access.only.allows_instance(record));
         let names = BTreeSet::from_iter(allowed.map(|record| &*record.name));
-        calls.truncate(REPORTED_SERVICES_MAX);
+        calls.truncate(SERVICES_PER_TRAFFIC_REPORT_MAX);
         calls.retain(|calls| names.contains(&*calls.service));
         calls
     }
 }
 
-async fn send(connection: &mut PeerConnection, update: &ClusterUpdate) -> io::Result<()> {
+async fn send(connection: &mut PeerConnection, update: &ClusterStateDelta) -> io::Result<()> {
     timeout(FULL_UPDATE_TIMEOUT, connection.send(update)).await?
 }

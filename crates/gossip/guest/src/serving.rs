@@ -6,11 +6,11 @@ use std::{
     time::Instant,
 };
 
-use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelAuthConfig};
+use catalog::{CatalogInstanceChange, LocalHost, Snapshot, Timestamp, TunnelAuthConfig};
 use keys::guest_line::GuestJoinLine;
 use memberlist::Member;
 use proxy::builtin::{BuiltinProxyStatus, ListenError, ListenState};
-use routes::{Endpoint, Route, RouteDeriver, Routes, RoutingView};
+use routes::{CatalogWithRoutes, Endpoint, Route, RouteDeriver, Routes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sys::journal::{Journal, SharedJournal};
@@ -51,27 +51,27 @@ pub(crate) struct GuestNetworkPaths<'a> {
 #[derive(Debug)]
 pub struct GuestOutputChannels {
     /// The catalog, with routes keyed by the cluster's ports.
-    pub views_tx: watch::Sender<Arc<RoutingView>>,
+    pub views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     /// The catalog, with routes keyed by local ports, for the proxy.
-    pub proxy_views_tx: watch::Sender<Arc<RoutingView>>,
+    pub proxy_views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     /// The members of the cluster.
     pub members_tx: watch::Sender<Arc<Vec<Member>>>,
     /// The readiness conditions that are still pending.
     pub pending_tx: watch::Sender<Vec<&'static str>>,
     /// The changes of instances.
-    pub changes: SharedJournal<Change>,
+    pub changes: SharedJournal<CatalogInstanceChange>,
     pub(crate) intended_tx: watch::Sender<VersionedGuestStatus>,
 }
 
 impl GuestOutputChannels {
     /// Creates the channels, with a journal that keeps up to `changes_max` instance changes.
     pub fn new(changes_max: usize) -> Self {
-        let no_view = || watch::Sender::new(Arc::new(RoutingView::empty("", "")));
+        let no_view = || watch::Sender::new(Arc::new(CatalogWithRoutes::empty("", "")));
         Self {
             views_tx: no_view(),
             proxy_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            pending_tx: watch::Sender::new(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]),
+            pending_tx: watch::Sender::new(vec![CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -118,7 +118,7 @@ impl GuestPublisher {
     ) -> Self {
         let host = LocalHost {
             bind: Some(Self::BIND_ADDRESS),
-            tunnel_keys: vec![line.member_auth_key()],
+            tunnel_keys: vec![line.key_for_authenticating_members()],
             tunnel_trust: TunnelAuthConfig {
                 host_key: Some(line.key_pair_seed()),
                 ..TunnelAuthConfig::default()
@@ -152,10 +152,10 @@ impl GuestPublisher {
             .members
             .get(link.member)
             .map_or(link.address, |member| member.addr);
-        let deriver = self
-            .deriver
-            .get_or_insert_with(|| RouteDeriver::for_host_at(advertised.ip()).with_quiet_logging());
-        let routes = deriver.derive(&catalog, &self.host);
+        let deriver = self.deriver.get_or_insert_with(|| {
+            RouteDeriver::with_advertised_ip(advertised.ip()).with_problems_logged_at_debug()
+        });
+        let routes = deriver.derive_routes_and_report_problems(&catalog, &self.host);
 
         let only = &mirror.welcome.only;
         let LocalPortAssignment {
@@ -165,7 +165,7 @@ impl GuestPublisher {
         } = LocalPortAssignment::assign(&self.forwards, only, &ports_by_service(&catalog), &routes);
         add_fallbacks_via_member(&mut local, link.address);
         local.number = self.version;
-        let view = RoutingView {
+        let view = CatalogWithRoutes {
             catalog: catalog.clone(),
             routes,
             host: Arc::new(self.host.clone()),
@@ -174,10 +174,12 @@ impl GuestPublisher {
         };
         let outputs = &self.outputs;
         let routes = Arc::new(local);
-        outputs.proxy_views_tx.send_replace(Arc::new(RoutingView {
-            routes,
-            ..view.clone()
-        }));
+        outputs
+            .proxy_views_tx
+            .send_replace(Arc::new(CatalogWithRoutes {
+                routes,
+                ..view.clone()
+            }));
         outputs
             .members_tx
             .send_replace(Arc::new(mirror.members.values().cloned().collect()));
@@ -209,7 +211,8 @@ impl GuestPublisher {
                 difference.before.map(AsRef::as_ref),
                 std::time::SystemTime::now(),
             );
-            let change = Change::derived(before, service.clone(), now.into());
+            let change =
+                CatalogInstanceChange::inferred_locally(before, service.clone(), now.into());
             self.outputs
                 .changes
                 .send_modify(|journal| journal.push(change));
@@ -221,7 +224,7 @@ impl GuestPublisher {
     pub(crate) fn mark_disconnected(&self) {
         self.outputs
             .pending_tx
-            .send_replace(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]);
+            .send_replace(vec![CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;

@@ -18,8 +18,8 @@ use traffic::{GuestServiceCalls, HostTrafficHandle};
 
 use crate::{
     messages::{
-        ClusterUpdate, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestReport,
-        REPORTED_SERVICES_MAX,
+        ClusterStateDelta, FULL_UPDATE_TIMEOUT, GUEST_HEARTBEAT_INTERVAL, GuestHeartbeat,
+        SERVICES_PER_TRAFFIC_REPORT_MAX,
     },
     mirror::ClusterMirror,
     search::{DirectPathProbes, GuestConnection, MemberSearch},
@@ -27,12 +27,12 @@ use crate::{
 };
 
 /// How often to check for a clock jump or a network change. The checks send no traffic.
-const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CLOCK_AND_NETWORK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between two checks means that the machine was asleep. The monotonic clock may
 /// stop during sleep.
 const SUSPEND_DETECTION_THRESHOLD: Duration = Duration::from_secs(3);
 /// Timeout for the member's reply to a report. The time that connection setup took is added to it.
-const REPORT_REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
+const HEARTBEAT_REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Keeps a guest's state up to date by following one member at a time.
 #[derive(Debug)]
@@ -82,8 +82,8 @@ struct TrafficReportState {
 
 impl TrafficReportState {
     /// Builds the report for a traffic sample; `None` if nothing has changed.
-    fn report_if_changed(&mut self, mut calls: Vec<GuestServiceCalls>) -> Option<GuestReport> {
-        calls.truncate(REPORTED_SERVICES_MAX);
+    fn report_if_changed(&mut self, mut calls: Vec<GuestServiceCalls>) -> Option<GuestHeartbeat> {
+        calls.truncate(SERVICES_PER_TRAFFIC_REPORT_MAX);
         if calls == self.open {
             return None;
         }
@@ -94,7 +94,7 @@ impl TrafficReportState {
                 ..calls.clone()
             })
             .collect();
-        Some(GuestReport { calls: Some(calls) })
+        Some(GuestHeartbeat { calls: Some(calls) })
     }
 }
 
@@ -160,7 +160,10 @@ impl CatalogSubscriber {
             is_answered: true,
             open: Vec::new(),
         };
-        let (mut looks, mut last_check) = (interval(CONNECTION_CHECK_INTERVAL), SystemTime::now());
+        let (mut looks, mut last_check) = (
+            interval(CLOCK_AND_NETWORK_CHECK_INTERVAL),
+            SystemTime::now(),
+        );
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_changed = true;
         loop {
@@ -182,15 +185,15 @@ impl CatalogSubscriber {
                 _ = looks.tick() => {
                     check_connection_still_usable(connection, &reporting, std::mem::replace(&mut last_check, SystemTime::now()))?;
                     if reporting.is_answered && reporting.sent.elapsed() >= GUEST_HEARTBEAT_INTERVAL {
-                        report = Some(GuestReport::default());
-                        self.traffic.request_sample();
+                        report = Some(GuestHeartbeat::default());
+                        self.traffic.request_traffic_sample();
                         self.tunnels.close_long_idle_connections();
                         probes.start_due_probes(&self.search, mirror, &connection.member);
                     }
                 }
             }
             if let Some(report) = report {
-                let sending = timeout(REPORT_REPLY_TIMEOUT, connection.transport.send(&report));
+                let sending = timeout(HEARTBEAT_REPLY_TIMEOUT, connection.transport.send(&report));
                 sending.await.map_err(io::Error::from)??;
                 // The reply timeout runs from the oldest unanswered report.
                 if std::mem::take(&mut reporting.is_answered) {
@@ -216,7 +219,9 @@ impl CatalogSubscriber {
     }
 }
 
-fn fail_if_guest_rejected(mut update: ClusterUpdate) -> Result<ClusterUpdate, DisconnectReason> {
+fn fail_if_guest_rejected(
+    mut update: ClusterStateDelta,
+) -> Result<ClusterStateDelta, DisconnectReason> {
     match update.refusal.take() {
         Some(rejection) => Err(DisconnectReason::Member(rejection.into())),
         None => Ok(update),
@@ -240,7 +245,7 @@ fn check_connection_still_usable(
         return Err(DisconnectReason::Network("the network has changed"));
     }
     if !reporting.is_answered
-        && reporting.sent.elapsed() >= REPORT_REPLY_TIMEOUT + connection.setup_time
+        && reporting.sent.elapsed() >= HEARTBEAT_REPLY_TIMEOUT + connection.setup_time
     {
         return Err(DisconnectReason::Network("the member does not answer"));
     }

@@ -4,18 +4,18 @@
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use catalog::{
-    CatalogState, ClaimState, ExpiryPolicy, GuestScope, Now, Port, PortAccess, RecordAuthor,
-    Service, Status, Tags, Timestamp,
+    CatalogState, GuestScope, Port, PortReachability, RecordAuthor, RecordExpiryPolicy, Service,
+    ServicePortOwnership, Status, Tags, Timestamp, WallAndMonotonicTime,
 };
 use keys::guest_line::GuestJoinLine;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::sync::watch;
 
 use crate::{
     ForwardablePort, ForwardableService, GuestOutputChannels, GuestPublisher, GuestStatusReader,
     PortState,
     delta_encoder::DeltaEncoder,
-    messages::{ClusterUpdate, GuestInvitationInfo},
+    messages::{ClusterStateDelta, GuestInvitationInfo},
     mirror::ClusterMirror,
     serving::GuestNetworkPaths,
 };
@@ -30,12 +30,12 @@ fn instance(name: &str, host: &str, ports: &[(u16, u16)]) -> Service {
         port,
         service_port,
         ip: "172.17.0.2".to_owned(),
-        access: PortAccess::Tunnel,
-        claim_state: ClaimState::Holding,
+        access: PortReachability::Tunnel,
+        claim_state: ServicePortOwnership::Holding,
     };
     let mut traits = Tags::default();
     if name.contains('/') {
-        traits.set_project_services("db,payroll");
+        traits.set_compose_service_names("db,payroll");
     }
     Service {
         id: name.to_owned(),
@@ -61,7 +61,7 @@ struct Pair {
     mirror: ClusterMirror,
     serving: GuestPublisher,
     status_reader: GuestStatusReader,
-    plane_views_rx: watch::Receiver<Arc<RoutingView>>,
+    plane_views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
 }
 
 impl Pair {
@@ -96,8 +96,8 @@ impl Pair {
         pair
     }
 
-    fn now(&self) -> Now {
-        Now {
+    fn now(&self) -> WallAndMonotonicTime {
+        WallAndMonotonicTime {
             wall: self.stamp,
             monotonic: Instant::now(),
         }
@@ -107,7 +107,7 @@ impl Pair {
         self.stamp = self.stamp.next_nanosecond();
         let (updated, now) = (self.stamp, self.now());
         self.state
-            .mark_member_up(&record.hostname, ExpiryPolicy::Membership, now);
+            .mark_member_up(&record.hostname, RecordExpiryPolicy::Membership, now);
         self.state
             .merge_record(Service { updated, ..record }, RecordAuthor::Own, now)
             .unwrap();
@@ -121,7 +121,7 @@ impl Pair {
             .next_update(&catalog, &Arc::default(), &Default::default());
         let text = serde_json::to_string(&news).unwrap();
         self.mirror
-            .apply(serde_json::from_str::<ClusterUpdate>(&text).unwrap());
+            .apply(serde_json::from_str::<ClusterStateDelta>(&text).unwrap());
         let link = GuestNetworkPaths {
             member: "member",
             address: MEMBER.parse().unwrap(),
@@ -254,7 +254,7 @@ fn next_member_replaces_the_whole_state() {
 fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     let mut pair = Pair::new(&["web"], "");
     let mut backup = instance("web", "near", &[(80, 9080)]);
-    backup.tags.set_backup();
+    backup.tags.mark_as_backup_instance();
     pair.put(backup);
     let host_in_use = |pair: &mut Pair| {
         assert!(!pair.send().contains("payroll"));
@@ -264,10 +264,10 @@ fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     assert_eq!(host_in_use(&mut pair), "far");
     let now = pair.now();
     pair.state
-        .mark_host_silent("far", DIRECT.parse().unwrap(), now);
+        .start_silent_host_grace_period("far", DIRECT.parse().unwrap(), now);
     pair.state.mark_member_down("far", now);
     assert_eq!(host_in_use(&mut pair), "far");
-    pair.state.unmark_host_silent("far");
+    pair.state.end_silent_host_grace_period("far");
     assert_eq!(host_in_use(&mut pair), "near");
 }
 

@@ -227,14 +227,14 @@ mod tests {
             let checks_rx = watch::channel(checks(healthy)).1;
             let response = respond(&history, &checks_rx, serde_json::from_str(query).unwrap());
             assert_eq!(
-                sys::json::encode_text(&response),
+                sys::json::encode_to_string(&response),
                 format!(r#"{{"failure":"{evidence}"}}"#)
             );
         }
         let query = r#"{"history":{"service":null,"since":9}}"#;
         let checks_rx = watch::channel(CheckStatuses::default()).1;
         let response = respond(&history, &checks_rx, serde_json::from_str(query).unwrap());
-        assert_eq!(sys::json::encode_text(&response), r#"{"history":[]}"#);
+        assert_eq!(sys::json::encode_to_string(&response), r#"{"history":[]}"#);
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub enum EventKind {
     /// roster of admitted hosts, not from an agent's recorded history.
     Roster {
         /// What happened to the host or guest.
-        action: RosterAction,
+        action: AdmissionChange,
         /// Name of the host that issued the invitation or expulsion.
         by: String,
         /// Key fingerprints of the admitted or expelled host.
@@ -76,7 +76,8 @@ pub enum EventKind {
 /// A change to which hosts and guests are admitted to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum RosterAction {
+#[schemars(rename = "RosterAction")]
+pub enum AdmissionChange {
     /// The host has made an invitation.
     Invited,
     /// An invitation has admitted the host.
@@ -182,12 +183,15 @@ pub(crate) mod tests {
     }
 
     /// Applies the record of a new instance, and returns its change.
-    pub(crate) fn apply(state: &mut catalog::CatalogState, record: Service) -> catalog::Change {
+    pub(crate) fn apply(
+        state: &mut catalog::CatalogState,
+        record: Service,
+    ) -> catalog::CatalogInstanceChange {
         let (wall, monotonic) = (record.updated, Instant::now());
         match state.merge_record(
             record,
             catalog::RecordAuthor::Peer,
-            catalog::Now { wall, monotonic },
+            catalog::WallAndMonotonicTime { wall, monotonic },
         ) {
             Ok(catalog::MergeOutcome::New(Some(change))) => change,
             other => panic!("{other:?}"),

@@ -3,7 +3,7 @@
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
-use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile};
+use sys::files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile};
 
 use crate::{Event, History, store::STORED_EVENTS_MAX};
 
@@ -12,7 +12,7 @@ const HISTORY_FILE: StateFile = StateFile {
     version: 1,
     // Fits the maximum number of lines at their maximum length.
     bytes_max: 64 << 20,
-    kind: OldCopyPolicy::Plain,
+    kind: StaleOrCorruptFilePolicy::Plain,
     consequence_if_lost: "the history of the agent lacks earlier events",
 };
 /// Maximum number of lines in the history file, including those of expired events.
@@ -31,7 +31,7 @@ pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
 
 /// How much of the journal has been written to the file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct WriteProgress {
+pub(super) struct HistoryFileWritePosition {
     cursor: u64,
     /// Number of events in the file.
     lines: usize,
@@ -43,8 +43,8 @@ pub(super) struct WriteProgress {
 pub(super) fn append_or_rewrite(
     directory: &StateDirectory,
     history: &History,
-    written: Option<WriteProgress>,
-) -> Option<WriteProgress> {
+    written: Option<HistoryFileWritePosition>,
+) -> Option<HistoryFileWritePosition> {
     let path = directory.path()?.join(HISTORY_FILE.name);
     let journal = history.journal();
     let (cursor, all) = (
@@ -59,14 +59,14 @@ pub(super) fn append_or_rewrite(
         && let Ok(mut file) = OpenOptions::new().append(true).open(path)
         && file.write_all(&encode("", &all[all.len() - new..])).is_ok()
     {
-        return Some(WriteProgress { cursor, lines });
+        return Some(HistoryFileWritePosition { cursor, lines });
     }
     let (header, lines) = (
         format!("{{\"version\":{}}}\n", HISTORY_FILE.version),
         all.len(),
     );
     let is_saved = directory.save(HISTORY_FILE, encode(&header, &all));
-    is_saved.then_some(WriteProgress { cursor, lines })
+    is_saved.then_some(HistoryFileWritePosition { cursor, lines })
 }
 
 fn encode(header: &str, events: &[Arc<Event>]) -> Vec<u8> {

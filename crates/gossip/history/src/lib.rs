@@ -22,7 +22,7 @@ mod recorder;
 mod store;
 
 pub use self::{
-    event::{Event, EventKind, HostState, RosterAction},
-    recorder::Recorder,
+    event::{AdmissionChange, Event, EventKind, HostState},
+    recorder::HistoryRecorder,
     store::{EVENT_RETENTION, History},
 };

@@ -62,7 +62,7 @@ enum EventMergeKey {
 
 /// Returns the newest `events_max` events of all reports, oldest first. If `service` is given, host
 /// events are included only for hosts with an event of that service.
-pub fn merge(
+pub fn merge_host_histories(
     reports: &[HostHistory],
     service: Option<&str>,
     events_max: usize,
@@ -245,7 +245,7 @@ mod tests {
             report("a", vec![event("a", "1", 3, Status::Alive), own.clone()]),
             report("c", vec![delayed(12_000, fell)]),
         ];
-        let merged = merge(&reports, None, 10);
+        let merged = merge_host_histories(&reports, None, 10);
         assert_eq!(merged.len(), 2);
         assert_eq!(merged[0].event.at, at(3));
         assert_eq!(merged[1].event.incident, own.incident);
@@ -255,7 +255,7 @@ mod tests {
             delay_us: 12_000,
         };
         assert_eq!(merged[1].reached, Some(reached));
-        assert_eq!(merge(&reports, None, 1), merged[1..]);
+        assert_eq!(merge_host_histories(&reports, None, 1), merged[1..]);
     }
 
     #[test]
@@ -277,18 +277,18 @@ mod tests {
             report("a", vec![lost(100), gone(100), back(110), lost(1000)]),
             report("c", vec![lost(102), gone(102), back(111), lost(1001)]),
         ];
-        let merged = merge(&reports, None, 10);
+        let merged = merge_host_histories(&reports, None, 10);
         let times: Vec<_> = merged.iter().map(|loss| loss.event.at).collect();
         assert_eq!(times, [at(100), at(1000)]);
         let reached = merged[0].reached.as_ref().unwrap();
         assert_eq!((reached.hosts, &*reached.last), (2, "c"));
         assert_eq!(reached.delay_us, 2_000_000);
-        assert_eq!(merge(&reports, Some("web"), 10), merged);
+        assert_eq!(merge_host_histories(&reports, Some("web"), 10), merged);
         // Without an instance of the service, the host is not relevant.
         for report in &mut reports {
             report.events.retain(|event| event.instance_id().is_none());
         }
-        assert_eq!(merge(&reports, Some("web"), 10), []);
+        assert_eq!(merge_host_histories(&reports, Some("web"), 10), []);
     }
 
     #[test]
@@ -298,7 +298,7 @@ mod tests {
             report("a", vec![lost(100), lost(115)]),
             report("b", vec![lost(101), lost(114)]),
         ];
-        let merged = merge(&reports, None, 10);
+        let merged = merge_host_histories(&reports, None, 10);
         let losses = merged.iter().map(|loss| {
             let reached = loss.reached.as_ref().unwrap();
             (loss.event.at, reached.hosts, reached.delay_us)

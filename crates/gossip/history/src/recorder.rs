@@ -2,14 +2,14 @@
 
 use std::{sync::Arc, time::Duration, time::SystemTime};
 
-use catalog::{Change, Status, Timestamp};
-use cluster_state::state_machine::MemberChange;
+use catalog::{CatalogInstanceChange, Status, Timestamp};
+use cluster_state::state_machine::MemberJoinOrDeparture;
 use health::{CheckResultReport, CheckStatuses};
 use memberlist::NodeState;
-use routes::{RoutingView, wait_for_routing};
+use routes::{CatalogWithRoutes, wait_for_routing};
 use sys::{
     files::state_file::StateDirectory,
-    journal::{Cursor, Lagged},
+    journal::{Cursor, MissedEntryCount},
     task::{run_blocking_work, sleep_until_or_forever},
 };
 use tokio::{sync::watch, time::Instant};
@@ -23,13 +23,13 @@ const FILE_WRITE_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// The task that records instance and member changes in the history, and writes them to disk.
 #[derive(Debug)]
-pub struct Recorder {
+pub struct HistoryRecorder {
     /// The published view, whose catalog shows what changed while this agent was not running.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Changes of instances.
-    pub changes: Cursor<Change>,
+    pub changes: Cursor<CatalogInstanceChange>,
     /// Members that have joined or are gone.
-    pub members: Cursor<MemberChange>,
+    pub members: Cursor<MemberJoinOrDeparture>,
     /// Results of this host's checks.
     pub checks_rx: watch::Receiver<CheckStatuses>,
 }
@@ -54,7 +54,7 @@ fn now() -> Timestamp {
     SystemTime::now().into()
 }
 
-impl Recorder {
+impl HistoryRecorder {
     /// Loads the history of the previous agent from the state directory.
     pub async fn load(directory: StateDirectory) -> Arc<History> {
         let events = run_blocking_work(move || file::load(&directory)).await;
@@ -96,8 +96,8 @@ impl Recorder {
                     // The writer publishes a view before its changes, so the initial snapshot may
                     // already include changes that arrive only now.
                     Some(Ok(change)) if change.time <= snapshot.last_changed => continue,
-                    Some(Ok(change)) => self.event_of(&change),
-                    Some(Err(Lagged(missed))) => {
+                    Some(Ok(change)) => self.instance_change_to_event(&change),
+                    Some(Err(MissedEntryCount(missed))) => {
                         info!(missed, "the history misses some changes: there were too many at once");
                         continue;
                     }
@@ -121,7 +121,7 @@ impl Recorder {
         }
     }
 
-    fn event_of(&self, change: &Change) -> Event {
+    fn instance_change_to_event(&self, change: &CatalogInstanceChange) -> Event {
         let service = &change.service;
         let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
         // Look for a failed check for tombstones too: a crashed instance gets a tombstone at once
@@ -156,15 +156,15 @@ mod tests {
     async fn changes_in_the_first_view_are_not_recorded() {
         let mut state = catalog::CatalogState::new("a", "lab");
         let old = apply(&mut state, record("old", now(), Status::Alive));
-        let view = RoutingView {
+        let view = CatalogWithRoutes {
             is_routing: true,
-            ..RoutingView::from_snapshot(state.snapshot().clone())
+            ..CatalogWithRoutes::from_snapshot(state.snapshot().clone())
         };
         let changes = SharedJournal::new(Journal::new(8));
         let members = SharedJournal::new(Journal::new(8));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));
         let (_checks_tx, checks_rx) = watch::channel(CheckStatuses::default());
-        let recorder = Recorder {
+        let recorder = HistoryRecorder {
             views_rx,
             changes: Cursor::new(&changes),
             members: Cursor::new(&members),

@@ -41,7 +41,7 @@ impl History {
     pub(super) fn add(&self, event: Event, now: Timestamp) {
         let mut journal = self.journal();
         journal.push(Arc::new(event));
-        journal.expire(|event| event.at < now.minus(EVENT_RETENTION));
+        journal.drop_expired_entries(|event| event.at < now.minus(EVENT_RETENTION));
     }
 
     /// Returns at most `events_max` of the newest events since `since`, oldest first. If `service`

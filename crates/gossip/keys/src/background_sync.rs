@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
 use crate::{
-    exchange::{ExpectedHost, KEY_EXCHANGE_TIMEOUT, RosterSyncScope},
+    exchange::{ExpectedPeerName, KEY_EXCHANGE_TIMEOUT, RosterSyncScope},
     now,
     roster::EnrolledHost,
     rotation::{self, KeyChange},
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Interval between exchanges in an idle cluster. An exchange costs each side about 2 kB.
-const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(600);
+const IDLE_KEY_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay between a membership change and the next key exchange, so that changes are batched. A
 /// random delay that grows with the member count is added, because otherwise all members would
 /// contact a new member at once.
@@ -46,7 +46,7 @@ const DEAD_MEMBER_SYNC_FANOUT: usize = 3;
 /// Interval between checks for dead members while membership is stable.
 const DEAD_MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of members to which each host forwards an urgent update.
-const URGENT_UPDATE_FANOUT: usize = 8;
+const URGENT_TRUST_CHANGE_FANOUT: usize = 8;
 /// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
 /// timeout, because the coordinating agent waits for responses between steps.
 const EXPULSION_STALL_TIMEOUT: Duration =
@@ -58,7 +58,7 @@ pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
         sync_with_members(&store, &gossip),
         sync_with_dead_members(&store, &gossip),
         spread_urgent_key_updates(&store),
-        finish_stalled_expulsions(&store),
+        rotate_keys_after_stalled_expulsions(&store),
     );
 }
 
@@ -67,7 +67,7 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
     let (mut retries, mut retry) = (KEY_EXCHANGE_RETRY_BACKOFF, None);
     loop {
         let is_retry = tokio::select! {
-            _ = timeout(jittered(IDLE_SYNC_INTERVAL), members_rx.changed()) => false,
+            _ = timeout(jittered(IDLE_KEY_SYNC_INTERVAL), members_rx.changed()) => false,
             () = sleep_until_or_forever(retry) => true,
             () = store.missed_exchange.notified(), if retry.is_none() => true,
         };
@@ -119,7 +119,7 @@ async fn refresh_roster_last_seen(store: &Arc<KeyStore>) {
     let store = store.clone();
     run_blocking_work(move || {
         let members = store.gossip().map(Handle::members).unwrap_or_default();
-        store.update(|trust| {
+        store.modify_and_save_trust_state(|trust| {
             for member in &members {
                 let fingerprint = member_meta::host_key(&member.meta);
                 if let Some(entry) = fingerprint.and_then(|key| trust.roster.hosts.get_mut(&key)) {
@@ -155,7 +155,7 @@ async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
             let outcome = store
                 .exchange_keys_with(
                     lost.addr,
-                    ExpectedHost::Named(&lost.name),
+                    ExpectedPeerName::Named(&lost.name),
                     RosterSyncScope::Updates,
                 )
                 .await;
@@ -172,7 +172,7 @@ async fn sync_with_dead_members(store: &Arc<KeyStore>, gossip: &Handle) {
 
 /// Whether a change must spread at once, because members without it would lose contact with this
 /// host or keep serving an expelled host or guest.
-fn is_urgent_change(before: &TrustState, after: &TrustState) -> bool {
+fn is_urgent_key_or_expulsion_change(before: &TrustState, after: &TrustState) -> bool {
     let mut known = before.document.keys();
     let expelled_guests = |trust: &TrustState| {
         let guests = trust.roster.guests.values();
@@ -188,11 +188,11 @@ async fn spread_urgent_key_updates(store: &Arc<KeyStore>) {
     let mut before = trust_rx.borrow_and_update().clone();
     while trust_rx.changed().await.is_ok() {
         let after = trust_rx.borrow_and_update().clone();
-        if is_urgent_change(&before, &after) {
+        if is_urgent_key_or_expulsion_change(&before, &after) {
             let chosen = Vec::from_iter(
                 store
                     .peers()
-                    .sample(&mut rand::rng(), URGENT_UPDATE_FANOUT)
+                    .sample(&mut rand::rng(), URGENT_TRUST_CHANGE_FANOUT)
                     .cloned(),
             );
             store
@@ -206,7 +206,7 @@ async fn spread_urgent_key_updates(store: &Arc<KeyStore>) {
 /// Rotates the gossip key if an expelled host still has it and no other agent is rotating it. That
 /// happens if the agent that coordinated the expulsion has stopped, or if the sides of a partition
 /// have expelled different hosts.
-async fn finish_stalled_expulsions(store: &Arc<KeyStore>) {
+async fn rotate_keys_after_stalled_expulsions(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     while trust_rx
         .wait_for(|trust| trust.has_compromised_key())

@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Fingerprint, GuestAccess, GuestScope, TunnelKey};
+use catalog::{Fingerprint, GuestScope, GuestTunnelAuthorization, TunnelKey};
 use cluster_state::member_meta;
 use memberlist::Member;
 use serde::{Deserialize, Serialize};
 use sys::text::{format_list, suggest};
 
 use crate::{
-    exchange::{ExchangeOutcome, RosterSyncScope, compat::lacks_host_key},
+    exchange::{KeyExchangeOutcome, RosterSyncScope, compat::lacks_host_key},
     key_document::EncryptionMode,
     now, random_bytes,
     roster::{
@@ -118,7 +118,7 @@ pub struct ExpulsionReport {
 
 /// A command's request to replace this host's join line (the token with which it joins a cluster).
 #[derive(Serialize, Deserialize)]
-pub struct JoinLineChange {
+pub struct ReplaceJoinLineRequest {
     /// The new join line; `None` to create a cluster.
     pub line: Option<String>,
     /// For a new cluster: the address at which others should reach this host, if it is not the
@@ -129,7 +129,7 @@ pub struct JoinLineChange {
 }
 
 /// Redacts the join line.
-impl fmt::Debug for JoinLineChange {
+impl fmt::Debug for ReplaceJoinLineRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JoinLineChange(hidden)")
     }
@@ -155,7 +155,7 @@ pub async fn invite(
     InvitationRequest { id, uses, ttl }: InvitationRequest,
 ) -> Result<Invitation, CommandError> {
     require_membership_and_storage(store).await?;
-    let made = store.new_action_record();
+    let made = store.this_host_and_current_time();
     let invitation = Invitation {
         until: made.at.plus(ttl),
         made,
@@ -185,7 +185,7 @@ pub struct GuestInvitationRequest {
     pub fingerprint: Fingerprint,
     /// Name of the guest.
     pub name: String,
-    /// The key with which members authenticate to the guest; see [`GuestAccess::key`].
+    /// The key with which members authenticate to the guest; see [`GuestTunnelAuthorization::key`].
     pub key: TunnelKey,
     /// The services that the guest may use.
     pub only: GuestScope,
@@ -202,10 +202,10 @@ pub async fn invite_guest(
     order: GuestInvitationRequest,
 ) -> Result<Guest, CommandError> {
     require_membership_and_storage(store).await?;
-    let made = store.new_action_record();
+    let made = store.this_host_and_current_time();
     let guest = Guest {
         name: order.name,
-        access: GuestAccess {
+        access: GuestTunnelAuthorization {
             key: order.key,
             until: made.at.plus(order.ttl),
             only: order.only,
@@ -327,7 +327,10 @@ async fn expel_guest(
     store: &Arc<KeyStore>,
     target: ExpelTarget,
 ) -> Result<ExpulsionReport, CommandError> {
-    let (command, fingerprints) = (store.new_action_record(), target.fingerprints.clone());
+    let (command, fingerprints) = (
+        store.this_host_and_current_time(),
+        target.fingerprints.clone(),
+    );
     store
         .update_on_blocking_thread(move |trust| {
             for fingerprint in &fingerprints {
@@ -372,7 +375,7 @@ fn fail_naming_members_if_any<'a>(
 }
 
 /// Names of the hosts whose rosters could not be collected before an expulsion.
-struct HostsWithoutRosterReply {
+struct UnresponsiveAndAbsentHosts {
     /// Members that did not respond.
     unresponsive: BTreeSet<String>,
     /// Hosts that at least one member reports as failed or left.
@@ -385,8 +388,8 @@ async fn collect_member_rosters(
     store: &Arc<KeyStore>,
     subject: &str,
     members: &[Member],
-) -> Result<HostsWithoutRosterReply, CommandError> {
-    let mut unreached = HostsWithoutRosterReply {
+) -> Result<UnresponsiveAndAbsentHosts, CommandError> {
+    let mut unreached = UnresponsiveAndAbsentHosts {
         unresponsive: BTreeSet::new(),
         absent: store.lost_member_names().await,
     };
@@ -402,8 +405,8 @@ async fn collect_member_rosters(
         .await
     {
         match outcome {
-            Ok(ExchangeOutcome::Synced(holding)) => unreached.absent.extend(holding.absent),
-            Ok(ExchangeOutcome::ManualKeys(_)) => with_own_keys.push(member),
+            Ok(KeyExchangeOutcome::Synced(holding)) => unreached.absent.extend(holding.absent),
+            Ok(KeyExchangeOutcome::ManualKeys(_)) => with_own_keys.push(member),
             Err(_) => {
                 unreached.unresponsive.insert(member.name);
             }
@@ -504,7 +507,7 @@ async fn record_expulsion(
 ) -> Result<usize, CommandError> {
     let id = Fingerprint(random_bytes().map_err(|_| KeyChangeError::NoRandomness)?);
     let (made, name, fingerprints) = (
-        store.new_action_record(),
+        store.this_host_and_current_time(),
         target.name.clone(),
         target.fingerprints.clone(),
     );

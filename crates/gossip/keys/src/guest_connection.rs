@@ -57,7 +57,7 @@ impl GuestClient {
     pub fn new(line: &GuestJoinLine) -> io::Result<Self> {
         Ok(Self {
             own: HostIdentity::new("", &line.key_pair_seed(), "", "")?,
-            pass_key: line.member_auth_key(),
+            pass_key: line.key_for_authenticating_members(),
         })
     }
 

@@ -9,7 +9,7 @@ use std::io;
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::Key;
-use net::host_key::{KeyPair, derive_proof_key};
+use net::host_key::{KeyPair, derive_gossip_proof_key};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -78,13 +78,13 @@ impl GuestJoinLine {
     }
 
     /// Returns the key with which members authenticate to this guest; see
-    /// [`catalog::GuestAccess::key`].
-    pub fn member_auth_key(&self) -> TunnelKey {
+    /// [`catalog::GuestTunnelAuthorization::key`].
+    pub fn key_for_authenticating_members(&self) -> TunnelKey {
         self.derive_subkey(b"members' passes")
     }
 
     fn derive_subkey(&self, purpose: &[u8]) -> TunnelKey {
-        derive_proof_key(&Zeroizing::new(
+        derive_gossip_proof_key(&Zeroizing::new(
             [self.secret.secret_bytes(), purpose].concat(),
         ))
     }
@@ -114,11 +114,11 @@ mod tests {
             cluster_name: String::new(),
             seeds: Vec::new(),
         };
-        let pass_key = net::host_key::fingerprint_of(&line.member_auth_key().0);
+        let pass_key = net::host_key::fingerprint_of(&line.key_for_authenticating_members().0);
         assert_eq!(
             [line.fingerprint(), pass_key].map(Fingerprint::to_short_hex),
             ["4e4aabd7416e", "5c994b548b43"]
         );
-        assert_ne!(line.key_pair_seed(), line.member_auth_key());
+        assert_ne!(line.key_pair_seed(), line.key_for_authenticating_members());
     }
 }

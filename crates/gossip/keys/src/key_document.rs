@@ -42,7 +42,8 @@ impl StoredKeys {
     /// Returns the stored keys, unless `token` belongs to another cluster.
     pub(super) fn document_for_token(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
-        let is_known = document.is_known_key(&token.key) || self.token.as_ref() == Some(&token.key);
+        let is_known =
+            document.is_valid_or_retired_key(&token.key) || self.token.as_ref() == Some(&token.key);
         is_known.then_some(document)
     }
 
@@ -121,7 +122,7 @@ impl KeyDocument {
     }
 
     /// Whether a key is valid, or remembered as retired.
-    pub(super) fn is_known_key(&self, key: &Key) -> bool {
+    pub(super) fn is_valid_or_retired_key(&self, key: &Key) -> bool {
         self.keys().chain(&self.retired).any(|own| own == key)
     }
 
@@ -247,7 +248,7 @@ impl KeyDocument {
             retired: self.retired.iter().map(encode_key).collect(),
             token: token.map(encode_key),
         };
-        let encoded = Zeroizing::new(sys::json::encode_text(&form));
+        let encoded = Zeroizing::new(sys::json::encode_to_string(&form));
         let texts = [form.key].into_iter().chain(form.next).chain(form.old);
         let texts = texts.chain(form.retired).chain(form.token);
         // The serialisable struct holds copies of the keys, which must not stay in freed memory.

@@ -78,7 +78,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
                 return problem;
             }
             let file = shell_quote(&problem.subject);
-            let problem = problem.fix("correct the line, or comment it out");
+            let problem = problem.with_remedy("correct the line, or comment it out");
             problem.with_command(format!("sudo sed -i '{number}s/^/#/' {file}"))
         });
         keys.push(key?);
@@ -88,8 +88,8 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
 }
 
 fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Problem {
-    let problem = Problem::failed(PROBLEM_CATEGORY, what).about(path.display());
-    problem.because(cause).fix(COPY_KEY_FILE_HINT)
+    let problem = Problem::failed(PROBLEM_CATEGORY, what).with_subject(path.display());
+    problem.with_cause(cause).with_remedy(COPY_KEY_FILE_HINT)
 }
 
 /// Loads the initial keys.
@@ -131,7 +131,7 @@ fn keyring_from_read_result(
             rustix::process::geteuid().as_raw(),
             shell_quote(&problem.subject),
         );
-        let problem = problem.fix("make the agent's user the owner of the file");
+        let problem = problem.with_remedy("make the agent's user the owner of the file");
         problem.with_command(format!("sudo chown {user} {file} && sudo chmod u+r {file}"))
     })?;
     parse_file(path, &text)

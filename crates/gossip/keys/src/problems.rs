@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use cluster_state::{join::seeds::JoinLineSource, member_meta};
 use memberlist::{Handle, Member};
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use sys::text::format_list_up_to;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,7 +27,7 @@ const KEY_CHANGE_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// to change the key files of all hosts.
 const MULTIPLE_KEYS_WARNING_DELAY: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
-const KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MANUAL_KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH_KEY_CHANGE_COMMAND: &str = "sudo sidecar join-token --finish";
 /// Suggested fix for a standalone host without a key. It is followed by the command
 /// [`INVITE_COMMAND`].
@@ -42,8 +42,8 @@ pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
     let stored = state_files::read_stored_keys(state_directory).ok()??;
     (stored.token.is_some() && stored.document.encryption_mode != EncryptionMode::Open).then(|| {
         Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
-            .because("its state directory has the keys of a cluster")
-            .fix(format!(
+            .with_cause("its state directory has the keys of a cluster")
+            .with_remedy(format!(
                 "restore SIDECAR_JOIN, or run `{INVITE_COMMAND}` on a member and paste its output into `sudo sidecar \
                  join` on this host; to run without a cluster, delete {} and restart the agent",
                 state_directory.join(GOSSIP_KEYS_FILE_NAME).display()
@@ -60,12 +60,12 @@ pub async fn report_key_problems(store: Arc<KeyStore>, line: JoinLineSource) {
 }
 
 async fn report_unfinished_key_changes(store: &KeyStore) {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     let mut trust_rx = store.subscribe();
     loop {
         let trust = trust_rx.borrow_and_update().clone();
         // An expulsion retires the old key automatically, so do not ask the operator to do it.
-        reporter.set(
+        reporter.replace_problems(
             old_key_still_valid_problem(&trust.document).filter(|_| !trust.has_compromised_key()),
         );
         let is_other = |newer: &Arc<TrustState>| {
@@ -76,9 +76,10 @@ async fn report_unfinished_key_changes(store: &KeyStore) {
             .await
             .is_err();
         if has_stalled {
-            let problem = compromised_key_problem(&trust)
+            let problem = expelled_host_has_key_warning(&trust)
                 .or_else(|| interrupted_key_change_problem(&trust.document));
-            reporter.set(problem.or_else(|| old_key_still_valid_problem(&trust.document)));
+            reporter
+                .replace_problems(problem.or_else(|| old_key_still_valid_problem(&trust.document)));
             // Cannot fail: the store owns the sender.
             let _ = trust_rx.wait_for(is_other).await;
         }
@@ -86,7 +87,7 @@ async fn report_unfinished_key_changes(store: &KeyStore) {
 }
 
 async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     let mut trust_rx = store.subscribe();
     loop {
         let expulsion = store
@@ -94,8 +95,9 @@ async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
             .map(|command| expelled_problem(command, line));
         // An outdated join line only matters if the state directory is lost. So warn only if the
         // line comes from `SIDECAR_JOIN`: a line stored in that directory would be lost too.
-        let is_retired = line == JoinLineSource::Setting && store.is_join_line_outdated();
-        reporter.set(expulsion.or_else(|| is_retired.then(outdated_join_line_problem)));
+        let is_retired = line == JoinLineSource::Setting && store.is_join_line_key_retired();
+        reporter
+            .replace_problems(expulsion.or_else(|| is_retired.then(outdated_join_line_problem)));
         // Cannot fail: the store owns the sender.
         let _ = trust_rx.changed().await;
     }
@@ -103,8 +105,8 @@ async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
 
 fn expelled_problem(command: ActorAndTime, line: JoinLineSource) -> Problem {
     Problem::failed("keys", "this host is no longer a member of its cluster")
-        .because(TrustRejection::Expelled(command))
-        .fix(format!(
+        .with_cause(TrustRejection::Expelled(command))
+        .with_remedy(format!(
             "to admit it again, run this on a member, and {}",
             line.replacement_instructions()
         ))
@@ -113,14 +115,14 @@ fn expelled_problem(command: ActorAndTime, line: JoinLineSource) -> Problem {
 
 fn outdated_join_line_problem() -> Problem {
     Problem::warning("keys", "the line in SIDECAR_JOIN is no longer valid")
-        .because("the key has changed, so this host could not rejoin its cluster if SIDECAR_STATE_DIR were lost")
-        .fix("set SIDECAR_JOIN to the line that this prints, and restart the agent")
+        .with_cause("the key has changed, so this host could not rejoin its cluster if SIDECAR_STATE_DIR were lost")
+        .with_remedy("set SIDECAR_JOIN to the line that this prints, and restart the agent")
         .with_command("sudo sidecar join-token")
 }
 
 /// Reports other members that have this host's key pair, until gossip shuts down.
 pub async fn report_duplicate_host_key(own: String, gossip: Handle) {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     let mut members_rx = gossip.watch_members();
     loop {
         let members = members_rx.borrow_and_update().clone();
@@ -130,7 +132,7 @@ pub async fn report_duplicate_host_key(own: String, gossip: Handle) {
             .is_err();
         let problem = duplicate_host_key_problem(&own, &members);
         if has_lasted || problem.is_none() {
-            reporter.set(problem);
+            reporter.replace_problems(problem);
         }
         if has_lasted && members_rx.changed().await.is_err() {
             return;
@@ -153,19 +155,19 @@ fn duplicate_host_key_problem(own: &str, members: &[Member]) -> Option<Problem> 
                 format_list_up_to(duplicates, 4)
             ),
         )
-        .because("the state directory was copied, so these hosts can only be expelled together")
-        .fix(format!(
+        .with_cause("the state directory was copied, so these hosts can only be expelled together")
+        .with_remedy(format!(
             "delete {} in SIDECAR_STATE_DIR on all but one of them, and restart those agents",
             host_key_file::HOST_KEY_FILE_NAME
         ))
     })
 }
 
-fn compromised_key_problem(trust: &TrustState) -> Option<Problem> {
+fn expelled_host_has_key_warning(trust: &TrustState) -> Option<Problem> {
     trust.has_compromised_key().then(|| {
         Problem::warning("keys", "an expelled host still has a valid key")
-            .because("the key rotation after `sidecar expel` was interrupted, and the agents have not completed it yet")
-            .fix("run `sidecar expel` again on one host to see what blocks the rotation")
+            .with_cause("the key rotation after `sidecar expel` was interrupted, and the agents have not completed it yet")
+            .with_remedy("run `sidecar expel` again on one host to see what blocks the rotation")
     })
 }
 
@@ -174,10 +176,10 @@ fn compromised_key_problem(trust: &TrustState) -> Option<Problem> {
 fn old_key_still_valid_problem(document: &KeyDocument) -> Option<Problem> {
     document.has_former_primary_keys().then(|| {
         Problem::warning("keys", "an old key is still valid")
-            .because(
+            .with_cause(
                 "a key rotation was not finished, so the previous join line still admits hosts",
             )
-            .fix("finish the rotation on any one host")
+            .with_remedy("finish the rotation on any one host")
             .with_command(FINISH_KEY_CHANGE_COMMAND)
     })
 }
@@ -186,20 +188,20 @@ fn old_key_still_valid_problem(document: &KeyDocument) -> Option<Problem> {
 fn interrupted_key_change_problem(document: &KeyDocument) -> Option<Problem> {
     if document.has_next_key() {
         let problem = Problem::warning("keys", "the new key is not in use")
-            .because(
+            .with_cause(
                 "a key rotation was interrupted, so the old key still encrypts and admits hosts",
             )
-            .fix("continue the rotation on any one host")
+            .with_remedy("continue the rotation on any one host")
             .with_command("sudo sidecar join-token --rotate");
         return Some(problem);
     }
     (document.encryption_mode == EncryptionMode::Mixed).then(|| {
         Problem::warning("keys", "gossip in plain text is still accepted")
-            .because(
+            .with_cause(
                 "a switch between plain text and encryption was \
                  interrupted, so hosts without a key can join",
             )
-            .fix(
+            .with_remedy(
                 "to return to plain text, run `sidecar join-token --open`; to \
                  finish enabling encryption, run this on one host",
             )
@@ -210,26 +212,31 @@ fn interrupted_key_change_problem(document: &KeyDocument) -> Option<Problem> {
 /// Reports when an agent with operator-managed keys has had several keys for a long time. Never
 /// returns.
 pub async fn report_manual_key_problems(gossip: Handle) {
-    warn_if_several_keys_persist(move || gossip.keys_in_use().len(), &mut Reporter::default())
-        .await;
+    warn_if_several_keys_persist(
+        move || gossip.keys_in_use().len(),
+        &mut ProblemReporter::default(),
+    )
+    .await;
 }
 
-async fn warn_if_several_keys_persist(count: impl Fn() -> usize, reporter: &mut Reporter) {
+async fn warn_if_several_keys_persist(count: impl Fn() -> usize, reporter: &mut ProblemReporter) {
     let mut last_single = Instant::now();
     loop {
         if count() <= 1 {
             last_single = Instant::now();
         }
-        reporter
-            .set((last_single.elapsed() >= MULTIPLE_KEYS_WARNING_DELAY).then(several_keys_problem));
-        sleep(KEY_COUNT_CHECK_INTERVAL).await;
+        reporter.replace_problems(
+            (last_single.elapsed() >= MULTIPLE_KEYS_WARNING_DELAY)
+                .then(multiple_gossip_keys_warning),
+        );
+        sleep(MANUAL_KEY_COUNT_CHECK_INTERVAL).await;
     }
 }
 
-fn several_keys_problem() -> Problem {
+fn multiple_gossip_keys_warning() -> Problem {
     Problem::warning("keys", "an old key may still be valid")
-        .because("this host has accepted several gossip keys for over an hour")
-        .fix("once all hosts have the same first key, remove the others from SIDECAR_GOSSIP_KEY_FILE or SIDECAR_GOSSIP_KEY")
+        .with_cause("this host has accepted several gossip keys for over an hour")
+        .with_remedy("once all hosts have the same first key, remove the others from SIDECAR_GOSSIP_KEY_FILE or SIDECAR_GOSSIP_KEY")
 }
 
 #[cfg(test)]
@@ -252,7 +259,7 @@ mod tests {
     async fn steps_of_a_running_change_are_reported_only_if_they_last() {
         let opened = KeyStore::open(StateDirectory::default(), &token(1), settings("h1"));
         let store = Arc::new(opened.unwrap().0);
-        let adopt = |document| store.update(|trust| trust.document = document);
+        let adopt = |document| store.modify_and_save_trust_state(|trust| trust.document = document);
         tokio::spawn(report_key_problems(store.clone(), JoinLineSource::Stored));
         let (moment, long) = (Duration::from_secs(1), 2 * KEY_CHANGE_STALL_TIMEOUT);
         assert_eq!(remedies_after(long).await, [""; 0]);
@@ -276,13 +283,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn several_keys_of_an_operator_are_reported_after_an_hour() {
         for (count, minutes, is_reported) in [(1, 61, false), (2, 59, false), (2, 61, true)] {
-            let mut reporter = Reporter::default();
+            let mut reporter = ProblemReporter::default();
             let reporting = warn_if_several_keys_persist(|| count, &mut reporter);
             let time = Duration::from_secs(minutes * 60);
             timeout(time, reporting).await.unwrap_err();
             assert_eq!(
                 reporter.problems(),
-                Vec::from_iter(is_reported.then(several_keys_problem))
+                Vec::from_iter(is_reported.then(multiple_gossip_keys_warning))
             );
         }
     }

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Fingerprint, GuestAccess, Timestamp};
+use catalog::{Fingerprint, GuestTunnelAuthorization, Timestamp};
 use net::host_key::fingerprint_of;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ pub const GUEST_NAME_PREFIX: &str = "guest-";
 /// Maximum number of unexpired guests.
 pub const GUESTS_MAX: usize = 1024;
 /// How long an invitation or guest is kept after it expires, so that a rejection can say why.
-const EXPIRED_ENTRY_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
+const EXPIRED_INVITE_AND_GUEST_RETENTION: Duration = Duration::from_secs(3 * 24 * 3600);
 const DAY_SECONDS: u64 = 24 * 3600;
 
 /// Identifier of a gossip key, an invitation or an expulsion. It reveals no secret.
@@ -117,7 +117,7 @@ pub struct Guest {
     /// Name of the guest. Several guest invitations may share a name.
     pub name: String,
     /// The guest's access rights.
-    pub access: GuestAccess,
+    pub access: GuestTunnelAuthorization,
     /// The expulsion, of the guest or of its inviter, that revoked the guest.
     pub ended: Option<ActorAndTime>,
 }
@@ -164,7 +164,7 @@ impl Invitation {
 /// For each of two rosters being merged, whether its host list can be trusted. A host list is
 /// trusted if its roster already contained all of the other roster's expulsions.
 #[derive(Clone, Copy)]
-struct HostListTrust {
+struct HostListTrustBySide {
     ours: bool,
     theirs: bool,
 }
@@ -253,12 +253,14 @@ impl Roster {
         // the revocation would add them back.
         let lifespan = match self.guests.len() > GUESTS_MAX {
             true => Duration::ZERO,
-            false => EXPIRED_ENTRY_RETENTION,
+            false => EXPIRED_INVITE_AND_GUEST_RETENTION,
         };
         self.guests
             .retain(|_, guest| now < guest.access.until.plus(lifespan));
         let invitations = &mut self.invitations;
-        invitations.retain(|_, invitation| now < invitation.until.plus(EXPIRED_ENTRY_RETENTION));
+        invitations.retain(|_, invitation| {
+            now < invitation.until.plus(EXPIRED_INVITE_AND_GUEST_RETENTION)
+        });
         while invitations.len() > INVITATIONS_MAX {
             let by_need = |(_, invitation): &(&Id, &Invitation)| {
                 (
@@ -276,7 +278,7 @@ impl Roster {
     pub(crate) fn merge(&mut self, theirs: Self) {
         // Compute the trust before merging the expulsions. After the merge, there is no way to tell
         // which roster had missed an expulsion.
-        let host_list_trust = HostListTrust {
+        let host_list_trust = HostListTrustBySide {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
         };
@@ -325,7 +327,7 @@ impl Roster {
     fn merge_hosts(
         &mut self,
         theirs: BTreeMap<Fingerprint, EnrolledHost>,
-        host_list_trust: HostListTrust,
+        host_list_trust: HostListTrustBySide,
     ) {
         // An agent that missed an expulsion has kept enrolling any host that had the old key. So if
         // only that agent lists a host, keep the host only if a valid invitation admitted it. A

@@ -21,7 +21,7 @@ use memberlist::{Key, Member, PeerRequestErrorKind};
 use sys::{task::run_blocking_work, text::suggest};
 
 use crate::{
-    exchange::{ExchangeError, ExchangeOutcome, RosterSyncScope},
+    exchange::{ExchangeError, KeyExchangeOutcome, RosterSyncScope},
     key_document::{EncryptionMode, KeyDocument},
     store::{KeyStore, NotMemberError},
     trust::TrustState,
@@ -53,7 +53,10 @@ pub enum KeyChange {
 impl KeyChange {
     /// Returns the next key document to distribute once all hosts have the one in `trust`; `None`
     /// if the change is complete.
-    fn next_document(self, trust: &TrustState) -> Result<Option<KeyDocument>, KeyChangeError> {
+    fn key_document_for_next_step(
+        self,
+        trust: &TrustState,
+    ) -> Result<Option<KeyDocument>, KeyChangeError> {
         let document = &trust.document;
         let protection = document.encryption_mode;
         let next = match self {
@@ -94,7 +97,7 @@ pub enum HostKeyProblem {
     /// The host shares no gossip key with this one.
     NoKey,
     /// The host's keys are operator-managed, and need a manual change.
-    ManualKeys(ManualKeysProblem),
+    ManualKeys(ManualKeyChangeNeeded),
     /// The host cannot save the new keys, and would lose them on restart.
     NotStored,
     /// The coordinating agent cannot save the new keys, and would lose them on restart.
@@ -107,7 +110,7 @@ pub enum HostKeyProblem {
 
 /// The manual change that a host with operator-managed keys still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ManualKeysProblem {
+pub enum ManualKeyChangeNeeded {
     /// The host lacks the next key.
     LacksNext,
     /// The host encrypts with an old key.
@@ -118,7 +121,7 @@ pub enum ManualKeysProblem {
     IsPrivate,
 }
 
-impl fmt::Display for ManualKeysProblem {
+impl fmt::Display for ManualKeyChangeNeeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("manages its keys itself: ")?;
         f.write_str(match self {
@@ -176,7 +179,9 @@ impl HostKeyProblem {
     fn blocks(&self, change: KeyChange) -> bool {
         let loses_contact_now = !matches!(
             self,
-            Self::Offline | Self::NotStored | Self::ManualKeys(ManualKeysProblem::EncryptsWithOld)
+            Self::Offline
+                | Self::NotStored
+                | Self::ManualKeys(ManualKeyChangeNeeded::EncryptsWithOld)
         );
         match change {
             // Finishing retires the old keys, which cuts off every host that still depends on them.
@@ -189,7 +194,7 @@ impl HostKeyProblem {
 }
 
 /// The hosts that cannot take part in a key change, by name.
-pub type KeyProblems = BTreeMap<String, HostKeyProblem>;
+pub type KeyChangeProblemsByHost = BTreeMap<String, HostKeyProblem>;
 
 /// Result of a cluster-wide key change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -199,7 +204,7 @@ pub struct KeyChangeOutcome {
     /// Hosts that have confirmed the current keys, including this one.
     pub confirmed: BTreeSet<String>,
     /// Hosts that could not take part in the change.
-    pub problems: KeyProblems,
+    pub problems: KeyChangeProblemsByHost,
 }
 
 /// Reason why a key change was rejected or could not be completed.
@@ -255,14 +260,14 @@ pub async fn change_keys(
     without: &BTreeSet<String>,
 ) -> Result<KeyChangeOutcome, KeyChangeError> {
     store.require_membership()?;
-    let run = KeyChangeRun {
+    let run = KeyChangeCoordinator {
         store,
         change,
         without,
     };
-    run.check_excluded_host_names().await?;
+    run.reject_unknown_excluded_hosts().await?;
     let previous = store.key_document();
-    run.take_first_step().await?;
+    run.begin_change_unless_resuming().await?;
     // Another round is needed whenever this or another agent changes the keys, or a member dies.
     for _ in 0..KEY_DISTRIBUTION_ROUNDS_MAX {
         let document = store.key_document();
@@ -273,7 +278,7 @@ pub async fn change_keys(
         if trust.document != document {
             continue;
         }
-        let next = change.next_document(&trust)?;
+        let next = change.key_document_for_next_step(&trust)?;
         report.is_done = next.is_none();
         // If the primary key is unchanged at the end, a concurrent change has overwritten the
         // rotation.
@@ -293,16 +298,16 @@ pub async fn change_keys(
 }
 
 /// The parameters of one call to [`change_keys`].
-struct KeyChangeRun<'a> {
+struct KeyChangeCoordinator<'a> {
     store: &'a Arc<KeyStore>,
     change: KeyChange,
     without: &'a BTreeSet<String>,
 }
 
-impl KeyChangeRun<'_> {
+impl KeyChangeCoordinator<'_> {
     /// Rejects host names in `without` that no member knows. Without this check, an operator who
     /// mistyped a name would wrongly believe that the intended host was excluded from the change.
-    async fn check_excluded_host_names(&self) -> Result<(), KeyChangeError> {
+    async fn reject_unknown_excluded_hosts(&self) -> Result<(), KeyChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
         }
@@ -324,9 +329,12 @@ impl KeyChangeRun<'_> {
     }
 
     /// Takes the first step of the key change, unless an interrupted change is being resumed.
-    async fn take_first_step(&self) -> Result<(), KeyChangeError> {
+    async fn begin_change_unless_resuming(&self) -> Result<(), KeyChangeError> {
         let trust = self.store.trust_state();
-        let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);
+        let (document, next) = (
+            trust.document.clone(),
+            self.change.key_document_for_next_step(&trust)?,
+        );
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
                 if document.encryption_mode != EncryptionMode::Private {
@@ -366,7 +374,7 @@ impl KeyChangeRun<'_> {
 
     /// Whether any host's problem blocks the change. Hosts in `without` are ignored, with one
     /// exception: the local host always blocks the change if it cannot save the keys.
-    fn is_blocked_by_any(&self, problems: &KeyProblems) -> bool {
+    fn is_blocked_by_any(&self, problems: &KeyChangeProblemsByHost) -> bool {
         problems.iter().any(|(name, problem)| {
             *problem == HostKeyProblem::NotStoredHere
                 || (problem.blocks(self.change) && !self.without.contains(name))
@@ -378,7 +386,7 @@ impl KeyChangeRun<'_> {
     ///
     /// An unreachable host stays a member for a few seconds. Without this wait, the outcome of the
     /// change would depend on whether it started within those seconds.
-    async fn wait_for_silent_members_to_die(&self, problems: &KeyProblems) -> bool {
+    async fn wait_for_silent_members_to_die(&self, problems: &KeyChangeProblemsByHost) -> bool {
         let is_unblocked_with = |members: &[Member]| {
             let mut problems = problems.clone();
             for (name, problem) in &mut problems {
@@ -415,7 +423,7 @@ impl KeyChangeRun<'_> {
             .await;
         let mut supplied = store.hosts_that_fetched_current_key();
         for (_, outcome) in &outcomes {
-            if let Ok(ExchangeOutcome::Synced(holding)) = outcome {
+            if let Ok(KeyExchangeOutcome::Synced(holding)) = outcome {
                 supplied.extend(holding.supplied.iter().cloned());
             }
         }
@@ -449,27 +457,27 @@ impl KeyChangeRun<'_> {
     /// reports as offline to `offline_hosts`.
     fn key_problem_from_outcome(
         &self,
-        outcome: ExchangeOutcome,
+        outcome: KeyExchangeOutcome,
         document: &KeyDocument,
         offline_hosts: &mut BTreeSet<String>,
     ) -> Option<HostKeyProblem> {
         let own = match outcome {
-            ExchangeOutcome::ManualKeys(own) => own,
-            ExchangeOutcome::Synced(holding) => {
+            KeyExchangeOutcome::ManualKeys(own) => own,
+            KeyExchangeOutcome::Synced(holding) => {
                 offline_hosts.extend(holding.absent);
                 return (!holding.survives_restart).then_some(HostKeyProblem::NotStored);
             }
         };
         let is_private = own.verify_incoming || own.verify_outgoing;
         let problem = match self.change {
-            _ if !own.has_next => ManualKeysProblem::LacksNext,
-            KeyChange::Open if is_private => ManualKeysProblem::IsPrivate,
+            _ if !own.has_next => ManualKeyChangeNeeded::LacksNext,
+            KeyChange::Open if is_private => ManualKeyChangeNeeded::IsPrivate,
             KeyChange::Open => return None,
             // While the next key is still being distributed, do not check which key the host
             // encrypts with: it may already have switched to the next key.
             _ if document.has_next_key() => return None,
-            _ if !own.encrypts_with_key => ManualKeysProblem::EncryptsWithOld,
-            KeyChange::Finish if !own.verify_outgoing => ManualKeysProblem::SendsPlainText,
+            _ if !own.encrypts_with_key => ManualKeyChangeNeeded::EncryptsWithOld,
+            KeyChange::Finish if !own.verify_outgoing => ManualKeyChangeNeeded::SendsPlainText,
             _ => return None,
         };
         Some(HostKeyProblem::ManualKeys(problem))

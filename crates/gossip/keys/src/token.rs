@@ -32,7 +32,7 @@ const FLAG_PLAINTEXT_GOSSIP: u8 = 1;
 /// this flag, and so never send that traffic in plain text.
 const FLAG_TUNNEL_ALL_TRAFFIC: u8 = 2;
 /// Token flags that tell a host's join line from a guest's. Older versions reject a guest's line.
-const HOST_LINE_FLAG: u8 = 0;
+const FLAG_HOST_JOIN_LINE: u8 = 0;
 pub(crate) const GUEST_LINE_FLAG: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
@@ -92,7 +92,7 @@ pub struct InvitationCredentials {
 impl InvitationCredentials {
     /// Packs the secret and the inviter's fingerprint into a [`Key`], as stored in
     /// [`JoinToken::key`].
-    pub fn as_key(&self) -> Key {
+    pub fn pack_into_token_key(&self) -> Key {
         let bytes = Zeroizing::new([self.secret.0, self.inviter.0].concat());
         Key::new(&bytes).expect("invariant: a key may have 32 bytes")
     }
@@ -166,7 +166,7 @@ impl JoinToken {
 
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
-        self.encode_with_line_flag(HOST_LINE_FLAG)
+        self.encode_with_line_flag(FLAG_HOST_JOIN_LINE)
     }
 
     pub(crate) fn encode_with_line_flag(&self, kind: u8) -> Zeroizing<String> {
@@ -194,7 +194,7 @@ impl JoinToken {
     /// # Errors
     /// If the text is not a token, or not a complete one.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        Self::parse_with_line_flag(HOST_LINE_FLAG, text)
+        Self::parse_with_line_flag(FLAG_HOST_JOIN_LINE, text)
     }
 
     pub(crate) fn parse_with_line_flag(kind: u8, text: &str) -> Result<Self, TokenError> {
@@ -323,7 +323,7 @@ mod tests {
             inviter: Fingerprint([2; 16]),
         };
         let invitation = JoinToken {
-            key: invited.as_key(),
+            key: invited.pack_into_token_key(),
             is_invitation: true,
             ..token(&["10.0.0.1"])
         };

@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use catalog::{Fingerprint, Timestamp};
 use memberlist::Key;
-use net::host_key::{GossipKeyProof, derive_proof_key, fingerprint_of, has_valid_proof};
+use net::host_key::{GossipKeyProof, derive_gossip_proof_key, fingerprint_of, has_valid_proof};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 /// How long after redeeming an invitation a host may redeem it again. Without this limit, the host
 /// could use the invitation to fetch new gossip keys even after the key it was given had been
 /// retired.
-const INVITATION_REUSE_WINDOW: Duration = Duration::from_secs(120);
+const INVITATION_REDEEM_RETRY_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +99,7 @@ pub fn truncate_to_seconds(time: Timestamp) -> Timestamp {
 }
 
 fn key_id(key: &Key) -> Id {
-    fingerprint_of(&derive_proof_key(key.secret_bytes()).0)
+    fingerprint_of(&derive_gossip_proof_key(key.secret_bytes()).0)
 }
 
 impl PeerCredentials {
@@ -108,7 +108,7 @@ impl PeerCredentials {
         has_valid_proof(
             self.fingerprint,
             &self.passes,
-            &derive_proof_key(key.secret_bytes()),
+            &derive_gossip_proof_key(key.secret_bytes()),
         )
     }
 }
@@ -118,7 +118,7 @@ pub(crate) fn key_proofs<'a>(
     host: Fingerprint,
     keys: impl Iterator<Item = &'a Key>,
 ) -> Vec<GossipKeyProof> {
-    let pass = |key: &Key| GossipKeyProof::new(&derive_proof_key(key.secret_bytes()), host);
+    let pass = |key: &Key| GossipKeyProof::new(&derive_gossip_proof_key(key.secret_bytes()), host);
     keys.map(pass).collect()
 }
 
@@ -204,7 +204,7 @@ impl TrustState {
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
         let invitation = invitation.ok_or(TrustRejection::Forgotten)?;
         let is_recent = |act: &ActorAndTime| {
-            act.fingerprint == peer.fingerprint && now < act.at.plus(INVITATION_REUSE_WINDOW)
+            act.fingerprint == peer.fingerprint && now < act.at.plus(INVITATION_REDEEM_RETRY_WINDOW)
         };
         let is_repeated = invitation.admitted.iter().any(is_recent)
             && self.roster.hosts.contains_key(&peer.fingerprint);
@@ -233,7 +233,9 @@ impl TrustState {
     /// ignored if this host already knows their primary key, as happens when the inviter has missed
     /// a key change. Returns whether they were adopted.
     pub(crate) fn adopt_from_inviter(&mut self, granted: Self) -> bool {
-        let is_new = !self.document.is_known_key(granted.document.primary());
+        let is_new = !self
+            .document
+            .is_valid_or_retired_key(granted.document.primary());
         if is_new {
             *self = granted;
         }

@@ -18,9 +18,9 @@ pub mod wire;
 
 #[cfg(feature = "driver")]
 pub use driver::{
-    APP_CONNECTION_FIRST_BYTE, AppConnection, AppConnectionSenders, ConnectionPermit, Delegate,
-    Handle, JoinOutcome, KeysInUse, PeerRequestError, PeerRequestErrorKind, PortSharingOptions,
-    StartError, Stats, start, start_on_shared_port,
+    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, Delegate, Handle, JoinOutcome, KeysInUse,
+    NonGossipConnection, NonGossipConnectionSenders, PeerRequestError, PeerRequestErrorKind,
+    PortSharingOptions, StartError, Stats, start, start_on_shared_port,
 };
 pub use node::{
     BroadcastPriority, CLUSTER_NAME_BYTES_MAX, ClusterId, ClusterIdAndSeedHash, ClusterIdCodec,

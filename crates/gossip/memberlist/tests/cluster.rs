@@ -172,7 +172,7 @@ fn application_state_reaches_both_sides_of_a_join() {
 #[test]
 fn tables_are_exchanged_only_if_digests_differ() {
     let mut network = Network::new(8, Instant::now());
-    network.set_omit_tables(true);
+    network.set_omit_tables_if_digests_match(true);
     for id in 0..8 {
         let mut config = Network::default_host_config(name(id), id);
         // State exchanges are the only source of information.

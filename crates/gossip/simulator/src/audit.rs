@@ -84,7 +84,7 @@ impl SimulatedCluster {
                 }
             }
             for ((name, instance), status) in &truth {
-                if snapshot.service(name, instance).is_none() {
+                if snapshot.instance_by_host_and_id(name, instance).is_none() {
                     lines.push(format!(
                         "host {id}: {name}/{instance} is {status:?} and unknown"
                     ));

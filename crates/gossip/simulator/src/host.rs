@@ -4,19 +4,19 @@
 use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use catalog::{Now, Service, Snapshot, Timestamp};
+use catalog::{Service, Snapshot, Timestamp, WallAndMonotonicTime};
 use memberlist::{
     Event, Member,
     node::{Node, StreamRequest},
     sim::{Application, HostId},
 };
 
-use super::watch::SpreadTracker;
+use super::watch::ChangePropagationTracker;
 use cluster_state::{
     join::{self, JOIN_RETRY_DELAY_MAX},
     member_meta,
-    replica::Replica,
-    state_machine::{Action, ClusterCounters, ClusterMachine},
+    replica::CatalogReplica,
+    state_machine::{Action, ClusterCounters, ClusterStateMachine},
     sync::anti_entropy,
 };
 use health::LocalInstanceUpdate;
@@ -44,10 +44,10 @@ pub(super) struct WallClock {
 }
 
 impl WallClock {
-    pub(super) fn now(&self, monotonic: Instant) -> Now {
+    pub(super) fn now(&self, monotonic: Instant) -> WallAndMonotonicTime {
         let since = monotonic.saturating_duration_since(self.start);
         let right = self.epoch.plus(since).as_unix_nanos();
-        Now {
+        WallAndMonotonicTime {
             wall: Timestamp::from_unix_nanos(right + self.ahead_ns),
             monotonic,
         }
@@ -59,7 +59,7 @@ impl WallClock {
 pub(super) struct SimulatedHost {
     id: HostId,
     name: String,
-    core: ClusterMachine,
+    core: ClusterStateMachine,
     /// Services that run on this host.
     own: Vec<Service>,
     clock: WallClock,
@@ -71,7 +71,7 @@ pub(super) struct SimulatedHost {
     join_at: Option<Instant>,
     join_backoff: Backoff,
     starts: u64,
-    watch: Rc<RefCell<SpreadTracker>>,
+    watch: Rc<RefCell<ChangePropagationTracker>>,
 }
 
 /// Settings of a [`SimulatedHost`].
@@ -84,7 +84,7 @@ pub(super) struct HostSettings {
     /// Seeds to join after a restart.
     pub(super) seeds: Rc<[SocketAddr]>,
     /// Shared tracker to which this host reports the arrival of each change.
-    pub(super) watch: Rc<RefCell<SpreadTracker>>,
+    pub(super) watch: Rc<RefCell<ChangePropagationTracker>>,
 }
 
 impl SimulatedHost {
@@ -92,14 +92,14 @@ impl SimulatedHost {
     /// records, including those of its `own` services.
     pub(super) fn new_established_member(
         settings: HostSettings,
-        replica: Replica,
+        replica: CatalogReplica,
         own: Vec<Service>,
         now: Instant,
     ) -> Self {
         let mut host = Self {
             id: settings.id,
             name: replica.hostname().to_owned(),
-            core: ClusterMachine::new(
+            core: ClusterStateMachine::new(
                 replica,
                 Arc::new(ClusterCounters::default()),
                 settings.id as u64,
@@ -115,7 +115,7 @@ impl SimulatedHost {
             watch: settings.watch,
         };
         host.announce_own_services(now);
-        host.core.first_join_attempted(host.clock.now(now));
+        host.core.mark_first_join_attempted(host.clock.now(now));
         // Discard the resulting actions, because the other hosts already have these records.
         host.core.take_actions();
         host
@@ -139,7 +139,7 @@ impl SimulatedHost {
 
     /// The cluster state machine, including its clock estimate.
     #[cfg(test)]
-    pub(super) fn state_machine(&self) -> &ClusterMachine {
+    pub(super) fn state_machine(&self) -> &ClusterStateMachine {
         &self.core
     }
 
@@ -148,7 +148,7 @@ impl SimulatedHost {
     pub(super) fn merge_fetched_state(
         &mut self,
         state: &Bytes,
-        attachment: cluster_state::attachment_state::Attachment,
+        attachment: cluster_state::attachment_state::GossipAttachmentState,
         now: Instant,
         node: &mut Node,
     ) -> Vec<StreamRequest> {
@@ -257,7 +257,7 @@ impl SimulatedHost {
             })
             .collect();
         let alone = self.catalog_snapshot().members.size() <= 1;
-        let delay = join::next_retry_delay(&mut self.join_backoff, missing.is_empty(), alone);
+        let delay = join::next_join_retry_delay(&mut self.join_backoff, missing.is_empty(), alone);
         self.join_at = Some(now + delay);
         missing
     }
@@ -265,7 +265,7 @@ impl SimulatedHost {
     /// Completes the first join: announces the services of this host.
     fn complete_first_join(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.joined, true) {
-            self.core.first_join_attempted(self.clock.now(now));
+            self.core.mark_first_join_attempted(self.clock.now(now));
             self.announce_own_services(now);
         }
     }
@@ -306,12 +306,12 @@ impl Application for SimulatedHost {
         match peer {
             // Every member is a simulated agent, so a known peer always supports the anti-entropy
             // opening message.
-            Some(_) => anti_entropy::opening_message(self.catalog_snapshot(), clock, None),
+            Some(_) => anti_entropy::encode_root_hash_message(self.catalog_snapshot(), clock, None),
             None => anti_entropy::hello_message(self.catalog_snapshot(), clock),
         }
     }
 
-    fn reply_state(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
+    fn app_state_for_push_pull_reply(&self, now: Instant, theirs: &Bytes, _join: bool) -> Bytes {
         anti_entropy::reply_to_opening_message(
             self.catalog_snapshot(),
             theirs,
@@ -319,7 +319,7 @@ impl Application for SimulatedHost {
         )
     }
 
-    fn initial_state_without_table(
+    fn digest_only_push_pull_request(
         &self,
         now: Instant,
         peer: &Member,
@@ -327,24 +327,31 @@ impl Application for SimulatedHost {
     ) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
         let ours = member_meta::is_agent(&peer.meta);
-        ours.then(|| anti_entropy::opening_message(self.catalog_snapshot(), clock, Some(members)))
+        ours.then(|| {
+            anti_entropy::encode_root_hash_message(self.catalog_snapshot(), clock, Some(members))
+        })
     }
 
-    fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
+    fn digest_only_push_pull_reply(
+        &self,
+        now: Instant,
+        theirs: &Bytes,
+        members: u64,
+    ) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
-        anti_entropy::reply_without_member_table(self.catalog_snapshot(), theirs, clock, members)
+        anti_entropy::reply_to_member_hash_opening(self.catalog_snapshot(), theirs, clock, members)
     }
 
     fn new_after_restart(&self, now: Instant) -> Self {
         let wall = self.clock.now(now);
         let cluster = self.catalog_snapshot().cluster_name.clone();
-        let replica = Replica::new(&self.name, &cluster, [], wall);
+        let replica = CatalogReplica::new(&self.name, &cluster, [], wall);
         let starts = self.starts + 1;
         let seed = self.id as u64 | starts << 32;
         Self {
             id: self.id,
             name: self.name.clone(),
-            core: ClusterMachine::new(replica, Arc::new(ClusterCounters::default()), seed),
+            core: ClusterStateMachine::new(replica, Arc::new(ClusterCounters::default()), seed),
             own: self.own.clone(),
             clock: self.clock,
             seeds: self.seeds.clone(),

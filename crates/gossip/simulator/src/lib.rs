@@ -34,7 +34,7 @@ use ::sys::process::process_stats;
 use self::{
     options::Options,
     progress::ProgressPrinter,
-    report::{Report, RunSettings, RunTotals},
+    report::{RunSettings, RunTotals, SimulationReport},
     simulated_cluster::{ClusterSettings, SimulatedCluster},
 };
 
@@ -62,7 +62,10 @@ pub fn run(options: &Options, colours: bool) -> anyhow::Result<String> {
 }
 
 /// Runs the simulation.
-fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Result<Report> {
+fn simulate(
+    options: &Options,
+    progress: scenario::OnProgress<'_>,
+) -> anyhow::Result<SimulationReport> {
     let begin = (Instant::now(), process_stats::cpu_time());
     let hosts = options.hosts as usize;
     let services = options.services as usize;
@@ -78,8 +81,8 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
     let (phases, traffic) = scenario::run(&mut cluster, options, progress)?;
     let virtual_s = cluster.elapsed().as_secs_f64();
     let (audit, sent) = (cluster.count_wrong_records(), cluster.total_sent_traffic());
-    let spread = cluster.watch.borrow().spread_stats();
-    Ok(Report {
+    let spread = cluster.watch.borrow().propagation_delay_stats();
+    Ok(SimulationReport {
         settings: RunSettings {
             hosts,
             services_per_host: services,

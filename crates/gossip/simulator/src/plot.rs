@@ -11,7 +11,7 @@ mod tests;
 use axis::Axis;
 
 use super::{
-    report::{HostLoadDistribution, Report, SpreadStats, TrafficSample},
+    report::{ChangePropagationStats, HostLoadDistribution, SimulationReport, TrafficSample},
     units,
 };
 
@@ -21,7 +21,7 @@ const SVG_HEIGHT: f64 = 700.0;
 const PANEL_LEFT_X: f64 = 84.0;
 const PANEL_RIGHT_X: f64 = 860.0;
 /// Y coordinate of the top edge of the panel that shows how changes spread.
-const SPREAD_PANEL_TOP_Y: f64 = 110.0;
+const PROPAGATION_PANEL_TOP_Y: f64 = 110.0;
 const TRAFFIC_PANEL_TOP_Y: f64 = 420.0;
 const PANEL_HEIGHT: f64 = 230.0;
 
@@ -37,7 +37,7 @@ const TRAFFIC_LINE_POINTS_MAX: usize = 400;
 type PlotLine = (&'static str, Vec<(f64, f64)>);
 
 /// Returns the plot as an XML document.
-pub fn render_svg(report: &Report) -> String {
+pub fn render_svg(report: &SimulationReport) -> String {
     let title = format!(
         "How changes spread among {}",
         report.settings.describe_cluster()
@@ -51,7 +51,7 @@ pub fn render_svg(report: &Report) -> String {
     ));
     canvas.draw_text("title", (24.0, 34.0), &title);
     canvas.draw_text("note", (24.0, 56.0), &report.settings.describe_run());
-    canvas.draw_spread_panel(report.spread.as_ref());
+    canvas.draw_change_propagation_panel(report.spread.as_ref());
     canvas.draw_traffic_panel(&report.traffic);
     canvas.0 + "</svg>\n"
 }
@@ -59,18 +59,22 @@ pub fn render_svg(report: &Report) -> String {
 struct SvgCanvas(String);
 
 impl SvgCanvas {
-    fn draw_spread_panel(&mut self, spread: Option<&SpreadStats>) {
+    fn draw_change_propagation_panel(&mut self, spread: Option<&ChangePropagationStats>) {
         let heading = "Hosts that know of a change, by the time since the change";
         let Some(spread) = spread else {
-            return self.draw_heading(SPREAD_PANEL_TOP_Y, heading, "no change was made");
+            return self.draw_heading(PROPAGATION_PANEL_TOP_Y, heading, "no change was made");
         };
         let Some(last) = spread.curve.last() else {
-            return self.draw_heading(SPREAD_PANEL_TOP_Y, heading, "no host heard of a change");
+            return self.draw_heading(
+                PROPAGATION_PANEL_TOP_Y,
+                heading,
+                "no host heard of a change",
+            );
         };
         self.draw_heading(
-            SPREAD_PANEL_TOP_Y,
+            PROPAGATION_PANEL_TOP_Y,
             heading,
-            &spread.describe_completed_changes(),
+            &spread.describe_changes_reaching_all_hosts(),
         );
         let x = Axis::logarithmic(1.0, last.ms, units::format_millis);
         let y = Axis::linear(100.0, |percent| format!("{percent} %"));
@@ -78,7 +82,7 @@ impl SvgCanvas {
         let mut points = vec![(0.0, 0.0)];
         points.extend((spread.curve.iter()).map(|point| (point.ms, point.share * 100.0)));
         points.push((f64::INFINITY, last.share * 100.0));
-        self.draw_panel(SPREAD_PANEL_TOP_Y, &x, &y, &[("mean", points)]);
+        self.draw_panel(PROPAGATION_PANEL_TOP_Y, &x, &y, &[("mean", points)]);
         for ((share, name), below_top) in HOST_SHARES_SHOWN_IN_PLOT
             .into_iter()
             .zip([176.0, 198.0, 220.0])
@@ -87,7 +91,7 @@ impl SvgCanvas {
                 let label = format!("{name}: {}", units::format_millis(point.ms.max(0.0)));
                 self.draw_text(
                     "mean end",
-                    (PANEL_RIGHT_X - 8.0, SPREAD_PANEL_TOP_Y + below_top),
+                    (PANEL_RIGHT_X - 8.0, PROPAGATION_PANEL_TOP_Y + below_top),
                     &label,
                 );
             }

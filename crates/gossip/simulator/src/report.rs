@@ -1,9 +1,9 @@
 //! The result of a simulation as plain data: how fast changes spread, and the cost.
 //!
-//! The simulation does the measuring, except for the spread of changes: `SpreadRecorder` aggregates
-//! tens of millions of arrivals. The JSON form is part of the command's interface: fields are in
-//! the order of declaration, times are numbers with their unit in the field's name, and events that
-//! did not happen are null.
+//! The simulation does the measuring, except for the spread of changes: `PropagationDelayRecorder`
+//! aggregates tens of millions of arrivals. The JSON form is part of the command's interface:
+//! fields are in the order of declaration, times are numbers with their unit in the field's name,
+//! and events that did not happen are null.
 
 mod spread;
 #[cfg(test)]
@@ -18,24 +18,24 @@ use super::{
     units,
 };
 
-pub use spread::SpreadRecorder;
+pub use spread::PropagationDelayRecorder;
 
 /// Report of one run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Report {
+pub struct SimulationReport {
     /// Settings of the simulation.
     pub settings: RunSettings,
     /// The phases in which the scenario waited for an event, in order.
-    pub phases: Vec<TimedWait>,
+    pub phases: Vec<ScenarioPhaseTiming>,
     /// How fast the changes reached the hosts; `None` if the scenario makes no changes.
-    pub spread: Option<SpreadStats>,
+    pub spread: Option<ChangePropagationStats>,
     /// Traffic over the run, ordered by time.
     pub traffic: Vec<TrafficSample>,
     /// Sums over the whole run.
     pub totals: RunTotals,
 }
 
-impl Report {
+impl SimulationReport {
     /// Returns the report as indented JSON, with a newline at the end. Equal reports give equal
     /// bytes.
     pub fn to_json(&self) -> String {
@@ -84,7 +84,7 @@ impl RunSettings {
 
 /// An event that the scenario waited for, and how long it took.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct TimedWait {
+pub struct ScenarioPhaseTiming {
     /// Description of the event, for people.
     pub name: &'static str,
     /// Virtual seconds until the event; `None` if it did not happen within `limit_s`.
@@ -96,7 +96,7 @@ pub struct TimedWait {
 /// Statistics on how changes spread through the cluster. Arrivals are counted per (change, host)
 /// pair.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct SpreadStats {
+pub struct ChangePropagationStats {
     /// Number of changes.
     pub changes: usize,
     /// Number of hosts that each change must reach: all but the one that made it.
@@ -116,16 +116,16 @@ pub struct SpreadStats {
     pub everywhere_ms: Option<Quantiles>,
     /// The change that took longest to reach half of the hosts; among equals, the one with the
     /// latest last arrival. `None` if there were no changes.
-    pub slowest_change: Option<SlowestChange>,
+    pub slowest_change: Option<SlowestChangePropagation>,
     /// Points of the curve that gives the share of hosts that have received a change, over the time
     /// since the change. The shares are averaged over all changes. The curve starts at a share of
     /// 0, and includes the points at which 50 %, 99 % and 99.9 % are first reached.
     pub curve: Vec<SpreadCurvePoint>,
 }
 
-impl SpreadStats {
+impl ChangePropagationStats {
     /// Describes how many changes have reached every host.
-    pub(super) fn describe_completed_changes(&self) -> String {
+    pub(super) fn describe_changes_reaching_all_hosts(&self) -> String {
         let everywhere = units::format_count(self.changes_everywhere as u64);
         let changes = units::format_count_with_noun(self.changes, "change");
         format!("{everywhere} of {changes} reached all")
@@ -149,7 +149,7 @@ pub struct Quantiles {
 
 /// Arrival times of the change that took longest to reach half of the hosts.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct SlowestChange {
+pub struct SlowestChangePropagation {
     /// The change's number, counting from 0.
     pub change: usize,
     /// Milliseconds until half of the hosts had received the change; `None` if fewer ever did.

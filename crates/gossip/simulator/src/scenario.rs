@@ -9,7 +9,7 @@ use rand_pcg::Pcg64Mcg;
 
 use super::{
     options::{NetworkProfile, Options, Scenario},
-    report::{TimedWait, TrafficSample},
+    report::{ScenarioPhaseTiming, TrafficSample},
     simulated_cluster::{SEED_HOSTS_MAX, SimulatedCluster, instance_id},
 };
 
@@ -22,7 +22,7 @@ const CHURN_INSTANCES: usize = 100;
 /// Maximum number of instances replaced in a deployment.
 const DEPLOYMENT_INSTANCES_MAX: usize = 100;
 /// How long to wait at the end of a scenario for changes that have not reached all hosts.
-const CHANGE_SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
+const CHANGE_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the network profile `partition` splits the cluster, each time for
 /// [`PARTITION_DURATION`].
 const PARTITION_INTERVAL: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ pub(super) fn run(
     cluster: &mut SimulatedCluster,
     options: &Options,
     progress: OnProgress<'_>,
-) -> anyhow::Result<(Vec<TimedWait>, Vec<TrafficSample>)> {
+) -> anyhow::Result<(Vec<ScenarioPhaseTiming>, Vec<TrafficSample>)> {
     let mut run = ScenarioRun {
         cluster,
         options,
@@ -76,7 +76,7 @@ struct ScenarioRun<'a> {
     progress: OnProgress<'a>,
     /// Name of the current phase.
     phase: &'static str,
-    phases: Vec<TimedWait>,
+    phases: Vec<ScenarioPhaseTiming>,
     traffic: Vec<TrafficSample>,
     /// Time of the last traffic sample.
     sampled: Duration,
@@ -155,7 +155,7 @@ impl ScenarioRun<'_> {
         self.cluster.network.crash(last);
         self.phase = "host joins";
         self.cluster.network.restart(last)?;
-        self.wait_for_convergence("a host that starts agrees with all others", 60 * SECOND);
+        self.measure_time_to_convergence("a host that starts agrees with all others", 60 * SECOND);
         Ok(())
     }
 
@@ -179,7 +179,7 @@ impl ScenarioRun<'_> {
             self.cluster.network.restart(host)?;
         }
         self.phase = "rack returns";
-        self.wait_for_convergence("all agree after the rack is back", 2 * time);
+        self.measure_time_to_convergence("all agree after the rack is back", 2 * time);
         Ok(())
     }
 
@@ -200,7 +200,10 @@ impl ScenarioRun<'_> {
             self.advance_virtual_time(delay);
         }
         self.phase = "after the last start";
-        self.wait_for_convergence("all agree after the last start", 2 * CHANGE_SPREAD_TIMEOUT);
+        self.measure_time_to_convergence(
+            "all agree after the last start",
+            2 * CHANGE_PROPAGATION_TIMEOUT,
+        );
         Ok(())
     }
 
@@ -227,12 +230,15 @@ impl ScenarioRun<'_> {
         self.phase = "together again";
         let apart: Vec<usize> = self.cluster.member_count_per_host().collect();
         let event = "the first to see more than its part";
-        self.measure_time_until(event, 2 * CHANGE_SPREAD_TIMEOUT, |cluster| {
+        self.measure_time_until(event, 2 * CHANGE_PROPAGATION_TIMEOUT, |cluster| {
             let mut counts = cluster.member_count_per_host().zip(&apart);
             counts.any(|(members, before)| members > *before)
         });
         self.controls_partitions = false;
-        self.wait_for_convergence("identical digests after that", 4 * CHANGE_SPREAD_TIMEOUT);
+        self.measure_time_to_convergence(
+            "identical digests after that",
+            4 * CHANGE_PROPAGATION_TIMEOUT,
+        );
     }
 
     /// Assigns each host randomly to one of `parts` parts.
@@ -253,14 +259,14 @@ impl ScenarioRun<'_> {
     /// Waits until all changes have reached all hosts, or until a timeout.
     fn wait_until_changes_reach_all(&mut self) {
         self.phase = "the last to hear";
-        let end = self.cluster.elapsed() + CHANGE_SPREAD_TIMEOUT;
+        let end = self.cluster.elapsed() + CHANGE_PROPAGATION_TIMEOUT;
         while self.cluster.elapsed() < end && !self.cluster.watch.borrow().have_all_changes_spread()
         {
             self.advance_virtual_time(SIMULATION_STEP);
         }
     }
 
-    fn wait_for_convergence(&mut self, name: &'static str, limit: Duration) {
+    fn measure_time_to_convergence(&mut self, name: &'static str, limit: Duration) {
         self.measure_time_until(name, limit, SimulatedCluster::has_converged);
     }
 
@@ -278,7 +284,7 @@ impl ScenarioRun<'_> {
             self.advance_virtual_time(SIMULATION_STEP);
             outcome_s = done(self.cluster).then(|| (self.cluster.elapsed() - begin).as_secs_f64());
         }
-        self.phases.push(TimedWait {
+        self.phases.push(ScenarioPhaseTiming {
             name,
             outcome_s,
             limit_s: limit.as_secs_f64(),

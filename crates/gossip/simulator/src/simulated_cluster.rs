@@ -8,16 +8,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{CatalogState, ExpiryPolicy, Now, Port, RecordAuthor, Service, Status, Timestamp};
+use catalog::{
+    CatalogState, Port, RecordAuthor, RecordExpiryPolicy, Service, Status, Timestamp,
+    WallAndMonotonicTime,
+};
 use memberlist::sim::{HostId, Network, NetworkFaults, SentTraffic};
 
 use super::{
     host::{HostSettings, SimulatedHost, WallClock},
-    watch::SpreadTracker,
+    watch::ChangePropagationTracker,
 };
 use cluster_state::{
     member_meta::{self, MemberMeta},
-    replica::Replica,
+    replica::CatalogReplica,
 };
 
 /// Name of every simulated cluster.
@@ -39,7 +42,7 @@ pub(super) struct SimulatedCluster {
     /// The hosts and their links; advances virtual time and injects faults.
     pub(super) network: Network<SimulatedHost>,
     /// Progress of the watched changes.
-    pub(super) watch: Rc<RefCell<SpreadTracker>>,
+    pub(super) watch: Rc<RefCell<ChangePropagationTracker>>,
     /// Bytes sent by each host up to the last call of `take_sent_bytes_per_host`.
     sent_bytes: Vec<u64>,
 }
@@ -103,13 +106,13 @@ impl SimulatedCluster {
         network.set_faults(faults);
 
         let epoch = Timestamp::EPOCH.plus(Duration::from_secs(START_UNIX_SECONDS));
-        let now = Now {
+        let now = WallAndMonotonicTime {
             wall: epoch,
             monotonic: start,
         };
         let mut state = CatalogState::new("", CLUSTER_NAME);
         for id in 0..hosts {
-            state.mark_member_up(&host_name(id), ExpiryPolicy::Membership, now);
+            state.mark_member_up(&host_name(id), RecordExpiryPolicy::Membership, now);
             for service in 0..services {
                 let record = initial_instance(id, service, epoch);
                 state.merge_record(record, RecordAuthor::Own, now)?;
@@ -126,7 +129,9 @@ impl SimulatedCluster {
         let seeds: Rc<[SocketAddr]> = (0..SEED_HOSTS_MAX.min(hosts))
             .map(|id| network.host_addr(id))
             .collect();
-        let watch = Rc::new(RefCell::new(SpreadTracker::new(u32::try_from(hosts - 1)?)));
+        let watch = Rc::new(RefCell::new(ChangePropagationTracker::new(u32::try_from(
+            hosts - 1,
+        )?)));
         for id in 0..hosts {
             let clock = WallClock {
                 start,
@@ -140,7 +145,10 @@ impl SimulatedCluster {
                 watch: watch.clone(),
             };
             let state = &states[usize::from(id >= first)];
-            let replica = Replica::from_existing_state(state.clone_for_host(&host_name(id)), now);
+            let replica = CatalogReplica::from_existing_state(
+                state.clone_with_local_hostname(&host_name(id)),
+                now,
+            );
             let own = (0..services)
                 .map(|service| initial_instance(id, service, epoch))
                 .collect();
@@ -188,7 +196,9 @@ impl SimulatedCluster {
         });
         let record = self.network.application(id).and_then(|host| {
             let snapshot = host.catalog_snapshot();
-            snapshot.service(&snapshot.hostname, instance).cloned()
+            snapshot
+                .instance_by_host_and_id(&snapshot.hostname, instance)
+                .cloned()
         });
         if let Some(record) = record.filter(|_| measure_spread) {
             let mut pending_hosts = vec![false; self.host_count()];
@@ -287,8 +297,8 @@ pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp)
             port: 32_768 + (service % 16_384) as u16,
             service_port: 8000 + (service % 16_384) as u16,
             ip: format!("10.0.{high}.{low}"),
-            access: catalog::PortAccess::Public,
-            claim_state: catalog::ClaimState::Holding,
+            access: catalog::PortReachability::Public,
+            claim_state: catalog::ServicePortOwnership::Holding,
         }]),
         updated: created,
         proxy_mode: "http".into(),

@@ -4,7 +4,7 @@
 //! whether to use them, as only it knows whether the output is a terminal.
 
 use super::{
-    report::{Report, RunTotals, SpreadStats},
+    report::{ChangePropagationStats, RunTotals, SimulationReport},
     units,
 };
 
@@ -18,7 +18,7 @@ const VALUE_COLUMN_WIDTH: usize = 10;
 const MISSING_VALUE_TEXT: &str = "-";
 
 /// Formats the report, with terminal colours if `colours` is set.
-pub fn render_text(report: &Report, colours: bool) -> String {
+pub fn render_text(report: &SimulationReport, colours: bool) -> String {
     let mut table = TextReportWriter {
         text: String::new(),
         colours,
@@ -26,7 +26,7 @@ pub fn render_text(report: &Report, colours: bool) -> String {
     table.write_line(LineStyle::Heading, &report.settings.describe_cluster());
     table.write_line(LineStyle::Plain, &report.settings.describe_run());
     if let Some(spread) = &report.spread {
-        table.write_spread(spread);
+        table.write_propagation_delays(spread);
     }
     if !report.phases.is_empty() {
         table.write_heading("Phase", &["took", "limit"]);
@@ -61,7 +61,7 @@ struct TextReportWriter {
 }
 
 impl TextReportWriter {
-    fn write_spread(&mut self, spread: &SpreadStats) {
+    fn write_propagation_delays(&mut self, spread: &ChangePropagationStats) {
         self.write_heading("Time from a change", &["p50", "p90", "p99", "p99.9", "max"]);
         for (name, quantiles) in [
             ("until a host knows", spread.quantiles_ms),
@@ -76,7 +76,7 @@ impl TextReportWriter {
         }
         let missing = units::format_count(spread.missing);
         let pairs = units::format_count(spread.heard + spread.missing);
-        let reach = spread.describe_completed_changes();
+        let reach = spread.describe_changes_reaching_all_hosts();
         let line = format!("  {reach}; {missing} of {pairs} arrivals missing");
         self.write_line(LineStyle::bad_if(spread.missing > 0), &line);
         if let Some(slowest) = &spread.slowest_change {
@@ -88,7 +88,7 @@ impl TextReportWriter {
         }
     }
 
-    fn write_traffic(&mut self, report: &Report) {
+    fn write_traffic(&mut self, report: &SimulationReport) {
         self.write_heading("Sent by a host", &["mean", "p99", "max"]);
         let mean = units::format_rate(report.totals.mean_bytes_per_host_per_s);
         self.write_row(
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn empty_report_is_formatted() {
-        let report = Report {
+        let report = SimulationReport {
             spread: None,
             phases: Vec::new(),
             traffic: Vec::new(),

@@ -249,7 +249,7 @@ fn options(line: &str) -> Options {
 }
 
 /// Runs a simulation and removes the values that depend on the machine.
-fn report(line: &str) -> Report {
+fn report(line: &str) -> SimulationReport {
     let mut report = simulate(&options(line), &mut |_, _| {}).expect("valid options");
     report.totals.cpu_s = 0.0;
     report.totals.wall_s = 0.0;
@@ -394,7 +394,9 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
     let stopped = instance_id(0, 1);
     let status = |cluster: &SimulatedCluster, host: HostId| {
         let (_, host) = cluster.running_hosts().nth(host).expect("all run");
-        let record = host.catalog_snapshot().service(&host_name(0), &stopped);
+        let record = host
+            .catalog_snapshot()
+            .instance_by_host_and_id(&host_name(0), &stopped);
         record.map(|record| record.status)
     };
     let mut sides = vec![0; HOSTS];

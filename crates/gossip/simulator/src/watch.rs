@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use catalog::{Service, Timestamp};
 use memberlist::sim::HostId;
 
-use super::report::{SpreadRecorder, SpreadStats};
+use super::report::{ChangePropagationStats, PropagationDelayRecorder};
 
 /// A change that has not reached all hosts.
 #[derive(Debug)]
-struct PendingChange {
+struct PropagatingChange {
     number: usize,
     timestamp: Timestamp,
     /// For each host, whether the change has yet to reach it.
@@ -20,24 +20,24 @@ struct PendingChange {
 
 /// Tracks which hosts each measured change has yet to reach, and records the arrival times.
 #[derive(Debug)]
-pub(super) struct SpreadTracker {
+pub(super) struct ChangePropagationTracker {
     /// Changes still spreading, by host name and instance ID.
-    pending: BTreeMap<(String, String), Vec<PendingChange>>,
-    recorder: SpreadRecorder,
+    pending: BTreeMap<(String, String), Vec<PropagatingChange>>,
+    recorder: PropagationDelayRecorder,
 }
 
-impl SpreadTracker {
+impl ChangePropagationTracker {
     /// `hosts_to_reach` is the number of hosts that each change must reach.
     pub(super) fn new(hosts_to_reach: u32) -> Self {
         Self {
             pending: BTreeMap::new(),
-            recorder: SpreadRecorder::new(hosts_to_reach),
+            recorder: PropagationDelayRecorder::new(hosts_to_reach),
         }
     }
 
     /// Returns statistics on how fast the tracked changes reached the hosts.
-    pub(super) fn spread_stats(&self) -> Option<SpreadStats> {
-        self.recorder.spread_stats()
+    pub(super) fn propagation_delay_stats(&self) -> Option<ChangePropagationStats> {
+        self.recorder.propagation_delay_stats()
     }
 
     /// Starts tracking a record that its own host has just written. The record is expected to reach
@@ -53,15 +53,18 @@ impl SpreadTracker {
             return;
         };
         let key = (record.hostname.clone(), record.id.clone());
-        self.pending.entry(key).or_default().push(PendingChange {
-            number,
-            timestamp: record.updated,
-            missing: pending_hosts
-                .iter()
-                .filter(|is_pending| **is_pending)
-                .count(),
-            pending_hosts,
-        });
+        self.pending
+            .entry(key)
+            .or_default()
+            .push(PropagatingChange {
+                number,
+                timestamp: record.updated,
+                missing: pending_hosts
+                    .iter()
+                    .filter(|is_pending| **is_pending)
+                    .count(),
+                pending_hosts,
+            });
     }
 
     /// Records that `record` has arrived in the catalog of `host` at the time `at`.

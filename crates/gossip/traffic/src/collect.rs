@@ -16,16 +16,16 @@ use crate::{HostTrafficHandle, TrafficQuery, TrafficSummary, report::HostTraffic
 
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two traffic summaries. In a large cluster, the minimum is
-/// [`REFRESH_INTERVAL_PER_HOST`] times the number of peers instead. That keeps the CPU load low, as
-/// querying one peer takes less than 0.5 ms of CPU time.
-const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
-const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
+/// [`SUMMARY_REFRESH_INTERVAL_PER_HOST`] times the number of peers instead. That keeps the CPU load
+/// low, as querying one peer takes less than 0.5 ms of CPU time.
+const SUMMARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const SUMMARY_REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 /// Limit on the average bandwidth for the peers' responses, before compression. The refresh
 /// interval grows to stay below it. This also bounds the traffic to the web page, because a summary
 /// is smaller than the responses it is made from.
 const RESPONSE_BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
-const QUERY_WIRE_BYTES: usize = 1000;
+const PEER_QUERY_REQUEST_BYTES: usize = 1000;
 
 /// Each queried member, with its undecoded traffic report or the error.
 pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, PeerRequestError>)>;
@@ -82,7 +82,8 @@ impl ClusterTrafficCollector {
         run_blocking_work(move || {
             let mut own = hour.report(&query);
             own.guests = guests;
-            let refresh = refresh_interval(peers.len(), summary_network_bytes(&own, &peers));
+            let refresh =
+                summary_refresh_interval(peers.len(), bytes_transferred_per_summary(&own, &peers));
             let mut responses = Vec::with_capacity(peers.len() + 1);
             for (member, response) in peers {
                 responses.push((member.name, decode_response(response)));
@@ -95,7 +96,7 @@ impl ClusterTrafficCollector {
                 if responses.iter().any(|(name, _)| *name == host.name) {
                     continue;
                 }
-                if let Some(reason) = missing_calls_reason(host, window_start) {
+                if let Some(reason) = departed_host_missing_stats_reason(host, window_start) {
                     responses.push((host.name.clone(), Err(reason.to_owned())));
                 }
             }
@@ -138,7 +139,10 @@ impl ClusterTrafficCollector {
 
 /// Returns the reason to show for the missing calls of a former member. Returns `None` if that host
 /// cannot have made any calls since `window_start`.
-fn missing_calls_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
+fn departed_host_missing_stats_reason(
+    host: &DepartedHost,
+    window_start: Timestamp,
+) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,
         // Always report a dead host as missing. Its proxy may still serve clients, if only its
@@ -162,22 +166,24 @@ fn decode_response(
 }
 
 /// Returns how many bytes are sent over the network to produce and deliver one summary.
-fn summary_network_bytes(own: &HostTrafficReport, peers: &PeerResponses) -> usize {
+fn bytes_transferred_per_summary(own: &HostTrafficReport, peers: &PeerResponses) -> usize {
     let responses = peers
         .iter()
         .filter_map(|(_, response)| response.as_ref().ok());
     let of_peers: usize = responses
-        .map(|response| response.get().len() + QUERY_WIRE_BYTES)
+        .map(|response| response.get().len() + PEER_QUERY_REQUEST_BYTES)
         .sum();
     // Also count this host's own report, because it reaches the web page as part of each summary.
     of_peers + sys::json::encode(own).len()
 }
 
 /// Returns a refresh interval that keeps summaries cheap, however large the cluster is.
-fn refresh_interval(peers: usize, bytes: usize) -> Duration {
-    let for_processor = REFRESH_INTERVAL_PER_HOST.mul_f64(peers as f64);
+fn summary_refresh_interval(peers: usize, bytes: usize) -> Duration {
+    let for_processor = SUMMARY_REFRESH_INTERVAL_PER_HOST.mul_f64(peers as f64);
     let for_network = Duration::from_secs_f64(bytes as f64 / RESPONSE_BYTES_PER_SECOND_MAX);
-    REFRESH_INTERVAL_MIN.max(for_processor).max(for_network)
+    SUMMARY_REFRESH_INTERVAL_MIN
+        .max(for_processor)
+        .max(for_network)
 }
 
 #[cfg(test)]
@@ -186,7 +192,7 @@ mod tests {
 
     #[test]
     fn large_clusters_refresh_less_often() {
-        let seconds = |peers, bytes| refresh_interval(peers, bytes).as_secs_f64();
+        let seconds = |peers, bytes| summary_refresh_interval(peers, bytes).as_secs_f64();
         assert_eq!(seconds(9, 60_000), 2.0);
         assert_eq!(seconds(100, 110_000), 4.0);
         assert_eq!(seconds(100, 1_000_000), 20.0);
@@ -216,7 +222,11 @@ mod tests {
                 last_heard: Some(time(at)),
                 instances: Vec::new(),
             };
-            assert_eq!(missing_calls_reason(&host, time(100)), expected, "{host:?}");
+            assert_eq!(
+                departed_host_missing_stats_reason(&host, time(100)),
+                expected,
+                "{host:?}"
+            );
         }
     }
 

@@ -10,7 +10,7 @@ use memberlist::Member;
 
 use crate::{
     ClusterTrafficCollector, TrafficQuery, collect::PeerResponses, hour::TrafficHistory,
-    report::HostTrafficReport, table::ServiceRow,
+    report::HostTrafficReport, table::ServiceTrafficRow,
 };
 
 impl ClusterTrafficCollector {
@@ -28,7 +28,7 @@ impl ClusterTrafficCollector {
         }
         let history = history.clone();
         let planning = sys::task::run_blocking_work(move || {
-            let (query, members) = plan_follow_up(&history, query, &peers);
+            let (query, members) = plan_follow_up_traffic_query(&history, query, &peers);
             (query, members, peers)
         });
         let (query, members, mut peers) = planning.await;
@@ -43,7 +43,7 @@ impl ClusterTrafficCollector {
 }
 
 /// Returns the follow-up query and the members to send it to.
-fn plan_follow_up(
+fn plan_follow_up_traffic_query(
     history: &TrafficHistory,
     mut query: TrafficQuery,
     peers: &PeerResponses,
@@ -63,6 +63,6 @@ fn plan_follow_up(
     (query, members)
 }
 
-fn needs_instance_follow_up(row: &ServiceRow, query: &TrafficQuery) -> bool {
+fn needs_instance_follow_up(row: &ServiceTrafficRow, query: &TrafficQuery) -> bool {
     !row.callers.is_empty() && !row.has_errors() && query.instances_of.contains(&row.name)
 }

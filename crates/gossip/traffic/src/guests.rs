@@ -9,13 +9,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use proxy::calls::CallUnit;
+use proxy::calls::CallCountUnit;
 use serde::{Deserialize, Serialize};
 use sys::lock;
 
 use crate::{
-    hour::DataPlaneSample,
-    table::{CallerKind, CallerRow, TrafficTable},
+    hour::DataPlaneTrafficSample,
+    table::{CallerKind, CallerTrafficRow, TrafficTable},
 };
 
 /// Calls of a guest to one service. This is a wire format: JSON keys may be added, but never
@@ -26,7 +26,7 @@ pub struct GuestServiceCalls {
     /// Name of the service.
     pub service: String,
     /// Whether the calls are requests or connections.
-    pub unit: CallUnit,
+    pub unit: CallCountUnit,
     /// Number of calls since the last report.
     pub total: u32,
     /// Connections that are open now.
@@ -34,7 +34,7 @@ pub struct GuestServiceCalls {
 }
 
 /// Builds a guest's report from one sample of its proxy.
-pub(crate) fn guest_calls_from_sample(sample: &DataPlaneSample) -> Vec<GuestServiceCalls> {
+pub(crate) fn guest_calls_from_sample(sample: &DataPlaneTrafficSample) -> Vec<GuestServiceCalls> {
     let mut both = sample.calls.clone();
     both.merge_rows(sample.open.rows());
     let count = |sum: u64| u32::try_from(sum).unwrap_or(u32::MAX);
@@ -61,7 +61,7 @@ pub(crate) struct GuestReports {
 
 impl GuestReports {
     /// Moves the reported calls into a sample.
-    pub(crate) fn drain_into_sample(&mut self, sample: &mut DataPlaneSample) {
+    pub(crate) fn drain_into_sample(&mut self, sample: &mut DataPlaneTrafficSample) {
         sample
             .calls
             .merge_rows(std::mem::take(&mut self.calls).rows());
@@ -104,7 +104,7 @@ impl GuestTrafficRecorder {
 
     /// Records the calls and open connections that the guest has reported.
     pub fn record_report(&self, report: &[GuestServiceCalls]) {
-        let caller = |total: u32, open: u32| CallerRow {
+        let caller = |total: u32, open: u32| CallerTrafficRow {
             kind: CallerKind::Host,
             name: self.name.clone(),
             guest: true,
@@ -142,13 +142,13 @@ mod tests {
     fn calls_count_once_and_open_connections_while_the_guest_lasts() {
         let reports = Arc::<Mutex<GuestReports>>::default();
         let read = || {
-            let mut sample = DataPlaneSample::default();
+            let mut sample = DataPlaneTrafficSample::default();
             lock(&reports).drain_into_sample(&mut sample);
             sample
         };
         let calls = |total, open| GuestServiceCalls {
             service: "db".to_owned(),
-            unit: CallUnit::Connections,
+            unit: CallCountUnit::Connections,
             total,
             open,
         };

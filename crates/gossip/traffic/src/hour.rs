@@ -10,7 +10,7 @@ use crate::{
         HostTrafficReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, TrafficQuery,
         round_to_significant_digits,
     },
-    table::{ServiceRow, TrafficTable},
+    table::{ServiceTrafficRow, TrafficTable},
 };
 
 /// Maximum memory for all time slices of a history, in bytes. Beyond it, the oldest slices are
@@ -53,7 +53,7 @@ struct TimeSlice {
 
 /// Result of reading all data planes once.
 #[derive(Debug, Default)]
-pub(crate) struct DataPlaneSample {
+pub(crate) struct DataPlaneTrafficSample {
     /// Calls since the previous sample, without open connections.
     pub(crate) calls: TrafficTable,
     pub(crate) open: TrafficTable,
@@ -90,7 +90,7 @@ impl TrafficHistory {
         }
     }
 
-    pub(crate) fn add_sample(&mut self, at: Instant, sample: DataPlaneSample) {
+    pub(crate) fn add_sample(&mut self, at: Instant, sample: DataPlaneTrafficSample) {
         let length = at - std::mem::replace(&mut self.end, at);
         (self.open, self.last_error) = (sample.open.into(), sample.error);
         let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
@@ -135,7 +135,7 @@ impl TrafficHistory {
     pub(crate) fn report(&self, query: &TrafficQuery) -> HostTrafficReport {
         let window = Duration::from_secs(query.window_seconds);
         let service = query.service.as_ref();
-        let is_wanted = |row: &&ServiceRow| service.is_none_or(|name| *name == row.name);
+        let is_wanted = |row: &&ServiceTrafficRow| service.is_none_or(|name| *name == row.name);
         let (mut table, mut observed) = (TrafficTable::default(), Duration::ZERO);
         let mut without_instances = Duration::ZERO;
         table.merge_rows(self.open.rows().iter().filter(is_wanted));
@@ -148,7 +148,7 @@ impl TrafficHistory {
                     without_instances += slice.length;
                 }
             }
-            for (step, weight) in overlapped_curve_steps(age, slice.length) {
+            for (step, weight) in overlapped_rate_curve_steps(age, slice.length) {
                 for row in rows() {
                     let curve = &mut table.row_or_insert(&row.name, row.unit).curve;
                     curve.resize(RATE_CURVE_POINTS, 0.0);
@@ -187,7 +187,10 @@ impl TrafficHistory {
 /// Returns the index of each step of the rate curve that a time slice overlaps, with a weight.
 /// Multiplying the slice's call count by the weight gives the calls per second that it adds to the
 /// step.
-fn overlapped_curve_steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
+fn overlapped_rate_curve_steps(
+    age: Duration,
+    length: Duration,
+) -> impl Iterator<Item = (usize, f32)> {
     let ages = (0..).map(|number| RATE_CURVE_STEP * number);
     let steps = (0..RATE_CURVE_POINTS).rev().zip(ages);
     steps.filter_map(move |(step, end)| {
@@ -201,10 +204,10 @@ fn overlapped_curve_steps(age: Duration, length: Duration) -> impl Iterator<Item
 
 #[cfg(test)]
 mod tests {
-    use proxy::calls::CallUnit;
+    use proxy::calls::CallCountUnit;
 
     use super::*;
-    use crate::table::{CallerRow, InstanceRow};
+    use crate::table::{CallerTrafficRow, InstanceTrafficRow};
 
     /// Records `total` calls of one caller to each service after `seconds`.
     fn record(
@@ -214,15 +217,15 @@ mod tests {
         caller: &str,
         total: u64,
     ) {
-        let mut sample = DataPlaneSample::default();
+        let mut sample = DataPlaneTrafficSample::default();
         for service in services {
             sample
                 .calls
-                .row_or_insert(service, CallUnit::Requests)
-                .merge_caller_row(&CallerRow {
+                .row_or_insert(service, CallCountUnit::Requests)
+                .merge_caller_row(&CallerTrafficRow {
                     name: caller.to_owned(),
                     total,
-                    ..CallerRow::default()
+                    ..CallerTrafficRow::default()
                 });
         }
         hour.add_sample(hour.end + Duration::from_secs_f64(seconds), sample);
@@ -271,13 +274,14 @@ mod tests {
     fn many_instances_shorten_only_their_own_time() {
         let mut hour = TrafficHistory::new(Instant::now());
         for _ in 0..60 {
-            let mut sample = DataPlaneSample::default();
-            let row = sample.calls.row_or_insert("web", CallUnit::Requests);
-            row.instances.extend((0..500).map(|number| InstanceRow {
-                id: format!("{number:01000}"),
-                total: 1,
-                ..InstanceRow::default()
-            }));
+            let mut sample = DataPlaneTrafficSample::default();
+            let row = sample.calls.row_or_insert("web", CallCountUnit::Requests);
+            row.instances
+                .extend((0..500).map(|number| InstanceTrafficRow {
+                    id: format!("{number:01000}"),
+                    total: 1,
+                    ..InstanceTrafficRow::default()
+                }));
             hour.add_sample(hour.end + Duration::from_secs(10), sample);
         }
         assert_eq!(report(&hour, 600).services[0].instances, []);

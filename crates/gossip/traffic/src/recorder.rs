@@ -8,15 +8,15 @@ use std::{
 };
 
 use catalog::Snapshot;
-use discovery::{CallerIndex, CallerKey, DiscoveryStatus};
+use discovery::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup, DiscoveryStatus};
 use proxy::{
     calls::{
-        CallSource, CallUnit, CounterReadContext, Histogram, InstanceCallCounts, SourceCallCounts,
-        UndetectableErrors,
+        CallCountUnit, CallCounterReadContext, CallCountsFromClient, CallSource, Histogram,
+        InstanceCallCounts, UndetectableErrorKinds,
     },
     plane::PlaneReports,
 };
-use routes::{Routes, RoutingView};
+use routes::{CatalogWithRoutes, Routes};
 use sys::lock;
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -25,8 +25,8 @@ use tokio::{
 
 use crate::{
     guests::{self, GuestServiceCalls, GuestTrafficRecorder},
-    hour::{DataPlaneSample, TrafficHistory},
-    table::{CallerKind, CallerRow, InstanceRow},
+    hour::{DataPlaneTrafficSample, TrafficHistory},
+    table::{CallerKind, CallerTrafficRow, InstanceTrafficRow},
     totals::{ServiceTotals, TotalsByService},
 };
 
@@ -62,7 +62,7 @@ pub struct HostTrafficHandle {
 #[derive(Debug)]
 pub struct TrafficRecorder {
     /// The published view, which contains the catalog and the routes.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Discovery's view of this host's containers, used to identify callers.
     pub sources_rx: watch::Receiver<DiscoveryStatus>,
     /// Handle for reading the call counters of this host's data planes.
@@ -86,14 +86,14 @@ impl Default for HostTrafficHandle {
 impl HostTrafficHandle {
     /// Returns each service's counts up to the last sample, and requests a new sample.
     pub fn call_totals_by_service(&self, routes: &Routes) -> BTreeMap<String, ServiceTotals> {
-        self.request_sample();
+        self.request_traffic_sample();
         let mut totals = lock(&self.totals).clone();
-        totals.add_idle_services(routes);
+        totals.add_zero_totals_for_routed_services(routes);
         totals.0
     }
 
     /// Requests a new sample.
-    pub fn request_sample(&self) {
+    pub fn request_traffic_sample(&self) {
         self.wanted.notify_one();
     }
 
@@ -127,7 +127,7 @@ impl HostTrafficHandle {
     async fn wait_for_sample(&self, within: Duration) {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
-        self.request_sample();
+        self.request_traffic_sample();
         // Wait for a sample that began after this request. An earlier one would miss the latest
         // calls.
         let reading = hour_rx.wait_for(|hour| hour.end >= requested);
@@ -147,7 +147,7 @@ impl TrafficRecorder {
                 .borrow()
                 .containers
                 .has_host_network_container();
-            let reading = CounterReadContext {
+            let reading = CallCounterReadContext {
                 routes: &view.routes,
                 has_host_network,
             };
@@ -156,12 +156,12 @@ impl TrafficRecorder {
             let calls = counts.calls;
             // The view may have changed while sampling.
             let newest = self.views_rx.borrow().clone();
-            lock(&traffic.totals).add_sample(&calls, &newest.routes);
+            lock(&traffic.totals).add_call_counts(&calls, &newest.routes);
             let containers = self.wait_for_new_caller_containers(&calls, &unnamed).await;
             unnamed = unidentified_callers(&calls, &containers);
-            let mut sample = DataPlaneSample {
+            let mut sample = DataPlaneTrafficSample {
                 error,
-                ..build_sample(&calls, &containers, &view.catalog.hostname)
+                ..group_calls_into_traffic_sample(&calls, &containers, &view.catalog.hostname)
             };
             for calls in counts.instances {
                 add_instance_calls_to_sample(&mut sample, calls, &newest.catalog);
@@ -186,9 +186,9 @@ impl TrafficRecorder {
     /// last sample, so they are not new containers.
     async fn wait_for_new_caller_containers(
         &mut self,
-        calls: &[SourceCallCounts],
-        unnamed: &BTreeSet<CallerKey>,
-    ) -> Arc<CallerIndex> {
+        calls: &[CallCountsFromClient],
+        unnamed: &BTreeSet<CallerIpOrCgroup>,
+    ) -> Arc<ContainerIndexByIpAndCgroup> {
         let named = self.sources_rx.wait_for(|sources| {
             unidentified_callers(calls, &sources.containers).is_subset(unnamed)
         });
@@ -233,7 +233,7 @@ impl TrafficRecorder {
     }
 }
 
-fn caller_name(source: CallSource, containers: &CallerIndex) -> Option<&str> {
+fn caller_name(source: CallSource, containers: &ContainerIndexByIpAndCgroup) -> Option<&str> {
     match source {
         CallSource::Address { ip, connected } => containers.service_name_at(ip, connected),
         CallSource::ControlGroup(id) => containers.name_by_cgroup(id),
@@ -242,35 +242,35 @@ fn caller_name(source: CallSource, containers: &CallerIndex) -> Option<&str> {
 }
 
 fn unidentified_callers(
-    calls: &[SourceCallCounts],
-    containers: &CallerIndex,
-) -> BTreeSet<CallerKey> {
+    calls: &[CallCountsFromClient],
+    containers: &ContainerIndexByIpAndCgroup,
+) -> BTreeSet<CallerIpOrCgroup> {
     let sources = calls.iter().map(|calls| calls.source);
     let unnamed = sources.filter(|source| caller_name(*source, containers).is_none());
     let origins = unnamed.filter_map(|source| match source {
-        CallSource::Address { ip, .. } => Some(CallerKey::Address(ip)),
-        CallSource::ControlGroup(id) => Some(CallerKey::ControlGroup(id)),
+        CallSource::Address { ip, .. } => Some(CallerIpOrCgroup::Address(ip)),
+        CallSource::ControlGroup(id) => Some(CallerIpOrCgroup::ControlGroup(id)),
         CallSource::Unknown | CallSource::Host => None,
     });
     origins.collect()
 }
 
-fn empty_caller_row(kind: CallerKind, name: &str) -> CallerRow {
-    CallerRow {
+fn empty_caller_row(kind: CallerKind, name: &str) -> CallerTrafficRow {
+    CallerTrafficRow {
         kind,
         name: name.to_owned(),
-        ..CallerRow::default()
+        ..CallerTrafficRow::default()
     }
 }
 
 /// Groups call counts by service and caller. Calls since the last sample go into the sample's
 /// `calls` table. Open connections and waiting requests go into its `open` table.
-fn build_sample(
-    calls: &[SourceCallCounts],
-    containers: &CallerIndex,
+fn group_calls_into_traffic_sample(
+    calls: &[CallCountsFromClient],
+    containers: &ContainerIndexByIpAndCgroup,
     host: &str,
-) -> DataPlaneSample {
-    let mut sample = DataPlaneSample::default();
+) -> DataPlaneTrafficSample {
+    let mut sample = DataPlaneTrafficSample::default();
     for calls in calls {
         let (kind, name) = match caller_name(calls.source, containers) {
             Some(service) => (CallerKind::Service, service),
@@ -279,7 +279,7 @@ fn build_sample(
         };
         if calls.open > 0 {
             let row = sample.open.row_or_insert(&calls.service, calls.unit);
-            row.merge_caller_row(&CallerRow {
+            row.merge_caller_row(&CallerTrafficRow {
                 open: calls.open,
                 ..empty_caller_row(kind, name)
             });
@@ -291,16 +291,16 @@ fn build_sample(
         }
         if calls.total > 0 || calls.errors > 0 {
             let row = sample.calls.row_or_insert(&calls.service, calls.unit);
-            row.merge_caller_row(&CallerRow {
+            row.merge_caller_row(&CallerTrafficRow {
                 total: calls.total,
                 errors: calls.errors,
                 ..empty_caller_row(kind, name)
             });
             row.unseen.add(calls.unseen);
-            if calls.unseen == UndetectableErrors::ALL_KERNEL_PLANE_ERRORS {
+            if calls.unseen == UndetectableErrorKinds::ANY_ERROR_IN_KERNEL_PLANE {
                 row.unobserved += calls.total;
             }
-        } else if calls.unseen != UndetectableErrors::NONE {
+        } else if calls.unseen != UndetectableErrorKinds::NONE {
             // Even without new calls, record which kinds of errors cannot be detected: they may
             // affect an open connection or a closed port.
             let row = sample.open.row_or_insert(&calls.service, calls.unit);
@@ -315,22 +315,22 @@ fn build_sample(
 }
 
 fn add_instance_calls_to_sample(
-    sample: &mut DataPlaneSample,
+    sample: &mut DataPlaneTrafficSample,
     calls: InstanceCallCounts,
     catalog: &Snapshot,
 ) {
     let name = calls.name;
-    let unit = CallUnit::default();
+    let unit = CallCountUnit::default();
     // The record of a removed instance is kept for hours, so its version is still known.
-    let record = catalog.service(&name.host, &name.id);
+    let record = catalog.instance_by_host_and_id(&name.host, &name.id);
     let version = record.map_or("", |record| record.image_tag());
-    let mut row = InstanceRow {
+    let mut row = InstanceTrafficRow {
         host: name.host,
         id: name.id,
         version: version.to_owned(),
         waiting: calls.waiting.count(),
         latency: calls.waiting,
-        ..InstanceRow::default()
+        ..InstanceTrafficRow::default()
     };
     if row.latency != Histogram::default() {
         sample
@@ -372,18 +372,18 @@ mod tests {
     impl PlaneCounters for Plane {
         fn take_call_counts<'a>(
             &'a self,
-            _: CounterReadContext<'a>,
+            _: CallCounterReadContext<'a>,
         ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
             Box::pin(async {
                 sleep(self.takes).await;
                 self.readings.fetch_add(1, Relaxed);
                 let connected = std::time::SystemTime::UNIX_EPOCH;
                 let ip = [10, 0, 0, 9].into();
-                let calls = vec![SourceCallCounts {
+                let calls = vec![CallCountsFromClient {
                     source: CallSource::Address { ip, connected },
                     total: 1,
                     open: 1,
-                    ..SourceCallCounts::default()
+                    ..CallCountsFromClient::default()
                 }];
                 Ok(CallCountsSample {
                     calls,
@@ -397,7 +397,7 @@ mod tests {
         let (traffic, readings) = (HostTrafficHandle::default(), Arc::<AtomicU64>::default());
         let sources_tx = watch::Sender::new(DiscoveryStatus::default());
         let recorder = TrafficRecorder {
-            views_rx: watch::channel(Arc::new(RoutingView::empty("here", "lab"))).1,
+            views_rx: watch::channel(Arc::new(CatalogWithRoutes::empty("here", "lab"))).1,
             sources_rx: sources_tx.subscribe(),
             planes: PlaneReports::default(),
             member_tx: None,
@@ -426,12 +426,12 @@ mod tests {
             (requested.elapsed(), report.seconds),
             (Duration::ZERO, 95.0)
         );
-        let expected = CallerRow {
+        let expected = CallerTrafficRow {
             kind: CallerKind::Host,
             name: "here".to_owned(),
             total: 11,
             open: 1,
-            ..CallerRow::default()
+            ..CallerTrafficRow::default()
         };
         assert_eq!(report.services[0].callers, [expected]);
     }

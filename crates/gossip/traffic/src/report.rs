@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::table::ServiceRow;
+use crate::table::ServiceTrafficRow;
 
 /// The time windows that a summary can cover, as (name, seconds). There are only a few, so that API
 /// clients can share cached summaries.
@@ -49,7 +49,7 @@ pub(crate) struct HostTrafficReport {
     pub(crate) instance_seconds: Option<f64>,
     /// Reason why a data plane cannot be read.
     pub(crate) trouble: Option<String>,
-    pub(crate) services: Vec<ServiceRow>,
+    pub(crate) services: Vec<ServiceTrafficRow>,
     /// Names of the guests currently connected to the host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) guests: Vec<String>,

@@ -7,13 +7,13 @@ use std::{
 };
 
 use catalog::Timestamp;
-use proxy::calls::{CallUnit, Histogram};
+use proxy::calls::{CallCountUnit, Histogram};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     report::{HostTrafficReport, RATE_CURVE_POINTS, RATE_CURVE_STEP, round_to_significant_digits},
-    table::{CallerKind, CallerRow, InstanceRow, ServiceRow, TrafficTable},
+    table::{CallerKind, CallerTrafficRow, InstanceTrafficRow, ServiceTrafficRow, TrafficTable},
 };
 
 /// Minimum share and number of errors at which a service, version or instance counts as failing.
@@ -71,7 +71,7 @@ pub struct ServiceTraffic {
     /// Name of the service.
     pub name: String,
     /// Whether the service's calls are requests or connections.
-    pub unit: CallUnit,
+    pub unit: CallCountUnit,
     /// Number of calls.
     pub total: u64,
     /// Calls per second.
@@ -213,8 +213,8 @@ impl TrafficSummary {
                 }
             }
         }
-        let service = |row: &ServiceRow| {
-            let rate = |caller: &CallerRow| rates[&(&*row.name, caller.kind, &*caller.name)];
+        let service = |row: &ServiceTrafficRow| {
+            let rate = |caller: &CallerTrafficRow| rates[&(&*row.name, caller.kind, &*caller.name)];
             let mut service = ServiceTraffic::from_row(row, rate);
             service.add_instances(&row.instances, |instance| {
                 instance_rates[&(&*row.name, instance.sort_key())]
@@ -242,11 +242,11 @@ impl HostTrafficCoverage {
         // Report missing latencies only if some callers are unknown. The data planes that cannot
         // measure latency are exactly those that cannot identify callers. On any other data plane,
         // a missing latency just means that the response has not begun yet.
-        let is_untimed = |row: &ServiceRow| {
-            let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
+        let is_untimed = |row: &ServiceTrafficRow| {
+            let is_unknown = |caller: &CallerTrafficRow| caller.kind == CallerKind::Unknown;
             let has_unknown =
                 row.sum_over_callers(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
-            row.unit == CallUnit::Requests && has_unknown && row.latency.count() == 0
+            row.unit == CallCountUnit::Requests && has_unknown && row.latency.count() == 0
         };
         Self {
             name: name.clone(),
@@ -261,7 +261,7 @@ impl HostTrafficCoverage {
 }
 
 impl ServiceTraffic {
-    fn from_row(row: &ServiceRow, rate: impl Fn(&CallerRow) -> f64) -> Self {
+    fn from_row(row: &ServiceTrafficRow, rate: impl Fn(&CallerTrafficRow) -> f64) -> Self {
         let (total, errors) = (
             row.sum_over_callers(|caller| caller.total),
             row.sum_over_callers(|caller| caller.errors),
@@ -290,7 +290,7 @@ impl ServiceTraffic {
             per_second: round_to_significant_digits(row.callers.iter().map(rate).sum(), 4),
             errors,
             error_share,
-            failing: is_failing(errors, error_share),
+            failing: exceeds_error_thresholds(errors, error_share),
             unseen_errors: row.unseen.descriptions(),
             waiting: row.waiting,
             open: row.sum_over_callers(|caller| caller.open),
@@ -306,8 +306,12 @@ impl ServiceTraffic {
         }
     }
 
-    fn add_instances(&mut self, rows: &[InstanceRow], rate: impl Fn(&InstanceRow) -> f64) {
-        let mut versions = BTreeMap::<&str, (InstanceRow, f64)>::new();
+    fn add_instances(
+        &mut self,
+        rows: &[InstanceTrafficRow],
+        rate: impl Fn(&InstanceTrafficRow) -> f64,
+    ) {
+        let mut versions = BTreeMap::<&str, (InstanceTrafficRow, f64)>::new();
         for row in rows {
             let (sum, sum_of_rates) = versions.entry(&row.version).or_default();
             sum.merge_counts(row);
@@ -332,7 +336,7 @@ impl ServiceTraffic {
 }
 
 impl InstanceTraffic {
-    fn from_row(row: &InstanceRow, rate: f64) -> Self {
+    fn from_row(row: &InstanceTrafficRow, rate: f64) -> Self {
         let error_share = error_share(row.errors, row.total, row.unobserved);
         Self {
             host: row.host.clone(),
@@ -344,7 +348,7 @@ impl InstanceTraffic {
             error_share,
             p50_ms: latency_quantile_ms(&row.latency, 0.5),
             p99_ms: latency_quantile_ms(&row.latency, 0.99),
-            failing: is_failing(row.errors, error_share),
+            failing: exceeds_error_thresholds(row.errors, error_share),
             waiting: row.waiting,
         }
     }
@@ -358,7 +362,7 @@ fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
     (observed > 0).then(|| round_to_significant_digits(errors as f64 / observed as f64, 4))
 }
 
-fn is_failing(errors: u64, share: Option<f64>) -> bool {
+fn exceeds_error_thresholds(errors: u64, share: Option<f64>) -> bool {
     errors >= FAILING_ERROR_COUNT_MIN && share.is_some_and(|share| share >= FAILING_ERROR_SHARE_MIN)
 }
 
@@ -425,7 +429,11 @@ mod tests {
             (5, 0, 0, Some(1.0), true),
         ] {
             assert_eq!(error_share(errors, total, unobserved), share);
-            assert_eq!(is_failing(errors, share), fails, "{errors} of {total}");
+            assert_eq!(
+                exceeds_error_thresholds(errors, share),
+                fails,
+                "{errors} of {total}"
+            );
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! The rows are also sent between agents as JSON, so keys may be added, but never changed.
 
-use proxy::calls::{CallUnit, Histogram, UndetectableErrors};
+use proxy::calls::{CallCountUnit, Histogram, UndetectableErrorKinds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,22 +12,22 @@ const ALLOCATION_OVERHEAD_BYTES: usize = 24;
 
 /// Traffic rows, one per service, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct TrafficTable(Vec<ServiceRow>);
+pub(crate) struct TrafficTable(Vec<ServiceTrafficRow>);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ServiceRow {
+pub(crate) struct ServiceTrafficRow {
     pub(crate) name: String,
-    pub(crate) unit: CallUnit,
+    pub(crate) unit: CallCountUnit,
     pub(crate) latency: Histogram,
     /// Call counts per caller, sorted by the caller's kind and name.
-    pub(crate) callers: Vec<CallerRow>,
+    pub(crate) callers: Vec<CallerTrafficRow>,
     /// Calls per second over the last ten minutes, oldest first. Only set in a host's response to a
     /// traffic query.
     pub(crate) curve: Vec<f32>,
     /// Kinds of errors that the data planes cannot detect. Older agents do not send this field.
-    #[serde(default = "default_undetectable_errors")]
-    pub(crate) unseen: UndetectableErrors,
+    #[serde(default = "undetectable_errors_of_older_agent")]
+    pub(crate) unseen: UndetectableErrorKinds,
     /// Calls for which the data planes cannot see errors at all.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) unobserved: u64,
@@ -37,12 +37,12 @@ pub(crate) struct ServiceRow {
     pub(crate) waiting: u64,
     /// Call counts per instance, sorted by host, ID and version.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) instances: Vec<InstanceRow>,
+    pub(crate) instances: Vec<InstanceTrafficRow>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct InstanceRow {
+pub(crate) struct InstanceTrafficRow {
     pub(crate) host: String,
     pub(crate) id: String,
     pub(crate) version: String,
@@ -55,8 +55,8 @@ pub(crate) struct InstanceRow {
     pub(crate) latency: Histogram,
 }
 
-fn default_undetectable_errors() -> UndetectableErrors {
-    UndetectableErrors::UNCOUNTED_BY_OLDER_AGENT
+fn undetectable_errors_of_older_agent() -> UndetectableErrorKinds {
+    UndetectableErrorKinds::UNCOUNTED_BY_OLDER_AGENT
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -65,7 +65,7 @@ fn is_zero(count: &u64) -> bool {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CallerRow {
+pub(crate) struct CallerTrafficRow {
     pub(crate) kind: CallerKind,
     pub(crate) name: String,
     /// Whether the calling host is a guest. This is a flag rather than a new [`CallerKind`],
@@ -105,26 +105,30 @@ pub enum CallerKind {
 }
 
 impl TrafficTable {
-    pub(crate) fn rows(&self) -> &[ServiceRow] {
+    pub(crate) fn rows(&self) -> &[ServiceTrafficRow] {
         &self.0
     }
 
-    pub(crate) fn into_rows(self) -> Vec<ServiceRow> {
+    pub(crate) fn into_rows(self) -> Vec<ServiceTrafficRow> {
         self.0
     }
 
     /// Returns the row of a service, inserting an empty row if there is none.
-    pub(crate) fn row_or_insert(&mut self, name: &str, unit: CallUnit) -> &mut ServiceRow {
+    pub(crate) fn row_or_insert(
+        &mut self,
+        name: &str,
+        unit: CallCountUnit,
+    ) -> &mut ServiceTrafficRow {
         let position = self.0.binary_search_by(|row| row.name.as_str().cmp(name));
-        let row = find_or_insert(&mut self.0, position, || ServiceRow {
+        let row = find_or_insert(&mut self.0, position, || ServiceTrafficRow {
             name: name.to_owned(),
-            ..ServiceRow::default()
+            ..ServiceTrafficRow::default()
         });
         row.unit = row.unit.max(unit);
         row
     }
 
-    pub(crate) fn merge_rows<'a>(&mut self, rows: impl IntoIterator<Item = &'a ServiceRow>) {
+    pub(crate) fn merge_rows<'a>(&mut self, rows: impl IntoIterator<Item = &'a ServiceTrafficRow>) {
         for other in rows {
             let row = self.row_or_insert(&other.name, other.unit);
             row.latency.add(&other.latency);
@@ -148,7 +152,10 @@ impl TrafficTable {
     }
 
     /// Removes the per-instance rows of every service for which `is_wanted` returns `false`.
-    pub(crate) fn retain_instance_rows_for(&mut self, is_wanted: impl Fn(&ServiceRow) -> bool) {
+    pub(crate) fn retain_instance_rows_for(
+        &mut self,
+        is_wanted: impl Fn(&ServiceTrafficRow) -> bool,
+    ) {
         for row in self.0.iter_mut().filter(|row| !is_wanted(row)) {
             row.instances = Vec::new();
         }
@@ -159,7 +166,7 @@ impl TrafficTable {
         let instances = self.0.iter().flat_map(|row| &row.instances);
         let bytes = instances.map(|row| {
             let texts = row.host.capacity() + row.id.capacity() + row.version.capacity();
-            size_of::<InstanceRow>()
+            size_of::<InstanceTrafficRow>()
                 + texts
                 + row.latency.heap_bytes()
                 + 5 * ALLOCATION_OVERHEAD_BYTES
@@ -170,30 +177,30 @@ impl TrafficTable {
     /// Heap memory used by the table, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         let text = |text: &String| text.capacity() + ALLOCATION_OVERHEAD_BYTES;
-        let row = |row: &ServiceRow| {
+        let row = |row: &ServiceTrafficRow| {
             let names: usize = row.callers.iter().map(|caller| text(&caller.name)).sum();
-            let callers = row.callers.capacity() * size_of::<CallerRow>();
+            let callers = row.callers.capacity() * size_of::<CallerTrafficRow>();
             text(&row.name)
                 + names
                 + callers
                 + row.latency.heap_bytes()
                 + 2 * ALLOCATION_OVERHEAD_BYTES
         };
-        self.0.capacity() * size_of::<ServiceRow>()
+        self.0.capacity() * size_of::<ServiceTrafficRow>()
             + self.0.iter().map(row).sum::<usize>()
             + self.instance_rows_heap_bytes()
     }
 }
 
-impl ServiceRow {
-    pub(crate) fn merge_caller_row(&mut self, other: &CallerRow) {
+impl ServiceTrafficRow {
+    pub(crate) fn merge_caller_row(&mut self, other: &CallerTrafficRow) {
         let position = self
             .callers
             .binary_search_by(|row| (row.kind, &row.name).cmp(&(other.kind, &other.name)));
-        let row = find_or_insert(&mut self.callers, position, || CallerRow {
+        let row = find_or_insert(&mut self.callers, position, || CallerTrafficRow {
             kind: other.kind,
             name: other.name.clone(),
-            ..CallerRow::default()
+            ..CallerTrafficRow::default()
         });
         row.guest |= other.guest;
         row.total = row.total.saturating_add(other.total);
@@ -201,15 +208,15 @@ impl ServiceRow {
         row.open = row.open.saturating_add(other.open);
     }
 
-    pub(crate) fn merge_instance_row(&mut self, other: &InstanceRow) {
+    pub(crate) fn merge_instance_row(&mut self, other: &InstanceTrafficRow) {
         let position = self
             .instances
             .binary_search_by(|row| row.sort_key().cmp(&other.sort_key()));
-        let row = find_or_insert(&mut self.instances, position, || InstanceRow {
+        let row = find_or_insert(&mut self.instances, position, || InstanceTrafficRow {
             host: other.host.clone(),
             id: other.id.clone(),
             version: other.version.clone(),
-            ..InstanceRow::default()
+            ..InstanceTrafficRow::default()
         });
         row.merge_counts(other);
     }
@@ -219,7 +226,7 @@ impl ServiceRow {
     }
 
     /// Returns the sum of one counter over all callers.
-    pub(crate) fn sum_over_callers(&self, counter: impl Fn(&CallerRow) -> u64) -> u64 {
+    pub(crate) fn sum_over_callers(&self, counter: impl Fn(&CallerTrafficRow) -> u64) -> u64 {
         self.callers
             .iter()
             .map(counter)
@@ -227,7 +234,7 @@ impl ServiceRow {
     }
 }
 
-impl InstanceRow {
+impl InstanceTrafficRow {
     /// The row's sort key. It includes the version, because a static instance may keep its ID
     /// across versions.
     pub(crate) fn sort_key(&self) -> [&str; 3] {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use proxy::calls::SourceCallCounts;
+use proxy::calls::CallCountsFromClient;
 use routes::Routes;
 
 /// Maximum number of services for which totals are kept.
@@ -26,7 +26,7 @@ pub(crate) struct TotalsByService(pub(crate) BTreeMap<String, ServiceTotals>);
 impl TotalsByService {
     /// Adds the call counts of one sample. Forgets the services that neither appear in the sample
     /// nor have a route.
-    pub(crate) fn add_sample(&mut self, reading: &[SourceCallCounts], routes: &Routes) {
+    pub(crate) fn add_call_counts(&mut self, reading: &[CallCountsFromClient], routes: &Routes) {
         let mut current: HashSet<_> = routed_services(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));
         self.0.retain(|name, _| current.contains(name.as_str()));
@@ -40,7 +40,7 @@ impl TotalsByService {
 
     /// Adds zero counts for routed services without calls. Otherwise a service's error metric would
     /// start at its first error, and monitoring would not see that error as an increase.
-    pub(crate) fn add_idle_services(&mut self, routes: &Routes) {
+    pub(crate) fn add_zero_totals_for_routed_services(&mut self, routes: &Routes) {
         for name in routed_services(routes) {
             self.get_or_insert_within_limit(name);
         }
@@ -70,11 +70,11 @@ mod tests {
     fn service_has_a_total_from_its_route_until_it_is_forgotten() {
         let (mut totals, mut routes) = (TotalsByService::default(), Routes::default());
         let service = "web".to_owned();
-        let failed = [SourceCallCounts {
+        let failed = [CallCountsFromClient {
             service: service.clone(),
             total: 2,
             errors: 1,
-            ..SourceCallCounts::default()
+            ..CallCountsFromClient::default()
         }];
         routes.by_port.insert(
             80,
@@ -84,11 +84,11 @@ mod tests {
             }
             .into(),
         );
-        totals.add_idle_services(&routes);
+        totals.add_zero_totals_for_routed_services(&routes);
         assert_eq!(totals.0["web"], ServiceTotals::default());
-        totals.add_sample(&failed, &routes);
-        totals.add_sample(&[], &routes);
-        totals.add_sample(&failed, &Routes::default());
+        totals.add_call_counts(&failed, &routes);
+        totals.add_call_counts(&[], &routes);
+        totals.add_call_counts(&failed, &Routes::default());
         assert_eq!(
             totals.0["web"],
             ServiceTotals {
@@ -96,7 +96,7 @@ mod tests {
                 errors: 2
             }
         );
-        totals.add_sample(&[], &Routes::default());
+        totals.add_call_counts(&[], &Routes::default());
         assert!(totals.0.is_empty());
     }
 }

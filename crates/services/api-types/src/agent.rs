@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use discovery::SourceStatus;
 use problem::Problem;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -35,11 +35,11 @@ impl AgentStatus {
         let is_stale = self
             .awaited
             .iter()
-            .any(|part| part == RoutingView::PENDING_STEP_CATALOG_SYNC);
+            .any(|part| part == CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
-                .because("no cluster member responds")
-                .fix("check this machine's network")
+                .with_cause("no cluster member responds")
+                .with_remedy("check this machine's network")
                 .with_command("sidecar doctor")
         })
     }
@@ -48,7 +48,8 @@ impl AgentStatus {
 /// The directory that stand-ins mount to reach the proxy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct StandInDirectory {
+#[schemars(rename = "StandInDirectory")]
+pub struct StandInMountDirectory {
     /// The directory's path, as the agent sees it.
     pub path: String,
     /// ID of the agent's container; null if it runs in none.

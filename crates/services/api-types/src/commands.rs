@@ -52,7 +52,7 @@ pub struct DeployLockResponse {
 /// new instances on this host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hold")]
-pub struct TrafficHoldState {
+pub struct NewInstanceTrafficHoldState {
     /// Whether the service has a hold now.
     pub held: bool,
 }
@@ -103,13 +103,13 @@ pub struct HostAcknowledgements {
 /// Outcome of waiting for instances to reach a state on all hosts.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Wait")]
-pub struct WaitResponse {
+pub struct InstanceWaitResponse {
     /// The outcome of the wait. `confirmed`: every host has confirmed. `unconfirmed`: some host has
     /// not. `unhealthy`: an instance is not healthy, or has not gone. `excluded`: a healthy
     /// instance is left out of a route. `missing`: there are fewer instances than requested.
     #[schemars(extend("enum" = WaitOutcome::WORDS))]
     pub outcome: WaitOutcome,
-    pub instances: Vec<WaitInstanceState>,
+    pub instances: Vec<AwaitedInstanceState>,
     /// Hosts that have confirmed.
     pub hosts: Vec<ConfirmedHost>,
     /// Hosts that have not responded in time.
@@ -122,7 +122,7 @@ pub struct WaitResponse {
 /// An instance that a wait request applies to.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "WaitedInstance")]
-pub struct WaitInstanceState {
+pub struct AwaitedInstanceState {
     #[serde(flatten)]
     pub instance: Instance,
     /// The result of the instance's failed health check, or the reason why it is not routed.
@@ -144,17 +144,17 @@ pub struct ConfirmedHost {
 /// Outcome of a change of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "KeyChange")]
-pub struct KeyChangeResponse {
+pub struct GossipKeyChangeResponse {
     /// Whether the change is complete.
     pub done: bool,
     /// Hosts that have not applied the change.
-    pub hosts: Vec<HostKeyChangeProblem>,
+    pub hosts: Vec<GossipKeyChangeHostProblem>,
 }
 
 /// A host that has not applied a change of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HostProblem")]
-pub struct HostKeyChangeProblem {
+pub struct GossipKeyChangeHostProblem {
     pub name: String,
     pub problem: String,
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{PortAccess, Service, Snapshot, Status, Timestamp};
+use catalog::{PortReachability, Service, Snapshot, Status, Timestamp};
 use health::CheckStatus;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -118,9 +118,9 @@ impl From<&Service> for Instance {
                 service_port: port.service_port,
                 ip: port.ip.clone(),
                 private: match port.access {
-                    PortAccess::Public => None,
-                    PortAccess::Tunnel => Some(PrivateAccess::Tunnel),
-                    PortAccess::Local => Some(PrivateAccess::Local),
+                    PortReachability::Public => None,
+                    PortReachability::Tunnel => Some(PrivateAccess::Tunnel),
+                    PortReachability::Local => Some(PrivateAccess::Local),
                 },
             });
         Self {
@@ -139,9 +139,13 @@ impl From<&Service> for Instance {
             sticky: service.tags.sticky_mode().map(|sticky| sticky.to_string()),
             backup: service.tags.is_backup(),
             closes: service.tags.closes_connections_on_failure(),
-            project: service.project().map(|name| InstanceProject {
+            project: service.compose_project_name().map(|name| InstanceProject {
                 name: name.to_owned(),
-                services: service.tags.project_services().map(str::to_owned).collect(),
+                services: service
+                    .tags
+                    .compose_service_names()
+                    .map(str::to_owned)
+                    .collect(),
                 data: service.tags.stores_local_data(),
             }),
         }
@@ -159,18 +163,18 @@ impl Instance {
     /// Converts a catalog record. `snapshot` is used to find out whether the record's host is dead.
     pub fn from_record(snapshot: &Snapshot, record: &Service) -> Self {
         Self {
-            down: snapshot.is_lost_with_dead_host(record),
+            down: snapshot.is_tombstoned_by_host_death(record),
             ..record.into()
         }
     }
 
     /// Returns whether the instance was stopped or removed, as opposed to lost with a dead host.
-    pub fn is_removed(&self) -> bool {
-        self.is_gone() && !self.down
+    pub fn is_removed_by_live_host(&self) -> bool {
+        self.is_tombstone() && !self.down
     }
 
     /// Returns whether the instance is gone and only its tombstone is left.
-    pub fn is_gone(&self) -> bool {
+    pub fn is_tombstone(&self) -> bool {
         self.status == InstanceStatus::Tombstone
     }
 
@@ -212,7 +216,7 @@ impl Instance {
     }
 
     /// Returns the private ports without a service port, which clients reach through stand-ins.
-    pub fn named_ports(&self) -> impl Iterator<Item = &Port> {
+    pub fn private_ports_behind_stand_ins(&self) -> impl Iterator<Item = &Port> {
         self.ports
             .iter()
             .filter(|port| port.service_port == 0 && port.private.is_some())
@@ -287,7 +291,7 @@ pub struct AgentHostContainer {
 /// host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Named")]
-pub struct NameLookupResponse {
+pub struct ServiceOrContainerLookupResponse {
     /// Number of instances of the service with this name, across all hosts. Removed instances are
     /// not counted.
     pub instances: usize,

@@ -39,7 +39,7 @@ pub fn select_by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance
 /// if there are no others.
 pub fn select_by_name<'a>(name: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let named = instances.iter().filter(|instance| instance.name == name);
-    let (gone, existing): (Vec<_>, _) = named.partition(|instance| instance.is_gone());
+    let (gone, existing): (Vec<_>, _) = named.partition(|instance| instance.is_tombstone());
     if existing.is_empty() { gone } else { existing }
 }
 

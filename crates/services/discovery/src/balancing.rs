@@ -40,12 +40,12 @@ pub(crate) fn apply_load_balancing_settings<'a>(
             }
             value => value,
         };
-        if let Err((expected, likely)) = apply_setting(&mut service.tags, name, value) {
+        if let Err((expected, likely)) = set_load_balancing_tag(&mut service.tags, name, value) {
             let value = String::from_iter(value.chars().take(SHOWN_VALUE_CHARS_MAX));
             let diagnostic = Diagnostic::new(format!("{name}={value:?} is not one of {expected}"));
             diagnostics.push(match likely {
                 Some(likely) => diagnostic.set_label(name, likely),
-                None => diagnostic.remove_label(name),
+                None => diagnostic.with_label_removal_fix(name),
             });
         }
     }
@@ -62,7 +62,7 @@ pub(crate) fn apply_load_balancing_settings<'a>(
 
 /// Applies one load-balancing setting. If `value` is invalid, the error holds a list of the valid
 /// values, and the value that the user probably meant.
-fn apply_setting(
+fn set_load_balancing_tag(
     tags: &mut Tags,
     name: &str,
     value: &str,
@@ -74,7 +74,7 @@ fn apply_setting(
             &StickyMode::parse(value)
                 .ok_or(("cookie, cookie:NAME, header:NAME, client", Some("cookie")))?,
         ),
-        BACKUP_LABEL if parse_bool(value) == Some(true) => tags.set_backup(),
+        BACKUP_LABEL if parse_bool(value) == Some(true) => tags.mark_as_backup_instance(),
         BACKUP_LABEL => return Err(("true, false", None)),
         _ if is("close") => tags.set_closes_connections_on_failure(),
         _ if is("keep") => {}

@@ -13,10 +13,10 @@ use std::{
     net::IpAddr,
 };
 
-use catalog::{LocalHost, PrivateContainer, Protocol};
+use catalog::{ContainerWithPrivatePorts, LocalHost, Protocol};
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
+    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ const CONTAINERS_STATE_FILE: StateFile = StateFile {
     version: 1,
     // The file takes about 200 bytes per container.
     bytes_max: 16 << 20,
-    kind: OldCopyPolicy::Plain,
+    kind: StaleOrCorruptFilePolicy::Plain,
     consequence_if_lost: "unpublished ports are refused until Docker responds",
 };
 
@@ -36,7 +36,7 @@ const CONTAINERS_STATE_FILE: StateFile = StateFile {
 pub struct StoredContainers {
     /// The kernel's boot ID. PIDs and interface indexes are only valid within one boot.
     boot: String,
-    containers: BTreeMap<String, PrivateContainer>,
+    containers: BTreeMap<String, ContainerWithPrivatePorts>,
     #[serde(default)]
     published: BTreeSet<(Protocol, u16)>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -45,14 +45,14 @@ pub struct StoredContainers {
 
 impl StoredContainers {
     /// Copies the stored state into `host`.
-    pub fn copy_into_host(&self, host: &mut LocalHost) {
+    pub fn restore_into_local_host(&self, host: &mut LocalHost) {
         host.containers.clone_from(&self.containers);
         host.published_ports.clone_from(&self.published);
         host.static_addresses.clone_from(&self.static_addresses);
     }
 
     /// Copies the state from `host`, and returns whether it changed.
-    fn copy_from_host(&mut self, host: &LocalHost) -> bool {
+    fn update_from_local_host(&mut self, host: &LocalHost) -> bool {
         let differs = self.containers != host.containers
             || self.published != host.published_ports
             || self.static_addresses != host.static_addresses;
@@ -67,7 +67,7 @@ impl StoredContainers {
 
 /// Loads the state saved by the previous agent. Containers from an earlier boot are dropped.
 /// Blocks.
-pub fn load(directory: &StateDirectory) -> StoredContainers {
+pub fn load_stored_containers(directory: &StateDirectory) -> StoredContainers {
     let mut stored: StoredContainers = directory
         .load_json(CONTAINERS_STATE_FILE)
         .unwrap_or_default();
@@ -86,7 +86,7 @@ pub async fn save_containers_on_change(
     shutdown: CancellationToken,
 ) {
     while changed_or_shutdown(&mut host_rx, &shutdown).await {
-        let differs = stored.copy_from_host(&host_rx.borrow_and_update());
+        let differs = stored.update_from_local_host(&host_rx.borrow_and_update());
         if differs {
             directory.save_json(CONTAINERS_STATE_FILE, &stored).await;
         }
@@ -118,7 +118,7 @@ mod tests {
             content(&boot_id()),
         )
         .unwrap();
-        let loaded = load(&directory);
+        let loaded = load_stored_containers(&directory);
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content(&boot_id()));
         fs::write(
             path.path().join(CONTAINERS_STATE_FILE.name),
@@ -126,7 +126,7 @@ mod tests {
         )
         .unwrap();
         let mut host = LocalHost::default();
-        load(&directory).copy_into_host(&mut host);
+        load_stored_containers(&directory).restore_into_local_host(&mut host);
         assert!(host.containers.is_empty());
         assert_eq!(host.published_ports, [(Protocol::Tcp, 80)].into());
     }

@@ -45,7 +45,7 @@ impl Diagnostic {
 
     /// Extends the suggested fix with an edit that removes `label`.
     #[must_use]
-    pub fn remove_label(self, label: &str) -> Self {
+    pub fn with_label_removal_fix(self, label: &str) -> Self {
         self.with_edit(ContainerEdit::Label(label.to_owned(), None))
     }
 }

@@ -13,9 +13,9 @@ mod status;
 mod supervise;
 
 pub use ::docker::DockerHealthResult;
-pub use containers::{CallerIndex, CallerKey};
+pub use containers::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
-pub use status::{DiscoveryStatus, SourceStatus, SubjectDiagnostics, rfc3339_from_now};
+pub use status::{DiscoveredObjectDiagnostics, DiscoveryStatus, SourceStatus, rfc3339_from_now};
 pub use supervise::{detect_available_sources, run};
 
 use std::{
@@ -158,7 +158,7 @@ impl Instance {
 
     /// Returns a copy of this instance whose ports have their DNS names instead of the resolved
     /// addresses; `None` if no name was resolved.
-    pub fn with_unresolved_names(&self) -> Option<Self> {
+    pub fn with_dns_names_instead_of_ips(&self) -> Option<Self> {
         self.written_ports.is_some().then(|| {
             let mut written = self.clone();
             written.service.ports = written.written_ports.take();
@@ -218,7 +218,7 @@ pub fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
 }
 
 /// Like [`describe_exit`], for a run whose exit code may be unknown.
-pub fn describe_last_exit(run: &::docker::LastRun) -> String {
+pub fn describe_last_exit(run: &::docker::LastContainerRun) -> String {
     run.exit_code.map_or_else(
         || "exited".to_owned(),
         |code| describe_exit(code, run.is_out_of_memory),
@@ -369,7 +369,7 @@ pub struct DiscoverySettings {
     /// namespaces of containers that the host cannot reach directly.
     pub host_tx: watch::Sender<LocalHost>,
     /// Publishes the state of Compose jobs (services that run to completion).
-    pub jobs_tx: watch::Sender<docker::jobs::Jobs>,
+    pub jobs_tx: watch::Sender<docker::jobs::LocalComposeJobs>,
     /// Changes whenever a reload is requested, so that files are reread immediately.
     pub reload_rx: watch::Receiver<u64>,
 }

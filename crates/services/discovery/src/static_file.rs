@@ -29,7 +29,7 @@ use std::{
 };
 
 use catalog::{PORTS_PER_HOST_MAX, Port, Service, Timestamp};
-use problem::{Problem, Reporter, shell_quote};
+use problem::{Problem, ProblemReporter, shell_quote};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -127,8 +127,8 @@ impl StaticError {
         if matches!(self, Self::Missing { .. }) {
             return problem;
         }
-        let problem =
-            problem.fix("correct the file, which the agent reloads automatically; to test it");
+        let problem = problem
+            .with_remedy("correct the file, which the agent reloads automatically; to test it");
         problem.with_command(format!(
             "sidecar static check {}",
             shell_quote(&path.to_string_lossy())
@@ -136,7 +136,7 @@ impl StaticError {
     }
 
     /// The source state to report for this error.
-    fn source_state(&self) -> &'static str {
+    fn discovery_source_state_name(&self) -> &'static str {
         match self {
             Self::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => "invalid",
             Self::Missing { .. } | Self::NoFile { .. } | Self::Read { .. } => "unreachable",
@@ -245,7 +245,7 @@ fn entry_to_instance(target: StaticFileEntry, config: &StaticConfig, now: Timest
     let mut service = target
         .service
         .to_record(&config.hostname, config.advertise_ip, now);
-    service.id = stable_id(&service);
+    service.id = stable_record_id(&service);
     let word = |text: String| {
         let text = text.trim_matches(is_invisible);
         (!text.is_empty()).then(|| text.to_owned())
@@ -276,7 +276,7 @@ fn entry_to_instance(target: StaticFileEntry, config: &StaticConfig, now: Timest
 /// Returns false for a static record whose DNS name was replaced by an address. Use
 /// [`Instance::names_kept_across_replacement`] to match such a record to its entry in the file.
 pub fn is_static_record(record: &Service) -> bool {
-    record.id == stable_id(record)
+    record.id == stable_record_id(record)
 }
 
 /// Computes a record's ID, which stays the same across restarts and when other entries change.
@@ -284,7 +284,7 @@ pub fn is_static_record(record: &Service) -> bool {
 /// The ID has 12 hex digits: a 64-bit FNV-1a hash, folded to 48 bits, over host, name, image, ports
 /// and eight zero bytes. Each text is terminated by a byte that no text contains. Other hosts see
 /// the ID, so changing the algorithm renames every static service of a cluster.
-fn stable_id(service: &Service) -> String {
+fn stable_record_id(service: &Service) -> String {
     let mut bytes = Vec::new();
     let mut add = |part: &[u8]| bytes.extend_from_slice(part);
     for text in [&service.hostname, &service.name, &service.image] {
@@ -308,7 +308,7 @@ fn stable_id(service: &Service) -> String {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is invalid.
-pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> {
+pub async fn read_static_services(config: &StaticConfig) -> Result<StaticServices, StaticError> {
     let path = &config.path;
     let fail = |error: io::Error| {
         let path = path.clone();
@@ -368,9 +368,9 @@ impl StaticFileWatcher {
             if is_reload {
                 // Reset the reporter, so that an operator who requested a reload sees an unchanged
                 // error logged again.
-                self.reporter.outage = Reporter::default();
+                self.reporter.outage = ProblemReporter::default();
             }
-            match read(&self.config).await {
+            match read_static_services(&self.config).await {
                 Ok(content) => {
                     if self.announce_instances(content).await.is_err() {
                         return;
@@ -383,7 +383,7 @@ impl StaticFileWatcher {
                     let (problem, count) =
                         (error.to_problem(&self.config.path), self.announced.len());
                     self.reporter.mark_source_unavailable(
-                        error.source_state(),
+                        error.discovery_source_state_name(),
                         problem,
                         count,
                         None,
@@ -410,7 +410,7 @@ impl StaticFileWatcher {
                 .set_diagnostics(DNS_DIAGNOSTICS_KEY, &path, None, problems);
             tokio::select! {
                 is_reload = &mut edit => return Ok(is_reload),
-                () = self.names.changed() => {}
+                () = self.names.wait_for_address_or_problem_change() => {}
             }
             let mut changed = Vec::new();
             for instance in self.announced.values_mut() {
@@ -459,8 +459,8 @@ impl StaticFileWatcher {
         let path = self.config.path.display().to_string();
         let problem = |warning| {
             Problem::warning("static", warning)
-                .about(&path)
-                .fix(format!("correct {path}"))
+                .with_subject(&path)
+                .with_remedy(format!("correct {path}"))
         };
         let problems = content.warnings.into_iter().map(problem).collect();
         self.reporter.set_diagnostics(&path, &path, None, problems);

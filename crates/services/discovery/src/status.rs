@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sys::text::{pluralize, truncate_list};
 use tokio::sync::watch;
 
-use crate::{CallerIndex, Instance, SourceName};
+use crate::{ContainerIndexByIpAndCgroup, Instance, SourceName};
 
 /// Maximum number of diagnostics per subject (a container, pod or file), and maximum number of
 /// subjects with diagnostics. Further diagnostics of a subject are only counted.
@@ -26,7 +26,7 @@ const DIAGNOSED_SUBJECTS_MAX: usize = 10_000;
 const PROBLEM_REPORTERS_PER_SOURCE_MAX: usize = 256;
 /// Maximum number of remembered names of former containers. The catalog keeps the same number of
 /// tombstones per host.
-const FORMER_CONTAINER_NAMES_MAX: usize = 256;
+const REMEMBERED_CONTAINER_NAMES_MAX: usize = 256;
 
 /// The status of all sources.
 #[derive(Debug, Clone, Default)]
@@ -34,10 +34,10 @@ pub struct DiscoveryStatus {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
     /// The Docker containers, indexed to identify callers.
-    pub containers: Arc<CallerIndex>,
+    pub containers: Arc<ContainerIndexByIpAndCgroup>,
     /// The diagnostics of each container, pod or file, by source and by a key that survives a
     /// rename.
-    diagnostics: BTreeMap<(SourceName, String), SubjectDiagnostics>,
+    diagnostics: BTreeMap<(SourceName, String), DiscoveredObjectDiagnostics>,
     /// The IDs of the announced containers by name, and the names and IDs of former ones, latest
     /// first.
     names: BTreeMap<String, String>,
@@ -78,7 +78,7 @@ impl SourceStatus {
 /// The diagnostics about one container, pod or file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Remarked")]
-pub struct SubjectDiagnostics {
+pub struct DiscoveredObjectDiagnostics {
     /// Name of the discovery source.
     pub source: String,
     /// Name of the container, pod or file.
@@ -89,7 +89,7 @@ pub struct SubjectDiagnostics {
 
 impl DiscoveryStatus {
     /// Returns the diagnostics of all subjects.
-    pub fn diagnostics(&self) -> Vec<SubjectDiagnostics> {
+    pub fn diagnostics(&self) -> Vec<DiscoveredObjectDiagnostics> {
         self.diagnostics.values().cloned().collect()
     }
 
@@ -125,9 +125,9 @@ impl DiscoveryStatus {
 pub(crate) struct StatusReporter {
     name: SourceName,
     sources_tx: watch::Sender<DiscoveryStatus>,
-    pub(crate) outage: Reporter,
+    pub(crate) outage: ProblemReporter,
     /// One problem reporter for each container, pod or file, by its key.
-    subjects: HashMap<String, Reporter>,
+    subjects: HashMap<String, ProblemReporter>,
 }
 
 impl StatusReporter {
@@ -141,7 +141,7 @@ impl StatusReporter {
             outage,
             subjects,
         };
-        reporter.set_state("listing");
+        reporter.replace_source_state("listing");
         reporter
     }
 
@@ -162,7 +162,9 @@ impl StatusReporter {
                     sources.former_names.push_front((name, id));
                 }
             }
-            sources.former_names.truncate(FORMER_CONTAINER_NAMES_MAX);
+            sources
+                .former_names
+                .truncate(REMEMBERED_CONTAINER_NAMES_MAX);
             // Do not wake the receivers: none of them reacts to a change of container names.
             false
         });
@@ -178,7 +180,7 @@ impl StatusReporter {
     }
 
     /// Sets the source's state, and returns the previous one.
-    pub(crate) fn set_state(&self, state: &'static str) -> String {
+    pub(crate) fn replace_source_state(&self, state: &'static str) -> String {
         let mut before = String::new();
         self.update(|status| {
             before = std::mem::replace(&mut status.state, state.to_owned());
@@ -196,9 +198,9 @@ impl StatusReporter {
 
     /// Marks the source as working. Returns whether it was in the state `listing` before.
     pub(crate) fn mark_working(&mut self, instances: usize) -> bool {
-        self.outage.set(None);
+        self.outage.replace_problems(None);
         self.update(|status| (status.trouble, status.instances) = (None, instances));
-        self.set_state("following") == "listing"
+        self.replace_source_state("following") == "listing"
     }
 
     /// Marks the source as unreachable or invalid. Its instances stay for `held_for`, or forever if
@@ -211,7 +213,7 @@ impl StatusReporter {
         held_for: Option<Duration>,
     ) {
         self.update(|status| status.trouble = Some(problem.to_string()));
-        self.set_state(state);
+        self.replace_source_state(state);
         self.update(|status| {
             let previous = status.held_until.take();
             let held_for = held_for.filter(|_| instances > 0);
@@ -225,7 +227,7 @@ impl StatusReporter {
                 problem.cause = cause.trim_start_matches("; ").to_owned();
             }
         });
-        self.outage.set([problem]);
+        self.outage.replace_problems([problem]);
     }
 
     /// Reports that an unreachable source's instances were withdrawn. `variable` is the environment
@@ -254,19 +256,22 @@ impl StatusReporter {
                 .chain(truncate_list(&problems, DIAGNOSTICS_PER_SUBJECT_MAX)),
         );
         if problems.is_empty() {
-            self.subjects.remove(key).unwrap_or_default().set(None);
+            self.subjects
+                .remove(key)
+                .unwrap_or_default()
+                .replace_problems(None);
         } else if self.subjects.len() < PROBLEM_REPORTERS_PER_SOURCE_MAX
             || self.subjects.contains_key(key)
         {
             let reporter = self.subjects.entry(key.to_owned()).or_default();
-            reporter.set(problems.into_iter().take(DIAGNOSTICS_PER_SUBJECT_MAX));
+            reporter.replace_problems(problems.into_iter().take(DIAGNOSTICS_PER_SUBJECT_MAX));
         }
         let (source, subject) = (self.name.as_str().to_owned(), subject.to_owned());
         let key = (self.name, key.to_owned());
         self.sources_tx.send_modify(|sources| {
             sources.diagnostics.remove(&key);
             if !messages.is_empty() && sources.diagnostics.len() < DIAGNOSED_SUBJECTS_MAX {
-                let remarked = SubjectDiagnostics {
+                let remarked = DiscoveredObjectDiagnostics {
                     source,
                     subject,
                     remarks: messages,
@@ -345,7 +350,7 @@ mod tests {
     fn outage_is_one_problem_with_a_fixed_hold_deadline() {
         let (mut reporter, sources_rx) = reporter();
         let status = || sources_rx.borrow().sources[&SourceName::Docker].clone();
-        let outage = |cause| Problem::failed("docker", "down").because(cause);
+        let outage = |cause| Problem::failed("docker", "down").with_cause(cause);
         let left = |seconds| Some(Duration::from_secs(seconds));
         reporter.mark_source_unavailable("unreachable", outage("refused"), 2, left(60));
         let until = status().held_until.unwrap();

@@ -3,7 +3,7 @@
 
 use std::{io::ErrorKind, net::IpAddr, path::Path, time::Duration};
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -100,7 +100,8 @@ impl DiscoverySupervisor {
     /// `started`.
     async fn start_detected_sources(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
         let settings = &self.settings;
-        let (mut reload_rx, mut reporter) = (settings.reload_rx.clone(), Reporter::default());
+        let (mut reload_rx, mut reporter) =
+            (settings.reload_rx.clone(), ProblemReporter::default());
         let began = Instant::now();
         loop {
             let has_file = started.contains(&SourceName::Static) || settings.static_file.exists();
@@ -113,7 +114,7 @@ impl DiscoverySupervisor {
             if error.is_some() && began.elapsed() >= STORED_PORTS_TTL_WITHOUT_DOCKER {
                 self.forget_published_ports();
             }
-            reporter.set(
+            reporter.replace_problems(
                 error
                     .as_ref()
                     .and_then(|error| self.docker_absent_problem(error, has_file)),
@@ -161,7 +162,7 @@ impl DiscoverySupervisor {
             false => format!("{} and there is no static file", problem.what),
         };
         problem.what = format!("{missing}, so this host announces no services");
-        let problem = problem.because(format!(
+        let problem = problem.with_cause(format!(
             "{docker} and {file} do not exist; the agent uses both as soon as they appear"
         ));
         (!has_file).then_some(problem)

@@ -28,18 +28,18 @@ pub(super) enum ArgumentsError {
 pub(super) struct EvaluatedTemplate {
     pub(super) text: String,
     /// The distinct `tcp`/`udp` calls that matched no port.
-    pub(super) missing: Vec<TemplatePortCall>,
+    pub(super) missing: Vec<TemplatePortFunctionCall>,
 }
 
 /// A call of the function `tcp` or `udp` in a health check template. `Display` formats it in
 /// template syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TemplatePortCall {
+pub(super) struct TemplatePortFunctionCall {
     pub(super) protocol: Protocol,
     pub(super) number: i64,
 }
 
-impl fmt::Display for TemplatePortCall {
+impl fmt::Display for TemplatePortFunctionCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{{{ {} {} }}}}", self.protocol.as_str(), self.number)
     }
@@ -71,7 +71,7 @@ pub(super) fn evaluate_template(
         named.extend(service.port_list());
     }
     match named.first() {
-        Some(port) if named.iter().all(|port| port.is_private()) => {
+        Some(port) if named.iter().all(|port| port.has_host_only_address()) => {
             Ok(execute_template(source, service, &port.ip, &port.ip)?.0)
         }
         _ => Ok(evaluated),
@@ -106,7 +106,7 @@ fn execute_template<'a>(
                 });
             named.borrow_mut().extend(matched);
             if let (None, Some(number)) = (matched, number) {
-                let call = TemplatePortCall { protocol, number };
+                let call = TemplatePortFunctionCall { protocol, number };
                 let mut missing = missing.borrow_mut();
                 if missing.len() < UNMATCHED_PORT_CALLS_MAX && !missing.contains(&call) {
                     missing.push(call);
@@ -132,7 +132,7 @@ fn execute_template<'a>(
 
 #[cfg(test)]
 mod tests {
-    use catalog::{PortAccess, Status};
+    use catalog::{PortReachability, Status};
 
     use super::*;
 
@@ -143,8 +143,8 @@ mod tests {
             port,
             service_port,
             ip: "10.20.0.11".to_owned(),
-            access: PortAccess::Public,
-            claim_state: catalog::ClaimState::Holding,
+            access: PortReachability::Public,
+            claim_state: catalog::ServicePortOwnership::Holding,
         };
         Service {
             id: "a1b2c3d4e5f6".to_owned(),
@@ -249,8 +249,8 @@ mod tests {
             port: 80,
             service_port: 9500,
             ip: "172.17.0.2".to_owned(),
-            access: PortAccess::Tunnel,
-            claim_state: catalog::ClaimState::Holding,
+            access: PortReachability::Tunnel,
+            claim_state: catalog::ServicePortOwnership::Holding,
         };
         let (mut mixed, mut only) = (record(), record());
         mixed.ports.get_or_insert_default().push(private.clone());

@@ -25,7 +25,7 @@ use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
 };
-use sys::{subprocess::shell_words, text::suggest::KnownWords};
+use sys::{subprocess::shell_words, text::suggest::SpellingDictionary};
 
 /// The labels that set a health check's kind and arguments, and the prefix of the labels that add
 /// HTTP headers.
@@ -95,7 +95,7 @@ impl CheckPlan {
     }
 
     /// Returns the details of the crash if this plan belongs to a crashed container.
-    pub(super) fn crash(&self) -> Option<&Crash> {
+    pub(super) fn container_crash(&self) -> Option<&Crash> {
         match &self.check {
             Check::Crashed(crash) => Some(crash),
             _ => None,
@@ -275,13 +275,13 @@ impl fmt::Debug for Check {
 }
 
 impl Check {
-    fn failing_as_unreachable() -> Self {
+    fn failing_for_unreachable_container() -> Self {
         let reason = "this host cannot connect to the container".to_owned();
         Self::Unusable { reason }
     }
 
     /// Whether the check passes only if the agent can connect to the instance.
-    pub(super) fn needs_connection(&self) -> bool {
+    pub(super) fn must_connect_to_instance(&self) -> bool {
         matches!(
             self,
             Self::HttpGet { .. } | Self::Tcp { .. } | Self::AnyTcp { .. } | Self::Grpc { .. }
@@ -355,7 +355,7 @@ impl CheckDefaults {
 /// Returns the diagnostics for an instance's check on a host with these addresses. Callers must use
 /// only the suggested edits of the diagnostics. The texts are not fit to show, because they quote
 /// placeholder values instead of the agent's real defaults.
-pub fn check_diagnostics(
+pub fn health_check_fix_diagnostics(
     instance: &Instance,
     advertise_ip: IpAddr,
     bind_ip: IpAddr,
@@ -370,7 +370,7 @@ pub fn check_diagnostics(
 pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
     // Build the check from a static service's DNS name rather than its address, because the `Host`
     // header and TLS need the name. The dialer maps the name to the announced address.
-    let written = instance.with_unresolved_names();
+    let written = instance.with_dns_names_instead_of_ips();
     let instance = written.as_ref().unwrap_or(instance);
     let mut plan = CheckPlan {
         kind: CheckKind::AlwaysSuccessful,
@@ -397,7 +397,7 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
     let args = spec.args.as_deref().unwrap_or_default();
     match word {
         None => plan.set_default_check(instance, defaults),
-        Some(word) => plan.set_configured_check(word, instance, defaults),
+        Some(word) => plan.set_check_from_kind_name(word, instance, defaults),
     }
     let unread = match (word, plan.kind) {
         (None, _) => Some("there is no health check; set its type in HealthCheck"),
@@ -412,7 +412,7 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
         ));
         plan.notices.push(match word {
             None => notice.set_label(KIND_LABEL, guess_check_kind_from_args(args)),
-            Some(_) => notice.remove_label(ARGS_LABEL),
+            Some(_) => notice.with_label_removal_fix(ARGS_LABEL),
         });
     }
     if plan.kind != CheckKind::HttpGet && !spec.headers.0.is_empty() {
@@ -425,8 +425,9 @@ pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> Check
             .0
             .keys()
             .map(|name| format!("{HEADER_LABEL_PREFIX}{name}"));
-        plan.notices
-            .push(labels.fold(notice, |notice, label| notice.remove_label(&label)));
+        plan.notices.push(labels.fold(notice, |notice, label| {
+            notice.with_label_removal_fix(&label)
+        }));
     }
     plan.apply_instance_policy_settings(instance);
     plan
@@ -471,14 +472,17 @@ impl CheckPlan {
             let notice = Diagnostic::new(format!(
                 "{names} of the health check is ignored because {kind} is not repeated"
             ));
-            self.notices
-                .push(labels.into_iter().fold(notice, Diagnostic::remove_label));
+            self.notices.push(
+                labels
+                    .into_iter()
+                    .fold(notice, Diagnostic::with_label_removal_fix),
+            );
         }
     }
 
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let authority = port::default_check_host_port(instance, defaults.advertise_ip);
-        if instance.service.tags.is_in_project() {
+        if instance.service.tags.is_in_compose_project() {
             if let Some(check) = kinds::any_open_port_check(instance) {
                 (self.kind, self.check) = (CheckKind::Tcp, check);
             }
@@ -528,21 +532,28 @@ impl CheckPlan {
     /// healthy. If the instance still serves over UDP, its check is left unchanged.
     fn use_tcp_check_on_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
-            _ if instance.service.port_list().is_empty() => Check::failing_as_unreachable(),
+            _ if instance.service.port_list().is_empty() => {
+                Check::failing_for_unreachable_container()
+            }
             Ok(check) if !port::are_public_ports_all_udp(instance) => check,
             _ => return,
         };
         self.kind = CheckKind::Tcp;
     }
 
-    fn set_configured_check(&mut self, word: &str, instance: &Instance, defaults: &CheckDefaults) {
+    fn set_check_from_kind_name(
+        &mut self,
+        word: &str,
+        instance: &Instance,
+        defaults: &CheckDefaults,
+    ) {
         self.kind = CheckKind::parse(word).unwrap_or_else(|| {
             let kinds = CheckKind::ALL.map(CheckKind::as_str);
             let text = format!(
                 "health check {word:?} is not one of {}; using HttpGet instead",
                 kinds.join(", ")
             );
-            let meant = KnownWords::from_iter(kinds).closest(word);
+            let meant = SpellingDictionary::from_iter(kinds).closest(word);
             self.notices
                 .push(Diagnostic::new(text).set_label(KIND_LABEL, meant.unwrap_or("HttpGet")));
             CheckKind::HttpGet
@@ -551,12 +562,12 @@ impl CheckPlan {
             CheckKind::AlwaysSuccessful => Ok(Check::AlwaysSuccessful),
             CheckKind::Docker => kinds::docker_check(instance).map_err(Diagnostic::new),
             CheckKind::Kubernetes => kinds::kubernetes_check(instance).map_err(Diagnostic::new),
-            _ => self.check_from_arguments(instance, defaults),
+            _ => self.build_check_from_arguments(instance, defaults),
         };
         if check.is_err() && instance.guidance.is_unreachable {
             // The check's arguments refer to a port that was dropped as unreachable. Report the
             // unreachable port, since advice about the arguments would mislead.
-            self.check = Check::failing_as_unreachable();
+            self.check = Check::failing_for_unreachable_container();
             return;
         }
         self.check = check.unwrap_or_else(|diagnostic| {
@@ -585,7 +596,7 @@ impl CheckPlan {
         }
     }
 
-    fn check_from_arguments(
+    fn build_check_from_arguments(
         &mut self,
         instance: &Instance,
         defaults: &CheckDefaults,
@@ -651,9 +662,11 @@ fn with_default_suggested_fix(
         return notice;
     };
     let is_at_host = port.service_port != 0
-        && (port.is_private() || port.ip == defaults.advertise_ip.to_string());
+        && (port.has_host_only_address() || port.ip == defaults.advertise_ip.to_string());
     if kind != CheckKind::HttpGet || !is_at_host {
-        return notice.set_label(KIND_LABEL, "Tcp").remove_label(ARGS_LABEL);
+        return notice
+            .set_label(KIND_LABEL, "Tcp")
+            .with_label_removal_fix(ARGS_LABEL);
     }
     let args = instance.check.args.as_deref().unwrap_or_default().trim();
     let (scheme, rest) = args.split_once("://").unwrap_or(("", args));

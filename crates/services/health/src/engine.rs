@@ -24,15 +24,15 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::evidence::build_check_result_report;
-use self::task::{CheckOutcome, TaskReport};
+use self::task::{CheckOutcome, CheckTaskMessage};
 use super::{
     HealthConfig, LocalInstanceUpdate,
     address_loss::AdvertisedIpPresence,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
-    flap_damping::{CheckState, DAMPING_RULE_TEXT},
+    flap_damping::{DAMPING_RULE_TEXT, InstanceHealthState},
     inventory::{InstanceInventory, InventoryChange},
     listening::{ConnectionRefusalCause, ListenDiagnosis},
-    nat::NatPortTracker,
+    nat::NatPortReachabilityTracker,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
 use crate::status::{CheckResultReport, CheckStatus, FlapDampingStatus, whole_millis};
@@ -40,7 +40,7 @@ use discovery::{
     Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints, rfc3339_from_now,
 };
 use net::bind_address;
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use sys::{log::repeated_failure::FailureStreak, task::sleep_until_or_forever};
 
 /// Capacity of the queue through which check tasks send their outcomes to the health checker. The
@@ -61,15 +61,15 @@ struct MonitoredInstance {
     /// Whether the instance's addresses were resolved from DNS names in the static file.
     has_dns_names: bool,
     plan: CheckPlan,
-    state: CheckState,
+    state: InstanceHealthState,
     guidance: TroubleshootingHints,
-    reporter: Reporter,
+    reporter: ProblemReporter,
     /// End of the [`monitor::STARTUP_FAILURE_GRACE_PERIOD`] of a container that has not been alive
     /// yet.
     starting_until: Option<Instant>,
     /// Reports the failures of the check until `starting_until`. This reporter does not log, since
     /// failures are expected at startup.
-    start_reporter: Reporter,
+    start_reporter: ProblemReporter,
     /// The named ports (those that stand-ins forward to) that refuse connections; `None` before
     /// their first test.
     refusing_ports: Option<Vec<u16>>,
@@ -101,7 +101,7 @@ struct CheckResultDetails {
 struct HealthChecker<P> {
     config: HealthConfig,
     defaults: CheckDefaults,
-    nat: NatPortTracker,
+    nat: NatPortReachabilityTracker,
     address: AdvertisedIpPresence,
     probe: P,
     inventory: InstanceInventory,
@@ -114,8 +114,8 @@ struct HealthChecker<P> {
     generation: u64,
     /// Tracks how often checks could not run for lack of file descriptors.
     shortage: FailureStreak,
-    shortage_reporter: Reporter,
-    reports_tx: mpsc::Sender<TaskReport>,
+    shortage_reporter: ProblemReporter,
+    reports_tx: mpsc::Sender<CheckTaskMessage>,
     examined_tx: mpsc::Sender<ListenDiagnosis>,
     examined_rx: mpsc::Receiver<ListenDiagnosis>,
     updates_tx: mpsc::Sender<LocalInstanceUpdate>,
@@ -148,16 +148,16 @@ impl<P: Probe> HealthChecker<P> {
     fn new(
         config: HealthConfig,
         probe: P,
-        reports_tx: mpsc::Sender<TaskReport>,
+        reports_tx: mpsc::Sender<CheckTaskMessage>,
         updates_tx: mpsc::Sender<LocalInstanceUpdate>,
     ) -> Self {
-        let defaults = check_defaults(&config);
+        let defaults = health_check_defaults(&config);
         let (examined_tx, examined_rx) = mpsc::channel(CHECK_OUTCOME_QUEUE_CAPACITY);
         Self {
             address: AdvertisedIpPresence::new(bind_address::host_has_address(
                 defaults.advertise_ip,
             )),
-            nat: NatPortTracker::new(defaults.advertise_ip, config.host_tx.clone()),
+            nat: NatPortReachabilityTracker::new(defaults.advertise_ip, config.host_tx.clone()),
             config,
             defaults,
             probe,
@@ -167,7 +167,7 @@ impl<P: Probe> HealthChecker<P> {
             damped_until: BTreeMap::new(),
             generation: 0,
             shortage: FailureStreak::default(),
-            shortage_reporter: Reporter::default(),
+            shortage_reporter: ProblemReporter::default(),
             reports_tx,
             examined_tx,
             examined_rx,
@@ -178,7 +178,7 @@ impl<P: Probe> HealthChecker<P> {
     async fn run_event_loop(
         &mut self,
         mut events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
-        mut reports_rx: mpsc::Receiver<TaskReport>,
+        mut reports_rx: mpsc::Receiver<CheckTaskMessage>,
     ) {
         let mut has_sources = true;
         let mut has_withdrawn = false;
@@ -194,9 +194,9 @@ impl<P: Probe> HealthChecker<P> {
                         Vec::new()
                     }
                 },
-                Some(report) = reports_rx.recv() => Vec::from_iter(self.handle_report(report)),
+                Some(report) = reports_rx.recv() => Vec::from_iter(self.handle_check_task_message(report)),
                 Some(examined) = self.examined_rx.recv() => {
-                    self.handle_listen_diagnosis(examined);
+                    self.record_connection_refusal_cause(examined);
                     Vec::new()
                 }
                 Ok(()) = advertise_rx.changed() => self.handle_advertised_ip_change(),
@@ -212,7 +212,7 @@ impl<P: Probe> HealthChecker<P> {
                 // Routing starts once all sources are listed. Finish the NAT tests first, or the
                 // first routes would lose the local addresses that the previous agent had found.
                 if matches!(update, LocalInstanceUpdate::Listed(_)) {
-                    self.nat.wait_until_tested().await;
+                    self.nat.wait_until_all_ports_tested().await;
                 }
                 if self.updates_tx.send(update).await.is_err() {
                     return;
@@ -224,14 +224,14 @@ impl<P: Probe> HealthChecker<P> {
     fn handle_event(&mut self, source: SourceName, event: SourceEvent) -> Vec<LocalInstanceUpdate> {
         let mut updates = Vec::new();
         for change in self.inventory.apply(source, event) {
-            updates.extend(self.apply_change(change));
+            updates.extend(self.apply_inventory_change(change));
         }
         updates
     }
 
     /// Rebuilds all check plans, since they contain the advertised address or its local equivalent.
     fn handle_advertised_ip_change(&mut self) -> Vec<LocalInstanceUpdate> {
-        self.defaults = check_defaults(&self.config);
+        self.defaults = health_check_defaults(&self.config);
         self.start_monitoring_all_instances()
     }
 
@@ -244,7 +244,7 @@ impl<P: Probe> HealthChecker<P> {
         updates
     }
 
-    fn apply_change(&mut self, change: InventoryChange) -> Option<LocalInstanceUpdate> {
+    fn apply_inventory_change(&mut self, change: InventoryChange) -> Option<LocalInstanceUpdate> {
         match change {
             InventoryChange::Present {
                 instance,
@@ -293,10 +293,13 @@ impl<P: Probe> HealthChecker<P> {
         });
     }
 
-    fn handle_report(&mut self, report: TaskReport) -> Option<LocalInstanceUpdate> {
+    fn handle_check_task_message(
+        &mut self,
+        report: CheckTaskMessage,
+    ) -> Option<LocalInstanceUpdate> {
         match report {
-            TaskReport::Checked(outcome) => self.handle_outcome(*outcome),
-            TaskReport::Refusing {
+            CheckTaskMessage::Checked(outcome) => self.handle_outcome(*outcome),
+            CheckTaskMessage::Refusing {
                 id,
                 generation,
                 ports,
@@ -308,7 +311,7 @@ impl<P: Probe> HealthChecker<P> {
                     return None;
                 }
                 monitored.refusing_ports = Some(ports);
-                Some(monitored.to_local_update())
+                Some(monitored.to_local_instance_update())
             }
         }
     }
@@ -334,7 +337,8 @@ impl<P: Probe> HealthChecker<P> {
             && reason.is_fd_shortage()
         {
             if self.shortage.record_failure(now.into_std()) {
-                self.shortage_reporter.set([fd_shortage_problem(reason)]);
+                self.shortage_reporter
+                    .replace_problems([fd_shortage_problem(reason)]);
             }
             return None;
         }
@@ -343,14 +347,14 @@ impl<P: Probe> HealthChecker<P> {
             .take_count_if_resolved(now.into_std())
             .is_some()
         {
-            self.shortage_reporter.set(None);
+            self.shortage_reporter.replace_problems(None);
         }
         // A check with a constant result only runs once, so its failure must never be ignored.
         let has_failed = outcome.result.is_err() && !monitored.plan.check.has_constant_result();
         let is_present = || bind_address::host_has_address(self.defaults.advertise_ip);
         if self
             .address
-            .should_ignore_failure(has_failed, is_present, now)
+            .should_ignore_check_failure(has_failed, is_present, now)
         {
             return None;
         }
@@ -376,7 +380,7 @@ impl<P: Probe> HealthChecker<P> {
         }
         let evidence = build_check_result_report(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
-        let has_findings = monitored.record_result_details(&outcome.result);
+        let has_findings = monitored.record_check_result_details(&outcome.result);
         // The catalog writer must learn of a change in flap damping even if the status is
         // unchanged, because a damped instance still gets traffic if its service has no other
         // instance.
@@ -388,7 +392,7 @@ impl<P: Probe> HealthChecker<P> {
         if has_start_ended {
             monitored.starting_until = None;
         }
-        if healthy && monitored.plan.check.needs_connection() {
+        if healthy && monitored.plan.check.must_connect_to_instance() {
             // The container accepts connections, so there is no refusal to explain.
             monitored.examination = None;
             monitored.fault = None;
@@ -424,10 +428,10 @@ impl<P: Probe> HealthChecker<P> {
             Some(until) => self.damped_until.insert(outcome.id, until),
             None => self.damped_until.remove(&outcome.id),
         };
-        has_changed.then(|| monitored.to_local_update())
+        has_changed.then(|| monitored.to_local_instance_update())
     }
 
-    fn handle_listen_diagnosis(&mut self, examined: ListenDiagnosis) {
+    fn record_connection_refusal_cause(&mut self, examined: ListenDiagnosis) {
         if let Some(monitored) = self.monitored.get_mut(&examined.id)
             && monitored.generation == examined.generation
             && monitored.examination.is_some()
@@ -445,10 +449,10 @@ impl<P: Probe> HealthChecker<P> {
             let Some(monitored) = self.monitored.get_mut(&id) else {
                 continue;
             };
-            let has_changed = monitored.state.update_status(now);
+            let has_changed = monitored.state.recompute_health_status(now);
             if has_changed {
                 monitored.report_problems();
-                updates.push(monitored.to_local_update());
+                updates.push(monitored.to_local_instance_update());
             }
             let (status, damped) = (monitored.state.status, monitored.flap_damping_status(now));
             self.config
@@ -460,19 +464,19 @@ impl<P: Probe> HealthChecker<P> {
 }
 
 /// Status that `/api/v2/local` will show for an instance when it is discovered. Runs no check.
-pub fn preview_check_status(config: &HealthConfig, instance: &Instance) -> CheckStatus {
+pub fn check_status_before_first_run(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     let monitored = MonitoredInstance {
         service: instance.service.clone(),
         is_leaving: instance.is_leaving,
         is_unlabelled: instance.is_unlabelled,
         container_names: instance.names_kept_across_replacement(),
         has_dns_names: instance.written_ports.is_some(),
-        plan: check::build_plan(instance, &check_defaults(config)),
-        state: CheckState::new(),
+        plan: check::build_plan(instance, &health_check_defaults(config)),
+        state: InstanceHealthState::new(),
         guidance: TroubleshootingHints::default(),
-        reporter: Reporter::default(),
+        reporter: ProblemReporter::default(),
         starting_until: None,
-        start_reporter: Reporter::default(),
+        start_reporter: ProblemReporter::default(),
         refusing_ports: None,
         fault: None,
         examination: None,
@@ -512,11 +516,11 @@ fn fd_shortage_problem(reason: &ProbeFailure) -> Problem {
     let summary = "no file descriptor is free for health checks: instances keep their status";
     let remedy = "raise the agent's limit of open files (LimitNOFILE=, docker run --ulimit nofile=), and restart the agent";
     Problem::warning("check", summary)
-        .because(reason)
-        .fix(remedy)
+        .with_cause(reason)
+        .with_remedy(remedy)
 }
 
-fn check_defaults(config: &HealthConfig) -> CheckDefaults {
+fn health_check_defaults(config: &HealthConfig) -> CheckDefaults {
     let ip = *config.advertise_rx.borrow();
     CheckDefaults::new(
         ip,
@@ -528,8 +532,8 @@ fn check_defaults(config: &HealthConfig) -> CheckDefaults {
 }
 
 impl MonitoredInstance {
-    fn to_local_update(&self) -> LocalInstanceUpdate {
-        if let Some(crash) = self.plan.crash() {
+    fn to_local_instance_update(&self) -> LocalInstanceUpdate {
+        if let Some(crash) = self.plan.container_crash() {
             return LocalInstanceUpdate::Crashed {
                 service: Service {
                     status: Status::Unhealthy,
@@ -560,7 +564,7 @@ impl MonitoredInstance {
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
         if lacks_pass && (self.is_leaving || self.refusing_ports.is_none()) {
-            service.tags.clear_last_resort();
+            service.tags.clear_routable_when_all_unhealthy();
         }
         LocalInstanceUpdate::Present {
             service,
@@ -571,7 +575,7 @@ impl MonitoredInstance {
     }
 
     /// Updates `findings` from a check result. Returns whether they changed.
-    fn record_result_details(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
+    fn record_check_result_details(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
         let findings = match result {
             Ok(success) => CheckResultDetails {
                 notice: success.notice.clone(),

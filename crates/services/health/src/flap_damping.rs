@@ -29,7 +29,7 @@ pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy 
 
 /// The health check results of one instance, and the status derived from them.
 #[derive(Debug, Clone)]
-pub(super) struct CheckState {
+pub(super) struct InstanceHealthState {
     /// The current status; `Unknown` until enough results have come in to reach the rise or fall
     /// threshold.
     pub(super) status: Status,
@@ -46,7 +46,7 @@ pub(super) struct CheckState {
     is_damped: bool,
 }
 
-impl CheckState {
+impl InstanceHealthState {
     /// Creates the state of an instance that has no check results yet.
     pub(super) fn new() -> Self {
         Self {
@@ -97,12 +97,12 @@ impl CheckState {
             }
             self.is_healthy = Some(healthy);
         }
-        self.update_status(now)
+        self.recompute_health_status(now)
     }
 
     /// Recomputes the status, ending flap damping if it has expired. Returns whether the status
     /// changed.
-    pub(super) fn update_status(&mut self, now: Instant) -> bool {
+    pub(super) fn recompute_health_status(&mut self, now: Instant) -> bool {
         self.is_damped = self.damping_ends_at().is_some_and(|release| release > now);
         let status = match self.is_healthy {
             None => self.status,
@@ -150,8 +150,12 @@ mod tests {
     }
 
     /// Status after each of the results `+` and `-`, one every `step`: `A`, `U` or `?`.
-    fn play(policy: CheckPolicy, step: Duration, results: &str) -> (String, CheckState, Instant) {
-        let mut state = CheckState::new();
+    fn play(
+        policy: CheckPolicy,
+        step: Duration,
+        results: &str,
+    ) -> (String, InstanceHealthState, Instant) {
+        let mut state = InstanceHealthState::new();
         let mut now = Instant::now();
         let mut statuses = String::new();
         for result in results.chars() {
@@ -206,8 +210,8 @@ mod tests {
     fn damping_ends_exactly_at_its_deadline() {
         let (_, mut state, _) = play(policy(1, 1), Duration::from_secs(3), "+-+-+-+");
         let until = state.damped_until().unwrap();
-        assert!(!state.update_status(until - Duration::from_millis(1)));
-        assert!(state.update_status(until));
+        assert!(!state.recompute_health_status(until - Duration::from_millis(1)));
+        assert!(state.recompute_health_status(until));
         assert_eq!((state.status, state.damped_until()), (Status::Alive, None));
         // Damping never delays a fall.
         assert!(state.record_result(false, &policy(1, 1), until));
@@ -219,7 +223,7 @@ mod tests {
         let (statuses, mut state, now) = play(policy(1, 1), Duration::from_secs(3), "+-+-+--");
         assert_eq!((statuses.as_str(), state.damped_until()), ("AUAUAUU", None));
         let later = now + Duration::from_secs(600);
-        assert!(!state.update_status(later));
+        assert!(!state.recompute_health_status(later));
         assert!(state.record_result(true, &policy(1, 1), later));
         assert_eq!(state.status, Status::Alive);
     }

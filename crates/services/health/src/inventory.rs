@@ -49,12 +49,12 @@ pub(super) struct InstanceInventory {
     /// the same ID. If two do, the first source's instance is used. When that instance goes away,
     /// the second source's instance takes its place.
     by_id: BTreeMap<String, BTreeMap<SourceName, Instance>>,
-    listings: HashMap<SourceName, SourceListing>,
+    listings: HashMap<SourceName, SourceListingProgress>,
 }
 
 /// Progress of a source's listing.
 #[derive(Debug, Default)]
-struct SourceListing {
+struct SourceListingProgress {
     /// The instances of the listing in progress.
     pending: Option<BTreeMap<String, Instance>>,
     /// Whether the source has ever completed a listing.
@@ -85,7 +85,7 @@ impl InstanceInventory {
                 // Outside of a listing, treat `InitApply` as an ordinary update.
                 None => self.insert(source, instance).into_iter().collect(),
             },
-            SourceEvent::InitDone => self.complete_listing(source),
+            SourceEvent::InitDone => self.replace_instances_with_listing(source),
             SourceEvent::Apply(instance) => {
                 // Also update a listing in progress, so that completing it does not overwrite this
                 // newer version of the instance.
@@ -105,7 +105,7 @@ impl InstanceInventory {
 
     /// Replaces the instances of a source with its complete listing. An `InitDone` without `Init`
     /// changes nothing; in particular, it removes no instances.
-    fn complete_listing(&mut self, source: SourceName) -> Vec<InventoryChange> {
+    fn replace_instances_with_listing(&mut self, source: SourceName) -> Vec<InventoryChange> {
         let listing = self.listings.entry(source).or_default();
         let Some(complete) = listing.pending.take() else {
             return Vec::new();
@@ -118,7 +118,7 @@ impl InstanceInventory {
             .map(|(id, _)| id.clone())
             .collect();
         let mut predecessors = match source {
-            SourceName::Static => self.find_predecessors(&complete, &gone),
+            SourceName::Static => self.find_replaced_static_instances(&complete, &gone),
             // A container or pod with a new ID is a different process, so it has no predecessor.
             _ => BTreeMap::new(),
         };
@@ -138,7 +138,7 @@ impl InstanceInventory {
     /// Maps the ID of each new static instance to the `gone` instance that it replaces. Editing an
     /// entry of the static file changes its ID, although the service keeps running. A match by port
     /// is preferred to a match by name, since several entries may have the same name.
-    fn find_predecessors(
+    fn find_replaced_static_instances(
         &self,
         complete: &BTreeMap<String, Instance>,
         gone: &[String],

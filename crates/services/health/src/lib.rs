@@ -46,7 +46,7 @@ use self::probe::Prober;
 pub use self::status::{
     CheckResultReport, CheckStatus, CheckStatuses, CheckTotals, FlapDampingStatus,
 };
-pub use self::{check::check_diagnostics, engine::preview_check_status};
+pub use self::{check::health_check_fix_diagnostics, engine::check_status_before_first_run};
 use discovery::{SourceEvent, SourceName, WebhookUrls};
 use net::connector::Dialer;
 use sys::subprocess::reaper::ProcessReaper;
@@ -155,8 +155,8 @@ mod tests {
                 port: 32768,
                 service_port: 8080,
                 ip: "10.0.0.1".to_owned(),
-                access: catalog::PortAccess::Public,
-                claim_state: catalog::ClaimState::Holding,
+                access: catalog::PortReachability::Public,
+                claim_state: catalog::ServicePortOwnership::Holding,
             }]),
             updated: Timestamp::EPOCH,
             proxy_mode: "http".to_owned(),

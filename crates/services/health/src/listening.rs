@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use discovery::Instance;
-use net::{container_sockets::ContainerProcess, half_open};
+use net::{container_sockets::ContainerPid, half_open};
 use sys::backoff::Backoff;
 
 /// Initial and maximum delay between reads of a container's listening sockets. Reads are spaced out
@@ -33,7 +33,7 @@ const DIAGNOSED_PORTS_PER_CONTAINER_MAX: usize = 8;
 
 /// A container whose listening sockets are examined, to explain why it refuses connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ListenDiagnosisTarget {
+pub(super) struct ConnectionRefusingContainer {
     id: String,
     /// The container's address, preferably IPv4.
     ip: IpAddr,
@@ -70,7 +70,7 @@ enum PortListenState {
     Faulty(ConnectionRefusalCause),
 }
 
-impl ListenDiagnosisTarget {
+impl ConnectionRefusingContainer {
     /// Returns `None` unless the instance is a container with its own address and an offered TCP
     /// port.
     pub(super) fn from_instance(instance: &Instance) -> Option<Self> {
@@ -140,7 +140,7 @@ impl ListenDiagnosisTarget {
     /// container's processes between calls.
     async fn diagnose_first_closed_port(
         &self,
-        process: &mut Option<ContainerProcess>,
+        process: &mut Option<ContainerPid>,
     ) -> PortListenState {
         for port in self.ports.iter().take(DIAGNOSED_PORTS_PER_CONTAINER_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
@@ -150,13 +150,17 @@ impl ListenDiagnosisTarget {
                 Err(_) => false,
             };
             let (id, known) = (self.id.clone(), *process);
-            let found = sys::task::spawn_blocking(move || find_listeners(&id, known)).await;
+            let found =
+                sys::task::spawn_blocking(move || find_container_listening_sockets(&id, known))
+                    .await;
             let state = match found.ok().flatten() {
                 Some((found, listeners)) => {
                     *process = Some(found);
                     classify_listen_state(endpoint, &listeners)
                 }
-                None if is_refused => PortListenState::Faulty(guess_listen_fault(endpoint)),
+                None if is_refused => {
+                    PortListenState::Faulty(guess_connection_refusal_cause(endpoint))
+                }
                 None => PortListenState::Settled,
             };
             if state != PortListenState::Settled {
@@ -172,17 +176,17 @@ impl ListenDiagnosisTarget {
 fn container_port(instance: &Instance, port: &Port) -> u16 {
     let mut bindings = instance.bindings.iter();
     match bindings.find(|binding| binding.port == port.port) {
-        Some(binding) if !port.is_private() => binding.container_port,
+        Some(binding) if !port.has_host_only_address() => binding.container_port,
         _ => port.port,
     }
 }
 
 /// Finds a process of the container, and reads the listening TCP sockets in its network namespace.
-fn find_listeners(
+fn find_container_listening_sockets(
     id: &str,
-    known: Option<ContainerProcess>,
-) -> Option<(ContainerProcess, Vec<SocketAddr>)> {
-    let process = ContainerProcess::find(id, known)?;
+    known: Option<ContainerPid>,
+) -> Option<(ContainerPid, Vec<SocketAddr>)> {
+    let process = ContainerPid::find(id, known)?;
     Some((process, process.bound_sockets(id)?.tcp))
 }
 
@@ -231,7 +235,7 @@ fn classify_listen_state(endpoint: SocketAddr, listeners: &[SocketAddr]) -> Port
 }
 
 /// Guesses why a container refuses connections, for when the agent cannot see its processes.
-fn guess_listen_fault(endpoint: SocketAddr) -> ConnectionRefusalCause {
+fn guess_connection_refusal_cause(endpoint: SocketAddr) -> ConnectionRefusalCause {
     ConnectionRefusalCause {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"
             .to_owned(),

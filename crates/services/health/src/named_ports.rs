@@ -23,14 +23,14 @@ const TESTED_STAND_IN_PORTS_MAX: usize = 32;
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(super) struct StandInPortTests {
+pub(super) struct StandInTargetPortProber {
     /// Ports that have accepted no connection yet.
     pending: Vec<Address>,
     /// The ports that refused connections in the last test.
     refusing: Option<Vec<u16>>,
 }
 
-impl StandInPortTests {
+impl StandInTargetPortProber {
     pub(super) fn from_service(service: &Service) -> Self {
         let ports = service.port_list().iter();
         let named =
@@ -43,7 +43,7 @@ impl StandInPortTests {
             pending: addresses.take(TESTED_STAND_IN_PORTS_MAX).collect(),
             // An instance outside a project has no ports to test. Start with an empty result, so
             // that no change is ever reported.
-            refusing: (!service.tags.is_in_project()).then(Vec::new),
+            refusing: (!service.tags.is_in_compose_project()).then(Vec::new),
         }
     }
 
@@ -53,7 +53,10 @@ impl StandInPortTests {
 
     /// Tests the ports that are not open yet. Returns those that refuse connections, if that list
     /// has changed.
-    pub(super) async fn test_pending_ports(&mut self, probe: &mut impl Probe) -> Option<Vec<u16>> {
+    pub(super) async fn find_refusing_ports_if_changed(
+        &mut self,
+        probe: &mut impl Probe,
+    ) -> Option<Vec<u16>> {
         let deadline = Instant::now() + PORT_TESTS_TIMEOUT;
         let mut refusing = Vec::new();
         for address in std::mem::take(&mut self.pending) {

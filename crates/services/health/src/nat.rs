@@ -38,7 +38,7 @@ use crate::check::{self, Check, CheckDefaults, CheckPlan};
 /// Connect timeout when testing a port that has never responded. The timeout is short because the
 /// instance's first health check waits for this test. It is still long enough, since the NAT router
 /// is only milliseconds away.
-const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+const FIRST_PORT_TEST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Connect timeout when testing a port that has responded before. It is long enough for Linux to
 /// retransmit a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -97,23 +97,23 @@ impl PathToOwnPort {
 
 /// Tests and tracks all instances' ports on the advertised address. Empty unless the host is behind
 /// NAT.
-pub(super) struct NatPortTracker {
+pub(super) struct NatPortReachabilityTracker {
     /// The advertised address, if it is on no local interface. Such an address can only be
     /// configured explicitly, so it never changes.
     public: Option<IpAddr>,
     host_tx: watch::Sender<LocalHost>,
     paths_tx: watch::Sender<BTreeMap<PortKey, PathToOwnPort>>,
     paths_rx: watch::Receiver<BTreeMap<PortKey, PathToOwnPort>>,
-    tests: BTreeMap<PortKey, PortTest>,
+    tests: BTreeMap<PortKey, OwnPortTestTask>,
 }
 
-struct PortTest {
+struct OwnPortTestTask {
     /// IDs of the instances that use the port.
     users: BTreeSet<String>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl NatPortTracker {
+impl NatPortReachabilityTracker {
     pub(super) fn new(advertised: IpAddr, host_tx: watch::Sender<LocalHost>) -> Self {
         let (paths_tx, paths_rx) = watch::channel(BTreeMap::new());
         Self {
@@ -133,12 +133,12 @@ impl NatPortTracker {
         defaults: &CheckDefaults,
     ) {
         let Some(public) = self.public else { return };
-        let mut ports = self.offered_ports(instance);
+        let mut ports = self.routable_ports_on_advertised_ip(instance);
         ports.extend(
             self.ports_used_by_health_check(instance, &check::build_plan(instance, defaults).check),
         );
         ports.extend(self.webhook_port(instance));
-        ports.retain(|port| !self.may_be_agent_socket(*port, &instance.service));
+        ports.retain(|port| !self.may_be_proxy_or_dns_socket(*port, &instance.service));
         self.stop_testing_instance_ports(&instance.service.id, &ports);
         for port in ports {
             let test = self.tests.entry(port).or_insert_with(|| {
@@ -148,13 +148,13 @@ impl NatPortTracker {
                 });
                 let network = instance.own_network.as_ref();
                 let publisher = network.filter(|network| network.published.contains(&port.1));
-                let tester = PortTester {
+                let tester = OwnPortPathTester {
                     protocol: port.0,
                     public: SocketAddr::new(public, port.1),
                     container: publisher.and_then(|network| network.addresses.first().copied()),
                 };
                 let task = sys::task::spawn(tester.run(self.paths_tx.clone()));
-                PortTest {
+                OwnPortTestTask {
                     users: BTreeSet::new(),
                     _task: AbortOnDropHandle::new(task),
                 }
@@ -186,7 +186,7 @@ impl NatPortTracker {
     }
 
     /// Waits until every port has been tested, and publishes the results for routing.
-    pub(super) async fn wait_until_tested(&self) {
+    pub(super) async fn wait_until_all_ports_tested(&self) {
         let is_settled = |paths: &BTreeMap<PortKey, PathToOwnPort>| {
             paths.values().all(|path| *path != PathToOwnPort::Untested)
         };
@@ -198,7 +198,10 @@ impl NatPortTracker {
     pub(super) fn plan_check(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let mut plan = check::build_plan(instance, defaults);
         let checked = self.ports_used_by_health_check(instance, &plan.check);
-        if let Some(ip) = checked.iter().find_map(|port| self.local_ip(*port)) {
+        if let Some(ip) = checked
+            .iter()
+            .find_map(|port| self.local_ip_for_nat_port(*port))
+        {
             let (mut instance, mut defaults) = (instance.clone(), defaults.clone());
             let ports = instance.service.ports.iter_mut().flatten();
             for port in ports.filter(|port| Service::port_ip_address(port) == self.public) {
@@ -207,7 +210,9 @@ impl NatPortTracker {
             defaults.advertise_ip = ip;
             plan = check::build_plan(&instance, &defaults);
         }
-        let mut ports = checked.into_iter().chain(self.offered_ports(instance));
+        let mut ports = checked
+            .into_iter()
+            .chain(self.routable_ports_on_advertised_ip(instance));
         plan.is_deferred =
             ports.any(|port| self.path_to_port(port) == Some(PathToOwnPort::Untested));
         plan
@@ -216,15 +221,19 @@ impl NatPortTracker {
     /// Returns the URL at which this host reaches an instance's webhook.
     pub(super) fn local_webhook_url(&self, instance: &Instance) -> Option<String> {
         let port = self.webhook_port(instance);
-        let local =
-            port.and_then(|port| Some(webhook_url(&self.local_ip(port)?.to_string(), port.1)));
+        let local = port.and_then(|port| {
+            Some(webhook_url(
+                &self.local_ip_for_nat_port(port)?.to_string(),
+                port.1,
+            ))
+        });
         local.or_else(|| instance.listener.clone())
     }
 
     fn publish_locally_reached_ports(&self) {
         let mut local_ports = BTreeMap::new();
         for port in self.tests.keys() {
-            local_ports.extend(self.local_ip(*port).map(|ip| (*port, ip)));
+            local_ports.extend(self.local_ip_for_nat_port(*port).map(|ip| (*port, ip)));
         }
         self.host_tx.send_if_modified(|host| {
             let before = std::mem::replace(&mut host.nat_local_addresses, local_ports);
@@ -236,14 +245,14 @@ impl NatPortTracker {
         self.paths_rx.borrow().get(&port).copied()
     }
 
-    fn local_ip(&self, port: PortKey) -> Option<IpAddr> {
+    fn local_ip_for_nat_port(&self, port: PortKey) -> Option<IpAddr> {
         match self.path_to_port(port)? {
             PathToOwnPort::Local(ip) => Some(ip),
             _ => None,
         }
     }
 
-    fn offered_ports(&self, instance: &Instance) -> Vec<PortKey> {
+    fn routable_ports_on_advertised_ip(&self, instance: &Instance) -> Vec<PortKey> {
         let ports = instance.service.public_ports();
         let ports = ports.filter(|port| port.is_routable() && self.is_advertised_ip(&port.ip));
         Vec::from_iter(ports.filter_map(|port| Some((port.protocol()?, port.port))))
@@ -255,7 +264,7 @@ impl NatPortTracker {
             Check::HttpGet { url, .. } => url_host_and_port(url),
             Check::Tcp { address, .. } => Some(address.clone()),
             Check::Grpc { target } => Some(target.address.clone()),
-            Check::External { .. } => return self.offered_ports(instance),
+            Check::External { .. } => return self.routable_ports_on_advertised_ip(instance),
             _ => None,
         };
         Vec::from_iter(address.and_then(|address| self.port_if_on_advertised_ip(&address)))
@@ -276,7 +285,7 @@ impl NatPortTracker {
 
     /// Whether a local socket on this port may belong to the proxy or the agent's DNS server, which
     /// listen on all addresses in a bridged container.
-    fn may_be_agent_socket(&self, (protocol, number): PortKey, service: &Service) -> bool {
+    fn may_be_proxy_or_dns_socket(&self, (protocol, number): PortKey, service: &Service) -> bool {
         let host = self.host_tx.borrow();
         let is_proxied = host.bind.is_some_and(|ip| ip.is_unspecified())
             && service.port_for_service_port(number, protocol).is_some();
@@ -285,21 +294,21 @@ impl NatPortTracker {
 }
 
 /// Repeatedly tests how this host can reach one of its own ports.
-struct PortTester {
+struct OwnPortPathTester {
     protocol: Protocol,
     public: SocketAddr,
     /// Address of the container that publishes the port.
     container: Option<IpAddr>,
 }
 
-impl PortTester {
+impl OwnPortPathTester {
     async fn run(self, paths_tx: watch::Sender<BTreeMap<PortKey, PathToOwnPort>>) {
         let (mut path, mut backoff) = (PathToOwnPort::Untested, PORT_TEST_BACKOFF);
         let port = (self.protocol, self.public.port());
         while path != PathToOwnPort::Forwarded {
-            let next = self.test_path(path).await;
+            let next = self.test_path_to_own_port(path).await;
             if next != path {
-                self.log_path_change(path, next);
+                self.log_path_to_port_change(path, next);
                 path = next;
                 backoff.reset();
                 paths_tx.send_modify(|paths| {
@@ -310,15 +319,15 @@ impl PortTester {
         }
     }
 
-    async fn test_path(&self, path: PathToOwnPort) -> PathToOwnPort {
+    async fn test_path_to_own_port(&self, path: PathToOwnPort) -> PathToOwnPort {
         if !matches!(path, PathToOwnPort::Local(_)) && self.find_listening_ip().await.is_none() {
             return path.updated_by_port_test(self.protocol, None, ConnectOutcome::None);
         }
         let limit = match path {
-            PathToOwnPort::Untested | PathToOwnPort::Unlistened => FIRST_CONNECT_TIMEOUT,
+            PathToOwnPort::Untested | PathToOwnPort::Unlistened => FIRST_PORT_TEST_CONNECT_TIMEOUT,
             _ => CONNECT_TIMEOUT,
         };
-        let reply = match timeout(limit, self.connect_to_advertised(path)).await {
+        let reply = match timeout(limit, self.connect_to_advertised_address(path)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) if is_resource_exhaustion(&error) && path != PathToOwnPort::Untested => {
                 return path;
@@ -335,10 +344,13 @@ impl PortTester {
     async fn find_listening_ip(&self) -> Option<IpAddr> {
         let ip = source_address_for(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
         let listens = hairpin::is_listening(self.protocol, SocketAddr::new(ip, self.public.port()));
-        (timeout(FIRST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
+        (timeout(FIRST_PORT_TEST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
     }
 
-    async fn connect_to_advertised(&self, path: PathToOwnPort) -> std::io::Result<ConnectOutcome> {
+    async fn connect_to_advertised_address(
+        &self,
+        path: PathToOwnPort,
+    ) -> std::io::Result<ConnectOutcome> {
         // Detecting a hairpin (a connection that the router sends back to this host) makes the
         // kernel scan all its connections. Once a hairpin is known, only test that the port
         // responds.
@@ -360,7 +372,7 @@ impl PortTester {
         )
     }
 
-    fn log_path_change(&self, before: PathToOwnPort, after: PathToOwnPort) {
+    fn log_path_to_port_change(&self, before: PathToOwnPort, after: PathToOwnPort) {
         let (port, protocol) = (self.public, self.protocol.as_str());
         match (before, after) {
             (_, PathToOwnPort::Local(at)) => {
@@ -421,7 +433,7 @@ mod tests {
     #[test]
     fn check_takes_the_way_of_the_port_that_it_asks() {
         let public = [10, 0, 0, 1].into();
-        let mut nat = NatPortTracker::new(public, watch::Sender::default());
+        let mut nat = NatPortReachabilityTracker::new(public, watch::Sender::default());
         nat.public = Some(public);
         let paths = [
             (32768, PathToOwnPort::Local(LOCAL)),

@@ -107,7 +107,7 @@ fn parse_setting<T>(
         let seconds = format!("{text}s");
         bad.push(match parse(&seconds) {
             Some(_) => diagnostic.set_label(label, seconds),
-            None => diagnostic.remove_label(label),
+            None => diagnostic.with_label_removal_fix(label),
         });
         None
     })

@@ -5,7 +5,7 @@ use std::{future::Future, net::SocketAddr, time::Duration};
 use super::{
     check::{Check, unreachable_container_notice},
     grpc::{self, GrpcError},
-    tcp::{self, ListenerState},
+    tcp::{self, ContainerListenerPresence},
 };
 use discovery::{Crash, Diagnostic};
 use net::{
@@ -103,7 +103,7 @@ pub(super) enum ProbeFailure {
 
 impl ProbeFailure {
     /// Summarises the failure without quoting the check's arguments or output, which may be secret.
-    pub(super) fn public_summary(&self) -> String {
+    pub(super) fn summary_without_secrets(&self) -> String {
         let verdict = match self {
             Self::Status { status, .. } => return format!("status {status}"),
             Self::External(CommandError::Failed { status, .. }) => return status.to_string(),
@@ -178,7 +178,8 @@ pub(super) struct Prober {
     dialer: Dialer,
     orphans: ProcessReaper,
     /// Whether connecting to the container's IP address is known to reach an unrelated container.
-    /// This happens with a remote or rootless Docker daemon; see [`tcp::check_listener`].
+    /// This happens with a remote or rootless Docker daemon; see
+    /// [`tcp::check_container_is_listening`].
     is_other_container_ip: bool,
 }
 
@@ -276,7 +277,7 @@ impl Prober {
             return Ok(success);
         }
         let published = may_confirm.then_some(published);
-        let state = tcp::check_listener(
+        let state = tcp::check_container_is_listening(
             published,
             endpoints,
             deadline,
@@ -288,14 +289,14 @@ impl Prober {
             fail(DialError::Connect { address, cause })
         })?;
         match state {
-            ListenerState::Present => {}
-            ListenerState::Absent(endpoint) => {
+            ContainerListenerPresence::Present => {}
+            ContainerListenerPresence::Absent(endpoint) => {
                 return Err(ProbeFailure::NoListener {
                     address: address.clone(),
                     endpoint,
                 });
             }
-            ListenerState::Unreached(reason) => {
+            ContainerListenerPresence::Unreached(reason) => {
                 success.notice = Some(unreachable_container_notice(&reason));
             }
         }

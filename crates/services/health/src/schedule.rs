@@ -19,7 +19,7 @@ const FIRST_CHECK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Decides when one instance's health checks run. The first check is due at once.
 #[derive(Debug)]
-pub(super) struct Schedule {
+pub(super) struct HealthCheckSchedule {
     interval: Duration,
     /// The delay before the first regular check. It differs between instances, so that those
     /// discovered together are not always checked together.
@@ -29,7 +29,7 @@ pub(super) struct Schedule {
     retry: Option<Backoff>,
 }
 
-impl Schedule {
+impl HealthCheckSchedule {
     /// Creates a schedule. The instance's `id` determines the offset of its regular checks within
     /// the interval, so that runs are reproducible.
     pub(super) fn new(interval: Duration, id: &str) -> Self {
@@ -73,7 +73,7 @@ mod tests {
 
     /// Milliseconds between the end of each check, which takes no time, and the next.
     fn waits(id: &str, outcomes: impl IntoIterator<Item = bool>) -> Vec<u128> {
-        let mut schedule = Schedule::new(INTERVAL, id);
+        let mut schedule = HealthCheckSchedule::new(INTERVAL, id);
         let now = Instant::now();
         outcomes
             .into_iter()
@@ -113,7 +113,7 @@ mod tests {
     fn slow_checks_keep_the_interval_and_the_retry_pause() {
         let start = Instant::now();
         let slow = Duration::from_millis(2999);
-        let mut schedule = Schedule::new(INTERVAL, "a");
+        let mut schedule = HealthCheckSchedule::new(INTERVAL, "a");
         assert_eq!(
             schedule.next_check_at(start, start + slow, false),
             start + slow + FIRST_CHECK_RETRY_DELAY
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn retry_pause_never_exceeds_the_interval() {
         let interval = Duration::from_millis(20);
-        let mut schedule = Schedule::new(interval, "a");
+        let mut schedule = HealthCheckSchedule::new(interval, "a");
         let now = Instant::now();
         assert!(schedule.next_check_at(now, now, false) <= now + interval);
         assert_eq!(schedule.next_check_at(now, now, false), now + interval);

@@ -44,7 +44,7 @@ impl HttpProtocolDetection {
             return (HttpDetectionVerdict::Undecided, Err(failure));
         }
         let result = probe.run(request, limit).await;
-        match self.verdict(&result) {
+        match self.classify_http_probe_result(&result) {
             HttpDetectionVerdict::Fallback => (
                 HttpDetectionVerdict::Fallback,
                 probe.run(&self.fallback, limit).await,
@@ -58,7 +58,7 @@ impl HttpProtocolDetection {
     /// A service only falls back to a TCP check on proof that it does not speak HTTP. Otherwise a
     /// broken HTTP server would pass the TCP check and get clients. An unlabelled container has no
     /// clients, so it keeps the HTTP check only if the request passes.
-    fn verdict(&self, result: &ProbeResult) -> HttpDetectionVerdict {
+    fn classify_http_probe_result(&self, result: &ProbeResult) -> HttpDetectionVerdict {
         match result {
             Ok(_) => HttpDetectionVerdict::Request,
             Err(failure) if failure.is_fd_shortage() => HttpDetectionVerdict::Undecided,

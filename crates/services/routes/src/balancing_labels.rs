@@ -4,7 +4,7 @@
 //! `Sticky` and `OnUnhealthy` apply to a service as soon as one of its instances has the label. If
 //! values differ, the oldest instance's wins.
 
-use catalog::{ClaimState, Port, Service, Status, StickyMode};
+use catalog::{Port, Service, ServicePortOwnership, Status, StickyMode};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,7 +27,7 @@ pub struct LoadBalancingSettings {
 
 /// Identity of an instance in cookies and hashes: the same on all hosts and in all versions, and
 /// unrelated to its address.
-pub fn instance_token(hostname: &str, id: &str) -> u64 {
+pub fn stable_instance_hash(hostname: &str, id: &str) -> u64 {
     xxh3_64(format!("{hostname}\0{id}").as_bytes()).max(1)
 }
 
@@ -41,7 +41,7 @@ impl LoadBalancingSettings {
             .clone()
             .filter(|instance| instance.tags.sticky_mode().is_some());
         let sticky = sticky
-            .min_by_key(|instance| rank_by_age(instance))
+            .min_by_key(|instance| claim_rank_by_instance_age(instance))
             .and_then(|instance| instance.tags.sticky_mode());
         let closes = instances
             .clone()
@@ -61,13 +61,13 @@ impl LoadBalancingSettings {
     /// This is true if neither `Sticky` nor `OnUnhealthy` is set. A `LoadBalancingSettings` value
     /// only exists for a service with one of three labels, so the service must then have the third,
     /// `SidecarBackup`.
-    pub fn may_have_backups(&self) -> bool {
+    pub fn may_have_backup_instances(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }
 
     /// Whether the proxy picks an instance by hashing. All hosts must then use the same weights, so
     /// that they pick the same instance.
-    pub(super) fn selects_by_hash(&self) -> bool {
+    pub(super) fn selects_instance_by_hash(&self) -> bool {
         self.sticky
             .as_ref()
             .is_some_and(|sticky| *sticky != StickyMode::OwnCookie)
@@ -80,8 +80,10 @@ pub(super) fn is_standby_instance<'a>(
     instance: &Service,
     mut others: impl Iterator<Item = &'a Service>,
 ) -> bool {
-    let precedes =
-        |other: &Service| !other.tags.is_backup() || rank_by_age(other) < rank_by_age(instance);
+    let precedes = |other: &Service| {
+        !other.tags.is_backup()
+            || claim_rank_by_instance_age(other) < claim_rank_by_instance_age(instance)
+    };
     instance.tags.is_backup()
         && others.any(|other| {
             other.is_alive()
@@ -93,7 +95,8 @@ pub(super) fn is_standby_instance<'a>(
 
 /// Whether two instances offer the same port.
 pub(super) fn share_a_port(one: &Service, other: &Service) -> bool {
-    offered_ports(one).any(|own| offered_ports(other).any(|port| port == own))
+    non_waiting_service_ports(one)
+        .any(|own| non_waiting_service_ports(other).any(|port| port == own))
 }
 
 /// Whether the instance's status allows its open connections to continue.
@@ -101,14 +104,14 @@ pub(super) fn may_keep_open_connections(instance: &Service) -> bool {
     !matches!(instance.status, Status::Unhealthy | Status::Tombstone)
 }
 
-fn offered_ports(instance: &Service) -> impl Iterator<Item = PortKey> {
+fn non_waiting_service_ports(instance: &Service) -> impl Iterator<Item = PortKey> {
     let ports = instance
         .port_list()
         .iter()
-        .filter(|port| port.is_routable() && port.claim_state != ClaimState::Waiting);
+        .filter(|port| port.is_routable() && port.claim_state != ServicePortOwnership::Waiting);
     ports.filter_map(|port: &Port| Some((port.protocol()?, port.service_port)))
 }
 
-fn rank_by_age(instance: &Service) -> ClaimRank<'_> {
-    ClaimRank::new(ClaimState::Holding, instance)
+fn claim_rank_by_instance_age(instance: &Service) -> ClaimRank<'_> {
+    ClaimRank::new(ServicePortOwnership::Holding, instance)
 }

@@ -5,19 +5,19 @@ use catalog::{Homes, LocalHost};
 use problem::{Problem, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{ProjectRoutesByService, RouteExclusion, instance_token};
+use super::{ProjectRoutesByService, RouteExclusion, stable_instance_hash};
 
 /// Maximum number of host names listed in one problem message.
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 /// The component name of problems that put data at risk. An alerting rule selects failures by this
 /// name.
-pub const DATA_PROBLEM_COMPONENT: &str = "data";
+pub const DATA_AT_RISK_PROBLEM_COMPONENT: &str = "data";
 
 /// Returns a token that identifies a service's home (the host that holds its data), stable across
 /// versions. It cannot collide with an instance token, as no instance ID contains the slash of
 /// `PROJECT/SERVICE`.
-pub(super) fn home_token(service: &str, host: &str) -> u64 {
-    instance_token(host, service)
+pub(super) fn service_home_hash(service: &str, host: &str) -> u64 {
+    stable_instance_hash(host, service)
 }
 
 /// Returns the problem of a stateful instance that runs with its own volume on a host other than
@@ -31,14 +31,14 @@ pub(super) fn stateful_copy_off_home_problem(exclusion: &RouteExclusion, home: &
     } = exclusion;
     let choose = set_home_command(service, hostname);
     Problem::failed(
-        DATA_PROBLEM_COMPONENT,
+        DATA_AT_RISK_PROBLEM_COMPONENT,
         format!("a second copy of {service} runs on {hostname}: {id}"),
     )
-    .about(service)
-    .because(format!(
+    .with_subject(service)
+    .with_cause(format!(
         "its data is on {home}, so this copy gets no traffic"
     ))
-    .fix(format!(
+    .with_remedy(format!(
         "if this copy has the newer data, run `{choose}`; otherwise remove it from the services \
          placed on {hostname}, and stop it on {hostname}, which keeps its volume"
     ))
@@ -47,7 +47,7 @@ pub(super) fn stateful_copy_off_home_problem(exclusion: &RouteExclusion, home: &
 
 /// Returns a problem for each service whose data may be split, because its callers write or have
 /// written to different volumes.
-pub(super) fn diverged_data_problems(
+pub(super) fn diverged_service_volumes_problems(
     services: &ProjectRoutesByService,
     host: &LocalHost,
 ) -> Vec<Problem> {
@@ -56,21 +56,21 @@ pub(super) fn diverged_data_problems(
         let hosts = &service.data_hosts;
         if hosts.len() > 1 {
             let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
-                .because(format!(
+                .with_cause(format!(
                     "a copy was started with --force, and connections are balanced across separate volumes on {}",
                     format_list_up_to(hosts, HOSTS_IN_MESSAGE_MAX)
                 ))
-                .fix(format!(
+                .with_remedy(format!(
                     "if each host should keep its own data, set the label SidecarData=false; otherwise run `{}` for the \
                      host with the newer data, and remove the service from the other hosts",
                     set_home_command(name, "HOST")
                 ))
                 .with_command(format!("sidecar services {}", shell_quote(name)));
-            problems.push(problem.about(name));
+            problems.push(problem.with_subject(name));
         } else if let (Some(copy), Some(home)) = (hosts.first(), host.homes.host_of(name))
             && copy != home
         {
-            problems.push(forced_copy_problem(name, copy, home));
+            problems.push(serving_away_from_home_problem(name, copy, home));
         }
     }
     problems
@@ -89,12 +89,12 @@ pub fn departed_home_remedy(service: &str) -> String {
 /// Reports that the user forced a copy of a stateful service to serve on the host `copy`, while
 /// `home`, the host with the service's data, is away. This is only a warning: until `home` returns,
 /// it cannot be told apart from the deliberate restore of a backup.
-fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
-    Problem::warning(DATA_PROBLEM_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
-        .about(service)
-        .because(format!("the copy was started with --force, so connections will be balanced \
+fn serving_away_from_home_problem(service: &str, copy: &str, home: &str) -> Problem {
+    Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
+        .with_subject(service)
+        .with_cause(format!("the copy was started with --force, so connections will be balanced \
                           across both copies when it runs on {home} again"))
-        .fix("if each host should keep its own data, set the label SidecarData=false; if the copy has the newer data")
+        .with_remedy("if each host should keep its own data, set the label SidecarData=false; if the copy has the newer data")
         .with_command(set_home_command(service, copy))
 }
 
@@ -104,14 +104,14 @@ fn home_conflict_problems(homes: &Homes) -> Vec<Problem> {
         let conflicting_hosts = (!conflicting_hosts.is_empty())
             .then(|| format_list_up_to(conflicting_hosts, HOSTS_IN_MESSAGE_MAX))?;
         let problem = Problem::failed(
-            DATA_PROBLEM_COMPONENT,
+            DATA_AT_RISK_PROBLEM_COMPONENT,
             format!("{service} stored data on different hosts during a network partition"),
         )
-        .about(service)
-        .because(format!(
+        .with_subject(service)
+        .with_cause(format!(
             "all callers now reach {host}, but {conflicting_hosts} may also have accepted writes"
         ))
-        .fix(format!(
+        .with_remedy(format!(
             "compare the data, and select the host with the newer copy; to keep {host}"
         ))
         .with_command(set_home_command(service, host));

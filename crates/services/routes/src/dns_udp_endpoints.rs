@@ -20,9 +20,13 @@ pub fn udp_endpoints(
     is_loopback_shared: bool,
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
-    let instances = snapshot.services().chain(snapshot.silent_instances());
+    let instances = snapshot
+        .services()
+        .chain(snapshot.instances_of_silent_hosts());
     for service in instances.filter(|service| service.is_alive()) {
-        let others = snapshot.services().chain(snapshot.silent_instances());
+        let others = snapshot
+            .services()
+            .chain(snapshot.instances_of_silent_hosts());
         if is_standby_instance(service, others.map(AsRef::as_ref)) {
             continue;
         }

@@ -7,7 +7,7 @@ use catalog::{LocalHost, LocalityPolicy, Snapshot};
 
 use super::{
     Endpoint, PortKey, Route,
-    locality::{LocalityMap, LocalityPreference},
+    locality::{HostLocalityMap, RouteLocalityState},
 };
 
 /// Identifies a route: by its ServicePort, or by a project service's name and port.
@@ -19,17 +19,17 @@ pub(super) enum RouteKey {
 
 /// The locality state of all routes that prefer nearby instances.
 #[derive(Debug, Default)]
-pub(super) struct EndpointPreferences {
-    by_route: BTreeMap<RouteKey, LocalityPreference>,
+pub(super) struct RouteLocalityPreferences {
+    by_route: BTreeMap<RouteKey, RouteLocalityState>,
     /// The cluster's topology. Only set while some route has a preference.
-    locality_map: Option<LocalityMap>,
+    locality_map: Option<HostLocalityMap>,
 }
 
-impl EndpointPreferences {
+impl RouteLocalityPreferences {
     /// Weights a route's endpoints, and moves those that get no traffic to the reserve. If traffic
     /// is ramping back up to nearby instances, returns a copy of the route with the weights that it
     /// will have after the ramp-up.
-    pub(super) fn apply_to_route(
+    pub(super) fn weight_endpoints_by_locality(
         &mut self,
         key: RouteKey,
         policy: Option<LocalityPolicy>,
@@ -43,12 +43,12 @@ impl EndpointPreferences {
         let is_hashed = route
             .balancing
             .iter()
-            .any(|balancing| balancing.selects_by_hash());
+            .any(|balancing| balancing.selects_instance_by_hash());
         match policy.filter(|_| !is_hashed) {
             Some(policy) => {
                 after_return = self.prefer_nearby_endpoints(key, policy, route, snapshot, now);
             }
-            None => self.forget_route(&key),
+            None => self.forget_route_locality(&key),
         }
         for route in after_return.iter_mut().chain([route]) {
             route.reserve.extend_from_slice(&unreachable);
@@ -66,27 +66,27 @@ impl EndpointPreferences {
     ) -> Option<Route> {
         let around = &*self
             .locality_map
-            .get_or_insert_with(|| LocalityMap::from_snapshot(snapshot));
+            .get_or_insert_with(|| HostLocalityMap::from_snapshot(snapshot));
         let known = self.by_route.get_mut(&key);
         let Some(preference) = known.filter(|preference| preference.policy == policy) else {
             self.by_route
-                .insert(key, LocalityPreference::new(policy, route, around));
+                .insert(key, RouteLocalityState::new(policy, route, around));
             return None;
         };
         let mut after_return = route.clone();
         preference.reweight_endpoints(route, around, now);
-        preference.next_ramp_up_step(now)?;
+        preference.next_locality_ramp_up_at(now)?;
         // A new preference has no ramp-up in progress, so it yields the final weights.
-        LocalityPreference::new(policy, &mut after_return, around);
+        RouteLocalityState::new(policy, &mut after_return, around);
         Some(after_return)
     }
 
-    pub(super) fn forget_route(&mut self, key: &RouteKey) {
+    pub(super) fn forget_route_locality(&mut self, key: &RouteKey) {
         self.by_route.remove(key);
     }
 
     /// Returns the routes to recompute, because the topology changed or a ramp-up is in progress.
-    pub(super) fn routes_to_recompute(
+    pub(super) fn routes_with_stale_locality_weights(
         &mut self,
         snapshot: &Snapshot,
         now: Instant,
@@ -98,19 +98,20 @@ impl EndpointPreferences {
         let topology = self.locality_map.as_ref().map(|around| around.topology);
         let is_changed = topology != Some(snapshot.topology_version);
         if is_changed {
-            self.locality_map = Some(LocalityMap::from_snapshot(snapshot));
+            self.locality_map = Some(HostLocalityMap::from_snapshot(snapshot));
         }
         let routes = self.by_route.iter();
-        let routes = routes
-            .filter(|(_, preference)| is_changed || preference.next_ramp_up_step(now).is_some());
+        let routes = routes.filter(|(_, preference)| {
+            is_changed || preference.next_locality_ramp_up_at(now).is_some()
+        });
         routes.map(|(key, _)| key.clone()).collect()
     }
 
     /// Time of the next step of any ramp-up.
-    pub(super) fn next_ramp_up_step(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_locality_ramp_up_at(&self, now: Instant) -> Option<Instant> {
         let preferences = self.by_route.values();
         preferences
-            .filter_map(|preference| preference.next_ramp_up_step(now))
+            .filter_map(|preference| preference.next_locality_ramp_up_at(now))
             .min()
     }
 }

@@ -10,18 +10,18 @@ use std::collections::BTreeMap;
 use catalog::{LocalHost, Status};
 
 use super::{
-    Destination, GuestTarget, NextHop, TunnelTarget, instance_address::announced_address,
+    Destination, GuestAccessiblePort, NextHop, TunnelTarget, instance_address::announced_address,
     offered_ports::ServiceInstances,
 };
 
 /// Returns the service ports that at least one guest of this host may use, by tunnel tag. A guest
 /// is a client machine that is not a cluster member. `host` and `hostname` are this host's state
 /// and name.
-pub(super) fn guest_targets(
+pub(super) fn guest_accessible_ports_by_tag(
     services: &BTreeMap<String, ServiceInstances>,
     host: &LocalHost,
     hostname: &str,
-) -> BTreeMap<u64, GuestTarget> {
+) -> BTreeMap<u64, GuestAccessiblePort> {
     let guests = &host.tunnel_trust.guests;
     let mut targets = BTreeMap::new();
     if guests.is_empty() {
@@ -32,7 +32,10 @@ pub(super) fn guest_targets(
         .flat_map(ServiceInstances::routable_instance_ports)
     {
         let instance = &offer.service;
-        if !guests.values().any(|guest| guest.only.allows(instance)) {
+        if !guests
+            .values()
+            .any(|guest| guest.only.allows_instance(instance))
+        {
             continue;
         }
         let is_here = instance.hostname == hostname;
@@ -42,8 +45,8 @@ pub(super) fn guest_targets(
         for ((protocol, _), offered) in offer.ports() {
             // An unhealthy instance that serves as a fallback is still safe to use through a
             // tunnel, because the receiving host verifies which service the port belongs to.
-            let is_fallback =
-                instance.tags.is_last_resort() && offered.destination.tunnel.is_some();
+            let is_fallback = instance.tags.is_routable_when_all_unhealthy()
+                && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {
                 continue;
             }
@@ -64,12 +67,12 @@ pub(super) fn guest_targets(
                 address,
                 tunnel,
             };
-            let guest_target = GuestTarget {
+            let guest_target = GuestAccessiblePort {
                 service: instance.name.clone(),
-                is_standalone: instance.project().is_none(),
+                is_standalone: instance.compose_project_name().is_none(),
                 onward: (!is_here).then_some(onward),
             };
-            targets.insert(target.tunnel_tag(instance), guest_target);
+            targets.insert(target.tunnel_port_identity_hash(instance), guest_target);
         }
     }
     targets

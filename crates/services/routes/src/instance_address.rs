@@ -8,7 +8,7 @@ use super::{ExclusionReason, TunnelTarget};
 
 /// Returns a port's protocol and address from its service record, or the reason why it cannot
 /// receive traffic.
-pub(super) fn target_from_record(
+pub(super) fn port_target_from_record(
     service: &Service,
     port: &Port,
     protocol: Protocol,
@@ -70,8 +70,8 @@ pub(super) fn is_reachable_only_from_own_host(
     is_loopback_shared: bool,
 ) -> bool {
     match target.address.ip() {
-        _ if port.is_private() => false,
+        _ if port.has_host_only_address() => false,
         ip if is_loopback(&ip) => !is_loopback_shared,
-        ip => host.is_host_local_address(ip),
+        ip => host.is_bind_or_bridge_address(ip),
     }
 }

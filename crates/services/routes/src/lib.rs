@@ -57,24 +57,27 @@ mod unrouted_problems;
 mod view;
 mod wire_format;
 
-pub use balancing_labels::{LoadBalancingSettings, instance_token};
+pub use balancing_labels::{LoadBalancingSettings, stable_instance_hash};
 pub use cow_port_map::PortMap;
-pub use data_homes::{DATA_PROBLEM_COMPONENT, departed_home_remedy};
+pub use data_homes::{DATA_AT_RISK_PROBLEM_COMPONENT, departed_home_remedy};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
 pub use missing_services::{may_be_same_compose_service, runs_under_other_project_problem};
 pub use offered_ports::public_tcp_addresses;
 pub use port_ownership::{
-    ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, RESERVATION_TTL, Workload,
+    LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth, RESERVATION_TTL,
+    RenameStableWorkload,
 };
-pub use port_placement::{InterceptionMode, PortPlacement};
+pub use port_placement::{InterceptionMode, PortProxyPlacement};
 pub use project_problems::{PROXY_MODE_PROBLEM_COMPONENT, REDEPLOY_REMEDY};
-pub use project_routes::{Availability, ProjectRoutesByService, ProjectServiceRoutes};
+pub use project_routes::{ProjectRoutesByService, ProjectServiceRoutes, ServiceAvailability};
 pub use router::Router;
 pub use scrape_targets::{ScrapeTarget, ScrapeTargets, choose_prometheus_targets_port};
-pub use tunnels::{Destination, GuestTarget, NextHop, TunnelTarget, TunneledPort, Tunnels};
-pub use unrouted_problems::{PrivatePortReason, only_backups_problem};
-pub use view::{RouteDeriver, RoutingView, wait_for_routing};
+pub use tunnels::{
+    Destination, GuestAccessiblePort, NextHop, TunnelProxyConfig, TunnelTarget, TunneledPort,
+};
+pub use unrouted_problems::{PrivatePortReason, only_backup_instances_problem};
+pub use view::{CatalogWithRoutes, RouteDeriver, wait_for_routing};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -83,7 +86,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{AddressOwnership, Port, Protocol, ProxyMode, Snapshot};
+use catalog::{ContainerIpOwnershipEvidence, Port, Protocol, ProxyMode, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// This host's routing table, derived from one catalog snapshot. Every data plane is configured
@@ -105,14 +108,15 @@ pub struct Routes {
     /// The addresses that the instances in `retained_instances` no longer have, each paired with
     /// the instance's token. Connections to these addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
-    /// One [`Route::home_token`] for the recorded home of each stateful service. A home is the host
-    /// that holds the service's data. Connections to an instance on a home stay open while the
-    /// home's token is in this set, even if the instance is unhealthy.
+    /// One token for the recorded home of each stateful service, as returned by
+    /// [`Route::home_hash_if_endpoint_on_home`]. A home is the host that holds the service's data.
+    /// Connections to an instance on a home stay open while the home's token is in this set, even
+    /// if the instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
     /// ServicePorts that have no route: those in tcp mode without an endpoint, and those whose
     /// claims are all waiting. Their clients must be refused explicitly, since a process on this
     /// host may listen on the same port number.
-    pub vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
+    pub vacant: Arc<BTreeMap<PortKey, PortProxyPlacement>>,
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
     pub after_ramp_up: PortMap<Route>,
@@ -124,7 +128,7 @@ pub struct Routes {
     /// the proxy, instances are given this address as the client's address.
     pub host: Option<IpAddr>,
     /// The tunnel keys, and the ports to which incoming tunnels may connect.
-    pub tunnels: Arc<Tunnels>,
+    pub tunnels: Arc<TunnelProxyConfig>,
     /// Version of the routes. It increases with each change, even across agent restarts, so that a
     /// data plane can tell which routes it has.
     pub number: u64,
@@ -152,7 +156,7 @@ pub struct Route {
     /// Otherwise a client only waits if it has a sticky session on one of these instances.
     pub silent: Vec<Endpoint>,
     /// Which proxy on this host serves the port, and how clients reach that proxy.
-    pub placement: PortPlacement,
+    pub placement: PortProxyPlacement,
     /// Whether any instance, healthy or not, has a private port or needs a tunnel. Only the
     /// built-in proxy serves such routes.
     pub is_private: bool,
@@ -178,7 +182,7 @@ impl Route {
     /// Returns a copy of the route with only the instances that satisfy `is_wanted`. If no endpoint
     /// remains, the reserve instances become the endpoints.
     #[must_use]
-    pub fn filtered(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Self {
+    pub fn with_matching_endpoints(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Self {
         let mut route = self.clone();
         route.endpoints.retain(&is_wanted);
         route.reserve.retain(&is_wanted);
@@ -191,12 +195,12 @@ impl Route {
 
     /// If `endpoint` is on the service's home (the host that holds its data), returns that home's
     /// token. Connections to the endpoint are closed when the token leaves [`Routes::homes`].
-    pub fn home_token(&self, endpoint: &Endpoint) -> Option<u64> {
+    pub fn home_hash_if_endpoint_on_home(&self, endpoint: &Endpoint) -> Option<u64> {
         let home = self
             .home
             .as_ref()
             .filter(|home| **home == endpoint.hostname)?;
-        Some(data_homes::home_token(&self.service, home))
+        Some(data_homes::service_home_hash(&self.service, home))
     }
 
     /// Returns the draining instances that still serve their sticky sessions
@@ -229,15 +233,15 @@ pub struct Endpoint {
     /// For a private port on this host, identifies the container that owns the address
     /// ([`TunnelTarget::residence`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub residence: Option<AddressOwnership>,
+    pub residence: Option<ContainerIpOwnershipEvidence>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
     pub weight: u8,
 }
 
 impl Endpoint {
-    /// Returns the instance's identity in cookies and hashes; see [`instance_token`].
-    pub fn instance_token(&self) -> u64 {
-        instance_token(&self.hostname, &self.id)
+    /// Returns the instance's identity in cookies and hashes; see [`stable_instance_hash`].
+    pub fn stable_instance_hash(&self) -> u64 {
+        stable_instance_hash(&self.hostname, &self.id)
     }
 
     /// Returns where the proxy connects for this endpoint. The result is the key for connection
@@ -253,10 +257,14 @@ impl Endpoint {
 
     /// Whether clients outside the cluster can connect to the endpoint's address: it needs no
     /// tunnel, and the instance's port for the ServicePort `port` is not private.
-    pub fn is_public(&self, (protocol, port): PortKey, snapshot: &Snapshot) -> bool {
-        let record = snapshot.service(&self.hostname, &self.id);
+    pub fn is_reachable_from_outside_cluster(
+        &self,
+        (protocol, port): PortKey,
+        snapshot: &Snapshot,
+    ) -> bool {
+        let record = snapshot.instance_by_host_and_id(&self.hostname, &self.id);
         let real = record.and_then(|record| record.port_for_service_port(port, protocol));
-        self.tunnel.is_none() && real.is_some_and(|real| !real.is_private())
+        self.tunnel.is_none() && real.is_some_and(|real| !real.has_host_only_address())
     }
 }
 
@@ -361,8 +369,8 @@ impl Routes {
         tcp.chain(udp.map(|(port, route)| ((Protocol::Udp, port), route)))
     }
 
-    /// Returns the [`instance_token`] of every instance in a route, including the reserve.
-    pub fn routed_instance_tokens(&self) -> BTreeSet<u64> {
+    /// Returns the [`stable_instance_hash`] of every instance in a route, including the reserve.
+    pub fn routed_instance_hashes(&self) -> BTreeSet<u64> {
         let numbered = self
             .by_port
             .values()
@@ -376,7 +384,7 @@ impl Routes {
         numbered
             .chain(named)
             .flat_map(Route::instances)
-            .map(Endpoint::instance_token)
+            .map(Endpoint::stable_instance_hash)
             .collect()
     }
 
@@ -397,7 +405,11 @@ impl Routes {
 
     /// Adds a port to [`Self::vacant`], or removes it. Consecutive routes share that map until it
     /// changes.
-    fn set_vacant_port(&mut self, port: PortKey, placement: Option<PortPlacement>) {
+    fn set_placement_of_unrouted_port(
+        &mut self,
+        port: PortKey,
+        placement: Option<PortProxyPlacement>,
+    ) {
         if self.vacant.get(&port) == placement.as_ref() {
             return;
         }
@@ -411,7 +423,7 @@ impl Routes {
     /// Returns the routes that the built-in proxy serves alongside HAProxy or Envoy: all UDP ports,
     /// and the TCP ports that are private or on which the external proxy must not listen.
     #[must_use]
-    pub fn for_builtin_proxy(&self) -> Self {
+    pub fn subset_served_by_builtin_proxy(&self) -> Self {
         let mut vacant = BTreeMap::clone(&self.vacant);
         vacant.retain(|(protocol, _), placement| {
             *protocol == Protocol::Udp || placement.needs_builtin_proxy()
@@ -440,7 +452,7 @@ impl Routes {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let all = self.for_protocol(protocol).iter();
             for (port, route) in all.filter(|(_, route)| route.is_private) {
-                let route = route.filtered(|endpoint| endpoint.tunnel.is_none());
+                let route = route.with_matching_endpoints(|endpoint| endpoint.tunnel.is_none());
                 let routes = routes.for_protocol_mut(protocol);
                 match route.has_no_endpoints() && route.mode == ProxyMode::Tcp {
                     true => routes.remove(port),

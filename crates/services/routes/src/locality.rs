@@ -12,8 +12,8 @@
 //! requests that are still unassigned go to the instances that still have capacity. Instances that
 //! get no requests form the *reserve*, which a data plane uses when no other instance responds.
 //!
-//! When nearby instances come back, their share ramps up over [`RAMP_UP_TIME`]. When they leave,
-//! the change is immediate.
+//! When nearby instances come back, their share ramps up over [`LOCALITY_RAMP_UP_TIME`]. When they
+//! leave, the change is immediate.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ use super::{Endpoint, Route};
 
 /// Maximum load of an instance, as a multiple of the load that it would get without locality
 /// preferences.
-const OVERLOAD_FACTOR_MAX: f64 = 2.0;
+const LOCALITY_OVERLOAD_FACTOR_MAX: f64 = 2.0;
 /// Lower bound on an instance's remaining capacity, as a fraction of its load limit. A full
 /// instance must still be able to take requests while the other instances are ramping up.
 const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
@@ -36,39 +36,39 @@ const SPARE_CAPACITY_FRACTION_MIN: f64 = 1e-6;
 /// requests at all.
 const TIER_TRAFFIC_SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
-const RAMP_UP_TIME: Duration = Duration::from_secs(10);
-const RAMP_UP_STEPS: u32 = 5;
+const LOCALITY_RAMP_UP_TIME: Duration = Duration::from_secs(10);
+const LOCALITY_RAMP_UP_STEPS: u32 = 5;
 /// Maximum weight of an endpoint, and the approximate sum of all weights, when weights are computed
 /// from traffic shares. The sum fits the 1,024 round-robin slots that the kernel data plane has per
 /// service.
 const ENDPOINT_WEIGHT_MAX: f64 = 255.0;
 const ENDPOINT_WEIGHTS_TARGET_SUM: f64 = 1000.0;
 /// Number of locality tiers: on the same host, in the same zone, in the same region, elsewhere.
-const TIER_COUNT: usize = 4;
+const LOCALITY_TIER_COUNT: usize = 4;
 
 /// For each locality tier (host, zone, region, cluster), the fraction of this host's requests that
 /// go to instances in that tier or a nearer one.
-type CumulativeTierShares = [f64; TIER_COUNT];
+type CumulativeTierShares = [f64; LOCALITY_TIER_COUNT];
 
 /// The IDs of a host's locality tiers: the host itself, its zone, its region and the cluster. An
 /// unknown zone or region is replaced by the next narrower tier.
-type LocalityTiers = [usize; TIER_COUNT];
+type HostLocalityTierIds = [usize; LOCALITY_TIER_COUNT];
 /// The IDs of the tier that contains all hosts, and of an empty one.
-const CLUSTER_TIER_ID: usize = 0;
-const EMPTY_TIER_ID: usize = 1;
+const CLUSTER_LOCALITY_TIER_ID: usize = 0;
+const EMPTY_LOCALITY_TIER_ID: usize = 1;
 
 /// The cluster's hosts, grouped into locality tiers.
 #[derive(Debug)]
-pub(super) struct LocalityMap {
+pub(super) struct HostLocalityMap {
     /// The version of the cluster's membership from which this map was built.
     pub(super) topology: u64,
     hostname: Arc<str>,
-    tiers_by_host: BTreeMap<Arc<str>, LocalityTiers>,
+    tiers_by_host: BTreeMap<Arc<str>, HostLocalityTierIds>,
     /// Number of hosts in each tier, by tier ID.
     hosts: Vec<f64>,
 }
 
-impl LocalityMap {
+impl HostLocalityMap {
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut hosts = vec![0.0; 2];
         let mut places = BTreeMap::new();
@@ -94,7 +94,7 @@ impl LocalityMap {
                     name => *places.entry(("", name)).or_insert_with(new),
                 };
             }
-            let host_tiers = [host, zone, region, CLUSTER_TIER_ID];
+            let host_tiers = [host, zone, region, CLUSTER_LOCALITY_TIER_ID];
             tiers_by_host.insert(name.clone(), host_tiers);
             let mut different = host_tiers.to_vec();
             different.dedup();
@@ -109,10 +109,19 @@ impl LocalityMap {
     }
 
     /// Returns a host's locality tiers, as far as they matter for this policy.
-    fn tiers(&self, hostname: &str, policy: LocalityPolicy) -> LocalityTiers {
+    fn locality_tier_ids_of_host(
+        &self,
+        hostname: &str,
+        policy: LocalityPolicy,
+    ) -> HostLocalityTierIds {
         // A host's records can arrive before the host is known as a member. Treat such a host as
         // belonging only to the cluster tier.
-        let unknown = [EMPTY_TIER_ID, EMPTY_TIER_ID, EMPTY_TIER_ID, CLUSTER_TIER_ID];
+        let unknown = [
+            EMPTY_LOCALITY_TIER_ID,
+            EMPTY_LOCALITY_TIER_ID,
+            EMPTY_LOCALITY_TIER_ID,
+            CLUSTER_LOCALITY_TIER_ID,
+        ];
         let tiers = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
         match policy {
             LocalityPolicy::Host => tiers,
@@ -120,7 +129,7 @@ impl LocalityMap {
             // the host alone. This includes the zone tier of a host whose zone is unknown.
             LocalityPolicy::Zone => tiers.map(|tier| {
                 if tier == tiers[0] {
-                    EMPTY_TIER_ID
+                    EMPTY_LOCALITY_TIER_ID
                 } else {
                     tier
                 }
@@ -131,21 +140,21 @@ impl LocalityMap {
 
 /// The locality state of one route.
 #[derive(Debug)]
-pub(super) struct LocalityPreference {
+pub(super) struct RouteLocalityState {
     pub(super) policy: LocalityPolicy,
     parts: CumulativeTierShares,
     /// The ramp-up in progress, if any: its start time, and the traffic shares at that time.
     ramp_up: Option<(Instant, CumulativeTierShares)>,
 }
 
-impl LocalityPreference {
+impl RouteLocalityState {
     /// Weights the endpoints of a new route by locality.
     pub(super) fn new(
         policy: LocalityPolicy,
         route: &mut Route,
-        locality_map: &LocalityMap,
+        locality_map: &HostLocalityMap,
     ) -> Self {
-        let split = TrafficSplit::compute(policy, route, locality_map);
+        let split = LocalityTrafficSplit::compute_for_route(policy, route, locality_map);
         let parts = split.shares;
         split.apply_weights(route, &parts, locality_map);
         Self {
@@ -159,10 +168,10 @@ impl LocalityPreference {
     pub(super) fn reweight_endpoints(
         &mut self,
         route: &mut Route,
-        locality_map: &LocalityMap,
+        locality_map: &HostLocalityMap,
         now: Instant,
     ) {
-        let split = TrafficSplit::compute(self.policy, route, locality_map);
+        let split = LocalityTrafficSplit::compute_for_route(self.policy, route, locality_map);
         let wanted = split.shares;
         let grows = |parts: &CumulativeTierShares| {
             wanted.iter().zip(parts).any(|(new, old)| *new > old + 0.01)
@@ -172,15 +181,15 @@ impl LocalityPreference {
             None => (now, self.parts),
         };
         let steps = now.saturating_duration_since(since).as_secs_f64()
-            / (RAMP_UP_TIME / RAMP_UP_STEPS).as_secs_f64();
-        let progress = (steps.floor() + 1.0) / f64::from(RAMP_UP_STEPS + 1);
+            / (LOCALITY_RAMP_UP_TIME / LOCALITY_RAMP_UP_STEPS).as_secs_f64();
+        let progress = (steps.floor() + 1.0) / f64::from(LOCALITY_RAMP_UP_STEPS + 1);
         if grows(&self.parts) && progress < 1.0 {
             self.ramp_up = Some((since, before));
             for ((part, before), wanted) in self.parts.iter_mut().zip(before).zip(wanted) {
                 *part = wanted.min(before + (wanted - before).max(0.0) * progress);
             }
             // The widest tier, the cluster, always covers all requests.
-            self.parts[TIER_COUNT - 1] = 1.0;
+            self.parts[LOCALITY_TIER_COUNT - 1] = 1.0;
         } else {
             self.ramp_up = None;
             self.parts = wanted;
@@ -189,9 +198,9 @@ impl LocalityPreference {
     }
 
     /// Time of the next ramp-up step.
-    pub(super) fn next_ramp_up_step(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_locality_ramp_up_at(&self, now: Instant) -> Option<Instant> {
         let (since, _) = self.ramp_up?;
-        let step = RAMP_UP_TIME / RAMP_UP_STEPS;
+        let step = LOCALITY_RAMP_UP_TIME / LOCALITY_RAMP_UP_STEPS;
         let passed = now.saturating_duration_since(since).as_millis() / step.as_millis();
         Some(since + step * (u32::try_from(passed).unwrap_or(u32::MAX).saturating_add(1)))
     }
@@ -201,39 +210,45 @@ impl LocalityPreference {
 /// requests that one host sends.
 struct EndpointLoad {
     endpoint: Endpoint,
-    tiers: LocalityTiers,
+    tiers: HostLocalityTierIds,
     distance: usize,
     /// The load assigned to the endpoint so far, and its remaining capacity.
     load: f64,
     capacity: f64,
-    /// The endpoint's capacity for this host's requests. [`TrafficSplit::apply_weights`] turns it
-    /// into the endpoint's share of those requests.
+    /// The endpoint's capacity for this host's requests. [`LocalityTrafficSplit::apply_weights`]
+    /// turns it into the endpoint's share of those requests.
     share: f64,
 }
 
 /// The distribution of requests over a route's endpoints, by the rule in the module documentation.
-struct TrafficSplit {
+struct LocalityTrafficSplit {
     candidates: Vec<EndpointLoad>,
     shares: CumulativeTierShares,
 }
 
-impl TrafficSplit {
-    fn compute(policy: LocalityPolicy, route: &mut Route, locality_map: &LocalityMap) -> Self {
-        let own = locality_map.tiers(&locality_map.hostname, policy);
+impl LocalityTrafficSplit {
+    fn compute_for_route(
+        policy: LocalityPolicy,
+        route: &mut Route,
+        locality_map: &HostLocalityMap,
+    ) -> Self {
+        let own = locality_map.locality_tier_ids_of_host(&locality_map.hostname, policy);
         let endpoints = std::mem::take(&mut route.endpoints);
         let weights: f64 = endpoints
             .iter()
             .map(|endpoint| f64::from(endpoint.weight))
             .sum();
-        let limit = OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_TIER_ID] / weights;
+        let limit =
+            LOCALITY_OVERLOAD_FACTOR_MAX * locality_map.hosts[CLUSTER_LOCALITY_TIER_ID] / weights;
         let candidate = |endpoint: Endpoint| {
-            let tiers = locality_map.tiers(&endpoint.hostname, policy);
-            let mut levels = 0..TIER_COUNT - 1;
-            let distance =
-                levels.find(|level| tiers[*level] == own[*level] && own[*level] != EMPTY_TIER_ID);
+            let tiers = locality_map.locality_tier_ids_of_host(&endpoint.hostname, policy);
+            let mut levels = 0..LOCALITY_TIER_COUNT - 1;
+            let distance = levels.find(|level| {
+                tiers[*level] == own[*level] && own[*level] != EMPTY_LOCALITY_TIER_ID
+            });
             EndpointLoad {
                 tiers,
-                distance: distance.unwrap_or(TIER_COUNT - 1),
+                distance: distance.unwrap_or(LOCALITY_TIER_COUNT - 1),
                 load: 0.0,
                 capacity: limit * f64::from(endpoint.weight),
                 share: 0.0,
@@ -282,7 +297,7 @@ impl TrafficSplit {
         mut self,
         route: &mut Route,
         parts: &CumulativeTierShares,
-        locality_map: &LocalityMap,
+        locality_map: &HostLocalityMap,
     ) {
         let mut given = 0.0;
         for (level, part) in parts.iter().enumerate() {
@@ -350,31 +365,33 @@ fn weight_rounding_offset(hostname: &str, endpoint: &Endpoint) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use catalog::{CatalogState, ExpiryPolicy, Locality, Now, ProxyMode, Timestamp};
+    use catalog::{
+        CatalogState, Locality, ProxyMode, RecordExpiryPolicy, Timestamp, WallAndMonotonicTime,
+    };
     use proptest::prelude::*;
 
     use super::*;
 
     /// Builds the topology as seen from `own`. A host's zone is the first letter of its name; `x`
     /// means unknown.
-    fn cluster_of(own: &str, names: &[&str]) -> LocalityMap {
+    fn cluster_of(own: &str, names: &[&str]) -> HostLocalityMap {
         let mut state = CatalogState::new(own, "test");
-        let now = Now {
+        let now = WallAndMonotonicTime {
             wall: Timestamp::EPOCH,
             monotonic: Instant::now(),
         };
         for name in names {
-            state.mark_member_up(name, ExpiryPolicy::Membership, now);
+            state.mark_member_up(name, RecordExpiryPolicy::Membership, now);
             let locality = Locality {
                 zone: name[..1].to_owned(),
                 region: "north".to_owned(),
             };
             state.set_locality(name, (!name.starts_with('x')).then_some(locality));
         }
-        LocalityMap::from_snapshot(state.snapshot())
+        HostLocalityMap::from_snapshot(state.snapshot())
     }
 
-    fn cluster(names: &[&str]) -> LocalityMap {
+    fn cluster(names: &[&str]) -> HostLocalityMap {
         cluster_of("a1", names)
     }
 
@@ -409,7 +426,7 @@ mod tests {
 
     fn divided(policy: LocalityPolicy, hosts: &[&str]) -> Route {
         let mut route = route(hosts);
-        LocalityPreference::new(policy, &mut route, &cluster(&SIX));
+        RouteLocalityState::new(policy, &mut route, &cluster(&SIX));
         route
     }
 
@@ -443,7 +460,7 @@ mod tests {
         let start = Instant::now();
         let mut first = route(&SIX);
         let mut preference =
-            LocalityPreference::new(LocalityPolicy::Zone, &mut first, &locality_map);
+            RouteLocalityState::new(LocalityPolicy::Zone, &mut first, &locality_map);
         let mut percent = |hosts: &[&str], seconds: u64| {
             let mut route = route(hosts);
             let now = start + Duration::from_secs(seconds);
@@ -451,7 +468,7 @@ mod tests {
             let (shares, _) = shares(&route);
             let near = shares.iter().filter(|share| share.0.starts_with('a'));
             let near: u32 = near.map(|(_, percent)| percent).sum();
-            (near, preference.next_ramp_up_step(now).is_some())
+            (near, preference.next_locality_ramp_up_at(now).is_some())
         };
         assert_eq!(percent(&SIX[2..], 1), (0, false));
         let back: Vec<u32> = (0..=10)
@@ -469,7 +486,7 @@ mod tests {
         let locality_map = cluster_of("x1", &hosts);
         for (policy, used) in [(LocalityPolicy::Zone, 3), (LocalityPolicy::Host, 1)] {
             let mut route = route(&hosts);
-            LocalityPreference::new(policy, &mut route, &locality_map);
+            RouteLocalityState::new(policy, &mut route, &locality_map);
             assert_eq!(route.endpoints.len(), used, "{policy:?}");
             assert!(
                 route
@@ -485,7 +502,7 @@ mod tests {
         let mut loads = vec![0.0; route.endpoints.len()];
         for host in hosts {
             let mut seen = route.clone();
-            LocalityPreference::new(policy, &mut seen, &cluster_of(host, hosts));
+            RouteLocalityState::new(policy, &mut seen, &cluster_of(host, hosts));
             let weight = |endpoint: &Endpoint| f64::from(endpoint.weight);
             let total: f64 = seen.endpoints.iter().map(weight).sum();
             for endpoint in &seen.endpoints {
@@ -505,7 +522,7 @@ mod tests {
         let others = (0..249).map(|n| hosts[1 + n % 99]);
         let route = numbered(&[&hosts[..1], &others.collect::<Vec<_>>()].concat());
         let mut seen = route.clone();
-        LocalityPreference::new(LocalityPolicy::Host, &mut seen, &cluster_of("a0", &hosts));
+        RouteLocalityState::new(LocalityPolicy::Host, &mut seen, &cluster_of("a0", &hosts));
         let (shares, _) = shares(&seen);
         let own = shares.iter().find(|share| share.0 == "a0").unwrap().1;
         assert!((77..=83).contains(&own), "{own} %, not 80 %");
@@ -545,7 +562,7 @@ mod tests {
             for (endpoint, load) in route.endpoints.iter().zip(loads(policy, &hosts, &route)) {
                 let even = count * f64::from(endpoint.weight) / total;
                 // Each host rounds its weights, of which the largest is 255.
-                let wanted = 1.06 * (OVERLOAD_FACTOR_MAX * even + count / ENDPOINT_WEIGHT_MAX);
+                let wanted = 1.06 * (LOCALITY_OVERLOAD_FACTOR_MAX * even + count / ENDPOINT_WEIGHT_MAX);
                 prop_assert!(load <= wanted, "{endpoint:?}: {load}, even share {even}");
             }
         }

@@ -4,18 +4,18 @@
 //! loopback instances of other hosts are only a reserve. A host without its own reaches the others
 //! through tunnels. Instances with other addresses keep their share.
 
-use catalog::{ClaimState, LocalityPolicy, Port};
+use catalog::{LocalityPolicy, Port, ServicePortOwnership};
 
 use super::{
-    Endpoint, LoadBalancingSettings, Route, offered_ports::InstancePortClaim,
+    Endpoint, LoadBalancingSettings, Route, offered_ports::InstanceServicePortOffer,
     port_ownership::ClaimRank,
 };
 
 /// Prefers `hostname`'s own loopback instance in a route, unless the service's labels ask for
 /// another distribution.
-pub(super) fn prefer_local_instance(
+pub(super) fn prefer_own_loopback_instance(
     route: &mut Route,
-    claims: &[InstancePortClaim],
+    claims: &[InstanceServicePortOffer],
     hostname: &str,
 ) {
     let is_on_loopback = |endpoint: &Endpoint| {
@@ -40,14 +40,15 @@ pub(super) fn prefer_local_instance(
 
 /// Whether the service asks for traffic to be spread across hosts: it picks instances by hashing,
 /// or its oldest instance has `Locality` set to `any` or `zone`.
-fn is_balanced_across_hosts(route: &Route, claims: &[InstancePortClaim]) -> bool {
+fn is_balanced_across_hosts(route: &Route, claims: &[InstanceServicePortOffer]) -> bool {
     let instances = claims.iter().map(|claim| &*claim.service);
-    let oldest = instances.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
+    let oldest =
+        instances.min_by_key(|instance| ClaimRank::new(ServicePortOwnership::Holding, instance));
     route
         .balancing
         .as_deref()
-        .is_some_and(LoadBalancingSettings::selects_by_hash)
+        .is_some_and(LoadBalancingSettings::selects_instance_by_hash)
         || oldest.is_some_and(|oldest| {
-            oldest.tags.prefers_any_locality() || oldest.locality == Some(LocalityPolicy::Zone)
+            oldest.tags.has_any_locality_tag() || oldest.locality == Some(LocalityPolicy::Zone)
         })
 }

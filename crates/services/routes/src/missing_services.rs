@@ -10,7 +10,7 @@ use problem::{Problem, ProblemCode, shell_quote};
 
 use super::{ProjectRoutesByService, data_homes::departed_home_remedy};
 
-pub(super) fn missing_service_problems(
+pub(super) fn stand_in_without_service_problems(
     host: &LocalHost,
     named: &ProjectRoutesByService,
     snapshot: &Snapshot,
@@ -26,7 +26,11 @@ pub(super) fn missing_service_problems(
                     .contains(name)
                     .then(|| blocked_callers_problem(name))
             })?;
-        Some(problem.about(name).with_code(ProblemCode::MissingService))
+        Some(
+            problem
+                .with_subject(name)
+                .with_code(ProblemCode::MissingService),
+        )
     });
     problems.collect()
 }
@@ -54,8 +58,8 @@ fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> O
     let cause = format!("the agent of {home}, which has its data, has stopped or left");
     Some(
         not_running_anywhere_problem(name)
-            .because(cause)
-            .fix(departed_home_remedy(name)),
+            .with_cause(cause)
+            .with_remedy(departed_home_remedy(name)),
     )
 }
 
@@ -70,7 +74,12 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
     }
     let mut records = snapshot.services().filter(|record| !record.is_tombstone());
     let other = records.find(|record| {
-        may_be_same_compose_service(name, services, &record.name, record.tags.project_services())
+        may_be_same_compose_service(
+            name,
+            services,
+            &record.name,
+            record.tags.compose_service_names(),
+        )
     })?;
     Some(runs_under_other_project_problem(
         name,
@@ -84,8 +93,8 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
 fn blocked_callers_problem(name: &str) -> Problem {
     not_running_anywhere_problem(name)
         .into_warning()
-        .because("containers are waiting to connect to it")
-        .fix("start it on its host, or place it on a host and deploy again")
+        .with_cause("containers are waiting to connect to it")
+        .with_remedy("start it on its host, or place it on a host and deploy again")
 }
 
 /// Whether the service `other` may be the same Compose service as `name`, deployed under another
@@ -113,11 +122,11 @@ pub fn runs_under_other_project_problem(name: &str, other: &str, host: &str) -> 
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));
     Problem::warning("compose", format!("no host runs {name}, but {host} runs {other}"))
-        .about(name)
-        .because(format!(
+        .with_subject(name)
+        .with_cause(format!(
             "the projects {project} and {other_project} have the same services, and Compose names a project after its directory"
         ))
-        .fix(format!(
+        .with_remedy(format!(
             "if they are the same project, all hosts must use the name of the one that has the data. To use \
              {other_project}, remove the project from this host (Compose's `down`, then sidecar's `compose --off`), put \
              COMPOSE_PROJECT_NAME={other_project} into .env, and deploy this host's services again"

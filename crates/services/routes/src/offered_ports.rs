@@ -8,18 +8,18 @@ use std::{
 };
 
 use catalog::{
-    ClaimState, LocalityPolicy, Port, Protocol, ProxyMode, Service, SilenceStage, Status,
-    StickyMode,
+    HostDeathGraceStage, LocalityPolicy, Port, Protocol, ProxyMode, Service, ServicePortOwnership,
+    Status, StickyMode,
 };
 
 use super::{
-    Availability, Destination, Endpoint, ExclusionReason, PortKey, ProjectServiceRoutes, Route,
-    RouteExclusion, TunnelTarget,
+    Destination, Endpoint, ExclusionReason, PortKey, ProjectServiceRoutes, Route, RouteExclusion,
+    ServiceAvailability, TunnelTarget,
     balancing_labels::{
-        LoadBalancingSettings, instance_token, is_standby_instance, may_keep_open_connections,
-        share_a_port,
+        LoadBalancingSettings, is_standby_instance, may_keep_open_connections, share_a_port,
+        stable_instance_hash,
     },
-    instance_address::target_from_record,
+    instance_address::port_target_from_record,
     port_ownership::{self, ClaimRank},
     project_routes::{can_serve_port_as_fallback, should_route_to_fallbacks},
 };
@@ -28,10 +28,10 @@ use super::{
 /// service.
 #[derive(Debug, Default)]
 pub(super) struct ServiceInstances {
-    pub(super) offers: Vec<InstancePorts>,
+    pub(super) offers: Vec<InstanceOfferedPorts>,
     /// The instances' claims, by ServicePort. TCP claims only count if the instance has the
     /// service's proxy mode.
-    pub(super) claims: BTreeMap<PortKey, Vec<InstancePortClaim>>,
+    pub(super) claims: BTreeMap<PortKey, Vec<InstanceServicePortOffer>>,
     pub(super) excluded: Vec<RouteExclusion>,
     /// This service's entries in [`Routes::retained_instances`](super::Routes::retained_instances).
     pub(super) retained_instances: Vec<u64>,
@@ -45,11 +45,11 @@ pub(super) struct ServiceInstances {
 
 /// The offered ports of one existing instance.
 #[derive(Debug)]
-pub(super) struct InstancePorts {
+pub(super) struct InstanceOfferedPorts {
     pub(super) service: Arc<Service>,
     /// Set if the instance's host is silent: it was just declared dead but may return
     /// ([`catalog::SilentHost`]).
-    pub(super) silence: Option<SilenceStage>,
+    pub(super) silence: Option<HostDeathGraceStage>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
     /// The ports that stand-ins forward to, keyed by their port number in the container.
@@ -60,7 +60,7 @@ pub(super) struct InstancePorts {
 
 /// One existing instance that offers one ServicePort at one address.
 #[derive(Debug)]
-pub(super) struct InstancePortClaim {
+pub(super) struct InstanceServicePortOffer {
     pub(super) service: Arc<Service>,
     pub(super) offered: OfferedPort,
 }
@@ -71,13 +71,15 @@ pub(super) struct OfferedPort {
     pub(super) destination: Destination,
     /// Whether the port is private or needs a tunnel; see [`Route::is_private`].
     pub(super) is_private: bool,
-    pub(super) claim_state: ClaimState,
+    pub(super) claim_state: ServicePortOwnership,
 }
 
 impl ServiceInstances {
     /// Returns the ports of all instances, except stateful instances on a host other than the one
     /// that holds the service's data.
-    pub(super) fn routable_instance_ports(&self) -> impl Iterator<Item = &InstancePorts> + Clone {
+    pub(super) fn routable_instance_ports(
+        &self,
+    ) -> impl Iterator<Item = &InstanceOfferedPorts> + Clone {
         let offers = self.offers.iter();
         offers.filter(|offer| self.home_if_on_wrong_host(&offer.service).is_none())
     }
@@ -101,13 +103,14 @@ impl ServiceInstances {
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
         let instances = self.offers.iter().map(|offer| &*offer.service);
         let copies = instances.filter(|instance| instance.tags.is_routed_only_at_home());
-        let oldest = copies.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
+        let oldest =
+            copies.min_by_key(|instance| ClaimRank::new(ServicePortOwnership::Holding, instance));
         self.home = oldest.map(|oldest| recorded.unwrap_or(&oldest.hostname).to_owned());
         self.is_home_recorded = recorded.is_some();
     }
 
     /// Whether there are instances, and all are backups.
-    pub(super) fn has_only_backups(&self) -> bool {
+    pub(super) fn has_only_backup_instances(&self) -> bool {
         self.records().next().is_some() && self.records().all(|instance| instance.tags.is_backup())
     }
 
@@ -116,7 +119,7 @@ impl ServiceInstances {
         &self,
         name: &str,
         protocol: Protocol,
-        claims: &[InstancePortClaim],
+        claims: &[InstanceServicePortOffer],
     ) -> Route {
         let mut modes = claims
             .iter()
@@ -185,8 +188,8 @@ impl ServiceInstances {
     /// Whether the host of the instance `offer` is confirmed to be unreachable, and another
     /// instance can take over that instance's clients. Always false for a service with sticky
     /// sessions.
-    fn has_replacement_for_lost_host(&self, offer: &InstancePorts) -> bool {
-        let replaces = |other: &InstancePorts| {
+    fn has_replacement_for_lost_host(&self, offer: &InstanceOfferedPorts) -> bool {
+        let replaces = |other: &InstanceOfferedPorts| {
             other.silence.is_none()
                 && other.service.is_alive()
                 && share_a_port(&offer.service, &other.service)
@@ -197,7 +200,7 @@ impl ServiceInstances {
                 .and_then(|balancing| balancing.sticky);
             sticky.is_some_and(|sticky| !sticky.needs_http() || offer.mode != Some(ProxyMode::Tcp))
         };
-        offer.silence == Some(SilenceStage::Confirmed)
+        offer.silence == Some(HostDeathGraceStage::Confirmed)
             && self.routable_instance_ports().any(replaces)
             && !is_sticky()
     }
@@ -216,9 +219,9 @@ impl ServiceInstances {
         });
         let (mut retained, mut former) = (Vec::new(), Vec::new());
         for instance in instances {
-            let token = instance_token(&instance.hostname, &instance.id);
+            let token = stable_instance_hash(&instance.hostname, &instance.id);
             retained.push(token);
-            former.extend(instance.tags.former_addresses().map(|ip| (token, ip)));
+            former.extend(instance.tags.former_dns_addresses().map(|ip| (token, ip)));
         }
         let is_changed = self.retained_instances != retained || self.former_addresses != former;
         (self.retained_instances, self.former_addresses) = (retained, former);
@@ -230,15 +233,16 @@ impl ServiceInstances {
     pub(super) fn build_project_service_routes(
         &self,
         name: &str,
-        mut arrange: impl FnMut(PortKey, &mut Route, &[InstancePortClaim]),
+        mut arrange: impl FnMut(PortKey, &mut Route, &[InstanceServicePortOffer]),
     ) -> Option<ProjectServiceRoutes> {
-        let is_in_project = |offer: &&InstancePorts| offer.service.tags.is_in_project();
+        let is_in_project =
+            |offer: &&InstanceOfferedPorts| offer.service.tags.is_in_compose_project();
         self.offers.iter().find(is_in_project)?;
         let mut named = ProjectServiceRoutes {
             home: self.home.clone(),
             ..ProjectServiceRoutes::default()
         };
-        let mut ports = BTreeMap::<PortKey, Vec<InstancePortClaim>>::new();
+        let mut ports = BTreeMap::<PortKey, Vec<InstanceServicePortOffer>>::new();
         let uses_fallbacks = should_route_to_fallbacks(self.records());
         for offer in self.routable_instance_ports().filter(is_in_project) {
             let service = &offer.service;
@@ -247,7 +251,9 @@ impl ServiceInstances {
             }
             let has_ports = service.port_list().iter().any(Port::is_routed_by_name);
             if !has_ports || !offer.named.is_empty() {
-                named.availability = named.availability.max(Availability::from_instance(service));
+                named.availability = named
+                    .availability
+                    .max(ServiceAvailability::from_instance(service));
             }
             for &(port, offered) in &offer.named {
                 let mut service = service.clone();
@@ -260,7 +266,7 @@ impl ServiceInstances {
                 ports
                     .entry(port)
                     .or_default()
-                    .push(InstancePortClaim { service, offered });
+                    .push(InstanceServicePortOffer { service, offered });
             }
         }
         for (port, claims) in ports {
@@ -309,7 +315,7 @@ impl ServiceInstances {
                 if port.0 == Protocol::Udp || offer.mode == mode {
                     let service = offer.service.clone();
                     let claims = claims.entry(port).or_default();
-                    claims.push(InstancePortClaim { service, offered });
+                    claims.push(InstanceServicePortOffer { service, offered });
                 } else if let Some(mode) = offer.mode {
                     let reason = ExclusionReason::ModeDiffers(mode);
                     excluded.push(new_exclusion(&offer.service, port, reason));
@@ -321,7 +327,7 @@ impl ServiceInstances {
     }
 }
 
-impl InstancePorts {
+impl InstanceOfferedPorts {
     /// Returns the instance's ports that have a ServicePort, followed by its named ports.
     pub(super) fn ports(&self) -> impl Iterator<Item = &(PortKey, OfferedPort)> {
         self.addresses.iter().chain(&self.named)
@@ -350,11 +356,11 @@ impl InstancePorts {
                 continue;
             };
             let key = (protocol, port.service_port);
-            match target_from_record(service, port, protocol)
+            match port_target_from_record(service, port, protocol)
                 .and_then(|target| destination(port, target))
             {
                 Ok(destination) => {
-                    let is_private = port.is_private() || destination.tunnel.is_some();
+                    let is_private = port.has_host_only_address() || destination.tunnel.is_some();
                     let offered = OfferedPort {
                         destination,
                         is_private,
@@ -386,9 +392,10 @@ impl InstancePorts {
 /// Returns the public TCP addresses of an instance by ServicePort, as if it were alive and its
 /// service owned the ports.
 pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
-    let addresses = InstancePorts::from_record(service, |_, target| Ok(target.address.into()))
-        .addresses
-        .into_iter();
+    let addresses =
+        InstanceOfferedPorts::from_record(service, |_, target| Ok(target.address.into()))
+            .addresses
+            .into_iter();
     let addresses = addresses
         .filter(|((protocol, _), offered)| *protocol == Protocol::Tcp && !offered.is_private);
     addresses
@@ -398,7 +405,7 @@ pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
 
 /// Returns the sorted endpoints of the claims whose instance satisfies `is_wanted`.
 fn sorted_endpoints(
-    claims: &[InstancePortClaim],
+    claims: &[InstanceServicePortOffer],
     is_wanted: impl Fn(&Service) -> bool,
 ) -> Vec<Endpoint> {
     let wanted = claims.iter().filter(|claim| is_wanted(&claim.service));
@@ -417,10 +424,12 @@ fn sorted_endpoints(
 
 /// Returns a route's locality policy. If the instances disagree, the oldest instance's policy
 /// applies.
-pub(super) fn locality_policy(claims: &[InstancePortClaim]) -> Option<LocalityPolicy> {
+pub(super) fn locality_policy_of_oldest_instance(
+    claims: &[InstanceServicePortOffer],
+) -> Option<LocalityPolicy> {
     let oldest = claims
         .iter()
-        .min_by_key(|claim| ClaimRank::new(ClaimState::Holding, &claim.service));
+        .min_by_key(|claim| ClaimRank::new(ServicePortOwnership::Holding, &claim.service));
     oldest?.service.locality
 }
 

@@ -3,9 +3,9 @@
 //! A port belongs to a service, not to one of its containers. Ownership depends on history: which
 //! service had the port, and since when it has had no instance. A host that joins later does not
 //! know that history, and clocks differ. Therefore only the host that runs an instance evaluates
-//! the history ([`LocalClaims`]). It writes the result into the instance's record, as each port's
-//! [`ClaimState`]. All hosts then derive the owner from the live records alone, with the functions
-//! in this file.
+//! the history ([`LocalPortClaims`]). It writes the result into the instance's record, as each
+//! port's [`ServicePortOwnership`]. All hosts then derive the owner from the live records alone,
+//! with the functions in this file.
 //!
 //! The strongest claim wins: claims are ranked by state, then by the age of their instance.
 //! Normally only one service's claims are not waiting, so age is irrelevant. Age matters in two
@@ -21,19 +21,19 @@ mod reservations;
 mod waiting_claims;
 mod workload_identity;
 
-use catalog::{ClaimState, ProxyMode, Service, Timestamp};
+use catalog::{ProxyMode, Service, ServicePortOwnership, Timestamp};
 
 pub use self::{
-    local_claims::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims},
+    local_claims::{LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth},
     reservations::RESERVATION_TTL,
-    workload_identity::Workload,
+    workload_identity::RenameStableWorkload,
 };
 use super::ExclusionReason;
 
 /// Sort key for instances that claim the same ServicePort. The strongest claim sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank<'a> {
-    claim_state: ClaimState,
+    claim_state: ServicePortOwnership,
     created: Timestamp,
     service: &'a str,
     hostname: &'a str,
@@ -41,7 +41,7 @@ pub(super) struct ClaimRank<'a> {
 }
 
 impl<'a> ClaimRank<'a> {
-    pub(super) fn new(claim_state: ClaimState, record: &'a Service) -> Self {
+    pub(super) fn new(claim_state: ServicePortOwnership, record: &'a Service) -> Self {
         Self {
             claim_state,
             created: record.created,
@@ -54,23 +54,26 @@ impl<'a> ClaimRank<'a> {
 
 /// Returns the service that owns a port with these claims; `None` if they all wait.
 pub(super) fn owning_service<'a>(
-    claims: impl Iterator<Item = (ClaimState, &'a Service)>,
+    claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
 ) -> Option<&'a str> {
-    let (claim_state, record) = strongest_claim(claims)?;
-    (claim_state != ClaimState::Waiting).then_some(&record.name)
+    let (claim_state, record) = highest_ranked_port_claim(claims)?;
+    (claim_state != ServicePortOwnership::Waiting).then_some(&record.name)
 }
 
 /// Returns a service's proxy mode: that of the instance with the strongest TCP claim.
 pub(super) fn winning_proxy_mode<'a>(
-    claims: impl Iterator<Item = (ClaimState, &'a Service)>,
+    claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
 ) -> Option<ProxyMode> {
-    strongest_claim(claims)?.1.parsed_proxy_mode()
+    highest_ranked_port_claim(claims)?.1.parsed_proxy_mode()
 }
 
 /// Returns why `record` is excluded from a port that `owner` owns; `None` if no exclusion is to be
 /// reported. A conflict with another service is reported even if the instance is unhealthy, so that
 /// users see the conflict before it affects traffic.
-pub(super) fn exclusion_reason(record: &Service, owner: Option<&str>) -> Option<ExclusionReason> {
+pub(super) fn port_ownership_exclusion_reason(
+    record: &Service,
+    owner: Option<&str>,
+) -> Option<ExclusionReason> {
     match owner {
         Some(owner) if owner == record.name => None,
         Some(owner) => Some(ExclusionReason::PortOwnedBy(owner.to_owned())),
@@ -78,8 +81,8 @@ pub(super) fn exclusion_reason(record: &Service, owner: Option<&str>) -> Option<
     }
 }
 
-fn strongest_claim<'a>(
-    claims: impl Iterator<Item = (ClaimState, &'a Service)>,
-) -> Option<(ClaimState, &'a Service)> {
+fn highest_ranked_port_claim<'a>(
+    claims: impl Iterator<Item = (ServicePortOwnership, &'a Service)>,
+) -> Option<(ServicePortOwnership, &'a Service)> {
     claims.min_by_key(|&(claim_state, record)| ClaimRank::new(claim_state, record))
 }

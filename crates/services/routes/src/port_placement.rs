@@ -3,7 +3,7 @@
 //!
 //! The first matching row decides:
 //!
-//! | the port | [`PortPlacement`] | [`InterceptionMode`] without steering |
+//! | the port | [`PortProxyPlacement`] | [`InterceptionMode`] without steering |
 //! |---|---|---|
 //! | a local container publishes the same port number, and packets cannot be redirected | `Unserved` | none |
 //! | a local container publishes the same port number, or an instance listens on it | `Builtin` | `Redirected` |
@@ -42,7 +42,7 @@ pub enum InterceptionMode {
 
 /// Which proxy of this host serves a port, and how clients reach it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PortPlacement {
+pub enum PortProxyPlacement {
     /// No proxy serves the port: a local container or process needs the port number, and packets
     /// cannot be redirected.
     Unserved,
@@ -67,7 +67,7 @@ pub enum PortPlacement {
     External,
 }
 
-impl Default for PortPlacement {
+impl Default for PortProxyPlacement {
     fn default() -> Self {
         Self::AnyProxy {
             preferred: InterceptionMode::Direct,
@@ -75,7 +75,7 @@ impl Default for PortPlacement {
     }
 }
 
-impl PortPlacement {
+impl PortProxyPlacement {
     /// Returns a placement in which the built-in proxy serves the port, with `mode` as both its
     /// preferred and its fallback interception mode.
     pub fn builtin_proxy(mode: InterceptionMode) -> Self {
@@ -122,7 +122,7 @@ impl PortPlacement {
 
 /// An existing instance that claims the port.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PortClaimant<'a> {
+pub(super) struct ServicePortClaimant<'a> {
     pub(super) service: &'a Service,
     pub(super) destination: Destination,
     /// Whether the instance runs on this host.
@@ -134,7 +134,7 @@ pub(super) struct PortClaimant<'a> {
 
 /// Whether an instance uses the ServicePort's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ServicePortOverlap {
+enum ServicePortRealPortOverlap {
     /// The instance has a different real port, or its own IP address.
     None,
     /// An instance listens on the ServicePort's number on its host. That host may be a remote one:
@@ -147,44 +147,44 @@ enum ServicePortOverlap {
 
 /// Decides which proxy serves `port`, and how clients reach it. `previous` is the placement in the
 /// port's current route, if it has one.
-pub(super) fn decide_placement(
+pub(super) fn decide_port_proxy_placement(
     port: PortKey,
-    claimants: &[PortClaimant<'_>],
+    claimants: &[ServicePortClaimant<'_>],
     host: &LocalHost,
-    previous: Option<PortPlacement>,
-) -> PortPlacement {
+    previous: Option<PortProxyPlacement>,
+) -> PortProxyPlacement {
     let lacks_balancing = host.has_other_proxy
         && LoadBalancingSettings::from_instances(claimants.iter().map(|claimant| claimant.service))
             .is_some();
     let needs_builtin = is_route_private(claimants, host) || lacks_balancing;
     let uses = claimants.iter();
     let uses = uses.map(|claimant| find_service_port_overlap(port.1, claimant, host));
-    let number_use = uses.max().unwrap_or(ServicePortOverlap::None);
+    let number_use = uses.max().unwrap_or(ServicePortRealPortOverlap::None);
     // Leave the port number free if a container publishes it, even a stopped one: the container
     // must be able to start again at any time.
-    let is_published =
-        host.published_ports.contains(&port) && number_use != ServicePortOverlap::AtBindAddress;
+    let is_published = host.published_ports.contains(&port)
+        && number_use != ServicePortRealPortOverlap::AtBindAddress;
     // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on that port
     // until it has received the new routes, or even longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // A port that was redirected stays redirected, because the container that needed the port
     // number has probably only stopped briefly.
-    let was_redirected = previous.and_then(PortPlacement::interception_mode_without_bpf)
+    let was_redirected = previous.and_then(PortProxyPlacement::interception_mode_without_bpf)
         == Some(InterceptionMode::Redirected);
     let is_needed = is_published
-        || number_use == ServicePortOverlap::OnHost
+        || number_use == ServicePortRealPortOverlap::OnHost
         || is_held_by_other_proxy
         || was_redirected;
     let placement = match (is_needed, host.can_redirect_ports) {
-        (true, true) => PortPlacement::builtin_proxy(InterceptionMode::Redirected),
-        (true, false) if is_published => PortPlacement::Unserved,
-        _ if needs_builtin => PortPlacement::builtin_proxy(InterceptionMode::Direct),
-        _ => PortPlacement::default(),
+        (true, true) => PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected),
+        (true, false) if is_published => PortProxyPlacement::Unserved,
+        _ if needs_builtin => PortProxyPlacement::builtin_proxy(InterceptionMode::Direct),
+        _ => PortProxyPlacement::default(),
     };
     // Do not use BPF steering if it would divert connections that are meant for the agent's own
     // port, or for an instance that listens on the ServicePort's address.
-    let is_taken =
-        host.agent_ports.contains(&port.1) || number_use == ServicePortOverlap::AtBindAddress;
+    let is_taken = host.agent_ports.contains(&port.1)
+        || number_use == ServicePortRealPortOverlap::AtBindAddress;
     match host.can_steer_connections && port.0 == Protocol::Tcp && !is_taken {
         true => placement.with_bpf_steering(),
         false => placement,
@@ -193,27 +193,27 @@ pub(super) fn decide_placement(
 
 /// Whether a route is private: this host is private, or one of the owner's instances has a private
 /// port or needs a tunnel ([`Route::is_route_private`](super::Route::is_route_private)).
-pub(super) fn is_route_private(claimants: &[PortClaimant<'_>], host: &LocalHost) -> bool {
+pub(super) fn is_route_private(claimants: &[ServicePortClaimant<'_>], host: &LocalHost) -> bool {
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }
 
 fn find_service_port_overlap(
     number: u16,
-    claimant: &PortClaimant<'_>,
+    claimant: &ServicePortClaimant<'_>,
     host: &LocalHost,
-) -> ServicePortOverlap {
+) -> ServicePortRealPortOverlap {
     let address = claimant.destination.instance_address();
     let mut public_ports = claimant.service.public_ports();
     if address.port() != number || public_ports.all(|real| real.port != number) {
-        return ServicePortOverlap::None;
+        return ServicePortRealPortOverlap::None;
     }
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
-        ServicePortOverlap::AtBindAddress
+        ServicePortRealPortOverlap::AtBindAddress
     } else if !claimant.is_here || host.is_advertised_or_nat_address(ip) || is_loopback(&ip) {
-        ServicePortOverlap::OnHost
+        ServicePortRealPortOverlap::OnHost
     } else {
-        ServicePortOverlap::None
+        ServicePortRealPortOverlap::None
     }
 }
 
@@ -231,11 +231,11 @@ mod tests {
 
     /// Returns the placement of port 80 for one instance at `address`. `facts` is a space-separated
     /// list of flags for the other inputs.
-    fn place(address: &str, facts: &str) -> PortPlacement {
+    fn place(address: &str, facts: &str) -> PortProxyPlacement {
         let has = |fact: &str| facts.split(' ').any(|word| word == fact);
         let address: SocketAddr = address.parse().unwrap();
         let service = instance("any", "1", "web", 1, &[(PORT.1, address.port())]);
-        let claimant = PortClaimant {
+        let claimant = ServicePortClaimant {
             service: &service,
             destination: address.into(),
             is_here: !has("remote"),
@@ -251,19 +251,19 @@ mod tests {
             has_other_proxy: has("haproxy"),
             ..LocalHost::default()
         };
-        let previous = has("was-redirected").then(|| PortPlacement::builtin_proxy(Redirected));
+        let previous = has("was-redirected").then(|| PortProxyPlacement::builtin_proxy(Redirected));
         let port = if has("udp") {
             (Protocol::Udp, 80)
         } else {
             PORT
         };
-        decide_placement(port, &[claimant], &host, previous)
+        decide_port_proxy_placement(port, &[claimant], &host, previous)
     }
 
     #[test]
     fn number_is_left_to_containers_and_programs_that_may_need_it() {
-        let [direct, redirected] = [Direct, Redirected].map(PortPlacement::builtin_proxy);
-        let any = PortPlacement::default();
+        let [direct, redirected] = [Direct, Redirected].map(PortProxyPlacement::builtin_proxy);
+        let any = PortProxyPlacement::default();
         for (address, facts, expected) in [
             ("10.0.0.1:8080", "", any),
             ("10.0.0.1:80", "", redirected),
@@ -278,7 +278,7 @@ mod tests {
             (
                 "10.0.0.1:8080",
                 "published unprivileged",
-                PortPlacement::Unserved,
+                PortProxyPlacement::Unserved,
             ),
             ("10.0.0.1:8080", "was-redirected", redirected),
             ("10.0.0.1:8080", "was-redirected unprivileged", any),

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{LocalHost, PlacementStatus, Snapshot, UnplacedContainer};
+use catalog::{LocalHost, ServiceHostAssignment, Snapshot, UnmanagedComposeContainer};
 use problem::{Problem, Severity, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{DATA_PROBLEM_COMPONENT, ProjectRoutesByService, missing_services};
+use super::{DATA_AT_RISK_PROBLEM_COMPONENT, ProjectRoutesByService, missing_services};
 
 /// The component name of the problem that a service's proxy mode differs between hosts.
 pub const PROXY_MODE_PROBLEM_COMPONENT: &str = "mode";
@@ -35,10 +35,11 @@ pub(super) fn local_project_problems(
     };
     let uncovered = local.uncovered.iter();
     let uncovered = uncovered.filter_map(|(name, container)| {
-        unplaced_container_problem(name, container, &other_data_hosts(name))
+        container_outside_placement_problem(name, container, &other_data_hosts(name))
     });
     let unshared = host.plain_compose_services.iter();
-    let unshared = unshared.filter_map(|name| name_conflict_problem(name, &other_data_hosts(name)));
+    let unshared =
+        unshared.filter_map(|name| stateful_name_conflict_problem(name, &other_data_hosts(name)));
     let fallback = named
         .iter()
         .filter(|(_, service)| service.fallback_hosts.contains(&*snapshot.hostname));
@@ -50,7 +51,7 @@ pub(super) fn local_project_problems(
     uncovered
         .chain(mixed)
         .chain(unshared)
-        .chain(missing_services::missing_service_problems(
+        .chain(missing_services::stand_in_without_service_problems(
             host, named, snapshot,
         ))
         .chain(fallback)
@@ -65,11 +66,11 @@ fn mixed_modes_problem(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
         PROXY_MODE_PROBLEM_COMPONENT,
         format!("{name} is routed in mode tcp"),
     )
-    .about(name)
-    .because(format!(
+    .with_subject(name)
+    .with_cause(format!(
         "its instances on {hosts} were deployed without --http, unlike the others"
     ))
-    .fix(format!("add `--http {service}` to your deploy on {hosts}"))
+    .with_remedy(format!("add `--http {service}` to your deploy on {hosts}"))
 }
 
 fn unhealthy_gets_traffic_problem(name: &str) -> Problem {
@@ -77,9 +78,9 @@ fn unhealthy_gets_traffic_problem(name: &str) -> Problem {
         "compose",
         format!("{name} gets traffic although its healthcheck does not pass"),
     )
-    .about(name)
-    .because("no instance is healthy, so all that accept connections are used")
-    .fix(
+    .with_subject(name)
+    .with_cause("no instance is healthy, so all that accept connections are used")
+    .with_remedy(
         "if this persists, fix the service or its healthcheck; to route only to \
          healthy containers, set the label HealthCheck=Docker",
     )
@@ -87,22 +88,22 @@ fn unhealthy_gets_traffic_problem(name: &str) -> Problem {
 
 /// Reports a plain Compose service on this host that has the same name as a stateful service
 /// elsewhere. Only a warning, since the project may be unrelated.
-fn name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
+fn stateful_name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
     let hosts =
         (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, HOSTS_IN_MESSAGE_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
-        .because(format!(
+        .with_cause(format!(
             "Compose started it without the override file from `sidecar compose`, so its callers do not see the data on {hosts}"
         ))
-        .fix("if this is an unrelated project, rename it; otherwise deploy it with sidecar, as on the other hosts");
-    Some(problem.about(name))
+        .with_remedy("if this is an unrelated project, rename it; otherwise deploy it with sidecar, as on the other hosts");
+    Some(problem.with_subject(name))
 }
 
 /// Reports a container that the host's placement does not cover. `data_hosts` are the other hosts
 /// on which the service stores data.
-fn unplaced_container_problem(
+fn container_outside_placement_problem(
     name: &str,
-    container: &UnplacedContainer,
+    container: &UnmanagedComposeContainer,
     data_hosts: &[String],
 ) -> Option<Problem> {
     let started = format!(
@@ -111,8 +112,10 @@ fn unplaced_container_problem(
     );
     let outside = format!("{name} is running on a host that sidecar did not deploy it to");
     let (what, cause, remedy) = match container.placement_status {
-        PlacementStatus::Tool => return Some(run_only_service_running_problem(name, outside)),
-        PlacementStatus::PlacedHere => (
+        ServiceHostAssignment::Tool => {
+            return Some(run_only_service_running_problem(name, outside));
+        }
+        ServiceHostAssignment::PlacedHere => (
             format!("{name} is running, but is not registered in the cluster"),
             format!("{started}, so other hosts cannot reach it"),
             "to register it without losing its volumes, ",
@@ -126,21 +129,25 @@ fn unplaced_container_problem(
             "export any data written to this copy, because the other copy \
              lacks it (the volume is kept); then ",
         ),
-        PlacementStatus::FormerPlacement => return None,
-        PlacementStatus::PlacedElsewhere | PlacementStatus::Unknown if container.has_data => (
-            outside,
-            format!("{started}, so each host may end up with different data"),
-            "its data is not moved, so list the service for this host (in sidecar.yaml or the deploy command) \
+        ServiceHostAssignment::FormerPlacement => return None,
+        ServiceHostAssignment::PlacedElsewhere | ServiceHostAssignment::Unknown
+            if container.has_data =>
+        {
+            (
+                outside,
+                format!("{started}, so each host may end up with different data"),
+                "its data is not moved, so list the service for this host (in sidecar.yaml or the deploy command) \
              or export the data first; then ",
-        ),
-        PlacementStatus::PlacedElsewhere | PlacementStatus::Unknown => (
+            )
+        }
+        ServiceHostAssignment::PlacedElsewhere | ServiceHostAssignment::Unknown => (
             outside,
             format!("{started}, so it may run on every host"),
             "",
         ),
     };
     let (part, severity) = match container.has_data || !data_hosts.is_empty() {
-        true => (DATA_PROBLEM_COMPONENT, Severity::Failed),
+        true => (DATA_AT_RISK_PROBLEM_COMPONENT, Severity::Failed),
         false => ("compose", Severity::Warning),
     };
     let problem = Problem {
@@ -149,9 +156,9 @@ fn unplaced_container_problem(
     };
     Some(
         problem
-            .about(name)
-            .because(cause)
-            .fix(format!("{remedy}{REDEPLOY_REMEDY}")),
+            .with_subject(name)
+            .with_cause(cause)
+            .with_remedy(format!("{remedy}{REDEPLOY_REMEDY}")),
     )
 }
 
@@ -160,8 +167,8 @@ fn unplaced_container_problem(
 /// that exits by itself.
 fn run_only_service_running_problem(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
-        .about(name)
-        .because("its Compose profile was not enabled in the last deploy")
-        .fix("ignore this for a one-off task; otherwise deploy again with its profile enabled, \
+        .with_subject(name)
+        .with_cause("its Compose profile was not enabled in the last deploy")
+        .with_remedy("ignore this for a one-off task; otherwise deploy again with its profile enabled, \
               and list the service for the host that should run it (in sidecar.yaml or the deploy command)")
 }

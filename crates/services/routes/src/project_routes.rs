@@ -29,7 +29,7 @@ pub type ProjectRoutesByService = BTreeMap<String, Arc<ProjectServiceRoutes>>;
 pub struct ProjectServiceRoutes {
     /// The service's availability. Set even for a service without ports, since others may depend on
     /// it.
-    pub availability: Availability,
+    pub availability: ServiceAvailability,
     /// The route for each container port, sorted by port. Routes without an endpoint are included,
     /// whatever their proxy mode.
     pub ports: Vec<(PortKey, Route)>,
@@ -56,7 +56,7 @@ pub struct ProjectServiceRoutes {
 /// Whether this host can reach a healthy instance of a service. The best instance decides.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Availability {
+pub enum ServiceAvailability {
     /// This host reaches no healthy instance.
     #[default]
     Down,
@@ -66,7 +66,7 @@ pub enum Availability {
     Routed,
 }
 
-impl Availability {
+impl ServiceAvailability {
     pub(super) fn from_instance(instance: &Service) -> Self {
         match instance.status {
             Status::Alive => Self::Routed,
@@ -91,14 +91,14 @@ pub(super) fn should_route_to_fallbacks<'a>(
 /// Whether an instance that is not healthy may still get traffic on this port: it is marked as a
 /// fallback, is not draining, and does not refuse connections on the port.
 pub(super) fn can_serve_port_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
-    instance.tags.is_last_resort()
+    instance.tags.is_routable_when_all_unhealthy()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)
         && (protocol == Protocol::Udp || !instance.tags.is_non_listening_port(number))
 }
 
 impl ProjectServiceRoutes {
     /// Whether the port has an endpoint that is not known to refuse connections.
-    pub fn serves(&self, port: PortKey) -> bool {
+    pub fn has_accepting_endpoint(&self, port: PortKey) -> bool {
         self.route(port)
             .is_some_and(|route| !route.has_no_endpoints())
             && !self.refused.contains(&port)

@@ -11,17 +11,18 @@ use std::{
 use catalog::{Homes, LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
 
 use super::{
-    Destination, ExclusionReason, PortKey, RouteExclusion, Routes, TunnelTarget, Tunnels,
+    Destination, ExclusionReason, PortKey, RouteExclusion, Routes, TunnelProxyConfig, TunnelTarget,
     data_homes,
-    endpoint_preferences::{EndpointPreferences, RouteKey},
-    guest_targets::guest_targets,
-    instance_address::{is_loopback, is_reachable_only_from_own_host, target_from_record},
+    endpoint_preferences::{RouteKey, RouteLocalityPreferences},
+    guest_targets::guest_accessible_ports_by_tag,
+    instance_address::{is_loopback, is_reachable_only_from_own_host, port_target_from_record},
     loopback_instances,
     offered_ports::{
-        InstancePortClaim, InstancePorts, ServiceInstances, locality_policy, new_exclusion,
+        InstanceOfferedPorts, InstanceServicePortOffer, ServiceInstances,
+        locality_policy_of_oldest_instance, new_exclusion,
     },
     port_ownership,
-    port_placement::{PortClaimant, decide_placement, is_route_private},
+    port_placement::{ServicePortClaimant, decide_port_proxy_placement, is_route_private},
     scrape_targets,
 };
 
@@ -53,7 +54,7 @@ pub struct Router {
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
     /// Instances excluded because another service owns their ServicePort.
     port_conflicts: BTreeMap<PortKey, Vec<RouteExclusion>>,
-    preferences: EndpointPreferences,
+    preferences: RouteLocalityPreferences,
     /// Names of the services whose instances are all backups.
     pub(super) only_backups: BTreeSet<String>,
 }
@@ -61,7 +62,7 @@ pub struct Router {
 impl Router {
     /// Creates a router for a host whose advertised address is `advertised`. If that is a loopback
     /// address, the router assumes that all hosts of the cluster run on one machine.
-    pub fn for_host_at(advertised: IpAddr) -> Self {
+    pub fn with_advertised_ip(advertised: IpAddr) -> Self {
         Self {
             is_loopback_shared: is_loopback(&advertised),
             ..Self::default()
@@ -80,10 +81,9 @@ impl Router {
         let addresses = before.bridge_addresses.iter().chain(&host.bridge_addresses);
         let named = [before.address, before.bind, host.address, host.bind];
         let addresses = addresses.copied().chain(named.into_iter().flatten());
-        self.changed_addresses.extend(
-            addresses
-                .filter(|ip| before.is_host_local_address(*ip) != host.is_host_local_address(*ip)),
-        );
+        self.changed_addresses.extend(addresses.filter(|ip| {
+            before.is_bind_or_bridge_address(*ip) != host.is_bind_or_bridge_address(*ip)
+        }));
         let has_new_local_ports = before.nat_local_addresses != host.nat_local_addresses
             || before.loopback_ports != host.loopback_ports;
         self.changed_addresses
@@ -92,9 +92,9 @@ impl Router {
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.changed_containers.extend(relocated.cloned());
         if before.homes != host.homes {
-            self.apply_home_changes(&before.homes);
+            self.mark_rehomed_services_stale(&before.homes);
         }
-        if change_affects_all_ports(&before, host) {
+        if host_change_affects_all_routes(&before, host) {
             self.due.extend(self.claimants.keys());
             self.due_names.extend(self.routes.named.keys().cloned());
         } else {
@@ -105,7 +105,7 @@ impl Router {
         }
     }
 
-    fn apply_home_changes(&mut self, before: &Homes) {
+    fn mark_rehomed_services_stale(&mut self, before: &Homes) {
         let current = &self.host.homes;
         let services = before
             .service_host_pairs()
@@ -115,7 +115,7 @@ impl Router {
         self.due_names.extend(moved.map(str::to_owned));
         let tokens = current
             .service_host_pairs()
-            .map(|(name, host)| data_homes::home_token(name, host));
+            .map(|(name, host)| data_homes::service_home_hash(name, host));
         self.routes.homes = Arc::new(tokens.collect());
     }
 
@@ -152,7 +152,7 @@ impl Router {
         for instance in instances_of_changed_silent_hosts(snapshot, &older) {
             names.extend(self.add_instance(instance, snapshot));
         }
-        let hosts = changed_tunnel_hosts(&older, snapshot);
+        let hosts = hosts_with_changed_tunnel_settings(&older, snapshot);
         self.recompute_stale_destinations(&hosts, snapshot, &mut names);
         for name in &names {
             if let Some(instances) = self.services.get_mut(name) {
@@ -170,7 +170,10 @@ impl Router {
 
         let mut ports = std::mem::take(&mut self.due);
         let mut exclusions_change = false;
-        for key in self.preferences.routes_to_recompute(snapshot, now) {
+        for key in self
+            .preferences
+            .routes_with_stale_locality_weights(snapshot, now)
+        {
             match key {
                 RouteKey::ServicePort(port) => ports.insert(port),
                 RouteKey::Named(name, _) => names.insert(name),
@@ -186,7 +189,7 @@ impl Router {
         if !older.departed.ptr_eq(&snapshot.departed) {
             let lost = scrape_targets::dead_host_instances(&older)
                 .chain(scrape_targets::dead_host_instances(snapshot));
-            for instance in lost.filter(|instance| instance.tags.is_in_project()) {
+            for instance in lost.filter(|instance| instance.tags.is_in_compose_project()) {
                 if names.insert(instance.name.clone()) {
                     self.update_scrape_targets(&instance.name, snapshot);
                 }
@@ -212,8 +215,8 @@ impl Router {
     }
 
     /// Recomputes the offered ports of instances whose records are unchanged, but which this host
-    /// may now reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the
-    /// affected services to `names`.
+    /// may now reach differently. `tunnel_hosts` are the [`hosts_with_changed_tunnel_settings`].
+    /// Adds the affected services to `names`.
     fn recompute_stale_destinations(
         &mut self,
         tunnel_hosts: &[&str],
@@ -223,7 +226,10 @@ impl Router {
         let moved = std::mem::take(&mut self.changed_addresses);
         let is_all_due = std::mem::take(&mut self.is_all_due);
         if is_all_due || !moved.is_empty() {
-            for service in snapshot.services().chain(snapshot.silent_instances()) {
+            for service in snapshot
+                .services()
+                .chain(snapshot.instances_of_silent_hosts())
+            {
                 if is_all_due || has_address_in(service, &moved) {
                     self.recompute_instance_ports(service, snapshot, names);
                 }
@@ -239,7 +245,7 @@ impl Router {
         }
         let relocated = std::mem::take(&mut self.changed_containers);
         for id in &relocated {
-            if let Some(service) = snapshot.service(&snapshot.hostname, id) {
+            if let Some(service) = snapshot.instance_by_host_and_id(&snapshot.hostname, id) {
                 self.recompute_instance_ports(service, snapshot, names);
             }
         }
@@ -270,12 +276,14 @@ impl Router {
         if service.is_tombstone() {
             return None;
         }
-        let mut offer = InstancePorts::from_record(service, |port, target| {
-            self.destination(service, port, target, snapshot)
+        let mut offer = InstanceOfferedPorts::from_record(service, |port, target| {
+            self.destination_for_instance_port(service, port, target, snapshot)
         });
         let silent = snapshot.silent.get(&*service.hostname);
         offer.silence = silent.map(|host| host.stage);
-        if offer.addresses.is_empty() && offer.rejected.is_empty() && !service.tags.is_in_project()
+        if offer.addresses.is_empty()
+            && offer.rejected.is_empty()
+            && !service.tags.is_in_compose_project()
         {
             return None;
         }
@@ -285,7 +293,7 @@ impl Router {
     }
 
     /// Returns where this host connects to reach an instance's port, or why it cannot.
-    fn destination(
+    fn destination_for_instance_port(
         &self,
         service: &Service,
         port: &Port,
@@ -311,7 +319,7 @@ impl Router {
         service: &Service,
         port: &Port,
     ) -> TunnelTarget {
-        let residence = self.host.address_ownership(service, port);
+        let residence = self.host.container_ip_ownership_evidence(service, port);
         TunnelTarget {
             residence,
             address: self.host.local_address_for(target.protocol, target.address),
@@ -326,14 +334,15 @@ impl Router {
     /// Rebuilds [`Routes::tunnels`]: the tunnel keys, and the ports to which incoming tunnels may
     /// connect.
     fn update_tunnels(&mut self, snapshot: &Snapshot) {
-        let guest_targets = guest_targets(&self.services, &self.host, &snapshot.hostname);
-        let mut tunnels = Tunnels {
+        let guest_targets =
+            guest_accessible_ports_by_tag(&self.services, &self.host, &snapshot.hostname);
+        let mut tunnels = TunnelProxyConfig {
             is_expected: !guest_targets.is_empty(),
             guest_targets,
             keys: self.host.tunnel_keys.clone(),
             trust: self.host.tunnel_trust.clone(),
             namespaces: self.host.isolated_container_namespaces().collect(),
-            ..Tunnels::default()
+            ..TunnelProxyConfig::default()
         };
         let own = snapshot.hosts.get(&snapshot.hostname);
         // A host without a tunnel key accepts no tunnels, so it offers none of its instances as
@@ -345,22 +354,24 @@ impl Router {
         // remote agent that does not know which host is the home cannot tunnel to the wrong copy of
         // the data.
         let served = own.flat_map(|host| host.live_records());
-        for service in served.filter(|service| !self.host.homes.excludes_from_routing(service)) {
+        for service in
+            served.filter(|service| !self.host.homes.is_data_instance_away_from_home(service))
+        {
             for port in service.port_list() {
                 let protocol = port.protocol().filter(|_| port.is_routable());
-                let target =
-                    protocol.and_then(|protocol| target_from_record(service, port, protocol).ok());
+                let target = protocol
+                    .and_then(|protocol| port_target_from_record(service, port, protocol).ok());
                 if let Some(target) =
                     target.filter(|target| !self.is_reachable_only_from_own_host(port, *target))
                 {
-                    let tag = target.tunnel_tag(service);
+                    let tag = target.tunnel_port_identity_hash(service);
                     let target = self.resolve_local_tunnel_target(target, service, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
                     // Two records have the same tag if a new container reuses the address of an old
                     // one whose record is not withdrawn yet. Take the maximum of their address
                     // ownerships, which prefers one that Docker has confirmed.
                     entry.residence = entry.residence.max(target.residence);
-                    tunnels.is_expected |= is_any_private || port.is_private();
+                    tunnels.is_expected |= is_any_private || port.has_host_only_address();
                 }
             }
         }
@@ -384,7 +395,7 @@ impl Router {
         instances.select_proxy_mode();
         self.is_retained_due |= instances.update_instances_keeping_connections();
         let has_exclusions = !instances.excluded.is_empty();
-        match instances.has_only_backups() {
+        match instances.has_only_backup_instances() {
             true => self.only_backups.insert(name.to_owned()),
             false => self.only_backups.remove(name),
         };
@@ -409,9 +420,9 @@ impl Router {
         let key = |port| RouteKey::Named(name.to_owned(), port);
         let new = self.services.get(name).and_then(|instances| {
             instances.build_project_service_routes(name, |port, route, claims| {
-                self.preferences.apply_to_route(
+                self.preferences.weight_endpoints_by_locality(
                     key(port),
-                    locality_policy(claims),
+                    locality_policy_of_oldest_instance(claims),
                     route,
                     &self.host,
                     snapshot,
@@ -425,7 +436,7 @@ impl Router {
         }
         for (port, _) in old.iter().flat_map(|old| &old.ports) {
             if new.as_ref().is_none_or(|new| new.route(*port).is_none()) {
-                self.preferences.forget_route(&key(*port));
+                self.preferences.forget_route_locality(&key(*port));
             }
         }
         let named = Arc::make_mut(&mut self.routes.named);
@@ -466,15 +477,16 @@ impl Router {
             self.routes.after_ramp_up.remove(&port.1);
         }
         let claimants = self.claimants.get(&port).into_iter().flatten();
-        let claims: Vec<(&str, &Vec<InstancePortClaim>)> = claimants
+        let claims: Vec<(&str, &Vec<InstanceServicePortOffer>)> = claimants
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
             .collect();
         let owner = port_ownership::owning_service(
-            all_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.service)),
+            flatten_port_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.service)),
         );
-        let port_conflicts: Vec<RouteExclusion> = all_claims(&claims)
+        let port_conflicts: Vec<RouteExclusion> = flatten_port_claims(&claims)
             .filter_map(|claim| {
-                let reason = port_ownership::exclusion_reason(&claim.service, owner)?;
+                let reason =
+                    port_ownership::port_ownership_exclusion_reason(&claim.service, owner)?;
                 Some(new_exclusion(&claim.service, port, reason))
             })
             .collect();
@@ -482,20 +494,21 @@ impl Router {
         if has_exclusions {
             self.port_conflicts.insert(port, port_conflicts);
         }
-        let instances = claimants_of(&claims, owner, snapshot);
+        let instances = port_claimants_from_claims(&claims, owner, snapshot);
         let previous = self.routes.for_protocol(port.0).get(&port.1);
         let previous = previous.map(|route| route.placement);
-        let placement = decide_placement(port, &instances, &self.host, previous);
+        let placement = decide_port_proxy_placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
             // No service owns the port. If claims are waiting for it, mark it vacant, so that its
             // clients are refused instead of reaching a container that publishes the same port
             // number.
             let vacancy = (!claims.is_empty()).then_some(placement);
-            self.routes.set_vacant_port(port, vacancy);
+            self.routes.set_placement_of_unrouted_port(port, vacancy);
             if vacancy.is_none() {
                 self.claimants.remove(&port);
             }
-            self.preferences.forget_route(&RouteKey::ServicePort(port));
+            self.preferences
+                .forget_route_locality(&RouteKey::ServicePort(port));
             self.routes.for_protocol_mut(port.0).remove(&port.1);
             return had_exclusions || has_exclusions;
         };
@@ -503,11 +516,11 @@ impl Router {
         let mut route = self.services[owner].build_route(owner, protocol, owned);
         route.placement = placement;
         route.is_private = is_route_private(&instances, &self.host);
-        loopback_instances::prefer_local_instance(&mut route, owned, &snapshot.hostname);
+        loopback_instances::prefer_own_loopback_instance(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
-        let after_return = self.preferences.apply_to_route(
+        let after_return = self.preferences.weight_endpoints_by_locality(
             key,
-            locality_policy(owned),
+            locality_policy_of_oldest_instance(owned),
             &mut route,
             &self.host,
             snapshot,
@@ -522,7 +535,7 @@ impl Router {
         // other modes the route stays, so that the proxy responds with an error.
         let is_refused = route.has_no_endpoints() && route.mode == ProxyMode::Tcp;
         self.routes
-            .set_vacant_port(port, is_refused.then_some(placement));
+            .set_placement_of_unrouted_port(port, is_refused.then_some(placement));
         let routes = self.routes.for_protocol_mut(protocol);
         if is_refused {
             routes.remove(&number);
@@ -535,7 +548,7 @@ impl Router {
     /// Returns when the routes next change without a new snapshot, which happens at each step of a
     /// locality ramp-up.
     pub(super) fn next_ramp_up_step_at(&self, now: Instant) -> Option<Instant> {
-        self.preferences.next_ramp_up_step(now)
+        self.preferences.next_locality_ramp_up_at(now)
     }
 
     fn rebuild_excluded_instances(&mut self) {
@@ -552,7 +565,7 @@ impl Router {
 }
 
 /// Whether this host's state has changed in a way that affects the route of every port.
-fn change_affects_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
+fn host_change_affects_all_routes(before: &LocalHost, after: &LocalHost) -> bool {
     before.address != after.address
         || before.bind != after.bind
         || before.can_redirect_ports != after.can_redirect_ports
@@ -568,14 +581,14 @@ fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
 }
 
 /// Returns the instances that claim a port. `claims` holds the port's claims, grouped by service.
-fn claimants_of<'a>(
-    claims: &[(&str, &'a Vec<InstancePortClaim>)],
+fn port_claimants_from_claims<'a>(
+    claims: &[(&str, &'a Vec<InstanceServicePortOffer>)],
     owner: Option<&str>,
     snapshot: &Snapshot,
-) -> Vec<PortClaimant<'a>> {
+) -> Vec<ServicePortClaimant<'a>> {
     let mut claimants = Vec::new();
     for &(name, claims) in claims {
-        claimants.extend(claims.iter().map(|claim| PortClaimant {
+        claimants.extend(claims.iter().map(|claim| ServicePortClaimant {
             service: &claim.service,
             destination: claim.offered.destination,
             is_here: *claim.service.hostname == *snapshot.hostname,
@@ -586,9 +599,9 @@ fn claimants_of<'a>(
 }
 
 /// Returns the claims of all services.
-fn all_claims<'a>(
-    claims: &'a [(&str, &Vec<InstancePortClaim>)],
-) -> impl Iterator<Item = &'a InstancePortClaim> {
+fn flatten_port_claims<'a>(
+    claims: &'a [(&str, &Vec<InstanceServicePortOffer>)],
+) -> impl Iterator<Item = &'a InstanceServicePortOffer> {
     claims.iter().flat_map(|(_, claims)| claims.iter())
 }
 
@@ -606,7 +619,10 @@ fn instances_of_changed_silent_hosts<'a>(
 }
 
 /// Returns the members that started or stopped accepting tunnels, or whose tunnel settings changed.
-fn changed_tunnel_hosts<'a>(older: &'a Snapshot, newer: &'a Snapshot) -> Vec<&'a str> {
+fn hosts_with_changed_tunnel_settings<'a>(
+    older: &'a Snapshot,
+    newer: &'a Snapshot,
+) -> Vec<&'a str> {
     if older.topology_version == newer.topology_version {
         return Vec::new();
     }

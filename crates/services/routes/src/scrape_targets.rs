@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use catalog::{AddressOwnership, Homes, Port, Protocol, Service, Snapshot};
+use catalog::{ContainerIpOwnershipEvidence, Homes, Port, Protocol, Service, Snapshot};
 
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub struct ScrapeTarget {
     pub port: u16,
     address: Option<SocketAddr>,
     tunnel: Option<TunneledPort>,
-    residence: Option<AddressOwnership>,
+    residence: Option<ContainerIpOwnershipEvidence>,
 }
 
 impl ScrapeTarget {
@@ -97,7 +97,9 @@ pub(super) fn service_scrape_targets(
         offered.any(|other| other.id == lost.id && other.hostname == lost.hostname)
     };
     let lost = dead_host_instances(snapshot).filter(|lost| lost.name == name);
-    for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes_from_routing(lost)) {
+    for lost in
+        lost.filter(|lost| !is_offered(lost) && !homes.is_data_instance_away_from_home(lost))
+    {
         targets.extend(
             tcp_ports_forwarded_by_stand_ins(lost).map(|port| ScrapeTarget::new(lost, port, None)),
         );
@@ -114,7 +116,7 @@ pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &
 /// Returns the TCP ports of a project's instance that stand-ins forward to.
 fn tcp_ports_forwarded_by_stand_ins(instance: &Service) -> impl Iterator<Item = u16> {
     let is_target = |port: &&Port| {
-        instance.tags.is_in_project()
+        instance.tags.is_in_compose_project()
             && port.is_routed_by_name()
             && port.protocol() == Some(Protocol::Tcp)
     };

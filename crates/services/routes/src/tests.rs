@@ -16,8 +16,8 @@ mod views;
 use std::{collections::BTreeMap, time::Instant};
 
 use catalog::{
-    CatalogState, ClaimState, LocalHost, Now, Port, PortAccess, Protocol, RecordAuthor, Service,
-    Snapshot, Status, Timestamp,
+    CatalogState, LocalHost, Port, PortReachability, Protocol, RecordAuthor, Service,
+    ServicePortOwnership, Snapshot, Status, Timestamp, WallAndMonotonicTime,
 };
 
 use super::*;
@@ -35,8 +35,8 @@ pub(super) fn instance(
         port,
         service_port,
         ip: "10.0.0.1".into(),
-        access: PortAccess::Public,
-        claim_state: ClaimState::Holding,
+        access: PortReachability::Public,
+        claim_state: ServicePortOwnership::Holding,
     };
     Service {
         id: id.into(),
@@ -73,7 +73,7 @@ fn over_udp(mut service: Service) -> Service {
     service
 }
 
-fn with_access(access: PortAccess, mut service: Service) -> Service {
+fn with_access(access: PortReachability, mut service: Service) -> Service {
     for port in service.ports.iter_mut().flatten() {
         port.access = access;
     }
@@ -88,8 +88,8 @@ fn seconds(seconds: i128) -> Timestamp {
     Timestamp::from_unix_nanos(seconds * 1_000_000_000)
 }
 
-fn now() -> Now {
-    Now {
+fn now() -> WallAndMonotonicTime {
+    WallAndMonotonicTime {
         wall: seconds(1_000),
         monotonic: Instant::now(),
     }
@@ -166,7 +166,7 @@ fn loopback_address_is_routed_on_its_own_host_only() {
     let excluded = excluded.map(|(id, ip)| (80, id, ExclusionReason::OnLoopback(ip.into())));
     assert_eq!(reasons(&routed), excluded);
 
-    let mut router = Router::for_host_at([127, 0, 0, 1].into());
+    let mut router = Router::with_advertised_ip([127, 0, 0, 1].into());
     let routed = router.apply_snapshot(&snapshot(&services));
     assert_eq!(routed.by_port[&80].endpoints.len(), 4);
 }
@@ -263,14 +263,14 @@ fn other_proxies_get_only_ports_at_which_they_may_listen() {
     };
     let routes = Arc::new(Routes {
         by_port: [
-            (80, route(PortPlacement::default())),
-            (81, route(PortPlacement::Unserved)),
+            (80, route(PortProxyPlacement::default())),
+            (81, route(PortProxyPlacement::Unserved)),
         ]
         .into(),
-        udp: [(82, route(PortPlacement::default()))].into(),
+        udp: [(82, route(PortProxyPlacement::default()))].into(),
         ..Routes::default()
     });
-    let fallback = routes.for_builtin_proxy();
+    let fallback = routes.subset_served_by_builtin_proxy();
     assert!(fallback.by_port.keys().eq([&81]) && fallback.udp.contains_key(&82));
 }
 
@@ -374,11 +374,11 @@ fn starting_instance_takes_no_port_from_an_older_one() {
 #[test]
 fn claim_state_decides_before_age() {
     let claim = |name, created, claim_state| {
-        instance("a", name, name, created, &[(80, 8001)]).with_claim_state(claim_state)
+        instance("a", name, name, created, &[(80, 8001)]).with_service_port_ownership(claim_state)
     };
-    let waiting = claim("waiting", 1, ClaimState::Waiting);
-    let acting = claim("acting", 2, ClaimState::Acting);
-    let holding = claim("holding", 3, ClaimState::Holding);
+    let waiting = claim("waiting", 1, ServicePortOwnership::Waiting);
+    let acting = claim("acting", 2, ServicePortOwnership::Acting);
+    let holding = claim("holding", 3, ServicePortOwnership::Holding);
     let owner = |routes: Routes| routes.by_port[&80].service.clone();
     assert_eq!(owner(routes([&waiting, &acting, &holding])), "holding");
     assert_eq!(owner(routes([&waiting, &acting])), "acting");
@@ -392,7 +392,8 @@ fn claim_state_decides_before_age() {
 
 #[test]
 fn waiting_instance_sets_no_mode() {
-    let old = instance("a", "1", "web", 1, &[(81, 1)]).with_claim_state(ClaimState::Waiting);
+    let old = instance("a", "1", "web", 1, &[(81, 1)])
+        .with_service_port_ownership(ServicePortOwnership::Waiting);
     let old = with_status(Status::Unhealthy, old);
     let young = in_mode("http", instance("b", "2", "web", 9, &[(80, 2)]));
     let routes = routes([&young, &old]);

@@ -12,8 +12,8 @@ use std::{
 };
 
 use catalog::{
-    AddressOwnership, LocalHost, NetworkNamespace, PortAccess, Protocol, Service, Snapshot,
-    TunnelAuthConfig, TunnelKey,
+    ContainerIpOwnershipEvidence, LocalHost, NetworkNamespace, PortReachability, Protocol, Service,
+    Snapshot, TunnelAuthConfig, TunnelKey,
 };
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -30,7 +30,7 @@ pub struct Destination {
     pub tunnel: Option<TunneledPort>,
     /// For a private port on this host, identifies the container that owns the address
     /// ([`TunnelTarget::address_ownership`]).
-    pub address_ownership: Option<AddressOwnership>,
+    pub address_ownership: Option<ContainerIpOwnershipEvidence>,
 }
 
 /// Port of an instance behind a tunnel.
@@ -47,7 +47,7 @@ pub struct TunneledPort {
 /// The built-in proxy's configuration for tunnels and private ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tunnels {
+pub struct TunnelProxyConfig {
     /// The valid tunnel keys, the preferred one first. If there are none, this host uses no
     /// tunnels.
     pub keys: Vec<TunnelKey>,
@@ -60,7 +60,7 @@ pub struct Tunnels {
     pub targets: BTreeMap<u64, TunnelTarget>,
     /// Ports that guests (non-member client machines) may use, by tunnel tag.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub guest_targets: BTreeMap<u64, GuestTarget>,
+    pub guest_targets: BTreeMap<u64, GuestAccessiblePort>,
     /// Whether this host expects incoming tunnels, because another host or a guest would need a
     /// tunnel to reach one of the `targets`.
     pub is_expected: bool,
@@ -78,12 +78,12 @@ pub struct TunnelTarget {
     pub address: SocketAddr,
     /// For a private port, identifies the local container that owns the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub residence: Option<AddressOwnership>,
+    pub residence: Option<ContainerIpOwnershipEvidence>,
 }
 
 /// A port of an instance that some guest (a client machine outside the cluster) may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GuestTarget {
+pub struct GuestAccessiblePort {
     /// Name of the port's service.
     pub service: String,
     /// Whether the instance belongs to no multi-host project. Targets handed over by a version
@@ -91,7 +91,7 @@ pub struct GuestTarget {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,
     /// Where to forward to, if the port is on another host. Otherwise it is one of
-    /// [`Tunnels::targets`].
+    /// [`TunnelProxyConfig::targets`].
     pub onward: Option<NextHop>,
 }
 
@@ -156,7 +156,7 @@ impl fmt::Display for Destination {
 }
 
 impl TunnelTarget {
-    pub(super) fn tunnel_tag(self, service: &Service) -> u64 {
+    pub(super) fn tunnel_port_identity_hash(self, service: &Service) -> u64 {
         let (host, name) = (&service.hostname, &service.name);
         // NUL is a safe separator: no field may contain control characters.
         let identity = format!(
@@ -171,20 +171,20 @@ impl TunnelTarget {
     /// tunnel.
     pub(super) fn remote_destination(
         self,
-        access: PortAccess,
+        access: PortReachability,
         service: &Service,
         snapshot: &Snapshot,
         host: &LocalHost,
     ) -> Result<Destination, ExclusionReason> {
-        let has_keys = !host.tunnel_keys.is_empty() && access != PortAccess::Local;
+        let has_keys = !host.tunnel_keys.is_empty() && access != PortReachability::Local;
         let peer = snapshot.tunnel_hosts.get(&*service.hostname);
-        let is_required = host.is_private || access != PortAccess::Public;
+        let is_required = host.is_private || access != PortReachability::Public;
         match peer.filter(|peer| has_keys && (is_required || peer.is_private)) {
             Some(peer) => Ok(Destination {
                 address: peer.address,
                 tunnel: Some(TunneledPort {
                     address: self.address,
-                    tag: self.tunnel_tag(service),
+                    tag: self.tunnel_port_identity_hash(service),
                 }),
                 address_ownership: None,
             }),

@@ -6,11 +6,11 @@ use problem::Problem;
 use super::{ExclusionReason, RouteExclusion, data_homes, instance_address::is_loopback};
 
 /// Returns the problem of a service whose instances are all backups.
-pub fn only_backups_problem(service: &str) -> Problem {
+pub fn only_backup_instances_problem(service: &str) -> Problem {
     Problem::warning("backup", format!("service {service} has only backups"))
-        .about(service)
-        .because("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
-        .fix("restore the primary's host, or start an instance that is not a backup; if \
+        .with_subject(service)
+        .with_cause("all its instances on live hosts have SidecarBackup=true or Backup=true, so only the oldest healthy one gets traffic")
+        .with_remedy("restore the primary's host, or start an instance that is not a backup; if \
               Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
@@ -25,7 +25,7 @@ pub enum PrivatePortReason {
 
 impl PrivatePortReason {
     /// Classifies the private port that a record has at `ip` and `port`.
-    pub fn from_private_address(ip: &str, port: u16) -> Self {
+    pub fn from_private_port_address(ip: &str, port: u16) -> Self {
         match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
             true => Self::OnLoopback,
             false => Self::Unpublished(port),
@@ -37,13 +37,13 @@ impl PrivatePortReason {
     pub fn add_cause_and_remedy(self, problem: Problem) -> Problem {
         match self {
             Self::Unpublished(port) => problem
-                .because(format!("port {port} of its container is not published"))
-                .fix(format!(
+                .with_cause(format!("port {port} of its container is not published"))
+                .with_remedy(format!(
                     "publish the port by starting the container with -p {port}"
                 )),
             Self::OnLoopback => problem
-                .because("its port is published only at a loopback address")
-                .fix("publish the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT"),
+                .with_cause("its port is published only at a loopback address")
+                .with_remedy("publish the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT"),
         }
     }
 }
@@ -103,9 +103,9 @@ impl RouteExclusion {
             summary.push_str(&format!(", {protocol} port {port}"));
         }
         Problem::warning("route", summary)
-            .about(id)
-            .because(&self.reason)
-            .fix(remedy)
+            .with_subject(id)
+            .with_cause(&self.reason)
+            .with_remedy(remedy)
             .with_command(command)
     }
 }

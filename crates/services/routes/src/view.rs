@@ -1,5 +1,5 @@
-//! The [`RoutingView`] that the agent publishes to its components: a snapshot of the catalog, and
-//! the routes derived from that snapshot.
+//! The [`CatalogWithRoutes`] that the agent publishes to its components: a snapshot of the catalog,
+//! and the routes derived from that snapshot.
 
 use std::{
     net::IpAddr,
@@ -8,18 +8,18 @@ use std::{
 };
 
 use catalog::{LocalHost, Snapshot};
-use problem::Reporter;
+use problem::ProblemReporter;
 use tokio::sync::watch;
 
 use super::{
-    RouteExclusion, Router, Routes, data_homes::diverged_data_problems, only_backups_problem,
-    project_problems,
+    RouteExclusion, Router, Routes, data_homes::diverged_service_volumes_problems,
+    only_backup_instances_problem, project_problems,
 };
 
 /// A catalog snapshot and the routes derived from it, shared by all readers. Its version is the
 /// catalog's.
 #[derive(Debug, Clone)]
-pub struct RoutingView {
+pub struct CatalogWithRoutes {
     /// Snapshot of the catalog.
     pub catalog: Arc<Snapshot>,
     /// The routes derived from `catalog`; empty until routing begins. Consecutive views share this
@@ -33,9 +33,9 @@ pub struct RoutingView {
     pub pending_steps: Vec<&'static str>,
 }
 
-impl RoutingView {
+impl CatalogWithRoutes {
     /// The only entry of `pending_steps` until the catalog writer has published its first view.
-    pub const PENDING_STEP_START: &'static str = "start";
+    pub const PENDING_STEP_AGENT_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
     /// is waiting for changes from a cluster member.
     pub const PENDING_STEP_CATALOG_SYNC: &'static str = "changes from a member";
@@ -46,7 +46,7 @@ impl RoutingView {
     }
 
     /// Returns a view of routes without their catalog, for a process that receives only routes.
-    pub fn from_routes(routes: Routes) -> Arc<Self> {
+    pub fn from_routes_without_catalog(routes: Routes) -> Arc<Self> {
         Arc::new(Self {
             routes: Arc::new(routes),
             is_routing: true,
@@ -61,7 +61,7 @@ impl RoutingView {
             routes: Arc::default(),
             host: Arc::default(),
             is_routing: false,
-            pending_steps: vec![Self::PENDING_STEP_START],
+            pending_steps: vec![Self::PENDING_STEP_AGENT_START],
         }
     }
 }
@@ -72,31 +72,32 @@ pub struct RouteDeriver {
     router: Router,
     routes: Arc<Routes>,
     number: u64,
-    exclusions: Reporter,
-    backups: Reporter,
-    projects: Reporter,
+    exclusions: ProblemReporter,
+    backups: ProblemReporter,
+    projects: ProblemReporter,
 }
 
 impl RouteDeriver {
-    /// Creates a deriver for a host that advertises `advertised`, see [`Router::for_host_at`].
-    pub fn for_host_at(advertised: IpAddr) -> Self {
+    /// Creates a deriver for a host that advertises `advertised`, see
+    /// [`Router::with_advertised_ip`].
+    pub fn with_advertised_ip(advertised: IpAddr) -> Self {
         // Start the route version at the current time in milliseconds. It must exceed the versions
         // of any earlier agent, whose routes a data plane may still be using.
         let start = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let start = start.unwrap_or(Duration::ZERO).as_millis();
         Self {
-            router: Router::for_host_at(advertised),
+            router: Router::with_advertised_ip(advertised),
             routes: Arc::default(),
-            exclusions: Reporter::default(),
-            backups: Reporter::default(),
-            projects: Reporter::default(),
+            exclusions: ProblemReporter::default(),
+            backups: ProblemReporter::default(),
+            projects: ProblemReporter::default(),
             number: u64::try_from(start).unwrap_or_default(),
         }
     }
 
     /// Makes the deriver log problems only at `debug` level. For guests, which cannot fix the
     /// cluster's problems.
-    pub fn with_quiet_logging(mut self) -> Self {
+    pub fn with_problems_logged_at_debug(mut self) -> Self {
         for reporter in [&mut self.exclusions, &mut self.backups, &mut self.projects] {
             reporter.log_at_debug_level();
         }
@@ -111,16 +112,20 @@ impl RouteDeriver {
     /// Returns the routes of a snapshot for this host. Also reports problems: excluded instances,
     /// services with data on several hosts or with only backups, and those of this host's Compose
     /// projects.
-    pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
+    pub fn derive_routes_and_report_problems(
+        &mut self,
+        snapshot: &Snapshot,
+        host: &LocalHost,
+    ) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.apply_snapshot(snapshot);
-        let mut problems = diverged_data_problems(&newest.named, host);
+        let mut problems = diverged_service_volumes_problems(&newest.named, host);
         problems.extend(project_problems::local_project_problems(
             host,
             &newest.named,
             snapshot,
         ));
-        self.projects.set(problems);
+        self.projects.replace_problems(problems);
         let current = &self.routes;
         // Always publish the first routes, even if they are empty: the data plane is waiting for
         // them.
@@ -140,7 +145,7 @@ impl RouteDeriver {
         if !is_unchanged {
             if current.excluded != newest.excluded {
                 self.exclusions
-                    .set(newest.excluded.iter().map(RouteExclusion::to_problem));
+                    .replace_problems(newest.excluded.iter().map(RouteExclusion::to_problem));
             }
             self.number += 1;
             self.routes = Arc::new(Routes {
@@ -151,13 +156,15 @@ impl RouteDeriver {
         }
         let services = self.router.only_backups.iter();
         self.backups
-            .set(services.map(|name| only_backups_problem(name)));
+            .replace_problems(services.map(|name| only_backup_instances_problem(name)));
         self.routes.clone()
     }
 }
 
 /// Waits until routing begins; `None` if the catalog writer exits first.
-pub async fn wait_for_routing(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> Option<()> {
+pub async fn wait_for_routing(
+    views_rx: &mut watch::Receiver<Arc<CatalogWithRoutes>>,
+) -> Option<()> {
     views_rx
         .wait_for(|view| view.is_routing)
         .await

@@ -1,16 +1,16 @@
 //! Encodes routes and placements for the messages to proxy processes, which may run another
 //! version.
 //!
-//! A message describes a [`PortPlacement`] with four fields. One of them, `is_withheld`, assigns
-//! the port to the built-in proxy. That field is only set if the other three do not already imply
-//! the assignment, since a proxy does not need to know why it serves a port.
+//! A message describes a [`PortProxyPlacement`] with four fields. One of them, `is_withheld`,
+//! assigns the port to the built-in proxy. That field is only set if the other three do not already
+//! imply the assignment, since a proxy does not need to know why it serves a port.
 
 use std::borrow::Cow;
 
 use catalog::ProxyMode;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Endpoint, InterceptionMode, LoadBalancingSettings, PortPlacement, Route};
+use super::{Endpoint, InterceptionMode, LoadBalancingSettings, PortProxyPlacement, Route};
 
 /// How the built-in proxy listens on a port when it does not use BPF steering. Do not add variants:
 /// released proxies would fail to decode them.
@@ -24,22 +24,22 @@ enum WireListenMode {
     Ceded,
 }
 
-/// The serialised form of a [`PortPlacement`]. It is used for ports without a route, and always
-/// includes all fields.
+/// The serialised form of a [`PortProxyPlacement`]. It is used for ports without a route, and
+/// always includes all fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct PlacementFlags {
+struct WirePortPlacement {
     listen: WireListenMode,
     is_private: bool,
     is_steered: bool,
     is_withheld: bool,
 }
 
-impl PlacementFlags {
-    fn new(placement: PortPlacement, is_private: bool) -> Self {
+impl WirePortPlacement {
+    fn new(placement: PortProxyPlacement, is_private: bool) -> Self {
         let listen = match placement {
-            PortPlacement::Unserved => WireListenMode::Never,
-            PortPlacement::External => WireListenMode::Ceded,
+            PortProxyPlacement::Unserved => WireListenMode::Never,
+            PortProxyPlacement::External => WireListenMode::Ceded,
             _ if placement.interception_mode_without_bpf()
                 == Some(InterceptionMode::Redirected) =>
             {
@@ -57,17 +57,17 @@ impl PlacementFlags {
         }
     }
 
-    fn to_port_placement(&self) -> PortPlacement {
+    fn to_port_placement(&self) -> PortProxyPlacement {
         let placement = match self.listen {
-            WireListenMode::Never => PortPlacement::Unserved,
-            WireListenMode::Ceded => PortPlacement::External,
+            WireListenMode::Never => PortProxyPlacement::Unserved,
+            WireListenMode::Ceded => PortProxyPlacement::External,
             WireListenMode::Redirected => {
-                PortPlacement::builtin_proxy(InterceptionMode::Redirected)
+                PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected)
             }
             WireListenMode::Direct if self.is_private || self.is_withheld => {
-                PortPlacement::builtin_proxy(InterceptionMode::Direct)
+                PortProxyPlacement::builtin_proxy(InterceptionMode::Direct)
             }
-            WireListenMode::Direct => PortPlacement::default(),
+            WireListenMode::Direct => PortProxyPlacement::default(),
         };
         match self.is_steered {
             true => placement.with_bpf_steering(),
@@ -76,20 +76,20 @@ impl PlacementFlags {
     }
 }
 
-impl Serialize for PortPlacement {
+impl Serialize for PortProxyPlacement {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        PlacementFlags::new(*self, false).serialize(serializer)
+        WirePortPlacement::new(*self, false).serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for PortPlacement {
+impl<'de> Deserialize<'de> for PortProxyPlacement {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(PlacementFlags::deserialize(deserializer)?.to_port_placement())
+        Ok(WirePortPlacement::deserialize(deserializer)?.to_port_placement())
     }
 }
 
-/// The serialised form of a [`Route`]. It declares the fields of [`PlacementFlags`] again, so that
-/// it can omit those with default values.
+/// The serialised form of a [`Route`]. It declares the fields of [`WirePortPlacement`] again, so
+/// that it can omit those with default values.
 #[derive(Serialize, Deserialize)]
 struct WireRoute<'a> {
     service: Cow<'a, str>,
@@ -119,7 +119,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Serialize for Route {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let flags = PlacementFlags::new(self.placement, self.is_private);
+        let flags = WirePortPlacement::new(self.placement, self.is_private);
         let wire = WireRoute {
             service: Cow::Borrowed(&self.service),
             mode: self.mode,
@@ -140,7 +140,7 @@ impl Serialize for Route {
 impl<'de> Deserialize<'de> for Route {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let wire = WireRoute::deserialize(deserializer)?;
-        let flags = PlacementFlags {
+        let flags = WirePortPlacement {
             listen: wire.listen,
             is_private: wire.is_private,
             is_steered: wire.is_steered,
@@ -171,12 +171,12 @@ mod tests {
     #[test]
     fn each_placement_of_a_route_has_its_released_text() {
         let [direct, redirected] = [InterceptionMode::Direct, InterceptionMode::Redirected]
-            .map(PortPlacement::builtin_proxy);
+            .map(PortProxyPlacement::builtin_proxy);
         for (flags, placement) in [
-            ("", PortPlacement::default()),
+            ("", PortProxyPlacement::default()),
             (
                 r#","is_steered":true"#,
-                PortPlacement::default().with_bpf_steering(),
+                PortProxyPlacement::default().with_bpf_steering(),
             ),
             (r#","is_private":true"#, direct),
             (r#","is_withheld":true"#, direct),
@@ -190,8 +190,8 @@ mod tests {
                 r#","listen":"redirected","is_steered":true"#,
                 redirected.with_bpf_steering(),
             ),
-            (r#","listen":"never""#, PortPlacement::Unserved),
-            (r#","listen":"ceded""#, PortPlacement::External),
+            (r#","listen":"never""#, PortProxyPlacement::Unserved),
+            (r#","listen":"ceded""#, PortProxyPlacement::External),
         ] {
             let text = route(flags);
             let decoded: Route = serde_json::from_str(&text).unwrap();
@@ -199,7 +199,7 @@ mod tests {
             assert_eq!(serde_json::to_string(&decoded).unwrap(), text);
             let alone = serde_json::to_string(&placement).unwrap();
             assert_eq!(
-                serde_json::from_str::<PortPlacement>(&alone).unwrap(),
+                serde_json::from_str::<PortProxyPlacement>(&alone).unwrap(),
                 placement
             );
         }
@@ -210,15 +210,15 @@ mod tests {
         for (flags, placement) in [
             (
                 r#","listen":"redirected","is_withheld":true"#,
-                PortPlacement::builtin_proxy(InterceptionMode::Redirected),
+                PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected),
             ),
             (
                 r#","listen":"never","is_steered":true"#,
-                PortPlacement::Unserved,
+                PortProxyPlacement::Unserved,
             ),
             (
                 r#","listen":"ceded","is_steered":true"#,
-                PortPlacement::External,
+                PortProxyPlacement::External,
             ),
         ] {
             let decoded: Route = serde_json::from_str(&route(flags)).unwrap();
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn port_without_a_route_has_all_flags() {
         assert_eq!(
-            serde_json::to_string(&PortPlacement::default().with_bpf_steering()).unwrap(),
+            serde_json::to_string(&PortProxyPlacement::default().with_bpf_steering()).unwrap(),
             r#"{"listen":"direct","is_private":false,"is_steered":true,"is_withheld":false}"#
         );
     }

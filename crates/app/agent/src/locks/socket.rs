@@ -9,10 +9,12 @@ use std::{
 };
 
 use cluster_state::locks::{self, LockOutcome};
-use discovery::docker::stand_in_callers::StandInCallers;
+use discovery::docker::stand_in_callers::StandInCallerTracker;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use net::linux::job_lock::{self, AgentQuery, AgentReply, LockRequest, SOCKET_NAME};
-use problem::{Problem, Reporter};
+use net::linux::job_lock::{
+    self, AgentReply, JOB_LOCK_SOCKET_NAME, JobLockRequest, JobOrStandInRequest,
+};
+use problem::{Problem, ProblemReporter};
 use tokio::{
     net::UnixStream,
     sync::{mpsc, oneshot},
@@ -27,12 +29,12 @@ const CONTAINER_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const SOCKET_REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Accepts connections forever, and forwards their requests to the lock holder task.
-pub(super) async fn serve(
+pub(super) async fn serve_job_lock_socket(
     directory: PathBuf,
     requests_tx: mpsc::Sender<locks::HolderRequest>,
-    callers: StandInCallers,
+    callers: StandInCallerTracker,
 ) {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     loop {
         let Err(error) =
             accept_connections(&directory, &requests_tx, &callers, &mut reporter).await;
@@ -40,15 +42,15 @@ pub(super) async fn serve(
             "compose",
             "migrations and other Compose jobs cannot start, because the agent cannot open its lock socket",
         )
-        .because(format!(
+        .with_cause(format!(
             "{}: {error}",
-            directory.join(SOCKET_NAME).display()
+            directory.join(JOB_LOCK_SOCKET_NAME).display()
         ))
-        .fix(
+        .with_remedy(
             "make the agent's user the owner of that directory, or set SIDECAR_STATE_DIR to \
          another directory and restart the agent",
         );
-        reporter.set([problem]);
+        reporter.replace_problems([problem]);
         sleep(SOCKET_REOPEN_INTERVAL).await;
     }
 }
@@ -56,19 +58,19 @@ pub(super) async fn serve(
 async fn accept_connections(
     directory: &Path,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
-    callers: &StandInCallers,
-    reporter: &mut Reporter,
+    callers: &StandInCallerTracker,
+    reporter: &mut ProblemReporter,
 ) -> io::Result<Infallible> {
     let mut listener = job_lock::listen(directory)?;
-    reporter.set([]);
+    reporter.replace_problems([]);
     let (mut connections, mut checks) = (FuturesUnordered::new(), interval(SOCKET_REOPEN_INTERVAL));
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONTAINER_CONNECTIONS_MAX => {
-                connections.push(handle_container_request(accepted?.0, requests_tx, callers));
+                connections.push(handle_job_lock_request(accepted?.0, requests_tx, callers));
             }
             Some(_) = connections.next() => {}
-            _ = checks.tick() => if !directory.join(SOCKET_NAME).exists() {
+            _ = checks.tick() => if !directory.join(JOB_LOCK_SOCKET_NAME).exists() {
                 listener = job_lock::listen(directory)?;
             },
         }
@@ -76,19 +78,19 @@ async fn accept_connections(
 }
 
 /// Handles one container's request. Returns `None` on failure, after which the container retries.
-async fn handle_container_request(
+async fn handle_job_lock_request(
     mut container: UnixStream,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
-    callers: &StandInCallers,
+    callers: &StandInCallerTracker,
 ) -> Option<()> {
     let query = timeout(
         CONTAINER_REQUEST_TIMEOUT,
-        AgentQuery::receive(&mut container),
+        JobOrStandInRequest::receive(&mut container),
     )
     .await;
     let reply = match query.ok()?.ok()? {
-        AgentQuery::Lock(request) => request_job_lock(request, requests_tx).await?,
-        AgentQuery::MayExit { service, .. } => {
+        JobOrStandInRequest::Lock(request) => request_job_lock(request, requests_tx).await?,
+        JobOrStandInRequest::MayExit { service, .. } => {
             if callers.must_serve_after_stop_signal(&service).await {
                 AgentReply::Held(format!("a caller of {service} may be stopping"))
             } else {
@@ -100,10 +102,10 @@ async fn handle_container_request(
 }
 
 async fn request_job_lock(
-    request: LockRequest,
+    request: JobLockRequest,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
 ) -> Option<AgentReply> {
-    let LockRequest { job, dependencies } = request;
+    let JobLockRequest { job, dependencies } = request;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let granted = format!("job {job} has its lock");
     let attempt = locks::HolderRequest::Job {

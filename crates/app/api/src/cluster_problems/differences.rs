@@ -55,9 +55,9 @@ pub(super) fn add_deploy_warnings<'a>(
                 "release",
                 format!("{} did not finish", describe_deploy(status)),
             )
-            .about(project)
-            .because(describe_revisions(&statuses))
-            .fix(remedy);
+            .with_subject(project)
+            .with_cause(describe_revisions(&statuses))
+            .with_remedy(remedy);
             document.problems.push(problem.into());
             in_transition.push(project);
         }
@@ -67,7 +67,7 @@ pub(super) fn add_deploy_warnings<'a>(
         for status in others {
             if let Some(mut problem) = not_running_warning(status, is_reported) {
                 if is_dropped(status) {
-                    problem = problem.fix(dropped_host_cleanup_advice(status));
+                    problem = problem.with_remedy(dropped_host_cleanup_advice(status));
                 }
                 document.problems.push(problem.into());
             }
@@ -96,9 +96,12 @@ fn describe_deploy(
 }
 
 fn is_deploy_unfinished(status: &ServiceStatus) -> bool {
-    status.unexpected_difference().is_some_and(|difference| {
-        status.progress == DeployProgress::Pending || difference.kind == DifferenceKind::Outdated
-    })
+    status
+        .difference_unless_deploy_pending()
+        .is_some_and(|difference| {
+            status.progress == DeployProgress::Pending
+                || difference.kind == DifferenceKind::Outdated
+        })
 }
 
 /// Describes which revision each service runs on which hosts. Services whose deploy is unfinished
@@ -131,7 +134,7 @@ fn not_running_warning(
     status: &ServiceStatus,
     is_reported: &dyn Fn(&str) -> bool,
 ) -> Option<Problem> {
-    let difference = status.reported_difference()?;
+    let difference = status.difference_or_warning_to_show()?;
     if difference.container.as_deref().is_some_and(is_reported) {
         return None;
     }
@@ -156,8 +159,8 @@ fn not_running_warning(
     };
     Some(
         Problem::warning("release", what)
-            .about(qualified)
-            .because(&difference.text)
-            .fix(remedy),
+            .with_subject(qualified)
+            .with_cause(&difference.text)
+            .with_remedy(remedy),
     )
 }

@@ -11,10 +11,10 @@
 
 use deploy_state::ServiceStatus;
 
-use super::host_report::HostReport;
+use super::host_report::HostProblemsAndDeploysReport;
 
 /// The reports of some hosts, each with the name of its host.
-pub(super) type HostReports<'a> = [(&'a str, &'a HostReport)];
+pub(super) type HostReports<'a> = [(&'a str, &'a HostProblemsAndDeploysReport)];
 
 /// Returns whether the host that reported `status` has been removed from the status's project.
 pub(super) fn is_host_removed_from_project(
@@ -35,7 +35,10 @@ pub(super) fn is_host_removed_from_project(
 
 /// Returns whether a host runs no container of the project to which `status` belongs. `statuses`
 /// are all service statuses of that host.
-pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
+pub(super) fn host_runs_no_project_container(
+    status: &ServiceStatus,
+    statuses: &[ServiceStatus],
+) -> bool {
     let mut of_project = statuses
         .iter()
         .filter(|other| other.project == status.project);
@@ -45,13 +48,13 @@ pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[Servi
 /// Returns the service statuses in a host's report. Statuses that are left over from projects which
 /// no longer use the host are omitted.
 pub(super) fn statuses_of_current_projects<'a>(
-    report: &'a HostReport,
+    report: &'a HostProblemsAndDeploysReport,
     reports: &HostReports<'_>,
 ) -> Vec<&'a ServiceStatus> {
     let all = report.statuses.iter();
     all.filter(|status| {
         !(is_host_removed_from_project(status, reports)
-            && has_no_running_container(status, &report.statuses))
+            && host_runs_no_project_container(status, &report.statuses))
     })
     .collect()
 }
@@ -63,7 +66,7 @@ mod tests {
     use deploy_state::{DeployEvent, DeployRecord, DesiredDeployState, DesiredServiceState};
 
     use super::{
-        super::merge::{self, HostResponse},
+        super::merge::{self, HostReportResponse},
         *,
     };
 
@@ -92,7 +95,7 @@ mod tests {
                     _ => [began, DeployEvent::Failed],
                 };
                 for event in events {
-                    record.apply(event, &[], Timestamp::EPOCH);
+                    record.apply_deploy_event(event, &[], Timestamp::EPOCH);
                 }
             }
         }
@@ -101,12 +104,12 @@ mod tests {
             ..DeployedContainer::default()
         }));
         let answers = records.map(|(host, record)| {
-            let report = HostReport {
+            let report = HostProblemsAndDeploysReport {
                 statuses: record.compare_with_containers(host, &web, false),
                 projects: vec![record.project_hosts()],
-                ..HostReport::default()
+                ..HostProblemsAndDeploysReport::default()
             };
-            (host.to_owned(), HostResponse::Report(report))
+            (host.to_owned(), HostReportResponse::Report(report))
         });
         let problems = merge::merge_reports(&answers, "one", Timestamp::EPOCH).problems;
         Vec::from_iter(problems.into_iter().map(|entry| entry.problem.remedy))

@@ -8,7 +8,7 @@ use super::releases::ServiceRelease;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HostReport {
+pub struct HostProblemsAndDeploysReport {
     pub(super) problems: Vec<Problem>,
     /// The image and revision of each service that the host runs; `None` if its Docker daemon did
     /// not respond.

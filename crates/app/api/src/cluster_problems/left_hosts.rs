@@ -46,12 +46,14 @@ pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
                 "members",
                 format!("the agent of {} has stopped or left", host.name),
             )
-            .about(&host.name)
-            .because(format!(
+            .with_subject(&host.name)
+            .with_cause(format!(
                 "it had the last instances of {}",
                 format_list_up_to(lost, SERVICES_IN_MESSAGE_MAX)
             ))
-            .fix("run `sidecar doctor` on that host, or start these services on another host")
+            .with_remedy(
+                "run `sidecar doctor` on that host, or start these services on another host",
+            )
             .with_command("sidecar members")
         })
     });
@@ -59,5 +61,6 @@ pub(super) fn departed_host_problems(catalog: &Snapshot) -> Vec<Problem> {
 }
 
 fn has_project_or_service_port(record: &Service) -> bool {
-    record.tags.is_in_project() || record.port_list().iter().any(|port| port.service_port > 0)
+    record.tags.is_in_compose_project()
+        || record.port_list().iter().any(|port| port.service_port > 0)
 }

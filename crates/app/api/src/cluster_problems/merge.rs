@@ -5,7 +5,7 @@ use deploy_state::ServiceStatus;
 use problem::{Problem, Severity};
 use sys::text::format_list_up_to;
 
-use super::{differences, dropped_hosts, host_report::HostReport, releases};
+use super::{differences, dropped_hosts, host_report::HostProblemsAndDeploysReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems listed for one host, and for the whole cluster. If there are more,
@@ -16,8 +16,8 @@ const CLUSTER_PROBLEMS_MAX: usize = 256;
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 
 #[derive(Debug)]
-pub(super) enum HostResponse {
-    Report(HostReport),
+pub(super) enum HostReportResponse {
+    Report(HostProblemsAndDeploysReport),
     Silent,
     /// The host's version does not support the query.
     Unsupported,
@@ -26,11 +26,11 @@ pub(super) enum HostResponse {
 /// Merges the hosts' reports into one list of problems. `responses` holds the name and response of
 /// each host, including `own_host`.
 pub(super) fn merge_reports(
-    responses: &[(String, HostResponse)],
+    responses: &[(String, HostReportResponse)],
     own_host: &str,
     now: Timestamp,
 ) -> ClusterProblems {
-    let hosts_with = |is_wanted: fn(&HostResponse) -> bool| {
+    let hosts_with = |is_wanted: fn(&HostReportResponse) -> bool| {
         let hosts = responses.iter().filter(|(_, response)| is_wanted(response));
         Some(format_list_up_to(
             hosts.map(|(host, _)| host),
@@ -40,7 +40,7 @@ pub(super) fn merge_reports(
     };
     let (mut reports, mut running) = (Vec::new(), Vec::new());
     for (host, response) in responses {
-        if let HostResponse::Report(report) = response {
+        if let HostReportResponse::Report(report) = response {
             reports.push((host.as_str(), report));
             running.extend(
                 report
@@ -55,9 +55,9 @@ pub(super) fn merge_reports(
         problems: problems_of_other_hosts(&reports, own_host),
         ..ClusterProblems::default()
     };
-    if let Some(hosts) = hosts_with(|response| matches!(response, HostResponse::Silent)) {
+    if let Some(hosts) = hosts_with(|response| matches!(response, HostReportResponse::Silent)) {
         let problem = Problem::warning("hosts", format!("no answer from {hosts}"))
-            .because("their problems are not listed")
+            .with_cause("their problems are not listed")
             .with_command("sidecar members");
         document.problems.insert(0, problem.into());
     }
@@ -81,14 +81,15 @@ pub(super) fn merge_reports(
     if let Some(hosts) = hosts_with(|response| {
         matches!(
             response,
-            HostResponse::Report(HostReport { releases: None, .. })
+            HostReportResponse::Report(HostProblemsAndDeploysReport { releases: None, .. })
         )
     }) {
         document.notes.push(format!(
             "the versions deployed on {hosts} are unknown: Docker did not list them in time"
         ));
     }
-    if let Some(hosts) = hosts_with(|response| matches!(response, HostResponse::Unsupported)) {
+    if let Some(hosts) = hosts_with(|response| matches!(response, HostReportResponse::Unsupported))
+    {
         document.notes.push(format!(
             "older agents do not share their problems; run `sidecar doctor` on {hosts}"
         ));
@@ -98,7 +99,10 @@ pub(super) fn merge_reports(
 
 /// Returns the problems of all hosts other than `own_host`. A problem that several hosts report is
 /// listed once, with all their names. A problem that `own_host` also has is left out.
-fn problems_of_other_hosts(reports: &[(&str, &HostReport)], own_host: &str) -> Vec<ClusterProblem> {
+fn problems_of_other_hosts(
+    reports: &[(&str, &HostProblemsAndDeploysReport)],
+    own_host: &str,
+) -> Vec<ClusterProblem> {
     let own = reports.iter().find(|(host, _)| *host == own_host);
     let is_own = |problem: &Problem| own.is_some_and(|(_, own)| own.problems.contains(problem));
     let mut merged: Vec<ClusterProblem> = Vec::new();
@@ -129,10 +133,10 @@ mod tests {
     #[test]
     fn each_problem_is_listed_once_and_an_older_agent_is_not_silent() {
         let report = |problems: &[&Problem]| {
-            HostResponse::Report(HostReport {
+            HostReportResponse::Report(HostProblemsAndDeploysReport {
                 problems: problems.iter().copied().cloned().collect(),
                 releases: Some(Vec::new()),
-                ..HostReport::default()
+                ..HostProblemsAndDeploysReport::default()
             })
         };
         let [everywhere, twice] =
@@ -141,8 +145,8 @@ mod tests {
             ("a", report(&[&everywhere])),
             ("b", report(&[&everywhere, &twice])),
             ("c", report(&[&Problem::failed("dns", "broken"), &twice])),
-            ("frozen", HostResponse::Silent),
-            ("old", HostResponse::Unsupported),
+            ("frozen", HostReportResponse::Silent),
+            ("old", HostReportResponse::Unsupported),
         ];
         let responses = responses.map(|(host, response)| (host.to_owned(), response));
         let document = merge_reports(&responses, "a", Timestamp::EPOCH);

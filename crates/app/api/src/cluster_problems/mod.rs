@@ -35,7 +35,7 @@ use docker::DockerClient;
 use futures_util::future::join_all;
 use memberlist::{Handle, PeerRequestErrorKind};
 use problem::Problem;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::StateDirectory;
 use tokio::{
@@ -43,9 +43,11 @@ use tokio::{
     time::Instant,
 };
 
-use self::{host_report::HostReport, merge::HostResponse, releases::ServiceRelease};
+use self::{
+    host_report::HostProblemsAndDeploysReport, merge::HostReportResponse, releases::ServiceRelease,
+};
 use crate::{
-    audience::Audience,
+    audience::ClientTrustLevel,
     explain::DockerSettings,
     schema::{ClusterProblems, encode},
 };
@@ -61,9 +63,9 @@ const DEPLOY_STATUSES_PER_REPORT_MAX: usize = 256;
 /// keeps the rate of queries constant, however many clients or hosts there are.
 const PROBLEMS_CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
 
-/// Query for another agent's [`HostReport`].
+/// Query for another agent's [`HostProblemsAndDeploysReport`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ProblemsQuery {
+pub struct HostReportQuery {
     /// Maximum number of problems in the response.
     problems: usize,
     /// If set, requests only the deploy status of this project.
@@ -71,17 +73,17 @@ pub struct ProblemsQuery {
     project: Option<String>,
 }
 
-impl peer_query::PeerQuery for ProblemsQuery {
+impl peer_query::PeerQuery for HostReportQuery {
     const TOPIC: QueryTopic = QueryTopic::Problems;
     const TIMEOUT: Duration = MEMBER_RESPONSE_TIMEOUT;
-    type Response = HostReport;
+    type Response = HostProblemsAndDeploysReport;
 }
 
 /// Queries the other members for their problems, and responds to their queries.
 #[derive(Debug)]
 pub struct ClusterProblemCollector {
     gossip: Handle,
-    views_rx: watch::Receiver<Arc<RoutingView>>,
+    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     pub deploys: DeployStore,
     /// The cached response body and its expiry time.
     latest: Mutex<Option<(String, Instant)>>,
@@ -91,7 +93,7 @@ impl ClusterProblemCollector {
     /// Creates the collector, and loads the deploy records that earlier agent processes saved.
     pub async fn with_saved_deploy_records(
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<RoutingView>>,
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
         engine: Option<DockerSettings>,
         directory: StateDirectory,
     ) -> Self {
@@ -106,7 +108,10 @@ impl ClusterProblemCollector {
 
     /// Returns this host's report. A problem whose details may contain a secret is reduced to its
     /// headline.
-    pub async fn local_report(&self, query: &ProblemsQuery) -> HostReport {
+    pub async fn build_local_host_report(
+        &self,
+        query: &HostReportQuery,
+    ) -> HostProblemsAndDeploysReport {
         let project = query.project.as_deref();
         let images = async {
             if project.is_some() {
@@ -134,13 +139,13 @@ impl ClusterProblemCollector {
             .into_iter()
             .take(query.problems.min(merge::PROBLEMS_PER_HOST_MAX));
         let conceal = |problem: Problem| match problem.headline {
-            Some(_) => Audience::Anonymous
+            Some(_) => ClientTrustLevel::Anonymous
                 .redact_problem(problem)
-                .fix("to see the cause and the fix")
+                .with_remedy("to see the cause and the fix")
                 .with_command("sidecar doctor"),
             None => problem,
         };
-        HostReport {
+        HostProblemsAndDeploysReport {
             problems: problems.map(conceal).collect(),
             releases,
             statuses,
@@ -175,22 +180,22 @@ impl ClusterProblemCollector {
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && member_meta::is_agent(&member.meta));
 
-        let query = ProblemsQuery {
+        let query = HostReportQuery {
             problems: merge::PROBLEMS_PER_HOST_MAX,
             project: None,
         };
         let (own, others) = tokio::join!(
-            self.local_report(&query),
+            self.build_local_host_report(&query),
             peer_query::query_members(&self.gossip, &own_name, members, &query)
         );
-        let mut responses = vec![(own_name.clone(), HostResponse::Report(own))];
+        let mut responses = vec![(own_name.clone(), HostReportResponse::Report(own))];
         for (member, result) in others {
             let response = match result {
-                Ok(report) => HostResponse::Report(report),
+                Ok(report) => HostReportResponse::Report(report),
                 Err(error) if error.kind == PeerRequestErrorKind::Unsupported => {
-                    HostResponse::Unsupported
+                    HostReportResponse::Unsupported
                 }
-                Err(_) => HostResponse::Silent,
+                Err(_) => HostReportResponse::Silent,
             };
             let place = responses.partition_point(|(name, _)| *name < member.name);
             responses.insert(place, (member.name, response));
@@ -234,14 +239,14 @@ impl ClusterProblemCollector {
             .deploys
             .compare_with_containers(None, DOCKER_STATUS_QUERY_TIMEOUT)
             .await;
-        let own = HostReport {
+        let own = HostProblemsAndDeploysReport {
             statuses: statuses.unwrap_or_default(),
             projects: self.deploys.project_hosts(None).await,
-            ..HostReport::default()
+            ..HostProblemsAndDeploysReport::default()
         };
         let missing = own.statuses.iter().filter(|status| {
-            status.unexpected_difference().is_some()
-                && dropped_hosts::has_no_running_container(status, &own.statuses)
+            status.difference_unless_deploy_pending().is_some()
+                && dropped_hosts::host_runs_no_project_container(status, &own.statuses)
         });
         let projects = BTreeSet::from_iter(missing.map(|status| status.project.as_str()));
         let asked = Vec::from_iter(
@@ -259,13 +264,16 @@ impl ClusterProblemCollector {
 
     /// Queries the other hosts of a project's last deploy. Returns the name and report of each one
     /// that responds.
-    async fn query_project_peers(&self, project: &str) -> Vec<(String, HostReport)> {
+    async fn query_project_peers(
+        &self,
+        project: &str,
+    ) -> Vec<(String, HostProblemsAndDeploysReport)> {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let known = self.deploys.project_hosts(Some(project)).await.pop();
         let hosts = known.unwrap_or_default().of_last_deploy;
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && hosts.contains(&member.name));
-        let query = ProblemsQuery {
+        let query = HostReportQuery {
             problems: 0,
             project: Some(project.to_owned()),
         };
@@ -285,7 +293,11 @@ mod tests {
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_round_trip::<ProblemsQuery>(recorded_gossip_messages("problems-question"));
-        assert_messages_round_trip::<HostReport>(recorded_gossip_messages("problems-answer"));
+        assert_messages_round_trip::<HostReportQuery>(recorded_gossip_messages(
+            "problems-question",
+        ));
+        assert_messages_round_trip::<HostProblemsAndDeploysReport>(recorded_gossip_messages(
+            "problems-answer",
+        ));
     }
 }

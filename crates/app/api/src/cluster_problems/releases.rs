@@ -115,9 +115,9 @@ pub(super) fn add_release_mismatch_warnings(
                 "release",
                 format!("hosts run different versions of {names}"),
             )
-            .about(project_of(project[0].0))
-            .because(hosts)
-            .fix("deploy the same version on each of these hosts");
+            .with_subject(project_of(project[0].0))
+            .with_cause(hosts)
+            .with_remedy("deploy the same version on each of these hosts");
             document.problems.push(problem.into());
         }
     }

@@ -2,17 +2,20 @@
 //! `OnUnhealthy`.
 
 use catalog::StickyMode;
-use problem::{Finding, Problem};
+use problem::{DiagnosticStep, Problem};
 use sys::text::format_list_up_to;
 
 use super::{ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
 /// Version prefixes of the releases that do not support the load-balancing labels.
-const VERSIONS_WITHOUT_BALANCING: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+const VERSIONS_WITHOUT_LOAD_BALANCING: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Reports the effect of the load-balancing labels on a route.
-pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn route_balancing_steps(
+    route: &Route,
+    context: &ExplainContext,
+) -> Vec<DiagnosticStep> {
     let Some(balancing) = &route.balancing else {
         return Vec::new();
     };
@@ -24,7 +27,7 @@ pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> 
             StickyMode::Header(name) => format!("the header {name}"),
             StickyMode::Client => "its address".to_owned(),
         };
-        steps.push(Finding::ok(
+        steps.push(DiagnosticStep::ok(
             "sticky",
             format!("{means} keeps a client with one instance, on every host"),
         ));
@@ -35,14 +38,16 @@ pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> 
                 "sticky",
                 format!("sessions are lost if the instances set the cookie {name} themselves"),
             )
-            .because("the cookie's hash may select a different instance from the one that set it")
-            .fix("use Sticky=cookie");
+            .with_cause(
+                "the cookie's hash may select a different instance from the one that set it",
+            )
+            .with_remedy("use Sticky=cookie");
             steps.push(lost.into());
         }
         let instances = context
             .instances
             .iter()
-            .filter(|instance| instance.name == route.service && !instance.is_gone());
+            .filter(|instance| instance.name == route.service && !instance.is_tombstone());
         let mut differing = instances
             .filter(|instance| instance.sticky != balancing.sticky)
             .peekable();
@@ -53,8 +58,8 @@ pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> 
             );
             let mixed =
                 Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
-                    .because("the oldest instance with the label decides")
-                    .fix("give all instances the same label");
+                    .with_cause("the oldest instance with the label decides")
+                    .with_remedy("give all instances the same label");
             steps.push(mixed.into());
         }
     }
@@ -67,7 +72,7 @@ pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> 
         ("backup", &balancing.standby, "standing by, without traffic"),
     ] {
         if !endpoints.is_empty() {
-            steps.push(Finding::ok(
+            steps.push(DiagnosticStep::ok(
                 step,
                 format!("{effect}: {}", describe_endpoints(endpoints)),
             ));
@@ -75,16 +80,16 @@ pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> 
     }
     let instances = context.instances.iter();
     let mut existing = instances
-        .filter(|instance| instance.name == route.service && !instance.is_gone())
+        .filter(|instance| instance.name == route.service && !instance.is_tombstone())
         .peekable();
     if existing.peek().is_some()
         && existing.all(|instance| instance.backup)
         && route.silent.is_empty()
     {
-        steps.push(routes::only_backups_problem(&route.service).into());
+        steps.push(routes::only_backup_instances_problem(&route.service).into());
     }
     if balancing.closes {
-        steps.push(Finding::ok(
+        steps.push(DiagnosticStep::ok(
             "close",
             "connections are closed when their instance fails, or becomes a standby",
         ));
@@ -95,15 +100,15 @@ pub(super) fn route_balancing_steps(route: &Route, context: &ExplainContext) -> 
 
 /// Like `route_balancing_steps`, for all routes of an instance's service. Also warns if the
 /// instance is a backup that gets all traffic.
-pub(super) fn instance_balancing_steps(
+pub(super) fn instance_load_balancing_steps(
     instance: &Instance,
     context: &ExplainContext,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticStep> {
     let mut steps = Vec::new();
     for route in routes_of(instance, context).take(ITEMS_PER_EXPLANATION_LIST_MAX) {
         if instance.backup && contains_instance(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
-            steps.push(serving.because("no primary is healthy").into());
+            steps.push(serving.with_cause("no primary is healthy").into());
         }
         steps.extend(route_balancing_steps(route, context));
     }
@@ -112,7 +117,7 @@ pub(super) fn instance_balancing_steps(
 
 /// Returns whether the instance is a backup that is on standby, and so gets no traffic.
 pub(super) fn is_standby_backup(instance: &Instance, context: &ExplainContext) -> bool {
-    routes_of(instance, context).any(|route| standby_step(route, instance).is_some())
+    routes_of(instance, context).any(|route| standby_backup_step(route, instance).is_some())
 }
 
 fn routes_of<'a>(
@@ -121,14 +126,14 @@ fn routes_of<'a>(
 ) -> impl Iterator<Item = &'a Route> {
     context
         .routes_of(&instance.name)
-        .filter(|_| !instance.is_gone())
+        .filter(|_| !instance.is_tombstone())
 }
 
 /// Reports an instance that a route leaves out because it is a backup.
-pub(super) fn standby_step(route: &Route, instance: &Instance) -> Option<Finding> {
+pub(super) fn standby_backup_step(route: &Route, instance: &Instance) -> Option<DiagnosticStep> {
     let is_standby = contains_instance(&route.balancing.as_ref()?.standby, instance);
     is_standby.then(|| {
-        Finding::ok(
+        DiagnosticStep::ok(
             "route",
             format!(
                 "it is a backup; {} routes to {} for now",
@@ -147,10 +152,10 @@ fn is_session_cookie(cookie: &str) -> bool {
     cookie.contains("sess") || cookie == "io" || last_word == Some("sid")
 }
 
-fn outdated_hosts_step(context: &ExplainContext) -> Option<Finding> {
+fn outdated_hosts_step(context: &ExplainContext) -> Option<DiagnosticStep> {
     let is_older = |host: &&Host| {
         host.kind == HostKind::GoSidecar
-            || VERSIONS_WITHOUT_BALANCING
+            || VERSIONS_WITHOUT_LOAD_BALANCING
                 .iter()
                 .any(|older| host.agent_version.starts_with(older))
     };
@@ -168,8 +173,8 @@ fn outdated_hosts_step(context: &ExplainContext) -> Option<Finding> {
                 format_list_up_to(names, ITEMS_PER_EXPLANATION_LIST_MAX)
             ),
         )
-        .because("agents before 0.4.0 send their clients to any healthy instance")
-        .fix("upgrade sidecar on those hosts")
+        .with_cause("agents before 0.4.0 send their clients to any healthy instance")
+        .with_remedy("upgrade sidecar on those hosts")
         .into()
     })
 }

@@ -9,11 +9,11 @@ use std::{
 use api_types::selection::{select_by_id, select_by_name};
 use discovery::{
     SourceName,
-    docker::{ContainerDiagnosis, EngineEndpoint, ServiceNaming, diagnose_containers},
+    docker::{ContainerAnnouncementDiagnosis, EngineEndpoint, ServiceNaming, diagnose_containers},
 };
 
 use net::{public_address::is_public, resolver::Resolver};
-use problem::{Finding, FindingStatus, Problem, ProblemCode, shell_quote};
+use problem::{DiagnosticStep, FindingStatus, Problem, ProblemCode, shell_quote};
 
 use super::{DOCTOR_COMMAND, ITEMS_PER_EXPLANATION_LIST_MAX, parse_port, problem_to_step};
 use crate::schema::{
@@ -40,7 +40,7 @@ pub struct ExplainContext {
     pub failures: HealthCheckFailures,
     /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
     /// [`ExplainContext::is_unknown_subject`]).
-    pub containers: Vec<ContainerDiagnosis>,
+    pub containers: Vec<ContainerAnnouncementDiagnosis>,
     /// The API port of this agent. Suggested commands assume that other agents use the same port.
     pub api_port: u16,
     /// Whether the API uses TLS.
@@ -58,7 +58,7 @@ pub struct DockerSettings {
 impl DockerSettings {
     /// Lists all containers. Returns an empty list if the Docker daemon does not respond; the
     /// Docker discovery source already reports that problem.
-    pub async fn list_containers(&self) -> Vec<ContainerDiagnosis> {
+    pub async fn list_containers(&self) -> Vec<ContainerAnnouncementDiagnosis> {
         let listing = diagnose_containers(
             &self.endpoint,
             &self.naming,
@@ -77,13 +77,13 @@ impl ExplainContext {
         // Keep the instances of dead hosts, although they are tombstones. Only removed instances
         // are left out.
         let mut named = Vec::from_iter(self.instances.iter());
-        named.retain(|instance| instance.name == subject && !instance.is_removed());
+        named.retain(|instance| instance.name == subject && !instance.is_removed_by_live_host());
         if named.is_empty() {
             named = select_by_name(subject, &self.instances);
         }
         if named.is_empty()
             && parse_port(subject).is_none()
-            && let [name] = self.qualified_names(subject)[..]
+            && let [name] = self.project_qualified_service_names(subject)[..]
         {
             named = self.instances_matching_subject(name);
         }
@@ -95,11 +95,14 @@ impl ExplainContext {
 
     /// Returns the full `PROJECT/SERVICE` names of the services whose Compose service name is
     /// `short_name`. Removed services are returned only if there are no others.
-    pub(super) fn qualified_names(&self, short_name: &str) -> Vec<&str> {
+    pub(super) fn project_qualified_service_names(&self, short_name: &str) -> Vec<&str> {
         let mut instances = Vec::from_iter(&self.instances);
         instances.retain(|instance| instance.compose_service_name() == Some(short_name));
-        if !instances.iter().all(|instance| instance.is_removed()) {
-            instances.retain(|instance| !instance.is_removed());
+        if !instances
+            .iter()
+            .all(|instance| instance.is_removed_by_live_host())
+        {
+            instances.retain(|instance| !instance.is_removed_by_live_host());
         }
         Vec::from_iter(BTreeSet::from_iter(
             instances.iter().map(|instance| &*instance.name),
@@ -120,7 +123,7 @@ impl ExplainContext {
             && self
                 .instances_matching_subject(subject)
                 .into_iter()
-                .all(Instance::is_gone)
+                .all(Instance::is_tombstone)
     }
 
     /// Returns whether this agent announces the instance. That includes static file entries for
@@ -138,7 +141,7 @@ impl ExplainContext {
     /// Returns the agent's health check of the instance, if the agent checks it.
     pub(super) fn health_check_of(&self, instance: &Instance) -> Option<&CheckStatus> {
         let check = self.local.checks.get(&instance.id);
-        check.filter(|_| !instance.is_gone())
+        check.filter(|_| !instance.is_tombstone())
     }
 
     /// Returns all routes of a service: TCP, UDP, and those of its Compose project.
@@ -152,20 +155,20 @@ impl ExplainContext {
         routes.filter(move |route| route.service == service)
     }
 
-    pub(super) fn host(&self, name: &str) -> Option<&Host> {
+    pub(super) fn host_by_name(&self, name: &str) -> Option<&Host> {
         self.hosts.iter().find(|host| host.name == name)
     }
 
     /// Returns the problem that says that this whole host is drained, if the agent currently has
     /// it.
-    pub(super) fn host_drain_problem(&self) -> Option<&Problem> {
+    pub(super) fn host_drained_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.code == Some(ProblemCode::HostDrained))
     }
 
     /// Returns the problem that says that other hosts cannot connect to this agent's advertised
     /// address, if the agent currently has it.
-    pub(super) fn unreachable_address_problem(&self) -> Option<&Problem> {
+    pub(super) fn unreachable_advertised_address_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.part == "address")
     }
@@ -180,19 +183,23 @@ impl ExplainContext {
 
     /// Adds a suggested `sidecar explain` command to `problem`. The command queries the agent on
     /// the instance's host.
-    pub(super) fn suggest_remote_explain(&self, instance: &Instance, problem: Problem) -> Problem {
+    pub(super) fn suggest_explain_on_instance_host(
+        &self,
+        instance: &Instance,
+        problem: Problem,
+    ) -> Problem {
         let command = format!("sidecar explain {}", shell_quote(&instance.id));
         // Suggest no API address to a guest (a `sidecar connect` client outside the cluster): it is
         // not meant to reach a host's API.
         let host = self
-            .host(&instance.hostname)
+            .host_by_name(&instance.hostname)
             .filter(|_| self.overview.guest.is_none());
         // Do not suggest a public address if this agent's API is closed to public addresses,
         // because the other host's API is then most likely closed too.
         let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
         let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
             let place = format!("on {}", instance.hostname);
-            return problem.fix(place).with_command(command);
+            return problem.with_remedy(place).with_command(command);
         };
         let address = SocketAddr::new(ip, self.api_port);
         let scheme = if self.is_tls { "https://" } else { "" };
@@ -207,7 +214,7 @@ impl ExplainContext {
         (part, subject): (&str, &str),
         step: &str,
         state: FindingStatus,
-    ) -> Vec<Finding> {
+    ) -> Vec<DiagnosticStep> {
         let problems = self.local.problems.iter();
         let problems =
             problems.filter(|problem| problem.part == part && problem.subject == subject);
@@ -220,13 +227,13 @@ impl ExplainContext {
     /// Returns the agent's current problems for the component `part` and for `subject`, as
     /// explanation steps. If there are none, returns one step for `fallback`. In both cases the
     /// steps take their name and their state (warning or failure) from `fallback`.
-    pub(super) fn problem_steps_or_fallback(
+    pub(super) fn reported_problem_steps_or_fallback(
         &self,
         part: &str,
         subject: &str,
         fallback: Problem,
-    ) -> Vec<Finding> {
-        let fallback = Finding::from(fallback);
+    ) -> Vec<DiagnosticStep> {
+        let fallback = DiagnosticStep::from(fallback);
         let problems =
             self.current_problems_as_steps((part, subject), &fallback.step, fallback.state);
         match problems.is_empty() {
@@ -236,15 +243,19 @@ impl ExplainContext {
     }
 
     /// Returns the explanation steps for the status of a discovery source.
-    pub(super) fn discovery_source_steps(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
+    pub(super) fn discovery_source_steps(
+        &self,
+        name: &str,
+        source: &SourceStatus,
+    ) -> Vec<DiagnosticStep> {
         let what = source.describe_state(name);
         let Some(error) = &source.trouble else {
-            return vec![Finding::ok("source", what)];
+            return vec![DiagnosticStep::ok("source", what)];
         };
         let part =
             SourceName::from_name(name).map_or(name, |source| source.problem_component_name());
-        let fallback = Problem::warning("source", what).because(error);
-        self.problem_steps_or_fallback(part, "", fallback.with_command(DOCTOR_COMMAND))
+        let fallback = Problem::warning("source", what).with_cause(error);
+        self.reported_problem_steps_or_fallback(part, "", fallback.with_command(DOCTOR_COMMAND))
     }
 
     /// Returns steps for the peers that this host cannot connect to, limited to those that match
@@ -253,22 +264,26 @@ impl ExplainContext {
         &self,
         state: FindingStatus,
         is_concerned: impl Fn(&str) -> bool,
-    ) -> Vec<Finding> {
+    ) -> Vec<DiagnosticStep> {
         let clusters = self.local.cluster.iter();
         let paths = clusters.flat_map(|cluster| &cluster.unreachable_peers);
         let paths = paths.filter(|path| is_concerned(&path.peer));
         let steps = paths.flat_map(|path| {
             let (own, peer) = (&self.overview.hostname, &path.peer);
             let what = format!("{own} cannot connect to {peer} at {}", path.address);
-            let fallback = Problem::failed("network", what).because(&path.reason);
-            self.problem_steps_or_fallback("network", peer, fallback.with_command(DOCTOR_COMMAND))
+            let fallback = Problem::failed("network", what).with_cause(&path.reason);
+            self.reported_problem_steps_or_fallback(
+                "network",
+                peer,
+                fallback.with_command(DOCTOR_COMMAND),
+            )
         });
-        steps.map(|step| Finding { state, ..step }).collect()
+        steps.map(|step| DiagnosticStep { state, ..step }).collect()
     }
 
     /// Reports the containers, pods and files of this host whose problems or discovery diagnostics
     /// mention one of `names`.
-    pub(super) fn discovery_diagnostic_steps(&self, names: &[&str]) -> Vec<Finding> {
+    pub(super) fn discovery_diagnostic_steps(&self, names: &[&str]) -> Vec<DiagnosticStep> {
         let is_named = |text: &str| names.iter().any(|name| contains_whole_word(text, name));
         let problems = self.local.problems.iter().filter(|problem| {
             let texts = [&problem.subject, &problem.what, &problem.cause];
@@ -278,7 +293,7 @@ impl ExplainContext {
                 && !problem.subject.is_empty()
                 && texts.into_iter().any(|text| is_named(text))
         });
-        let mut steps: Vec<Finding> = problems
+        let mut steps: Vec<DiagnosticStep> = problems
             .map(|problem| problem_to_step("remark", FindingStatus::Warning, problem))
             .collect();
         for remarked in &self.local.remarks {
@@ -286,7 +301,11 @@ impl ExplainContext {
             let is_registered = problems.any(|problem| problem.subject == *subject);
             for warning in &remarked.remarks {
                 if !is_registered && (is_named(subject) || is_named(warning)) {
-                    steps.push(Problem::warning("remark", subject).because(warning).into());
+                    steps.push(
+                        Problem::warning("remark", subject)
+                            .with_cause(warning)
+                            .into(),
+                    );
                 }
             }
         }

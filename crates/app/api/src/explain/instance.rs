@@ -2,7 +2,7 @@
 //! container and its clients.
 
 use catalog::Status;
-use problem::{Finding, FindingStatus, Problem, shell_quote};
+use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use sys::text::pluralize;
 
 use super::{
@@ -37,7 +37,7 @@ pub(super) fn explain_instance(
     steps.extend(
         context.unreachable_peer_steps(FindingStatus::Failed, |peer| peer == instance.hostname),
     );
-    if !instance.is_gone() {
+    if !instance.is_tombstone() {
         // For a local instance, also warn about every unreachable host: clients there probably
         // cannot reach this instance.
         steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, |_| is_own));
@@ -48,14 +48,14 @@ pub(super) fn explain_instance(
         Some(&instance.hostname),
         context,
     ));
-    if project::serves_as_fallback(instance, context) {
+    if project::serves_as_unhealthy_fallback(instance, context) {
         for step in steps
             .iter_mut()
             .filter(|step| ["check", "record"].contains(&&*step.step))
         {
             step.state = step.state.min(FindingStatus::Warning);
         }
-        steps.push(Finding::ok(
+        steps.push(DiagnosticStep::ok(
             "route",
             "under its Compose service name, it still gets connections while no instance is healthy",
         ));
@@ -72,14 +72,14 @@ pub(super) fn explain_instance(
     } else if !has_failed_step(&steps) {
         let claims = instance.ports_with_service_port();
         steps.extend(claims.flat_map(|claim| instance_route_steps(instance, claim, context)));
-        steps.extend(project::named_route_steps(instance, context));
+        steps.extend(project::compose_name_routing_steps(instance, context));
     } else {
         steps.extend(route_exclusion_steps(instance, context));
     }
     steps.extend(unresponsive_hosts::unresponsive_host_instance_steps(
         instance, context,
     ));
-    steps.extend(balancing::instance_balancing_steps(instance, context));
+    steps.extend(balancing::instance_load_balancing_steps(instance, context));
     let mut part = section_from_steps(display_name(instance), steps);
     // A backup that gets no traffic does not count as routed. Otherwise the service would look
     // routed even if this host cannot reach its primary instance.
@@ -88,8 +88,8 @@ pub(super) fn explain_instance(
 }
 
 /// Reports whether a discovery source of this host lists the instance.
-fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
-    if !instance.is_gone() {
+fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
+    if !instance.is_tombstone() {
         let sources = context.local.sources.iter();
         return sources
             .flat_map(|(name, source)| context.discovery_source_steps(name, source))
@@ -104,7 +104,7 @@ fn discovery_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding
     }
     let what = "the agent no longer finds this instance";
     let unlisted = Problem::failed("source", what)
-        .because("its container stopped, or its entry was removed from the static file")
+        .with_cause("its container stopped, or its entry was removed from the static file")
         .with_command(
             kubectl_get_command("pods", instance).unwrap_or_else(|| "docker ps -a".to_owned()),
         );
@@ -121,18 +121,19 @@ fn kubectl_get_command(objects: &str, instance: &Instance) -> Option<String> {
         .then(|| format!("kubectl get {objects} --all-namespaces --selector {label}"))
 }
 
-fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let Some(check) = context.health_check_of(instance) else {
-        if instance.is_gone()
+        if instance.is_tombstone()
             || context.is_announced_locally(instance)
-            || context.host(&instance.hostname).is_none()
+            || context.host_by_name(&instance.hostname).is_none()
         {
             return Vec::new();
         }
         let what = format!("its health check runs on {}", instance.hostname);
         let elsewhere = Problem::warning("check", what);
         return vec![
-            Finding::from(context.suggest_remote_explain(instance, elsewhere)).into_passed(),
+            DiagnosticStep::from(context.suggest_explain_on_instance_host(instance, elsewhere))
+                .into_passed(),
         ];
     };
     let result = last_check_result_step(instance, check);
@@ -153,13 +154,13 @@ fn health_check_steps(instance: &Instance, context: &ExplainContext) -> Vec<Find
 }
 
 /// Reports the last result of the instance's health check, and its effect.
-fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Finding {
+fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> DiagnosticStep {
     let name = format!("{} {}", check.kind, check.args);
     let failed = |what: String| Problem::failed("check", format!("{} {what}", name.trim_end()));
     let watch = format!("sidecar watch --service {}", shell_quote(&instance.name));
     let Some(last) = &check.last else {
         let pending = failed("has no result yet".to_owned())
-            .because("the instance is new, or its check is slow");
+            .with_cause("the instance is new, or its check is slow");
         return pending.with_command(watch).into();
     };
     let (times, ago) = (
@@ -172,14 +173,14 @@ fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Finding {
         output => format!("{} ({output})", last.summary),
     };
     let passed = failed(format!("passed {times}, {ago} ago in {took}: {evidence}"));
-    let failure = failed(format!("failed {times}, {ago} ago after {took}")).because(evidence);
-    Finding::from(match (&check.damped, last.healthy, check.status) {
+    let failure = failed(format!("failed {times}, {ago} ago after {took}")).with_cause(evidence);
+    DiagnosticStep::from(match (&check.damped, last.healthy, check.status) {
         (Some(damped), ..) => failed("keeps changing its result".to_owned())
-            .because(format!("{}; held back until {}", damped.rule, damped.until))
+            .with_cause(format!("{}; held back until {}", damped.rule, damped.until))
             .with_command(watch),
-        (None, true, Status::Alive) => return Finding::from(passed).into_passed(),
+        (None, true, Status::Alive) => return DiagnosticStep::from(passed).into_passed(),
         (None, true, _) => passed
-            .because(format!(
+            .with_cause(format!(
                 "it must pass {}",
                 format_times_in_a_row(check.rise.into())
             ))
@@ -197,12 +198,12 @@ fn format_times_in_a_row(times: u64) -> String {
 }
 
 /// Reports the instance's catalog record, as its host announces it.
-fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding {
+fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> DiagnosticStep {
     let (id, hostname, status) = (&instance.id, &instance.hostname, instance.display_status());
     let updated = format_age(&instance.updated, &context.overview.now);
     if instance.down {
         let down = Problem::failed("record", "it is down");
-        return down.because("its host is dead").into();
+        return down.with_cause("its host is dead").into();
     }
     let what = format!("its status is {status}, updated {updated} ago");
     let record = Problem::failed("record", what);
@@ -212,21 +213,23 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding
         false => format!("on {hostname}"),
     };
     let outcome = match instance.status {
-        InstanceStatus::Alive => return Finding::from(record).into_passed(),
+        InstanceStatus::Alive => return DiagnosticStep::from(record).into_passed(),
         InstanceStatus::Draining => {
-            if let Some(drain) = context.host_drain_problem().filter(|_| is_own) {
+            if let Some(drain) = context.host_drained_problem().filter(|_| is_own) {
                 return record
-                    .because(&drain.what)
+                    .with_cause(&drain.what)
                     .with_command(&drain.command)
                     .into();
             }
-            let drained = record.because("it was drained by a command").fix(place);
+            let drained = record
+                .with_cause("it was drained by a command")
+                .with_remedy(place);
             return drained
                 .with_command(format!("sidecar undrain {}", shell_quote(id)))
                 .into();
         }
         InstanceStatus::Tombstone => {
-            return add_cause_of_gone_instance(instance, record.fix(place), context).into();
+            return add_cause_of_gone_instance(instance, record.with_remedy(place), context).into();
         }
         InstanceStatus::Unhealthy => match context.failures.get(&(hostname.clone(), id.clone())) {
             Some(failure) => format!("fails: {failure}"),
@@ -235,10 +238,12 @@ fn catalog_record_step(instance: &Instance, context: &ExplainContext) -> Finding
         _ => "has no final result yet".to_owned(),
     };
     if is_own {
-        return record.because(format!("its check {outcome}")).into();
+        return record.with_cause(format!("its check {outcome}")).into();
     }
-    let record = record.because(format!("its check at {hostname} {outcome}"));
-    context.suggest_remote_explain(instance, record).into()
+    let record = record.with_cause(format!("its check at {hostname} {outcome}"));
+    context
+        .suggest_explain_on_instance_host(instance, record)
+        .into()
 }
 
 /// Adds to the problem `record` the reason why the catalog marks the instance as gone.
@@ -247,11 +252,14 @@ fn add_cause_of_gone_instance(
     record: Problem,
     context: &ExplainContext,
 ) -> Problem {
-    let cause = match context.host(&instance.hostname).map(|host| &host.state) {
+    let cause = match context
+        .host_by_name(&instance.hostname)
+        .map(|host| &host.state)
+    {
         Some(HostState::Alive) => {
             let start = format!("docker start {}", shell_quote(&instance.id));
             let record = match instance.project {
-                Some(_) => record.fix(format!(
+                Some(_) => record.with_remedy(format!(
                     "on {}, {}, and with this service placed on that host; or, if the container still exists",
                     instance.hostname,
                     routes::REDEPLOY_REMEDY
@@ -259,33 +267,33 @@ fn add_cause_of_gone_instance(
                 None => record,
             };
             return record
-                .because("it was stopped or removed; it stays listed for 3 h")
+                .with_cause("it was stopped or removed; it stays listed for 3 h")
                 .with_command(kubectl_get_command("pods", instance).unwrap_or(start));
         }
         Some(HostState::Left) => "its host has left the cluster".to_owned(),
         Some(state) => format!("its host is {state}"),
         None => "its host is not a member of the cluster".to_owned(),
     };
-    record.because(cause).fix("")
+    record.with_cause(cause).with_remedy("")
 }
 
-fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Finding {
+fn host_membership_step(instance: &Instance, context: &ExplainContext) -> DiagnosticStep {
     let name = &instance.hostname;
     let examine = |problem: Problem| {
         problem
-            .fix(format!("check that the machine is running; on {name}"))
+            .with_remedy(format!("check that the machine is running; on {name}"))
             .with_command(DOCTOR_COMMAND)
     };
-    let Some(host) = context.host(name) else {
+    let Some(host) = context.host_by_name(name) else {
         let what = format!("{name} is not a member of the cluster");
         // An instance's host need not be a member: a static file may name hosts without an agent,
         // and one agent may announce the pods of all Kubernetes nodes.
         return if context.is_announced_locally(instance) {
-            Finding::ok("host", what + "; this host announces its services")
-        } else if instance.is_pod() && !instance.is_gone() {
-            Finding::ok("host", what + "; another host announces its pods")
+            DiagnosticStep::ok("host", what + "; this host announces its services")
+        } else if instance.is_pod() && !instance.is_tombstone() {
+            DiagnosticStep::ok("host", what + "; another host announces its pods")
         } else {
-            examine(Problem::failed("host", what).because("its agent left, or died long ago"))
+            examine(Problem::failed("host", what).with_cause("its agent left, or died long ago"))
                 .into()
         };
     };
@@ -297,11 +305,11 @@ fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Findin
     };
     let mut what = format!("{name} at {address} {verb} {}", host.state);
     if host.state == HostState::Alive {
-        return match context.unreachable_address_problem() {
+        return match context.unreachable_advertised_address_problem() {
             Some(problem) if context.is_announced_locally(instance) => {
                 problem_to_step("host", FindingStatus::Warning, problem)
             }
-            _ => Finding::ok("host", what),
+            _ => DiagnosticStep::ok("host", what),
         };
     }
     what.push_str(&match &host.last_heard {
@@ -311,19 +319,19 @@ fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Findin
         ),
         None => ", its last contact is unknown".to_owned(),
     });
-    Finding::from(match host.state {
+    DiagnosticStep::from(match host.state {
         HostState::Suspect => {
-            examine(Problem::warning("host", what).because("it did not answer the last probes"))
+            examine(Problem::warning("host", what).with_cause("it did not answer the last probes"))
         }
         HostState::Left => examine(
             Problem::failed("host", what)
-                .because("its agent was stopped or cannot be reached, or an operator has forgotten or expelled the host"),
+                .with_cause("its agent was stopped or cannot be reached, or an operator has forgotten or expelled the host"),
         ),
         _ => {
             let forget = format!("sidecar members --forget {}", shell_quote(name));
             Problem::failed("host", what)
-                .because("its machine or agent has stopped, or it is unreachable")
-                .fix(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
+                .with_cause("its machine or agent has stopped, or it is unreachable")
+                .with_remedy(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
                 .with_command(DOCTOR_COMMAND)
         }
     })
@@ -331,26 +339,28 @@ fn host_membership_step(instance: &Instance, context: &ExplainContext) -> Findin
 
 /// Reports whether the instance has a service port through which clients can reach it. Also reports
 /// the hosts that cannot connect to the instance.
-fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
-    let mut steps: Vec<Finding> = instance
+fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
+    let mut steps: Vec<DiagnosticStep> = instance
         .ports_with_service_port()
-        .map(port_claim_step)
+        .map(service_port_mapping_step)
         .collect();
     let claims = instance.ports_with_service_port();
-    steps.extend(claims.filter_map(|claim| loopback::tunnel_step([instance], claim.service_port)));
-    steps.extend(project::named_port_steps(instance));
+    steps.extend(
+        claims.filter_map(|claim| loopback::loopback_tunnel_step([instance], claim.service_port)),
+    );
+    steps.extend(project::compose_name_port_steps(instance));
     // Warn about a missing tunnel only for a local instance. For a remote one, the missing tunnel
     // is already reported as the reason why its route excludes it.
     if context.is_announced_locally(instance) && instance.has_untunnelled_private_port() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
-            .because("its port is not published, and without a gossip key there is no tunnel");
-        steps.push(Finding::from(if context.overview.is_single_host() {
+            .with_cause("its port is not published, and without a gossip key there is no tunnel");
+        steps.push(DiagnosticStep::from(if context.overview.is_single_host() {
             local
-                .fix(keys::problems::JOIN_OR_CREATE_HINT)
+                .with_remedy(keys::problems::JOIN_OR_CREATE_HINT)
                 .with_command(keys::problems::INVITE_COMMAND)
         } else {
             local
-                .fix(
+                .with_remedy(
                     "start all agents with the join line that this command \
                      prints, or publish the port with -p",
                 )
@@ -360,14 +370,14 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Find
     if steps.is_empty() {
         let real = Vec::from_iter(instance.ports.iter().map(|real| real.port.to_string()));
         let unported =
-            Problem::failed("ports", "it has no service port").because(match real.as_slice() {
+            Problem::failed("ports", "it has no service port").with_cause(match real.as_slice() {
                 [] => "it has no port".to_owned(),
                 ports => format!("it has port {} without a service port", ports.join(", ")),
             });
-        steps.push(Finding::from(
+        steps.push(DiagnosticStep::from(
             match kubectl_get_command("services", instance) {
                 Some(command) => unported.with_command(command),
-                None => unported.fix(
+                None => unported.with_remedy(
                     "start the container with the port that it listens on, such as 80: \
                  docker run --label ServicePort_80=10080 …",
                 ),
@@ -378,8 +388,8 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Find
     let reports = clusters.flat_map(|cluster| &cluster.unreachable_instances);
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
-        let fallback = Problem::warning("ports", what).because(&report.reason);
-        steps.extend(context.problem_steps_or_fallback(
+        let fallback = Problem::warning("ports", what).with_cause(&report.reason);
+        steps.extend(context.reported_problem_steps_or_fallback(
             "services",
             &instance.id,
             fallback.with_command(DOCTOR_COMMAND),
@@ -388,27 +398,27 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Find
     steps
 }
 
-fn port_claim_step(claim: &Port) -> Finding {
+fn service_port_mapping_step(claim: &Port) -> DiagnosticStep {
     let (kind, service_port) = (&claim.kind, claim.service_port);
     let (ip, port) = (&claim.ip, claim.port);
     let private = claim.private.as_ref().map_or("", |_| ", a private port");
     let what = format!("service port {service_port} routes to {ip}:{port}{private}");
     match kind {
-        Transport::Tcp => Finding::ok("ports", what),
-        Transport::Other(word) if word.is_empty() => Finding::ok("ports", what),
-        Transport::Udp => Finding::ok("ports", format!("UDP {what}")),
+        Transport::Tcp => DiagnosticStep::ok("ports", what),
+        Transport::Other(word) if word.is_empty() => DiagnosticStep::ok("ports", what),
+        Transport::Udp => DiagnosticStep::ok("ports", format!("UDP {what}")),
         Transport::Other(_) => Problem::warning(
             "ports",
             format!("service port {service_port} is of type {kind}"),
         )
-        .because("only tcp and udp are routed")
+        .with_cause("only tcp and udp are routed")
         .into(),
     }
 }
 
 /// Reports the service ports whose routes exclude the instance for a reason of their own. These
 /// exclusions would remain even if the instance's other failures were fixed.
-fn route_exclusion_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
+fn route_exclusion_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let excluded = context.routes.excluded.iter();
     let own =
         excluded.filter(|other| other.hostname == instance.hostname && other.id == instance.id);
@@ -416,9 +426,9 @@ fn route_exclusion_steps(instance: &Instance, context: &ExplainContext) -> Vec<F
     let steps = own.flat_map(|exclusion| {
         let port = exclusion.service_port;
         let fallback = Problem::warning("route", format!("{port} would not route to it"))
-            .because(&exclusion.explanation)
+            .with_cause(&exclusion.explanation)
             .with_command(format!("sidecar explain {port}"));
-        context.problem_steps_or_fallback("route", &instance.id, fallback)
+        context.reported_problem_steps_or_fallback("route", &instance.id, fallback)
     });
     steps.collect()
 }
@@ -428,7 +438,7 @@ fn instance_route_steps(
     instance: &Instance,
     claim: &Port,
     context: &ExplainContext,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticStep> {
     let port = claim.service_port;
     let routes = match claim.kind {
         Transport::Udp => &context.routes.udp_routes,
@@ -445,19 +455,19 @@ fn instance_route_steps(
             );
             let endpoints = pluralize(total, "endpoint");
             let what = format!("{port} routes to {destination}, 1 of {endpoints}, mode {mode}");
-            let mut steps = vec![Finding::ok("route", what)];
+            let mut steps = vec![DiagnosticStep::ok("route", what)];
             steps.extend(plane::data_plane_steps(route, context));
             steps.extend(plane::last_resort_endpoint_step(route, endpoint, context));
             steps.extend(rejections::rejected_client_steps(route, context));
             steps.extend(port_conflict_steps(claim, context));
             return steps;
         }
-        if let Some(standby) = balancing::standby_step(route, instance) {
+        if let Some(standby) = balancing::standby_backup_step(route, instance) {
             return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{port} routes to nearer instances; this one is in reserve");
-            let mut steps = vec![Finding::ok("route", what)];
+            let mut steps = vec![DiagnosticStep::ok("route", what)];
             steps.extend(rejections::rejected_client_steps(route, context));
             return steps;
         }
@@ -467,13 +477,14 @@ fn instance_route_steps(
     if let Some(exclusion) = context.routes.excluded.iter().find(|exclusion| {
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) {
-        let fallback = unrouted.because(&exclusion.explanation);
-        return context.problem_steps_or_fallback("route", &instance.id, fallback);
+        let fallback = unrouted.with_cause(&exclusion.explanation);
+        return context.reported_problem_steps_or_fallback("route", &instance.id, fallback);
     }
-    vec![Finding::from(match context.waiting_for_startup_reason() {
-        Some(cause) => unrouted.because(cause).with_command(DOCTOR_COMMAND),
-        None => {
-            unrouted.because("the instance has just changed, and the agent has not routed it yet")
-        }
-    })]
+    vec![DiagnosticStep::from(
+        match context.waiting_for_startup_reason() {
+            Some(cause) => unrouted.with_cause(cause).with_command(DOCTOR_COMMAND),
+            None => unrouted
+                .with_cause("the instance has just changed, and the agent has not routed it yet"),
+        },
+    )]
 }

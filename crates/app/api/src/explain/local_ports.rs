@@ -1,16 +1,16 @@
 //! Explanation steps for the localhost ports on which `sidecar connect` offers services.
 
-use problem::{Finding, FindingStatus};
+use problem::{DiagnosticStep, FindingStatus};
 
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
 /// Reports the localhost ports on which `sidecar connect` offers the service's port `number`.
-pub(super) fn local_port_steps(
+pub(super) fn forwarded_localhost_port_steps(
     guest: &GuestStatus,
     service: &str,
     number: u16,
     is_udp: bool,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticStep> {
     let unasked = GuestPort {
         service: service.to_owned(),
         port: Some(number),
@@ -30,10 +30,10 @@ pub(super) fn local_port_steps(
     let steps = ports
         .into_iter()
         .map(|port| match (port.problem(), port.local_port) {
-            (Some(problem), _) => Finding::from(problem),
+            (Some(problem), _) => DiagnosticStep::from(problem),
             (None, local) => {
                 let local = local.unwrap_or_default();
-                Finding::ok(
+                DiagnosticStep::ok(
                     "guest",
                     format!(
                         "{}:{local} routes to {port}",
@@ -47,7 +47,9 @@ pub(super) fn local_port_steps(
 
 /// Turns the failed steps into warnings if at least one step has not failed, which means that a
 /// port is served.
-pub(super) fn downgrade_failures_if_any_served(mut steps: Vec<Finding>) -> Vec<Finding> {
+pub(super) fn downgrade_failures_if_any_served(
+    mut steps: Vec<DiagnosticStep>,
+) -> Vec<DiagnosticStep> {
     if steps.iter().any(|step| step.state != FindingStatus::Failed) {
         for step in &mut steps {
             step.state = step.state.min(FindingStatus::Warning);

@@ -25,7 +25,7 @@ mod unresponsive_hosts;
 
 use std::collections::BTreeSet;
 
-use problem::{Finding, FindingStatus, Problem};
+use problem::{DiagnosticStep, FindingStatus, Problem};
 use routes::PROXY_MODE_PROBLEM_COMPONENT;
 use sys::text::pluralize;
 
@@ -71,7 +71,7 @@ pub fn explain(subject: &str, context: &ExplainContext) -> Explanation {
     if let more @ 1.. = selected.len().saturating_sub(INSTANCES_EXPLAINED_MAX) {
         let what = format!("this explanation omits {}", pluralize(more, "instance"));
         let omitted = Problem::warning("more", what)
-            .fix("specify one by its ID; to list the IDs")
+            .with_remedy("specify one by its ID; to list the IDs")
             .with_command(format!(
                 "sidecar services {}",
                 problem::shell_quote(&selected[0].name)
@@ -98,7 +98,7 @@ fn parse_port(subject: &str) -> Option<u16> {
 
 /// Builds the explanation of one instance or port from its steps. The instance or port counts as
 /// routed if no step has failed. Steps that repeat the same problem are shown only once.
-fn section_from_steps(title: String, mut steps: Vec<Finding>) -> ExplanationSection {
+fn section_from_steps(title: String, mut steps: Vec<DiagnosticStep>) -> ExplanationSection {
     let routed = !has_failed_step(&steps);
     let mut seen = BTreeSet::new();
     steps.retain(|step| seen.insert((step.what.clone(), step.cause.clone())));
@@ -109,13 +109,13 @@ fn section_from_steps(title: String, mut steps: Vec<Finding>) -> ExplanationSect
     }
 }
 
-fn has_failed_step(steps: &[Finding]) -> bool {
+fn has_failed_step(steps: &[DiagnosticStep]) -> bool {
     steps.iter().any(|step| step.state == FindingStatus::Failed)
 }
 
 /// Converts one of the agent's current problems to an explanation step with the name `step`.
-fn problem_to_step(step: &str, state: FindingStatus, problem: &Problem) -> Finding {
-    Finding {
+fn problem_to_step(step: &str, state: FindingStatus, problem: &Problem) -> DiagnosticStep {
+    DiagnosticStep {
         step: step.to_owned(),
         state,
         ..problem.clone().into()

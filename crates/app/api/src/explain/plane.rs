@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use drivers::kernel::KernelSyncState;
-use problem::{Finding, FindingStatus, Problem, shell_quote};
+use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use routes::{InterceptionMode, PrivatePortReason};
 use sys::text::pluralize;
 
@@ -11,10 +11,15 @@ use super::{DOCTOR_COMMAND, ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX, loca
 use crate::schema::{DataPlaneName, Endpoint, Mode, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
-pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let (plane, port) = (&context.overview.proxy.plane, route.service_port);
     if let Some(guest) = &context.overview.guest {
-        return local_ports::local_port_steps(guest, &route.service, port, route.mode == Mode::Udp);
+        return local_ports::forwarded_localhost_port_steps(
+            guest,
+            &route.service,
+            port,
+            route.mode == Mode::Udp,
+        );
     }
     let ip = context.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
@@ -25,8 +30,8 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
     let mut steps = match (proxy_port_of(route, context), other) {
         _ if *plane == DataPlaneName::None => {
             let absent = Problem::warning("proxy", "this host has no data plane")
-                .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
-                .fix("to serve it on this host, restart the agent with");
+                .with_cause("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
+                .with_remedy("to serve it on this host, restart the agent with");
             let mut steps = vec![absent.with_command("SIDECAR_PROXY=builtin").into()];
             steps.extend(haproxy_api_private_port_steps(route, context));
             steps
@@ -44,35 +49,39 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
                 ""
             };
             let what = format!("the built-in proxy listens on {at}{protocol}{interception}");
-            vec![Finding::ok("proxy", what)]
+            vec![DiagnosticStep::ok("proxy", what)]
         }
         (Some(listener), _) => {
             let cause = listener.trouble.as_deref();
             let what = format!("the built-in proxy does not listen on {at}");
-            let fallback = Problem::failed("proxy", what).because(
+            let fallback = Problem::failed("proxy", what).with_cause(
                 cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
             );
-            context.problem_steps_or_fallback(
+            context.reported_problem_steps_or_fallback(
                 "services",
                 &port.to_string(),
                 fallback.with_command(DOCTOR_COMMAND),
             )
         }
-        (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
+        (None, Some(None)) => vec![DiagnosticStep::ok("proxy", format!("{plane} serves {at}"))],
         (None, Some(Some(error))) => {
             let fallback =
                 Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
-            context.problem_steps_or_fallback(
+            context.reported_problem_steps_or_fallback(
                 plane.as_str(),
                 "",
-                fallback.because(error).with_command(DOCTOR_COMMAND),
+                fallback.with_cause(error).with_command(DOCTOR_COMMAND),
             )
         }
         (None, None) => {
             let fallback = Problem::failed("proxy", format!("no data plane listens on {at}"))
-                .because("the data plane has not applied the route yet")
-                .fix("try again in a few seconds; if the problem remains");
-            context.problem_steps_or_fallback("proxy", "", fallback.with_command(DOCTOR_COMMAND))
+                .with_cause("the data plane has not applied the route yet")
+                .with_remedy("try again in a few seconds; if the problem remains");
+            context.reported_problem_steps_or_fallback(
+                "proxy",
+                "",
+                fallback.with_command(DOCTOR_COMMAND),
+            )
         }
     };
     if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin_proxy(route) {
@@ -83,7 +92,7 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<F
 
 /// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The agent
 /// cannot tell whether `haproxy-api` runs on this host, so it warns even if it does not.
-fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let instances = context.instances.iter();
     let serving =
         instances.filter(|instance| instance.name == route.service && instance.is_alive());
@@ -101,7 +110,7 @@ fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Ve
             let (service, hostname) = (&instance.name, &instance.hostname);
             let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
             let problem = Problem::warning("proxy", what);
-            PrivatePortReason::from_private_address(&port.ip, port.port)
+            PrivatePortReason::from_private_port_address(&port.ip, port.port)
                 .add_cause_and_remedy(problem)
                 .into()
         });
@@ -148,7 +157,7 @@ fn proxy_port_of<'a>(route: &Route, context: &'a ExplainContext) -> Option<&'a P
 }
 
 /// Reports an error of the kernel data plane as a warning, since the port still works.
-fn kernel_error_steps(context: &ExplainContext) -> Vec<Finding> {
+fn kernel_error_steps(context: &ExplainContext) -> Vec<DiagnosticStep> {
     let kernel = context.local.kernel.as_ref();
     let Some(error) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
         return context.current_problems_as_steps(("kernel", ""), "kernel", FindingStatus::Warning);
@@ -157,10 +166,10 @@ fn kernel_error_steps(context: &ExplainContext) -> Vec<Finding> {
         "kernel",
         "kernel (BPF) load balancing is unavailable; using the built-in proxy",
     );
-    context.problem_steps_or_fallback(
+    context.reported_problem_steps_or_fallback(
         "kernel",
         "",
-        fallback.because(error).with_command(DOCTOR_COMMAND),
+        fallback.with_cause(error).with_command(DOCTOR_COMMAND),
     )
 }
 
@@ -168,7 +177,10 @@ fn kernel_error_steps(context: &ExplainContext) -> Vec<Finding> {
 ///
 /// Also warns if HAProxy is failing while the built-in proxy serves the route's port. The HAProxy
 /// template may be trying to bind the same port.
-pub(super) fn kernel_and_haproxy_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn kernel_and_haproxy_steps(
+    route: &Route,
+    context: &ExplainContext,
+) -> Vec<DiagnosticStep> {
     let port = route.service_port;
     let mut steps = Vec::new();
     let kernel = context.local.kernel.as_ref();
@@ -185,7 +197,7 @@ pub(super) fn kernel_and_haproxy_steps(route: &Route, context: &ExplainContext) 
         if served.host_only {
             what.push_str("; the built-in proxy serves containers");
         }
-        steps.push(Finding::ok("kernel", what));
+        steps.push(DiagnosticStep::ok("kernel", what));
     }
     let relayed = proxy_port_of(route, context).filter(|_| !needs_builtin_proxy(route));
     if let (Some(Some(error)), Some(_)) = (
@@ -193,9 +205,9 @@ pub(super) fn kernel_and_haproxy_steps(route: &Route, context: &ExplainContext) 
         relayed,
     ) {
         let what = format!("HAProxy failed, possibly because the built-in proxy uses port {port}");
-        let conflict = Problem::warning("haproxy", what).because(error);
+        let conflict = Problem::warning("haproxy", what).with_cause(error);
         let remedy = format!("if your HAProxy template binds port {port}, remove that bind line");
-        steps.push(conflict.fix(remedy).into());
+        steps.push(conflict.with_remedy(remedy).into());
     }
     steps
 }
@@ -206,7 +218,7 @@ pub(super) fn last_resort_endpoint_step(
     route: &Route,
     routed: &Endpoint,
     context: &ExplainContext,
-) -> Option<Finding> {
+) -> Option<DiagnosticStep> {
     let listener = proxy_port_of(route, context).filter(|_| route.mode != Mode::Udp)?;
     let Endpoint { address, via, .. } = routed;
     let endpoint = listener.endpoints.iter().find(|endpoint| {
@@ -221,8 +233,8 @@ pub(super) fn last_resort_endpoint_step(
     let connections = pluralize(endpoint.connect_failures, "connection");
     let cause = format!("{connections} to it failed");
     let avoided = Problem::warning("proxy", what)
-        .because(cause)
-        .fix("to test, on this host");
+        .with_cause(cause)
+        .with_remedy("to test, on this host");
     Some(avoided.with_command(format!("nc -vz {host} {port}")).into())
 }
 

@@ -1,6 +1,6 @@
 //! Explanation of a service port: the instances that claim it, and its route.
 
-use problem::{Finding, FindingStatus, Problem, shell_quote};
+use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
@@ -28,13 +28,13 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
     let listed = excluded.iter().take(ITEMS_PER_EXPLANATION_LIST_MAX);
-    steps.extend(listed.flat_map(|exclusion| exclusion_steps(exclusion, context)));
+    steps.extend(listed.flat_map(|exclusion| excluded_instance_steps(exclusion, context)));
     let claims = context.instances.iter().filter(|instance| {
         instance
             .ports_with_service_port()
             .any(|claim| claim.service_port == port)
             && !instance.is_alive()
-            && (!instance.is_gone() || route.is_none())
+            && (!instance.is_tombstone() || route.is_none())
     });
     let claims: Vec<&Instance> = claims.take(ITEMS_PER_EXPLANATION_LIST_MAX).collect();
     for instance in &claims {
@@ -49,7 +49,7 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
     if let Some(route) = route {
         let instances = context.instances.iter();
         let of_owner = instances.filter(|instance| instance.name == route.service);
-        steps.extend(loopback::tunnel_step(of_owner, port));
+        steps.extend(loopback::loopback_tunnel_step(of_owner, port));
         steps.extend(unresponsive_hosts::unresponsive_host_route_steps(route));
         steps.extend(balancing::route_balancing_steps(route, context));
         steps.extend(plane::data_plane_steps(route, context));
@@ -58,25 +58,25 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
         return section_from_steps(format!("service port {port} of {}", route.service), steps);
     }
     let is_left_out = |instance: &&Instance| {
-        instance.is_gone() || excluded.iter().any(|other| other.id == instance.id)
+        instance.is_tombstone() || excluded.iter().any(|other| other.id == instance.id)
     };
     let no_route = Problem::failed("route", format!("{port} has no route"));
     let no_route = match context
         .waiting_for_startup_reason()
         .filter(|_| context.routes.routes.is_empty())
     {
-        Some(cause) => no_route.because(cause),
+        Some(cause) => no_route.with_cause(cause),
         None if excluded.iter().any(|exclusion| exclusion.needs_tunnel()) => {
-            no_route.because("this host has no tunnel to its instances")
+            no_route.with_cause("this host has no tunnel to its instances")
         }
         None if !excluded.is_empty() && claims.iter().all(is_left_out) => {
-            no_route.because("all instances with this service port are excluded or gone")
+            no_route.with_cause("all instances with this service port are excluded or gone")
         }
         None if !excluded.is_empty() => no_route
-            .because("the service that owns it has no healthy instance, so clients get 503")
-            .fix("fix or remove that service's instances"),
+            .with_cause("the service that owns it has no healthy instance, so clients get 503")
+            .with_remedy("fix or remove that service's instances"),
         None if !claims.is_empty() => {
-            no_route.because("no instance with this service port is Alive")
+            no_route.with_cause("no instance with this service port is Alive")
         }
         None => {
             steps.extend(mistaken_instance_port_hint(port, context));
@@ -86,8 +86,8 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
                 false => "start a container with the label ServicePort_<its port>=",
             };
             no_route
-                .because("no instance in the cluster has this service port")
-                .fix(format!("{claim}{port}; to list all services"))
+                .with_cause("no instance in the cluster has this service port")
+                .with_remedy(format!("{claim}{port}; to list all services"))
                 .with_command("sidecar services")
         }
     };
@@ -97,7 +97,7 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
 
 /// Reports the instances of other services that are left out of the routes because they use the
 /// same service port as `claim`.
-pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let excluded = context.routes.excluded.iter();
     let conflicts = excluded.filter(|other| {
         other.reason == UnroutedReason::PortOwned
@@ -106,15 +106,22 @@ pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec
     });
     let listed = conflicts.take(ITEMS_PER_EXPLANATION_LIST_MAX);
     listed
-        .flat_map(|conflict| exclusion_steps(conflict, context))
+        .flat_map(|conflict| excluded_instance_steps(conflict, context))
         .collect()
 }
 
-fn exclusion_steps(exclusion: &ExcludedInstance, context: &ExplainContext) -> Vec<Finding> {
+fn excluded_instance_steps(
+    exclusion: &ExcludedInstance,
+    context: &ExplainContext,
+) -> Vec<DiagnosticStep> {
     let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
     let what = format!("{service} {id} at {hostname} is excluded");
-    let fallback = Problem::warning("excluded", what).because(&exclusion.explanation);
-    context.problem_steps_or_fallback("route", id, fallback.with_command(explain_command(id)))
+    let fallback = Problem::warning("excluded", what).with_cause(&exclusion.explanation);
+    context.reported_problem_steps_or_fallback(
+        "route",
+        id,
+        fallback.with_command(explain_command(id)),
+    )
 }
 
 fn explain_command(id: &str) -> String {
@@ -127,7 +134,7 @@ pub(super) fn display_name(instance: &Instance) -> String {
 }
 
 /// Reports the endpoints of a route, and which of them the clients of this host use.
-fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let (port, service, mode) = (route.service_port, &route.service, &route.mode);
     let (endpoints, reserve) = (&route.endpoints, &route.reserve);
     let name = |endpoint: &Endpoint| {
@@ -136,7 +143,7 @@ fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
     };
     let list = format_list(endpoints.iter().map(name));
     let what = format!("{port} routes to {service} in mode {mode}: {list}");
-    let mut steps = vec![Finding::ok("route", what)];
+    let mut steps = vec![DiagnosticStep::ok("route", what)];
     let all = || endpoints.iter().chain(reserve);
     let has_endpoint = |peer: &str| all().any(|endpoint| endpoint.hostname == peer);
     steps.extend(context.unreachable_peer_steps(FindingStatus::Warning, has_endpoint));
@@ -144,23 +151,23 @@ fn endpoint_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
         let (used, all) = (endpoints.len(), endpoints.len() + reserve.len());
         let what = format!("clients of this host use the nearest {used} of {all} instances");
         let locality = Problem::warning("locality", what)
-            .because("the others are used only if none of these responds");
-        steps.push(Finding::from(locality).into_passed());
+            .with_cause("the others are used only if none of these responds");
+        steps.push(DiagnosticStep::from(locality).into_passed());
     }
     steps
 }
 
 /// Reports an instance that itself listens on `port`. The user may have mistaken the instance's own
 /// port for its service port.
-fn mistaken_instance_port_hint(port: u16, context: &ExplainContext) -> Option<Finding> {
+fn mistaken_instance_port_hint(port: u16, context: &ExplainContext) -> Option<DiagnosticStep> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = context.instances.iter().filter(listens);
-    let instance = listening.find(|instance| !instance.is_gone())?;
+    let instance = listening.find(|instance| !instance.is_tombstone())?;
     let ports = Vec::from_iter(instance.service_ports().iter().map(u16::to_string));
     let cause = match ports.as_slice() {
         [] => "it has no service port".to_owned(),
         ports => format!("its service port is {}", ports.join(", ")),
     };
     let what = format!("{port} is the real port of {}", display_name(instance));
-    Some(Problem::warning("port", what).because(cause).into())
+    Some(Problem::warning("port", what).with_cause(cause).into())
 }

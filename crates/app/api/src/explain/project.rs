@@ -4,8 +4,8 @@
 //! reach it by service name. They also cover the route from this host's stand-in for the service to
 //! the instance.
 
-use problem::{Finding, FindingStatus, Problem};
-use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
+use problem::{DiagnosticStep, FindingStatus, Problem};
+use routes::{DATA_AT_RISK_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
 use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
 use super::{
@@ -19,16 +19,16 @@ use crate::{
 
 /// Reports the instance's named ports: those at which the other services of its Compose project
 /// reach it.
-pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
+pub(super) fn compose_name_port_steps(instance: &Instance) -> Vec<DiagnosticStep> {
     let Some(project) = &instance.project else {
         return Vec::new();
     };
-    let what = match instance.named_ports().next() {
+    let what = match instance.private_ports_behind_stand_ins().next() {
         None => "it declares no port, and its agent has seen none that other containers can reach"
             .to_owned(),
         Some(_) => {
             let addresses = instance
-                .named_ports()
+                .private_ports_behind_stand_ins()
                 .map(|port| format_named_port(instance, port));
             format!(
                 "project {} calls it at {}",
@@ -37,7 +37,7 @@ pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
             )
         }
     };
-    vec![Finding::ok("ports", what)]
+    vec![DiagnosticStep::ok("ports", what)]
 }
 
 /// Reports a stateful service's home (the host that holds its data), and any extra copies of the
@@ -47,7 +47,7 @@ pub(super) fn data_home_steps(
     service: &str,
     host: Option<&str>,
     context: &ExplainContext,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticStep> {
     let mut steps = Vec::new();
     if let Some(home) = context.homes.for_service(service) {
         let what = format!(
@@ -59,25 +59,25 @@ pub(super) fn data_home_steps(
         );
         let mut instances = context.instances.iter();
         let runs_there = instances.any(|instance| {
-            instance.name == service && instance.hostname == home.host && !instance.is_gone()
+            instance.name == service && instance.hostname == home.host && !instance.is_tombstone()
         });
         // A problem with the service's home is only a warning, because an instance that was started
         // on another host with `--force` may still serve. The other steps show whether any instance
         // does.
         let fault = Problem::warning("home", &what);
         steps.push(match (home.is_member, runs_there) {
-            (true, true) => Finding::ok("home", what),
+            (true, true) => DiagnosticStep::ok("home", what),
             (true, false) => fault
-                .because("the service is not running on that host")
-                .fix(format!("on {}, {REDEPLOY_REMEDY}", home.host))
+                .with_cause("the service is not running on that host")
+                .with_remedy(format!("on {}, {REDEPLOY_REMEDY}", home.host))
                 .into(),
             (false, _) => fault
-                .because("the agent of that host has stopped or left")
-                .fix(departed_home_remedy(service))
+                .with_cause("the agent of that host has stopped or left")
+                .with_remedy(departed_home_remedy(service))
                 .into(),
         });
         steps.extend(context.current_problems_as_steps(
-            (DATA_PROBLEM_COMPONENT, ""),
+            (DATA_AT_RISK_PROBLEM_COMPONENT, ""),
             "data",
             FindingStatus::Warning,
         ));
@@ -94,7 +94,7 @@ pub(super) fn data_home_steps(
         FindingStatus::Warning
     };
     steps.extend(context.current_problems_as_steps(
-        (DATA_PROBLEM_COMPONENT, service),
+        (DATA_AT_RISK_PROBLEM_COMPONENT, service),
         "data",
         state,
     ));
@@ -108,7 +108,7 @@ pub(super) fn data_home_steps(
 
 /// Whether the instance gets connections under its Compose service name although its health check
 /// does not pass. That happens while the service has no healthy instance.
-pub(super) fn serves_as_fallback(instance: &Instance, context: &ExplainContext) -> bool {
+pub(super) fn serves_as_unhealthy_fallback(instance: &Instance, context: &ExplainContext) -> bool {
     let routes = context.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));
     matches!(
@@ -120,18 +120,26 @@ pub(super) fn serves_as_fallback(instance: &Instance, context: &ExplainContext) 
 
 /// Reports whether this host routes to the instance's named ports: the ports at which the other
 /// services of its Compose project reach it by service name.
-pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -> Vec<Finding> {
-    let ports = instance.named_ports().take(ITEMS_PER_EXPLANATION_LIST_MAX);
-    let mut steps =
-        Vec::from_iter(ports.flat_map(|port| steps_for_named_port(instance, port, context)));
+pub(super) fn compose_name_routing_steps(
+    instance: &Instance,
+    context: &ExplainContext,
+) -> Vec<DiagnosticStep> {
+    let ports = instance
+        .private_ports_behind_stand_ins()
+        .take(ITEMS_PER_EXPLANATION_LIST_MAX);
+    let mut steps = Vec::from_iter(
+        ports.flat_map(|port| routing_steps_for_compose_port(instance, port, context)),
+    );
     if steps.is_empty() {
         return steps;
     }
     let stand_in = context.proxy.stand_ins.get(&instance.name);
     if let (Some(guest), None) = (&context.overview.guest, stand_in) {
-        let ports = instance.named_ports().take(ITEMS_PER_EXPLANATION_LIST_MAX);
+        let ports = instance
+            .private_ports_behind_stand_ins()
+            .take(ITEMS_PER_EXPLANATION_LIST_MAX);
         let served = |port: &Port| {
-            local_ports::local_port_steps(
+            local_ports::forwarded_localhost_port_steps(
                 guest,
                 &instance.name,
                 port.port,
@@ -149,7 +157,7 @@ pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -
         FindingStatus::Failed,
     ));
     steps.push(match stand_in {
-        Some(ports) => Finding::ok(
+        Some(ports) => DiagnosticStep::ok(
             "stand-in",
             format!(
                 "the proxy serves {} of its stand-in",
@@ -161,20 +169,20 @@ pub(super) fn named_route_steps(instance: &Instance, context: &ExplainContext) -
                 "stand-in",
                 "this host has no active stand-in (forwarding container) for the service",
             )
-            .fix(format!(
+            .with_remedy(format!(
                 "no action is needed unless containers on this host use the service; if they do, {REDEPLOY_REMEDY}"
             ));
-            Finding::from(absent).into_passed()
+            DiagnosticStep::from(absent).into_passed()
         }
     });
     steps
 }
 
-fn steps_for_named_port(
+fn routing_steps_for_compose_port(
     instance: &Instance,
     port: &Port,
     context: &ExplainContext,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticStep> {
     let address = format_named_port(instance, port);
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
@@ -191,31 +199,35 @@ fn steps_for_named_port(
                 describe_endpoint(endpoint),
                 route.mode
             );
-            let mut steps = vec![Finding::ok("route", what)];
+            let mut steps = vec![DiagnosticStep::ok("route", what)];
             steps.extend(non_http_clients_step(route, context));
             return steps;
         }
-        if let Some(standby) = balancing::standby_step(route, instance) {
+        if let Some(standby) = balancing::standby_backup_step(route, instance) {
             return vec![standby];
         }
         if route.reserve.iter().any(|endpoint| is_endpoint(&endpoint)) {
             let what = format!("{address} routes to nearer instances; this one is in reserve");
-            return vec![Finding::ok("route", what)];
+            return vec![DiagnosticStep::ok("route", what)];
         }
     }
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
-    let unrouted = unrouted.because(context.waiting_for_startup_reason().unwrap_or_default());
-    context.problem_steps_or_fallback("route", &instance.id, unrouted.with_command(DOCTOR_COMMAND))
+    let unrouted = unrouted.with_cause(context.waiting_for_startup_reason().unwrap_or_default());
+    context.reported_problem_steps_or_fallback(
+        "route",
+        &instance.id,
+        unrouted.with_command(DOCTOR_COMMAND),
+    )
 }
 
 /// Warns if a route is in `http` mode, but the clients that use it through this host's stand-in do
 /// not seem to speak HTTP.
-fn non_http_clients_step(route: &Route, context: &ExplainContext) -> Option<Finding> {
+fn non_http_clients_step(route: &Route, context: &ExplainContext) -> Option<DiagnosticStep> {
     let mut ports = context.proxy.stand_ins.get(&route.service)?.iter();
     let port =
         ports.find(|port| port.service_port == route.service_port && port.mode == route.mode)?;
     let fix = "deploy it without `http: true` or --http";
-    rejections::non_http_clients_warning(route, port, fix).map(Finding::from)
+    rejections::non_http_clients_warning(route, port, fix).map(DiagnosticStep::from)
 }
 
 /// Formats a named port as `db:5432` or `dns:53/udp`.

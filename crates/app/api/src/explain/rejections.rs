@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use problem::{Finding, Problem};
+use problem::{DiagnosticStep, Problem};
 use proxy::client_acl::PRIVATE_CLIENTS_ENV_VAR;
 use sys::text::pluralize;
 
@@ -27,20 +27,23 @@ pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Opt
         port.refused_total
     );
     let warning = Problem::warning("clients", what)
-        .because("a private service accepts only this host and its containers")
-        .fix("to allow them, add their addresses, network or interface to this setting, and restart the agent")
+        .with_cause("a private service accepts only this host and its containers")
+        .with_remedy("to allow them, add their addresses, network or interface to this setting, and restart the agent")
         .with_command(format!("{PRIVATE_CLIENTS_ENV_VAR}={}", clients.join(",")));
     Some(warning)
 }
 
 /// Reports the clients that the proxy has refused at the service port of a route.
-pub(super) fn rejected_client_steps(route: &Route, context: &ExplainContext) -> Vec<Finding> {
+pub(super) fn rejected_client_steps(
+    route: &Route,
+    context: &ExplainContext,
+) -> Vec<DiagnosticStep> {
     let mut ports = context.proxy.ports.iter();
     let port = ports.find(|port| port.service_port == route.service_port);
     let protocol =
         port.and_then(|port| non_http_clients_warning(route, port, "set the label ProxyMode=tcp"));
     let problems = rejected_clients_warning(route, &context.proxy).into_iter();
-    problems.chain(protocol).map(Finding::from).collect()
+    problems.chain(protocol).map(DiagnosticStep::from).collect()
 }
 
 /// Returns a warning if the proxy's own error responses on `port` suggest that the service needs
@@ -77,8 +80,8 @@ pub(super) fn non_http_clients_warning(
         return None;
     };
     let what = format!("port {} has rejected {rejected}", port.service_port);
-    let warning = Problem::warning("protocol", what).because(cause);
-    Some(warning.fix(format!("if {} {service}, {fix}", route.service)))
+    let warning = Problem::warning("protocol", what).with_cause(cause);
+    Some(warning.with_remedy(format!("if {} {service}, {fix}", route.service)))
 }
 
 #[cfg(test)]
@@ -107,7 +110,7 @@ mod tests {
             let warning = non_http_clients_warning(&route, &port.unwrap(), "change it");
             let expected = expected.map(|service| format!("if cache {service}, change it"));
             assert_eq!(
-                warning.and_then(|warning| Finding::from(warning).fix),
+                warning.and_then(|warning| DiagnosticStep::from(warning).fix),
                 expected,
                 "{own_answers}"
             );

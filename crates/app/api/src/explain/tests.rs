@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::schema::Instance;
-use discovery::docker::ContainerDiagnosis;
+use discovery::docker::ContainerAnnouncementDiagnosis;
 
 fn instance(id: &str, name: &str, hostname: &str, status: &str, service_port: u16) -> Instance {
     read(json!({
@@ -85,7 +85,7 @@ fn world() -> ExplainContext {
     }
 }
 
-fn line(step: &Finding) -> String {
+fn line(step: &DiagnosticStep) -> String {
     let sign = match step.state {
         FindingStatus::Ok => "✓",
         FindingStatus::Warning => "!",
@@ -327,14 +327,14 @@ fn unknown_names_and_ports_are_explained() {
 #[test]
 fn unannounced_containers_are_explained() {
     let mut world = world();
-    let diagnosis = |id: &str, name: &str, cause: Option<&str>| ContainerDiagnosis {
+    let diagnosis = |id: &str, name: &str, cause: Option<&str>| ContainerAnnouncementDiagnosis {
         name: name.to_owned(),
         id: id.to_owned(),
         service: "cron-jobs".to_owned(),
         is_one_off: false,
         absence: cause.map(|cause| {
             let what = format!("container {name} ({id}) is not announced");
-            let absence = Problem::failed("docker", what).because(cause);
+            let absence = Problem::failed("docker", what).with_cause(cause);
             absence.with_command(format!("docker start {name}"))
         }),
     };
@@ -418,10 +418,10 @@ fn haproxy_conflict_with_a_container_port_is_explained() {
 fn problems_of_the_register_replace_plain_causes() {
     let mut world = world();
     let problem = |part, subject: &str, what: &str| {
-        let problem = Problem::failed(part, what).about(subject);
+        let problem = Problem::failed(part, what).with_subject(subject);
         problem
-            .because("status 503")
-            .fix("repair it")
+            .with_cause("status 503")
+            .with_remedy("repair it")
             .with_command("true")
     };
     world.local.sources.get_mut("docker").unwrap().trouble = Some("denied".to_owned());
@@ -499,7 +499,7 @@ fn misspelt_name_label_comes_first() {
     let mut world = world();
     let typo = Problem::warning("docker", "container shop-1 has the label ServiceNam=basket");
     let typo = typo
-        .about("shop-1 (7777)")
+        .with_subject("shop-1 (7777)")
         .with_command("docker run -l ServiceName=basket shop");
     world.local.problems = vec![typo];
     expect![[r#"

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use catalog::GuestScope;
-use discovery::docker::ContainerDiagnosis;
-use problem::{Finding, FindingStatus, Problem, shell_quote};
+use discovery::docker::ContainerAnnouncementDiagnosis;
+use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use sys::text::{format_list_up_to, suggest::similar_names};
 
 use super::{
@@ -21,7 +21,7 @@ pub(super) fn explain_unknown_subject(
     if let Some(ambiguous) = ambiguous_subject_problem(subject, context) {
         return section_from_steps(format!("{subject:?}"), vec![ambiguous.into()]);
     }
-    let is_meant = |candidate: &&ContainerDiagnosis| {
+    let is_meant = |candidate: &&ContainerAnnouncementDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
     let containers = context
@@ -59,41 +59,41 @@ pub(super) fn explain_unknown_subject(
         {
             let only = only.unwrap_or_default();
             Problem::failed("record", "this guest does not see it")
-                .because(format!("its invitation allows only {only}"))
+                .with_cause(format!("its invitation allows only {only}"))
         }
         _ if only
             .as_ref()
-            .is_some_and(|only| !only.includes_name(subject)) =>
+            .is_some_and(|only| !only.includes_service_or_project(subject)) =>
         {
             Problem::failed("record", "this guest does not see it")
-                .because("no project that its invitation allows runs this service")
+                .with_cause("no project that its invitation allows runs this service")
                 .with_command("sidecar services")
         }
         [] if only.is_some() => record
-            .because("no service has a similar name")
+            .with_cause("no service has a similar name")
             .with_command("sidecar services"),
         similar if is_container || (is_explained && similar.is_empty()) => {
-            record.because("no service has exactly this name")
+            record.with_cause("no service has exactly this name")
         }
         similar if is_in_known_project(subject, context) => {
             let similar =
                 (!similar.is_empty()).then(|| format!("similar names: {}", similar.join(", ")));
-            record
-                .because(similar.unwrap_or_default())
-                .fix("if its project has this service, place it on a host, and deploy again")
+            record.with_cause(similar.unwrap_or_default()).with_remedy(
+                "if its project has this service, place it on a host, and deploy again",
+            )
         }
         [] if context.local.sources.is_empty() => record
-            .because("no service has a similar name, and this host has no discovery source")
+            .with_cause("no service has a similar name, and this host has no discovery source")
             .with_command(DOCTOR_COMMAND),
         [] => record
-            .because("no service has a similar name")
-            .fix("check that the container runs and has the labels of a service")
+            .with_cause("no service has a similar name")
+            .with_remedy("check that the container runs and has the labels of a service")
             .with_command(match context.announces_only_pods() {
                 true => "kubectl get pods --all-namespaces --label-columns ServiceName",
                 false => "docker ps",
             }),
         similar => record
-            .because(format!("similar names: {}", similar.join(", ")))
+            .with_cause(format!("similar names: {}", similar.join(", ")))
             .with_command(format!("sidecar explain {}", shell_quote(similar[0]))),
     };
     steps.push(record.into());
@@ -129,7 +129,7 @@ fn is_in_known_project(subject: &str, context: &ExplainContext) -> bool {
 /// a project name, or a service name that several projects use.
 fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
-        context.qualified_names(subject),
+        context.project_qualified_service_names(subject),
         "several projects have this service",
     );
     if names.is_empty() {
@@ -147,28 +147,28 @@ fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<
     }
     let command = format!("sidecar explain {}", shell_quote(names.first()?));
     let problem = Problem::failed("name", fault)
-        .because(format_list_up_to(&names, ITEMS_PER_EXPLANATION_LIST_MAX));
+        .with_cause(format_list_up_to(&names, ITEMS_PER_EXPLANATION_LIST_MAX));
     Some(
         problem
-            .fix("specify one, for example")
+            .with_remedy("specify one, for example")
             .with_command(command),
     )
 }
 
 /// Explains why a container of this host is not announced under the expected name.
 pub(super) fn unannounced_container_step(
-    container: &ContainerDiagnosis,
+    container: &ContainerAnnouncementDiagnosis,
     expected: &str,
-) -> Finding {
+) -> DiagnosticStep {
     let (name, id, service) = (&container.name, &container.id, &container.service);
     if let Some(absence) = &container.absence {
         return problem_to_step("source", FindingStatus::Failed, absence);
     }
     let what = format!("container {name} ({id}) is running with the service name {service}");
     let running = Problem::warning("source", what);
-    Finding::from(match service == expected {
+    DiagnosticStep::from(match service == expected {
         true => running
-            .because("the agent ignores it, or has not discovered it yet")
+            .with_cause("the agent ignores it, or has not discovered it yet")
             .with_command(DOCTOR_COMMAND),
         false => running.with_command(format!("sidecar explain {}", shell_quote(service))),
     })

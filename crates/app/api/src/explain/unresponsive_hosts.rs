@@ -1,13 +1,13 @@
 //! Explanation steps for instances that stay in their routes while their host is unresponsive.
 
 use catalog::SILENT_HOST_GRACE_PERIOD;
-use problem::{Finding, Problem};
+use problem::{DiagnosticStep, Problem};
 
 use super::{ExplainContext, ITEMS_PER_EXPLANATION_LIST_MAX};
 use crate::schema::{Endpoint, Instance, Route};
 
 /// Reports the instances of a route whose hosts are unresponsive.
-pub(super) fn unresponsive_host_route_steps(route: &Route) -> impl Iterator<Item = Finding> {
+pub(super) fn unresponsive_host_route_steps(route: &Route) -> impl Iterator<Item = DiagnosticStep> {
     let listed = route.silent.iter().take(ITEMS_PER_EXPLANATION_LIST_MAX);
     listed.map(|endpoint| unresponsive_host_step(route, endpoint))
 }
@@ -16,7 +16,7 @@ pub(super) fn unresponsive_host_route_steps(route: &Route) -> impl Iterator<Item
 pub(super) fn unresponsive_host_instance_steps(
     instance: &Instance,
     context: &ExplainContext,
-) -> Vec<Finding> {
+) -> Vec<DiagnosticStep> {
     let is_instance =
         |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;
     let routes = context.routes_of(&instance.name);
@@ -29,7 +29,10 @@ pub(super) fn unresponsive_host_instance_steps(
     steps.take(ITEMS_PER_EXPLANATION_LIST_MAX).collect()
 }
 
-fn unresponsive_host_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {
+fn unresponsive_host_step(
+    route: &Route,
+    Endpoint { id, hostname, .. }: &Endpoint,
+) -> DiagnosticStep {
     let is_used_by_all = route
         .endpoints
         .iter()
@@ -44,7 +47,7 @@ fn unresponsive_host_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoin
         "route",
         format!("{who} of {port} wait for {id} at {hostname}"),
     )
-    .because(format!(
+    .with_cause(format!(
         "that host does not respond; it has {grace} s to return after it was declared dead"
     ))
     .with_command("sidecar members")

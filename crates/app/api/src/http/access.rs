@@ -31,12 +31,12 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, header, request::Parts},
     response::Response,
 };
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::response::{error, with_header};
-use crate::{api_tokens::ApiTokens, audience::Audience, schema::CommandAccess};
+use super::response::{json_error_response, with_header};
+use crate::{api_tokens::ApiTokens, audience::ClientTrustLevel, schema::ClientWriteAccess};
 use net::{api_alias::is_api_alias, public_address::is_public};
 use sys::log::log_limiter::LogLimiter;
 
@@ -96,7 +96,7 @@ pub struct AccessPolicy {
     /// State of the warning that a reverse proxy's clients count as local: the time of the last
     /// such request, and the reporter that holds the warning. Dropping the reporter clears the
     /// warning.
-    forwarded: Mutex<Option<(Instant, Reporter)>>,
+    forwarded: Mutex<Option<(Instant, ProblemReporter)>>,
 }
 
 /// Permission that a request needs.
@@ -173,7 +173,7 @@ impl AccessPolicy {
 
     /// Sets whether clients with public IP addresses need a token even to read.
     #[must_use]
-    pub fn with_closed_to_public(self, closed_to_public: bool) -> Self {
+    pub fn with_token_required_for_public_ips(self, closed_to_public: bool) -> Self {
         Self {
             closed_to_public,
             ..self
@@ -181,7 +181,7 @@ impl AccessPolicy {
     }
 
     /// Returns `true` if clients with public addresses need a token to read.
-    pub(super) fn is_closed_to_public(&self) -> bool {
+    pub(super) fn requires_token_from_public_ips(&self) -> bool {
         self.token_reads || self.closed_to_public
     }
 
@@ -196,17 +196,19 @@ impl AccessPolicy {
         }
         let message = self.rejection_message(&refused, client);
         Some(match refused {
-            AccessError::Misdirected(_) => error(StatusCode::MISDIRECTED_REQUEST, &message),
+            AccessError::Misdirected(_) => {
+                json_error_response(StatusCode::MISDIRECTED_REQUEST, &message)
+            }
             // The header tells the web UI that a token would help (RFC 6750, section 3).
             AccessError::PublicWithoutToken
             | AccessError::Forwarded
             | AccessError::NoToken
             | AccessError::WrongToken => {
-                let response = error(StatusCode::FORBIDDEN, &message);
+                let response = json_error_response(StatusCode::FORBIDDEN, &message);
                 with_header(response, header::WWW_AUTHENTICATE, "Bearer")
             }
             AccessError::Origin | AccessError::NotLocal | AccessError::Closed => {
-                error(StatusCode::FORBIDDEN, &message)
+                json_error_response(StatusCode::FORBIDDEN, &message)
             }
         })
     }
@@ -225,29 +227,30 @@ impl AccessPolicy {
         let mut forwarded = sys::lock(&self.forwarded);
         forwarded.take_if(|(last, _)| *last + REVERSE_PROXY_WARNING_TTL < now);
         if is_from_reverse_proxy(headers) && client.is_some_and(ConnectionAddresses::is_local) {
-            let (last, reporter) = forwarded.get_or_insert_with(|| (now, Reporter::default()));
+            let (last, reporter) =
+                forwarded.get_or_insert_with(|| (now, ProblemReporter::default()));
             *last = now;
-            reporter.set([
+            reporter.replace_problems([
                 Problem::warning("api", "the clients of a reverse proxy count as local, and need no token")
-                    .because("in the last hour, a local request had the header Forwarded or X-Forwarded-For")
-                    .fix("give that proxy a password, or point it at an address that is never local: see docs/reference/security.md"),
+                    .with_cause("in the last hour, a local request had the header Forwarded or X-Forwarded-For")
+                    .with_remedy("give that proxy a password, or point it at an address that is never local: see docs/reference/security.md"),
             ]);
         }
     }
 
     /// Determines whether the client of a permitted request may see unredacted responses.
-    pub(super) fn audience_of(&self, head: &Parts) -> Audience {
+    pub(super) fn audience_of(&self, head: &Parts) -> ClientTrustLevel {
         let client = head.extensions.get::<ConnectionAddresses>().copied();
         let token = bearer_token(&head.headers);
         if client.is_some_and(ConnectionAddresses::is_local) || self.accepts_token(token) {
-            return Audience::Operator;
+            return ClientTrustLevel::Operator;
         }
         // Log a wrong token even though the request is permitted. A client can tell from the
         // redaction whether its token was right, so it could use such requests to guess tokens.
         if token.is_some() && self.tokens_rx.is_some() {
             self.log_wrong_token(client);
         }
-        Audience::Anonymous
+        ClientTrustLevel::Anonymous
     }
 
     fn accepts_token(&self, token: Option<&[u8]>) -> bool {
@@ -258,7 +261,7 @@ impl AccessPolicy {
         let Some(client) = client else { return };
         let peer = client.peer.ip().to_canonical();
         let mut warnings = sys::lock(&self.warnings);
-        if warnings.allows(&peer.to_string(), Instant::now()) {
+        if warnings.try_admit_message(&peer.to_string(), Instant::now()) {
             warn!(%peer, remedy = "set the same SIDECAR_API_TOKEN", "a request has a wrong API token");
         }
     }
@@ -275,17 +278,20 @@ impl AccessPolicy {
     ///
     /// The result does not depend on any token in the request, so that it cannot be used to test
     /// guessed tokens.
-    pub(super) fn command_access(&self, head: &Parts) -> CommandAccess {
+    pub(super) fn write_access_for_request(&self, head: &Parts) -> ClientWriteAccess {
         self.command_access_without_token(head.extensions.get::<ConnectionAddresses>().copied())
     }
 
-    fn command_access_without_token(&self, client: Option<ConnectionAddresses>) -> CommandAccess {
+    fn command_access_without_token(
+        &self,
+        client: Option<ConnectionAddresses>,
+    ) -> ClientWriteAccess {
         if client.is_some_and(ConnectionAddresses::is_local) {
-            CommandAccess::Allowed
+            ClientWriteAccess::Allowed
         } else if self.tokens_rx.is_some() {
-            CommandAccess::NeedToken
+            ClientWriteAccess::NeedToken
         } else {
-            CommandAccess::LocalOnly
+            ClientWriteAccess::LocalOnly
         }
     }
 
@@ -325,14 +331,14 @@ impl AccessPolicy {
         }
         let is_for_address = permission != Permission::Change && !self.token_reads;
         match (self.command_access_without_token(client), token) {
-            (CommandAccess::Allowed, _) => Ok(()),
-            (CommandAccess::LocalOnly, _) if is_for_address => Err(AccessError::Closed),
-            (CommandAccess::NeedToken, None) if is_for_address => {
+            (ClientWriteAccess::Allowed, _) => Ok(()),
+            (ClientWriteAccess::LocalOnly, _) if is_for_address => Err(AccessError::Closed),
+            (ClientWriteAccess::NeedToken, None) if is_for_address => {
                 Err(AccessError::PublicWithoutToken)
             }
-            (CommandAccess::LocalOnly, _) => Err(AccessError::NotLocal),
-            (CommandAccess::NeedToken, None) => Err(AccessError::NoToken),
-            (CommandAccess::NeedToken, Some(_)) => Err(AccessError::WrongToken),
+            (ClientWriteAccess::LocalOnly, _) => Err(AccessError::NotLocal),
+            (ClientWriteAccess::NeedToken, None) => Err(AccessError::NoToken),
+            (ClientWriteAccess::NeedToken, Some(_)) => Err(AccessError::WrongToken),
         }
     }
 

@@ -41,10 +41,10 @@ const DRAIN_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 /// Longest wait for the cluster to confirm a command.
-const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
+const HOST_CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Extra time, beyond the client's `wait`, for the hosts' confirmations to reach the request
 /// handler.
-const CONFIRMATION_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
+const HOST_CONFIRMATION_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of hosts named in an error message.
 const HOSTS_IN_MESSAGE_MAX: usize = 3;
 
@@ -81,9 +81,9 @@ pub(super) async fn handle_drain(
         ApiVersion::Legacy => ((None, None), None),
         ApiVersion::V2 => {
             let query = QueryParameters::parse(head, allowed_query_parameters(command.undrain))?;
-            let idle = query.duration(
+            let idle = query.parse_duration_parameter(
                 "idle",
-                CONFIRMATION_WAIT_MAX,
+                HOST_CONFIRMATION_WAIT_MAX,
                 "a duration such as 10s, up to 5m",
             )?;
             (parse_timeout_and_wait(&query)?, idle)
@@ -138,14 +138,14 @@ pub(super) async fn handle_drain(
         return reject(StatusCode::NOT_FOUND, message);
     };
     // Ignore a failure to save: the drain is in force anyway.
-    await_drains_saved(member, kept).await;
+    await_drain_state_saved(member, kept).await;
     if api_version == ApiVersion::Legacy {
         return Ok(legacy_drain_response(&id, &done.name, done.status));
     }
     // Receiving fails if the agent stops while this request waits, because the sender is then
     // dropped.
     let applied = tokio::time::timeout(
-        wait.unwrap_or_default() + CONFIRMATION_EXTRA_TIMEOUT,
+        wait.unwrap_or_default() + HOST_CONFIRMATION_EXTRA_TIMEOUT,
         async { applied_rx?.await.ok() },
     );
     let applied = applied.await.ok().flatten();
@@ -165,7 +165,9 @@ pub(super) async fn handle_drain(
 /// number of connections still open; `None` if the agent cannot see them.
 async fn await_instance_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
     let view = api.views_rx.borrow().clone();
-    let record = view.catalog.service(&view.catalog.hostname, id)?;
+    let record = view
+        .catalog
+        .instance_by_host_and_id(&view.catalog.hostname, id)?;
     let until = tokio::time::Instant::now() + within;
     let open = await_connections_closed(&view, std::slice::from_ref(record), until).await;
     open.first()?.as_ref().map(|open| open.len())
@@ -173,7 +175,7 @@ async fn await_instance_idle(api: &Api, id: &str, within: Duration) -> Option<us
 
 /// Waits until this revision of the drain state is saved to disk. Returns `false` if saving fails
 /// or takes too long.
-pub(super) async fn await_drains_saved(member: &AgentCommandChannels, revision: u64) -> bool {
+pub(super) async fn await_drain_state_saved(member: &AgentCommandChannels, revision: u64) -> bool {
     let mut written_rx = member.drains_written_rx.clone();
     let written = written_rx.wait_for(|written| written.revision >= revision);
     let written = tokio::time::timeout(DRAIN_SAVE_TIMEOUT, written).await;
@@ -239,7 +241,7 @@ fn not_found_message(snapshot: &Snapshot, id: &str) -> String {
         .hosts
         .values()
         .filter(|host| {
-            host.service(id)
+            host.instance_by_id(id)
                 .is_some_and(|record| !record.is_tombstone())
         })
         .map(|host| &*host.name)
@@ -279,7 +281,7 @@ pub(super) fn parse_timeout_and_wait(
     let timeout = duration("timeout", DRAIN_TIMEOUT_MIN..=DRAIN_TIMEOUT_MAX, long)?;
     Ok((
         timeout,
-        duration("wait", Duration::ZERO..=CONFIRMATION_WAIT_MAX, short)?,
+        duration("wait", Duration::ZERO..=HOST_CONFIRMATION_WAIT_MAX, short)?,
     ))
 }
 

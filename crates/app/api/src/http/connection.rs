@@ -24,7 +24,7 @@ use super::{
     access::ConnectionAddresses,
     request_body::{REQUEST_BODY_BYTES_MAX, RequestBody},
     request_handler::RequestHandler,
-    response::StreamingResponse,
+    response::StreamingResponseMarker,
 };
 
 /// Timeout for a request head, and for an idle connection between requests.
@@ -41,7 +41,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Serves the requests of one connection until either side closes it. `permit` counts the
 /// connection towards the connection limit. A streaming response releases it, because streams count
 /// towards the separate limit on watchers.
-pub(super) async fn serve(
+pub(super) async fn serve_connection(
     stream: Box<dyn Stream>,
     client: Option<ConnectionAddresses>,
     handler: Arc<RequestHandler>,
@@ -66,7 +66,11 @@ pub(super) async fn serve(
                 // the connection, and a streaming connection may last for days.
                 Box::pin(handler.handle(&head)).await
             };
-            if response.extensions().get::<StreamingResponse>().is_some() {
+            if response
+                .extensions()
+                .get::<StreamingResponseMarker>()
+                .is_some()
+            {
                 sys::lock(permit).take();
             }
             Ok::<_, Infallible>(response)

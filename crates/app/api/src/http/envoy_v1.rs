@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use catalog::{Protocol, ProxyMode, Snapshot, Timestamp};
 
-use net::api_alias::ApiAlias;
+use net::api_alias::ApiLoopbackAlias;
 use serde_json::{Value, json};
 
 use routes::{Route, Routes};
@@ -19,7 +19,7 @@ pub struct EnvoyV1Settings {
     pub use_hostnames: bool,
     /// The replacement address for instances that point at the agent's own API, so that proxied
     /// clients do not count as local.
-    pub api_alias: ApiAlias,
+    pub api_alias: ApiLoopbackAlias,
 }
 
 /// Returns the JSON list of a service's instances at one service port; `None` unless `service` has
@@ -42,13 +42,17 @@ pub(super) fn service_instances_json(
         .flat_map(|route| &route.endpoints)
         .collect();
     if route.is_some_and(|route| route.is_private) {
-        endpoints.retain(|endpoint| endpoint.is_public((Protocol::Tcp, port), snapshot));
+        endpoints.retain(|endpoint| {
+            endpoint.is_reachable_from_outside_cluster((Protocol::Tcp, port), snapshot)
+        });
     }
     // One entry per instance, as in Go Sidecar.
     endpoints.dedup_by(|a, b| (&a.hostname, &a.id) == (&b.hostname, &b.id));
-    let is_api = settings.api_alias.reaches_api_predicate(routes.host);
+    let is_api = settings
+        .api_alias
+        .connection_reaches_api_matcher(routes.host);
     let hosts = endpoints.into_iter().map(|endpoint| {
-        let record = snapshot.service(&endpoint.hostname, &endpoint.id);
+        let record = snapshot.instance_by_host_and_id(&endpoint.hostname, &endpoint.id);
         let address = if is_api(endpoint.address) {
             settings.api_alias.address.ip().to_string()
         } else if settings.use_hostnames {
@@ -144,7 +148,7 @@ mod tests {
     const SETTINGS: EnvoyV1Settings = EnvoyV1Settings {
         bind: IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168)),
         use_hostnames: false,
-        api_alias: ApiAlias::new(
+        api_alias: ApiLoopbackAlias::new(
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7777),
             7946,
         ),
@@ -226,7 +230,7 @@ mod tests {
         let routes = Routes::from_snapshot(&snapshot);
         let settings = EnvoyV1Settings {
             use_hostnames: true,
-            api_alias: ApiAlias::new(routes.by_port[&8090].endpoints[0].address, 7946),
+            api_alias: ApiLoopbackAlias::new(routes.by_port[&8090].endpoints[0].address, 7946),
             ..SETTINGS
         };
         let document =

@@ -14,8 +14,9 @@ use super::{
     profile,
     request_handler::RequestHandler,
     response::{
-        self, HandlerResult, JSON_CONTENT_TYPE, Rejection, TEXT_CONTENT_TYPE, empty, error, json,
-        redirect, reject, response_with_body, with_cors_for_any_origin, with_header,
+        self, HandlerResult, JSON_CONTENT_TYPE, RequestRejection, TEXT_CONTENT_TYPE, empty, json,
+        json_error_response, redirect, reject, response_with_body, with_cors_for_any_origin,
+        with_header,
     },
     response_cache::{CatalogBodyKind, ServiceBodyKind},
     router::{ApiCommand, ApiEndpoint, RouteError, endpoint_for_request},
@@ -37,17 +38,19 @@ impl RequestHandler {
                 Some(denial) => denial,
                 None => {
                     let outcome = self.handle_endpoint(target, head).await;
-                    outcome.unwrap_or_else(|Rejection(status, message)| error(status, &message))
+                    outcome.unwrap_or_else(|RequestRejection(status, message)| {
+                        json_error_response(status, &message)
+                    })
                 }
             },
             Err(RouteError::NotFound) if path.starts_with(V2_PATH_PREFIX) => {
                 let message =
                     format!("there is no {path}; {V2_PATH_PREFIX}openapi.json lists all paths");
-                error(StatusCode::NOT_FOUND, &message)
+                json_error_response(StatusCode::NOT_FOUND, &message)
             }
             Err(RouteError::MethodNotAllowed) if path.starts_with(V2_PATH_PREFIX) => {
                 let message = format!("{path} does not support {}", head.method);
-                error(StatusCode::METHOD_NOT_ALLOWED, &message)
+                json_error_response(StatusCode::METHOD_NOT_ALLOWED, &message)
             }
             Err(RouteError::NotFound) => {
                 let response = response_with_body(
@@ -91,7 +94,7 @@ impl RequestHandler {
             ApiEndpoint::Preflight => with_cors_for_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {
                 let message = "Not Found - Invalid content type extension";
-                let response = error(StatusCode::NOT_FOUND, message);
+                let response = json_error_response(StatusCode::NOT_FOUND, message);
                 match cross_origin {
                     true => with_cors_for_any_origin(response),
                     false => response,
@@ -103,7 +106,7 @@ impl RequestHandler {
                 let document =
                     envoy_v1::service_instances_json(&view.routes, &view.catalog, &service, envoy);
                 let message = "Not Found - Unable to split service name and port!";
-                document.map_or_else(|| error(StatusCode::NOT_FOUND, message), json)
+                document.map_or_else(|| json_error_response(StatusCode::NOT_FOUND, message), json)
             }
             ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters_json(&view().routes)),
             ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners_json(&view().routes, envoy)),
@@ -138,8 +141,8 @@ impl RequestHandler {
             ApiCommand::ReleaseDeployLock(name) => {
                 deploy_locks::handle_release_deploy_lock(member, name, head).await
             }
-            ApiCommand::TakeHold(name) => holds::handle_take_hold(member, name, head).await,
-            ApiCommand::EndHold(name) => holds::handle_end_hold(member, name, head).await,
+            ApiCommand::TakeHold(name) => holds::handle_take_traffic_hold(member, name, head).await,
+            ApiCommand::EndHold(name) => holds::handle_end_traffic_hold(member, name, head).await,
             ApiCommand::RecordDeploy(name) => {
                 problems::record_legacy_deploy(member, &name, head).await
             }
@@ -171,9 +174,9 @@ impl RequestHandler {
 
     fn one_service_response(&self, name: &str) -> Response {
         let cache = self.response_cache.latest();
-        let document = cache.service_body(ServiceBodyKind::Listing, name);
+        let document = cache.cached_service_response_body(ServiceBodyKind::Listing, name);
         let missing = || {
-            error(
+            json_error_response(
                 StatusCode::NOT_FOUND,
                 &format!("no instances of {name} found"),
             )
@@ -198,7 +201,7 @@ impl RequestHandler {
     /// Rejects a request that announces a body above the limit.
     pub(super) fn body_too_large_response(announced: u64, max: u64) -> Response {
         let message = format!("the request has a body of {announced} bytes, more than {max}");
-        let response = error(StatusCode::PAYLOAD_TOO_LARGE, &message);
+        let response = json_error_response(StatusCode::PAYLOAD_TOO_LARGE, &message);
         with_header(response, header::CONNECTION, "close")
     }
 }

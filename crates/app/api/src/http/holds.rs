@@ -4,7 +4,7 @@
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
 use cluster_state::{
-    replica::{TRAFFIC_HOLDS_MAX, TooManyHolds, TrafficHoldOperation},
+    replica::{SERVICES_WITH_TRAFFIC_HOLD_MAX, TooManyTrafficHolds, TrafficHoldOperation},
     writer::TrafficHoldRequest,
 };
 use tokio::{sync::oneshot, time::timeout};
@@ -16,13 +16,13 @@ use super::{
     query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
-use crate::schema::{TrafficHoldState, encode};
+use crate::schema::{NewInstanceTrafficHoldState, encode};
 
 /// Takes or renews a hold, which keeps traffic away from a service's new instances on this host.
 ///
 /// The length of the `except` query parameter is not checked, because the limit on the size of the
 /// request head already bounds it.
-pub(super) async fn handle_take_hold(
+pub(super) async fn handle_take_traffic_hold(
     member: &AgentCommandChannels,
     service: String,
     head: &Parts,
@@ -38,19 +38,19 @@ pub(super) async fn handle_take_hold(
         }
     });
     let except = ids.map(str::to_owned).collect();
-    send_hold_operation(member, service, TrafficHoldOperation::Take { except }).await
+    send_traffic_hold_operation(member, service, TrafficHoldOperation::Take { except }).await
 }
 
-pub(super) async fn handle_end_hold(
+pub(super) async fn handle_end_traffic_hold(
     member: &AgentCommandChannels,
     service: String,
     head: &Parts,
 ) -> HandlerResult {
     QueryParameters::parse(head, &[])?;
-    send_hold_operation(member, service, TrafficHoldOperation::End).await
+    send_traffic_hold_operation(member, service, TrafficHoldOperation::End).await
 }
 
-async fn send_hold_operation(
+async fn send_traffic_hold_operation(
     member: &AgentCommandChannels,
     service: String,
     operation: TrafficHoldOperation,
@@ -67,10 +67,10 @@ async fn send_hold_operation(
         reply_rx.await.ok()
     };
     match timeout(COMMAND_ACCEPT_TIMEOUT, exchange).await {
-        Ok(Some(Ok(()))) => Ok(json(encode(&TrafficHoldState { held: is_held }))),
-        Ok(Some(Err(TooManyHolds))) => {
+        Ok(Some(Ok(()))) => Ok(json(encode(&NewInstanceTrafficHoldState { held: is_held }))),
+        Ok(Some(Err(TooManyTrafficHolds))) => {
             let message = format!(
-                "cannot hold {service}: this host has the maximum of {TRAFFIC_HOLDS_MAX} holds"
+                "cannot hold {service}: this host has the maximum of {SERVICES_WITH_TRAFFIC_HOLD_MAX} holds"
             );
             reject(StatusCode::CONFLICT, message)
         }

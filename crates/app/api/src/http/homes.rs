@@ -136,7 +136,10 @@ pub(super) async fn handle_set_home(
     // Reject an unknown service only if the request comes from `sidecar home`, where the user typed
     // the name. `sidecar compose` takes the name from a Compose file, so its name is valid even if
     // the cluster has forgotten all instances of the service.
-    let is_known = known.is_some() || stateful_instances(&snapshot, &service).next().is_some();
+    let is_known = known.is_some()
+        || running_stateful_instances(&snapshot, &service)
+            .next()
+            .is_some();
     if !is_known && reason == HomeReason::Command {
         let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");
         return reject(StatusCode::NOT_FOUND, message);
@@ -186,7 +189,7 @@ async fn has_service_run_on_host(
         return true;
     }
     let (project, name) = service.rsplit_once('/').unwrap_or_default();
-    let inventories = inventories::collect_project_inventories(api, project).await;
+    let inventories = inventories::collect_project_data_inventories(api, project).await;
     let mut services = inventories
         .for_host(host)
         .into_iter()
@@ -211,7 +214,7 @@ pub(super) async fn handle_forget_home(
         );
         return reject(StatusCode::NOT_FOUND, message);
     }
-    if let Some(copy) = stateful_instances(&view.catalog, &service).next() {
+    if let Some(copy) = running_stateful_instances(&view.catalog, &service).next() {
         let message = format!(
             "{service} is still running on {}, and --forget is only for removed services: stop it first",
             copy.hostname
@@ -222,7 +225,7 @@ pub(super) async fn handle_forget_home(
 }
 
 /// Returns the running instances of a stateful service.
-fn stateful_instances<'a>(
+fn running_stateful_instances<'a>(
     snapshot: &'a Snapshot,
     service: &'a str,
 ) -> impl Iterator<Item = &'a Service> {

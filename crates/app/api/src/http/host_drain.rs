@@ -12,7 +12,7 @@ use cluster_state::{
     drains::drains_file::StoredDrains,
     writer::{ConfirmRoutingRequest, DrainOperation, HostDrainRequest},
 };
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::text::format_list_up_to;
 use tokio::{
     sync::oneshot,
@@ -21,11 +21,11 @@ use tokio::{
 
 use super::{
     AgentCommandChannels, Api,
-    commands::{COMMAND_ACCEPT_TIMEOUT, await_drains_saved, parse_timeout_and_wait},
+    commands::{COMMAND_ACCEPT_TIMEOUT, await_drain_state_saved, parse_timeout_and_wait},
     open_connections::{OpenConnections, await_connections_closed},
     query::QueryParameters,
     response::{HandlerResult, JSON_CONTENT_TYPE, reject, response_with_body},
-    v2::wait::is_routed,
+    v2::wait::is_alive_and_routed,
 };
 use crate::schema::{HostAcknowledgements, HostDrainInstance, HostDrainResponse, encode};
 
@@ -34,7 +34,7 @@ use crate::schema::{HostAcknowledgements, HostDrainInstance, HostDrainResponse, 
 const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 /// Minimum time to wait for the other hosts' confirmations, even if an earlier step has used up the
 /// requested `wait`.
-const CONFIRMATION_WAIT_MIN: Duration = Duration::from_secs(1);
+const HOST_CONFIRMATION_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances per request that asks the other hosts to confirm their routes.
 const INSTANCES_PER_CONFIRMATION_MAX: usize = 256;
 /// Maximum number of services named in a rejection, and of clients named for one instance.
@@ -52,7 +52,7 @@ pub(super) async fn handle_drain_host(
     let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
     let before = await_view_after_startup(api, until).await?;
     let mut protected = proxied_local_instances(&before);
-    protected.retain(|record| !is_forced && is_routed(&before.routes, record));
+    protected.retain(|record| !is_forced && is_alive_and_routed(&before.routes, record));
     require_other_serving_hosts(&protected, &before)?;
 
     let stored_drains = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
@@ -96,7 +96,9 @@ pub(super) async fn handle_undrain_host(
     let view = current_view(api);
     let instances = proxied_local_instances(&view);
     let mut routed = instances.clone();
-    routed.retain(|record| is_routed(&view.routes, record) && !record.has_port_without_tunnel());
+    routed.retain(|record| {
+        is_alive_and_routed(&view.routes, record) && !record.has_port_without_tunnel()
+    });
     let applied = collect_routing_confirmations(api, &routed, true, until).await?;
     host_drain_response(
         api,
@@ -111,13 +113,13 @@ pub(super) async fn handle_undrain_host(
 
 /// Waits until the clients of this host's stopping instances have moved to instances on other
 /// hosts. Gives up after `within`.
-pub async fn await_clients_moved(api: &Api, within: Duration) {
+pub async fn await_clients_moved_to_other_hosts(api: &Api, within: Duration) {
     let until = Instant::now() + within;
     let mut views_rx = api.views_rx.clone();
     // Errors and timeouts are ignored in this function, because the host shuts down anyway.
     let _ = timeout_at(
         until,
-        views_rx.wait_for(|view| serves_only_irreplaceable_services(view)),
+        views_rx.wait_for(|view| serves_only_services_unique_to_host(view)),
     )
     .await;
     let view = current_view(api);
@@ -129,20 +131,23 @@ pub async fn await_clients_moved(api: &Api, within: Duration) {
 
 /// Returns whether every healthy proxied instance that remains on this host belongs to a service
 /// that no other host serves.
-fn serves_only_irreplaceable_services(view: &RoutingView) -> bool {
+fn serves_only_services_unique_to_host(view: &CatalogWithRoutes) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
     let last = services_served_only_here(&serving, view);
     serving.iter().all(|record| last.contains(&*record.name))
 }
 
-fn current_view(api: &Api) -> Arc<RoutingView> {
+fn current_view(api: &Api) -> Arc<CatalogWithRoutes> {
     api.views_rx.borrow().clone()
 }
 
 /// Waits until the agent has finished starting, so that its catalog includes both the local
 /// instances and those of other hosts.
-async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Arc<RoutingView>> {
+async fn await_view_after_startup(
+    api: &Api,
+    until: Instant,
+) -> HandlerResult<Arc<CatalogWithRoutes>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
         Ok(Ok(view)) => Ok(view.clone()),
@@ -154,7 +159,7 @@ async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Ar
 }
 
 /// Returns this host's instances that have a proxied port, without those that are gone.
-fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<Service>> {
+fn proxied_local_instances(view: &CatalogWithRoutes) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
     let records = records.filter(|record| {
@@ -165,7 +170,7 @@ fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<Service>> {
 
 /// Whether all proxied instances of this host are healthy, apart from those that were drained
 /// individually.
-fn are_local_instances_healthy(view: &RoutingView) -> bool {
+fn are_local_instances_healthy(view: &CatalogWithRoutes) -> bool {
     let mut instances = proxied_local_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
@@ -174,14 +179,21 @@ fn are_local_instances_healthy(view: &RoutingView) -> bool {
 /// serves. An instance on another host counts only if this host can connect to that host.
 fn services_served_only_here<'a>(
     instances: &'a [Arc<Service>],
-    view: &'a RoutingView,
+    view: &'a CatalogWithRoutes,
 ) -> BTreeSet<&'a str> {
-    let mut ports = BTreeSet::from_iter(instances.iter().flat_map(|record| service_ports(record)));
+    let mut ports = BTreeSet::from_iter(
+        instances
+            .iter()
+            .flat_map(|record| routable_service_ports(record)),
+    );
     for other in view.catalog.services() {
         let is_reachable_peer = *other.hostname != *view.catalog.hostname
             && !view.host.unreachable_members.contains(&other.hostname);
-        for port in service_ports(other) {
-            if is_reachable_peer && ports.contains(&port) && is_routed(&view.routes, other) {
+        for port in routable_service_ports(other) {
+            if is_reachable_peer
+                && ports.contains(&port)
+                && is_alive_and_routed(&view.routes, other)
+            {
                 ports.remove(&port);
             }
         }
@@ -191,7 +203,7 @@ fn services_served_only_here<'a>(
 
 /// Returns the service name, protocol and service port number of each routable port of an instance.
 /// The number is 0 for a port that is reached only by Compose service name.
-fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
+fn routable_service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
     let claims = record.port_list().iter();
     let claims = claims.filter(|port| port.is_routable());
     claims.map(|port| (&*record.name, &*port.kind, port.service_port))
@@ -200,7 +212,7 @@ fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
 /// Fails if one of these instances belongs to a service that no other host serves.
 fn require_other_serving_hosts(
     instances: &[Arc<Service>],
-    view: &RoutingView,
+    view: &CatalogWithRoutes,
 ) -> HandlerResult<()> {
     let services = services_served_only_here(instances, view);
     if services.is_empty() {
@@ -260,7 +272,7 @@ async fn collect_routing_confirmations(
     is_routed: bool,
     until: Instant,
 ) -> HandlerResult<HostAcknowledgements> {
-    let until = until.max(Instant::now() + CONFIRMATION_WAIT_MIN);
+    let until = until.max(Instant::now() + HOST_CONFIRMATION_WAIT_MIN);
     let [mut confirmed, mut unconfirmed, mut not_asked] = [(); 3].map(|()| BTreeSet::new());
     for batch in instances.chunks(INSTANCES_PER_CONFIRMATION_MAX) {
         let (applied_tx, applied_rx) = oneshot::channel();
@@ -298,8 +310,8 @@ async fn host_drain_response(
     applied: HostAcknowledgements,
 ) -> HandlerResult {
     // Revision 0 means that nothing has changed since startup, so there is nothing to save.
-    let saved =
-        stored_drains.revision == 0 || await_drains_saved(member, stored_drains.revision).await;
+    let saved = stored_drains.revision == 0
+        || await_drain_state_saved(member, stored_drains.revision).await;
     let view = current_view(api);
     let mut down = services_served_only_here(instances, &view);
     for record in instances.iter().filter(|record| record.is_alive()) {

@@ -4,24 +4,24 @@
 use cluster_state::inventories::InventoryReader;
 
 use super::Api;
-use crate::schema::{DockerDaemonIdentity, ProjectDataInventories};
+use crate::schema::{DockerDaemonIdentity, ProjectContainersAndVolumesByHost};
 
-fn inventory_reader(api: &Api) -> Option<&InventoryReader> {
+fn data_inventory_reader(api: &Api) -> Option<&InventoryReader> {
     api.agent_command_channels().ok()?.inventories.as_ref()
 }
 
-pub(super) async fn collect_project_inventories(
+pub(super) async fn collect_project_data_inventories(
     api: &Api,
     project: &str,
-) -> ProjectDataInventories {
-    match inventory_reader(api) {
+) -> ProjectContainersAndVolumesByHost {
+    match data_inventory_reader(api) {
         Some(reader) => Box::pin(reader.collect_from_all_hosts(project)).await,
-        None => ProjectDataInventories::default(),
+        None => ProjectContainersAndVolumesByHost::default(),
     }
 }
 
 pub(super) async fn docker_identity(api: &Api) -> DockerDaemonIdentity {
-    let identity = match inventory_reader(api) {
+    let identity = match data_inventory_reader(api) {
         Some(reader) => Box::pin(reader.docker_daemon_identity()).await,
         None => Vec::new(),
     };

@@ -9,8 +9,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
 use keys::{
-    commands::{self, CommandError, GuestInvitationRequest, JoinLineChange},
-    rotation::{KeyChange, KeyProblems, change_keys},
+    commands::{self, CommandError, GuestInvitationRequest, ReplaceJoinLineRequest},
+    rotation::{KeyChange, KeyChangeProblemsByHost, change_keys},
     store::{KeyStore, command_proof},
 };
 use problem::Problem;
@@ -25,14 +25,16 @@ use super::{
     response::{HandlerResult, json, reject},
     v2,
 };
-use crate::schema::{ExpelResponse, HostKeyChangeProblem, JoinResponse, KeyChangeResponse, encode};
+use crate::schema::{
+    ExpelResponse, GossipKeyChangeHostProblem, GossipKeyChangeResponse, JoinResponse, encode,
+};
 
 /// A request for the agent to join a cluster. The cluster is given by a join line, the token that
 /// holds its key and seeds.
 #[derive(Debug)]
 pub struct JoinRequest {
     /// The join line and its options.
-    pub change: JoinLineChange,
+    pub change: ReplaceJoinLineRequest,
     /// Receives the outcome, or the reason why nothing has changed.
     pub reply_tx: oneshot::Sender<Result<JoinResponse, Problem>>,
 }
@@ -47,15 +49,16 @@ fn require_key_store(member: &AgentCommandChannels) -> HandlerResult<&Arc<KeySto
 
 /// Verifies and consumes the request's proof (a single-use file in the state directory), and
 /// returns the file's content.
-async fn consume_proof_file(
+async fn consume_authorization_proof_file(
     member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
     // Checking the proof reads a file in the state directory, so run it on a blocking thread.
-    let spending =
-        run_blocking_work(move || command_proof::consume_proof(directory.path()?, &text));
+    let spending = run_blocking_work(move || {
+        command_proof::read_and_delete_command_proof(directory.path()?, &text)
+    });
     let Some(content) = spending.await else {
         let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
@@ -71,10 +74,10 @@ pub(super) async fn handle_key_change(
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof", "without"])?;
     let keys = require_key_store(member)?;
-    consume_proof_file(member, &query).await?;
-    let report = change_keys(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
+    consume_authorization_proof_file(member, &query).await?;
+    let report = change_keys(keys, wanted, &hosts_allowed_to_miss_key_change(&query)).await;
     let report = report.or_else(|rejection| reject(StatusCode::CONFLICT, rejection))?;
-    Ok(json(encode(&KeyChangeResponse {
+    Ok(json(encode(&GossipKeyChangeResponse {
         done: report.is_done,
         hosts: to_api_key_change_problems(&report.problems),
     })))
@@ -85,7 +88,8 @@ async fn parse_command_from_proof_file<T: DeserializeOwned>(
     member: &AgentCommandChannels,
     query: &QueryParameters,
 ) -> HandlerResult<T> {
-    let Ok(order) = serde_json::from_slice(&consume_proof_file(member, query).await?) else {
+    let Ok(order) = serde_json::from_slice(&consume_authorization_proof_file(member, query).await?)
+    else {
         let message = "the agent cannot read the request; run the command with the \
                        same version of sidecar as the agent";
         return reject(StatusCode::BAD_REQUEST, message);
@@ -165,7 +169,7 @@ pub(super) async fn handle_expel(
 ) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?.clone();
-    consume_proof_file(member, &query).await?;
+    consume_authorization_proof_file(member, &query).await?;
     // Run in a separate task, since a disconnecting client would otherwise cancel the change
     // halfway.
     let expelling = sys::task::spawn(async move { commands::expel(&keys, &subject).await });
@@ -204,17 +208,21 @@ pub(super) async fn handle_expel(
     })))
 }
 
-fn to_api_key_change_problems(problems: &KeyProblems) -> Vec<HostKeyChangeProblem> {
-    let hosts = problems.iter().map(|(name, problem)| HostKeyChangeProblem {
-        name: name.clone(),
-        problem: problem.to_string(),
-    });
+fn to_api_key_change_problems(
+    problems: &KeyChangeProblemsByHost,
+) -> Vec<GossipKeyChangeHostProblem> {
+    let hosts = problems
+        .iter()
+        .map(|(name, problem)| GossipKeyChangeHostProblem {
+            name: name.clone(),
+            problem: problem.to_string(),
+        });
     hosts.collect()
 }
 
 /// Returns the hosts that the user allows to lose contact through a key change. They come from the
 /// query parameter `without`, which may be repeated, and may hold a comma-separated list.
-fn hosts_that_may_lose_contact(query: &QueryParameters) -> BTreeSet<String> {
+fn hosts_allowed_to_miss_key_change(query: &QueryParameters) -> BTreeSet<String> {
     let list = query.values_of("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()

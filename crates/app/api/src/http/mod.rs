@@ -75,13 +75,13 @@ use access::ConnectionAddresses;
 use catalog::{Service, Snapshot, Status};
 pub use envoy_v1::EnvoyV1Settings;
 use futures_util::future::{join_all, select_all};
-pub use host_drain::await_clients_moved;
+pub use host_drain::await_clients_moved_to_other_hosts;
 pub use key_commands::JoinRequest;
 use limits::ConnectionLimits;
 use net::http_connection::Stream;
 pub use profile::ProfilerLock;
 use request_handler::RequestHandler;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use socket2::{SockRef, TcpKeepalive};
 use sys::{files::state_file::StateDirectory, log::repeated_failure::FailureStreak};
 pub use tls::{CertificateReloader, TlsFiles, TlsTerminator};
@@ -96,9 +96,9 @@ pub use ui::WebUi;
 pub use v2::{EventLog, HostListCache, RETAINED_CHANGES_MAX, poll_status};
 
 use crate::{
-    audience::{Audience, REDACTED_PLACEHOLDER},
+    audience::{ClientTrustLevel, REDACTED_PLACEHOLDER},
     explain::DockerSettings,
-    local_status::LocalStatus,
+    local_status::ComponentStatusReceivers,
     schema::{DataPlaneInfo, HealthCheckFailures},
 };
 
@@ -120,9 +120,9 @@ const CHECK_FAILURES_PER_RESPONSE_MAX: usize = 8;
 #[derive(Clone)]
 pub struct Api {
     /// The newest catalog with its routes.
-    pub views_rx: channel::Receiver<Arc<RoutingView>>,
+    pub views_rx: channel::Receiver<Arc<CatalogWithRoutes>>,
     /// The status of each component of the agent.
-    pub local: LocalStatus,
+    pub local: ComponentStatusReceivers,
     /// Settings of Envoy's v1 API.
     pub envoy_v1: EnvoyV1Settings,
     /// Channel for requests that ask all agents whether they route to certain instances.
@@ -219,25 +219,25 @@ impl Api {
         &self,
         snapshot: &Snapshot,
         mut services: Vec<&Arc<Service>>,
-        audience: Audience,
+        audience: ClientTrustLevel,
     ) -> HealthCheckFailures {
         services.retain(|service| service.status == Status::Unhealthy);
         let mut questions = Vec::new();
         for service in services.into_iter().take(CHECK_FAILURES_PER_RESPONSE_MAX) {
             let key = (service.hostname.clone(), service.id.clone());
-            let failure = self.fetch_check_failure(snapshot, service, audience);
+            let failure = self.fetch_last_health_check_failure(snapshot, service, audience);
             questions.push(async { Some((key, failure.await?)) });
         }
         join_all(questions).await.into_iter().flatten().collect()
     }
 
-    async fn fetch_check_failure(
+    async fn fetch_last_health_check_failure(
         &self,
         snapshot: &Snapshot,
         service: &Service,
-        audience: Audience,
+        audience: ClientTrustLevel,
     ) -> Option<String> {
-        if audience == Audience::Operator {
+        if audience == ClientTrustLevel::Operator {
             let checks_rx = &self.local.checks_rx;
             return self
                 .history
@@ -335,7 +335,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
                     None => return,
                 },
             };
-            connection::serve(stream, client, handler, permit, shutdown).await;
+            connection::serve_connection(stream, client, handler, permit, shutdown).await;
         });
     }
     drop(listeners);

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::{Protocol, Service};
-use net::connections::{ConnectionObserver, InstancePort, OpenConnection};
-use routes::RoutingView;
+use net::connections::{InstancePort, OpenConnection, OpenConnectionLister};
+use routes::CatalogWithRoutes;
 use sys::task::run_blocking_work;
 use tokio::time::{Instant, sleep};
 
@@ -18,7 +18,7 @@ pub(super) type OpenConnections = Option<BTreeSet<OpenConnection>>;
 /// Waits until every instance has had no open connection at least once, or until the deadline
 /// `until`. Returns each instance's remaining connections.
 pub(super) async fn await_connections_closed(
-    view: &RoutingView,
+    view: &CatalogWithRoutes,
     instances: &[Arc<Service>],
     until: Instant,
 ) -> Vec<OpenConnections> {
@@ -28,7 +28,7 @@ pub(super) async fn await_connections_closed(
         ports.extend(tcp_ports(view, record));
         owners.resize(ports.len(), index);
     }
-    let observer = Arc::new(run_blocking_work(move || ConnectionObserver::new(&ports)).await);
+    let observer = Arc::new(run_blocking_work(move || OpenConnectionLister::new(&ports)).await);
     // Once an instance has been seen without connections, it counts as idle for good. Any later
     // connections come from health checks, or from clients that bypass the routes.
     let mut was_idle = vec![false; instances.len()];
@@ -56,7 +56,7 @@ pub(super) async fn await_connections_closed(
 }
 
 /// Returns an instance's proxied TCP ports.
-fn tcp_ports(view: &RoutingView, record: &Service) -> Vec<InstancePort> {
+fn tcp_ports(view: &CatalogWithRoutes, record: &Service) -> Vec<InstancePort> {
     // The ports of a container that is isolated from the host do not count as relayed. The proxy
     // connects to such a container directly, from inside the container's network namespace.
     let container = view.host.containers.get(&record.id);
@@ -68,7 +68,7 @@ fn tcp_ports(view: &RoutingView, record: &Service) -> Vec<InstancePort> {
         Some(InstancePort {
             id: record.id.clone(),
             address: view.host.local_address_for(Protocol::Tcp, announced),
-            is_reached_only_via_proxy: port.is_private() && !is_isolated,
+            is_reached_only_via_proxy: port.has_host_only_address() && !is_isolated,
         })
     });
     ports.collect()

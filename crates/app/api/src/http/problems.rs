@@ -41,7 +41,7 @@ pub(super) async fn render_deploy_metrics(api: &Api) -> String {
     let Some(reader) = problem_collector(api) else {
         return String::new();
     };
-    deploys::deploy_difference_metrics(&Box::pin(reader.local_deploy_statuses()).await)
+    deploys::render_deploy_drift_metrics(&Box::pin(reader.local_deploy_statuses()).await)
 }
 
 pub(super) async fn deploy_status(
@@ -92,7 +92,7 @@ pub(super) async fn record_deploy_event(
     head: &Parts,
 ) -> HandlerResult {
     QueryParameters::parse(head, &[])?;
-    apply_deploy_events(member, project, vec![RequestBody::read_json(head).await?]).await
+    store_deploy_events(member, project, vec![RequestBody::read_json(head).await?]).await
 }
 
 /// Records a deploy that a version 0.6.0 client reports. That version sends a single request per
@@ -113,7 +113,7 @@ pub(super) async fn record_legacy_deploy(
         }),
         ..DesiredDeployState::default()
     };
-    apply_deploy_events(
+    store_deploy_events(
         member,
         project,
         vec![DeployEvent::Began(desired), DeployEvent::Finished],
@@ -121,14 +121,14 @@ pub(super) async fn record_legacy_deploy(
     .await
 }
 
-async fn apply_deploy_events(
+async fn store_deploy_events(
     member: &AgentCommandChannels,
     project: &str,
     events: Vec<DeployEvent>,
 ) -> HandlerResult {
     validate_project_or_commit("project", project)?;
     let saved = match &member.problems {
-        Some(reader) => Box::pin(reader.deploys.apply_events(project, events)).await,
+        Some(reader) => Box::pin(reader.deploys.record_deploy_events(project, events)).await,
         None => Some(false),
     };
     match saved {

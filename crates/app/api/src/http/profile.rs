@@ -24,7 +24,7 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
         let message = "the profiler is off; enable it with SIDECAR_PROFILER=true";
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let Some(seconds) = parse_seconds(head.uri.query().unwrap_or_default()) else {
+    let Some(seconds) = parse_profile_seconds(head.uri.query().unwrap_or_default()) else {
         let message = format!(
             "seconds must be a number from 1 to {PROFILE_SECONDS_MAX}; the default is {PROFILE_SECONDS_DEFAULT}"
         );
@@ -52,7 +52,7 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
 
 /// Parses the profile's duration from the `seconds` parameter of a query string. Other parameters
 /// are ignored.
-fn parse_seconds(query: &str) -> Option<u64> {
+fn parse_profile_seconds(query: &str) -> Option<u64> {
     let mut pairs = query.split('&');
     let requested = pairs.find_map(|pair| pair.strip_prefix("seconds="));
     let seconds = requested
@@ -91,7 +91,7 @@ mod tests {
             ("seconds=0", None),
             ("seconds=long", None),
         ] {
-            assert_eq!(parse_seconds(query), expected, "{query}");
+            assert_eq!(parse_profile_seconds(query), expected, "{query}");
         }
     }
 }

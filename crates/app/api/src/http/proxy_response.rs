@@ -1,8 +1,8 @@
 //! `/api/v2/proxy`: traffic of the built-in data plane, by ServicePort and endpoint.
 
 use proxy::builtin::{
-    BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, ListenState, PortStatus,
-    RequestStatus, TunnelStatus,
+    BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
+    ListenState, PortStatus, TunnelStatus,
 };
 
 use super::routes_response::{address_and_tunnel, to_api_mode};
@@ -92,7 +92,7 @@ fn to_api_endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
     }
 }
 
-fn to_api_requests(requests: &RequestStatus) -> EndpointRequestStats {
+fn to_api_requests(requests: &EndpointRequestMetrics) -> EndpointRequestStats {
     let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"].map(str::to_owned);
     let count: u64 = requests.buckets.iter().sum();
     let mean = requests.sum_micros as f64 / 1e3 / count as f64;

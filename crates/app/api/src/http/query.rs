@@ -9,7 +9,7 @@ use axum::{
 };
 use sys::text::values::parse_duration;
 
-use super::response::{HandlerResult, Rejection, reject};
+use super::response::{HandlerResult, RequestRejection, reject};
 
 /// The parameters of a request.
 #[derive(Debug)]
@@ -17,9 +17,9 @@ pub(super) struct QueryParameters(Vec<(String, String)>);
 
 /// Returns the error for a query parameter with an invalid value. `expected` describes the valid
 /// values.
-pub(super) fn invalid_parameter(name: &str, value: &str, expected: &str) -> Rejection {
+pub(super) fn invalid_parameter(name: &str, value: &str, expected: &str) -> RequestRejection {
     let message = format!("{name}={value:?} is invalid: expected {expected}");
-    Rejection(StatusCode::BAD_REQUEST, message)
+    RequestRejection(StatusCode::BAD_REQUEST, message)
 }
 
 impl QueryParameters {
@@ -59,7 +59,7 @@ impl QueryParameters {
 
     /// Parses the parameter `name` as a duration of at most `longest`; `None` if it is missing or
     /// empty. `expected` describes the valid values for the error message.
-    pub(super) fn duration(
+    pub(super) fn parse_duration_parameter(
         &self,
         name: &str,
         longest: Duration,

@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Api,
-    response::{HandlerResult, StreamingResponse, reject, response_with_body},
+    response::{HandlerResult, StreamingResponseMarker, reject, response_with_body},
     response_cache::ResponseCache,
     streaming::{self, ChunkSource},
-    traffic_cache::SummaryCache,
+    traffic_cache::TrafficSummaryCache,
 };
 
 /// Maximum number of concurrent `/api/v2/explain` requests. Each copies the catalog, and may query
@@ -28,7 +28,7 @@ pub(super) struct RequestHandler {
     watchers: Arc<Semaphore>,
     watchers_max: usize,
     pub(super) explain_permits: Arc<Semaphore>,
-    pub(super) summaries: SummaryCache,
+    pub(super) summaries: TrafficSummaryCache,
     shutdown: CancellationToken,
 }
 
@@ -43,7 +43,7 @@ impl RequestHandler {
             watchers: Arc::new(Semaphore::new(watchers_max)),
             watchers_max,
             explain_permits: Arc::new(Semaphore::new(CONCURRENT_EXPLAINS_MAX)),
-            summaries: SummaryCache::default(),
+            summaries: TrafficSummaryCache::default(),
             shutdown,
         }
     }
@@ -61,7 +61,7 @@ impl RequestHandler {
         };
         let parts = streaming::streaming_body(reader(), self.shutdown.clone(), permit);
         let mut response = response_with_body(StatusCode::OK, kind, parts);
-        response.extensions_mut().insert(StreamingResponse);
+        response.extensions_mut().insert(StreamingResponseMarker);
         Ok(response)
     }
 }

@@ -16,17 +16,17 @@ pub(super) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 /// Response extension that marks a streaming response. Once such a response begins, its connection
 /// counts towards the limit on streaming clients.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StreamingResponse;
+pub(super) struct StreamingResponseMarker;
 
 /// Status and message of a request that has failed.
 #[derive(Debug)]
-pub(super) struct Rejection(pub(super) StatusCode, pub(super) String);
+pub(super) struct RequestRejection(pub(super) StatusCode, pub(super) String);
 
-pub(super) type HandlerResult<T = Response> = Result<T, Rejection>;
+pub(super) type HandlerResult<T = Response> = Result<T, RequestRejection>;
 
 /// Rejects a request.
 pub(super) fn reject<T>(status: StatusCode, message: impl ToString) -> HandlerResult<T> {
-    Err(Rejection(status, message.to_string()))
+    Err(RequestRejection(status, message.to_string()))
 }
 
 /// A response without a body.
@@ -45,7 +45,7 @@ pub(super) fn response_with_body(
 }
 
 /// Returns an error response with a JSON body in Go Sidecar's format.
-pub(super) fn error(status: StatusCode, message: &str) -> Response {
+pub(super) fn json_error_response(status: StatusCode, message: &str) -> Response {
     let document = format!(
         r#"{{"message":{},"status":"error"}}"#,
         go_json_string(message)

@@ -22,7 +22,7 @@ use super::{
     service_responses::{CatalogTotals, encode_instances, encode_summaries},
 };
 use crate::local_state;
-use routes::{Routes, RoutingView};
+use routes::{CatalogWithRoutes, Routes};
 
 /// The kinds of response body that cover the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub(super) struct SnapshotBodyCache {
 }
 
 impl SnapshotBodyCache {
-    fn from_view(view: &RoutingView) -> Self {
+    fn from_view(view: &CatalogWithRoutes) -> Self {
         Self {
             snapshot: view.catalog.clone(),
             routes: view.routes.clone(),
@@ -129,7 +129,11 @@ impl SnapshotBodyCache {
     }
 
     /// Returns the response body for one service; `None` if it has no instances.
-    pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
+    pub(super) fn cached_service_response_body(
+        &self,
+        form: ServiceBodyKind,
+        name: &str,
+    ) -> Option<Bytes> {
         let services = self.instances_of_service(name)?;
         // Clients cannot grow this cache with made-up names, because a name without instances has
         // already returned `None` above. So the cache has at most one entry per service and body
@@ -150,7 +154,7 @@ impl SnapshotBodyCache {
     }
 
     /// Returns the number of services and instances in the snapshot.
-    pub(super) fn counts(&self) -> &CatalogTotals {
+    pub(super) fn catalog_totals(&self) -> &CatalogTotals {
         self.counts
             .get_or_init(|| CatalogTotals::from_snapshot(&self.snapshot))
     }
@@ -159,7 +163,7 @@ impl SnapshotBodyCache {
 /// Caches the response bodies of the newest snapshot.
 #[derive(Debug)]
 pub(super) struct ResponseCache {
-    pub(super) views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub(super) views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// The cache entry of the newest snapshot. The lock is held only to read or replace the
     /// pointer, never while encoding or writing.
     latest: Mutex<Arc<SnapshotBodyCache>>,
@@ -168,7 +172,7 @@ pub(super) struct ResponseCache {
 }
 
 impl ResponseCache {
-    pub(super) fn new(views_rx: watch::Receiver<Arc<RoutingView>>) -> Self {
+    pub(super) fn new(views_rx: watch::Receiver<Arc<CatalogWithRoutes>>) -> Self {
         let first = views_rx.borrow().clone();
         Self {
             views_rx,
@@ -226,7 +230,7 @@ mod tests {
     async fn document_is_encoded_once_per_snapshot() {
         let mut snapshot = Snapshot::empty("web-01", "lab");
         let (views_tx, views_rx) =
-            watch::channel(Arc::new(RoutingView::from_snapshot(snapshot.clone())));
+            watch::channel(Arc::new(CatalogWithRoutes::from_snapshot(snapshot.clone())));
         let cache = ResponseCache::new(views_rx);
         let state = async || {
             cache
@@ -238,13 +242,13 @@ mod tests {
         assert_eq!(state().await.as_ptr(), state().await.as_ptr());
         snapshot.version += 1;
         snapshot.cluster_name = "other".into();
-        views_tx.send_replace(Arc::new(RoutingView::from_snapshot(snapshot)));
+        views_tx.send_replace(Arc::new(CatalogWithRoutes::from_snapshot(snapshot)));
         assert!(String::from_utf8_lossy(&state().await).contains("other"));
     }
 
     #[test]
     fn new_routes_alone_renew_the_documents() {
-        let mut view = RoutingView::empty("web-01", "lab");
+        let mut view = CatalogWithRoutes::empty("web-01", "lab");
         let (views_tx, views_rx) = watch::channel(Arc::new(view.clone()));
         let cache = ResponseCache::new(views_rx);
         Arc::make_mut(&mut view.routes).number = 7;
@@ -254,9 +258,9 @@ mod tests {
 
     #[test]
     fn only_large_documents_are_compressed_and_only_once() {
-        let bodies = SnapshotBodyCache::from_view(&RoutingView::from_snapshot(recorded_state(
-            "api-state.json",
-        )));
+        let bodies = SnapshotBodyCache::from_view(&CatalogWithRoutes::from_snapshot(
+            recorded_state("api-state.json"),
+        ));
         let [plain, first, second] =
             [false, true, true].map(|gzip| bodies.get_or_encode(CatalogBodyKind::Services, gzip));
         assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_BODY_BYTES_MIN);
@@ -268,14 +272,18 @@ mod tests {
 
     #[test]
     fn service_document_is_encoded_once_per_snapshot() {
-        let bodies = SnapshotBodyCache::from_view(&RoutingView::from_snapshot(recorded_state(
-            "api-state.json",
-        )));
+        let bodies = SnapshotBodyCache::from_view(&CatalogWithRoutes::from_snapshot(
+            recorded_state("api-state.json"),
+        ));
         for form in [ServiceBodyKind::Listing, ServiceBodyKind::Instances] {
-            let first = bodies.service_body(form, "frontend").unwrap();
-            let again = bodies.service_body(form, "frontend").unwrap();
+            let first = bodies
+                .cached_service_response_body(form, "frontend")
+                .unwrap();
+            let again = bodies
+                .cached_service_response_body(form, "frontend")
+                .unwrap();
             assert_eq!(first.as_ptr(), again.as_ptr());
-            assert_eq!(bodies.service_body(form, "unknown"), None);
+            assert_eq!(bodies.cached_service_response_body(form, "unknown"), None);
         }
         assert_eq!(bodies.instances_of_service("frontend").unwrap().len(), 3);
     }

@@ -91,7 +91,7 @@ fn format_age(when: Timestamp, now: Timestamp) -> String {
 
 #[cfg(test)]
 mod tests {
-    use catalog::ExpiryPolicy;
+    use catalog::RecordExpiryPolicy;
 
     use super::*;
     use crate::http::tests::{recorded_body, recorded_state};
@@ -153,7 +153,7 @@ mod tests {
         let name = "<script>alert('x')</script>";
         snapshot
             .members
-            .insert_mut(name.into(), ExpiryPolicy::Membership);
+            .insert_mut(name.into(), RecordExpiryPolicy::Membership);
         let page = render_page(&snapshot, Timestamp::EPOCH);
         assert!(
             page.contains("    &lt;script>alert(&#39;x&#39;)&lt;/script>\n"),

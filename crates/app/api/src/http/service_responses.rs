@@ -9,7 +9,7 @@ use routes::Routes;
 use serde::{Serialize, Serializer};
 
 use crate::schema::{
-    ConditionContext, Instance, InstanceCounts, Instances, ServiceCondition, ServiceSummary,
+    Instance, InstanceCounts, Instances, ServiceCondition, ServiceConditionInputs, ServiceSummary,
     ServiceTraffic, Services, encode, instances_by_service,
 };
 
@@ -25,7 +25,7 @@ impl CatalogTotals {
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let existing = snapshot
             .services_including_departed()
-            .filter(|record| !is_removed(snapshot, record));
+            .filter(|record| !is_removed_not_lost_with_host(snapshot, record));
         let names: BTreeSet<&str> = existing.map(|service| service.name.as_str()).collect();
         Self {
             instances: InstanceCounts::from_instances(
@@ -37,8 +37,8 @@ impl CatalogTotals {
     }
 }
 
-fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
-    record.is_tombstone() && !snapshot.is_lost_with_dead_host(record)
+fn is_removed_not_lost_with_host(snapshot: &Snapshot, record: &Service) -> bool {
+    record.is_tombstone() && !snapshot.is_tombstoned_by_host_death(record)
 }
 
 /// Marks the services of a traffic summary that are down. This includes services that still get
@@ -50,7 +50,7 @@ pub(super) fn mark_down_services(
 ) {
     let (by_name, context) = (
         instances_by_service(snapshot),
-        ConditionContext::new(snapshot, homes),
+        ServiceConditionInputs::new(snapshot, homes),
     );
     for service in services {
         let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
@@ -61,7 +61,7 @@ pub(super) fn mark_down_services(
 
 /// `/api/v2/services`: one summary per service.
 pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
-    let context = ConditionContext::new(snapshot, homes);
+    let context = ServiceConditionInputs::new(snapshot, homes);
     let services = instances_by_service(snapshot)
         .into_iter()
         .map(|(name, instances)| {
@@ -75,9 +75,9 @@ pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Hom
 
 /// A catalog record that is converted to an `Instance` during serialisation, so that a large
 /// response needs no copy of the catalog.
-struct LazyInstance<'a>(&'a Snapshot, &'a Service);
+struct LazilySerializedInstance<'a>(&'a Snapshot, &'a Service);
 
-impl Serialize for LazyInstance<'_> {
+impl Serialize for LazilySerializedInstance<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Instance::from_record(self.0, self.1).serialize(serializer)
     }
@@ -93,7 +93,7 @@ pub(super) fn encode_instances<'a>(
         version: snapshot.changes,
         name: name.map(str::to_owned),
         instances: instances
-            .map(|service| LazyInstance(snapshot, service))
+            .map(|service| LazilySerializedInstance(snapshot, service))
             .collect(),
     })
 }
@@ -101,8 +101,8 @@ pub(super) fn encode_instances<'a>(
 #[cfg(test)]
 mod tests {
     use catalog::{
-        CatalogState, DepartedHost, DepartureKind, ExpiryPolicy, HomeDecisionMetadata, HomeReason,
-        Port, PortAccess, RecordAuthor, Status, json,
+        CatalogState, DepartedHost, DepartureKind, HomeDecisionMetadata, HomeReason, Port,
+        PortReachability, RecordAuthor, RecordExpiryPolicy, Status, json,
     };
 
     use super::*;
@@ -118,7 +118,7 @@ mod tests {
     fn cluster() -> Snapshot {
         let now = cluster_state::writer::now();
         let mut state = CatalogState::new("a", "lab");
-        state.mark_member_up("a", ExpiryPolicy::Membership, now);
+        state.mark_member_up("a", RecordExpiryPolicy::Membership, now);
         let mut lost = Vec::new();
         for (number, [name, kind, instances, _]) in cases().enumerate() {
             for status in instances.split(',') {
@@ -134,8 +134,8 @@ mod tests {
                 if kind == "labelled" {
                     port.service_port = 8000;
                 } else if name.starts_with("shop/") {
-                    port.access = PortAccess::Tunnel;
-                    record.tags.set_project_services("db,web,worker");
+                    port.access = PortReachability::Tunnel;
+                    record.tags.set_compose_service_names("db,web,worker");
                 }
                 if ["restored", "stranded"].contains(&kind) {
                     record.tags.mark_as_storing_data();

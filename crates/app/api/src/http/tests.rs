@@ -20,8 +20,8 @@ use axum::{
     http::{HeaderMap, Request, request::Parts},
 };
 use catalog::{
-    CatalogState, Change, ExpiryPolicy, Now, Port, RecordAuthor, Service, Snapshot, Status,
-    Timestamp, json,
+    CatalogInstanceChange, CatalogState, Port, RecordAuthor, RecordExpiryPolicy, Service, Snapshot,
+    Status, Timestamp, WallAndMonotonicTime, json,
 };
 use futures_util::{FutureExt as _, StreamExt as _};
 use memberlist::Member;
@@ -59,13 +59,13 @@ pub(super) fn recorded_body(file: &str) -> String {
 fn merged(records: Vec<Service>) -> Snapshot {
     let wall = records.iter().map(|record| record.updated).max();
     let wall = wall.unwrap_or(Timestamp::EPOCH);
-    let now = Now {
+    let now = WallAndMonotonicTime {
         wall,
         monotonic: Instant::now(),
     };
     let mut state = CatalogState::new("web-01", "lab");
     for member in ["web-01", "web-02", "web-03"] {
-        state.mark_member_up(member, ExpiryPolicy::Refresh, now);
+        state.mark_member_up(member, RecordExpiryPolicy::Refresh, now);
     }
     for record in records {
         state.merge_record(record, RecordAuthor::Peer, now).unwrap();
@@ -98,7 +98,7 @@ fn recorded_services(file: &str) -> Snapshot {
         records.map(|record| json::decode_service(record.to_string().as_bytes()).unwrap());
     let mut snapshot = merged(records.collect());
     if let Some(members) = document["ClusterMembers"].as_object() {
-        let member = |name: &String| (Arc::from(name.as_str()), ExpiryPolicy::Refresh);
+        let member = |name: &String| (Arc::from(name.as_str()), RecordExpiryPolicy::Refresh);
         snapshot.members = members.keys().map(member).collect();
     }
     snapshot
@@ -109,14 +109,14 @@ const WATCHERS: usize = 8;
 
 /// The agent's side of an [`Api`].
 struct Agent {
-    views_tx: watch::Sender<Arc<RoutingView>>,
+    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     ready_tx: watch::Sender<Vec<&'static str>>,
     drain_rx: mpsc::Receiver<DrainRequest>,
     host_drain_rx: mpsc::Receiver<HostDrainRequest>,
     routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
     members_tx: watch::Sender<Arc<Vec<Member>>>,
     reports: PlaneReports,
-    changes: SharedJournal<Change>,
+    changes: SharedJournal<CatalogInstanceChange>,
     event_log: Arc<EventLog>,
     epoch: String,
 }
@@ -152,7 +152,7 @@ impl Agent {
     fn announce(&self, status: Status) {
         self.publish(|snapshot| snapshot.changes += 1);
         let service = Arc::new(instance("web-01", "0f", status, 1));
-        let change = Change {
+        let change = CatalogInstanceChange {
             time: service.updated,
             service,
             previous: Status::Unknown,
@@ -221,8 +221,8 @@ pub(crate) fn instance(hostname: &str, id: &str, status: Status, updated: u8) ->
             port: 32_768,
             service_port: 8080,
             ip: "10.0.0.1".into(),
-            access: catalog::PortAccess::Public,
-            claim_state: catalog::ClaimState::Holding,
+            access: catalog::PortReachability::Public,
+            claim_state: catalog::ServicePortOwnership::Holding,
         }]),
         updated: time,
         proxy_mode: "http".into(),
@@ -238,7 +238,7 @@ const SETTINGS: &str = r#"{"settings":[{"name":"SIDECAR_SEEDS","value":"10.0.0.1
     "warnings":[],"directory":"/","network":null}"#;
 
 fn api(snapshot: Snapshot) -> (Api, Agent) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::from_snapshot(snapshot)));
+    let (views_tx, views_rx) = watch::channel(Arc::new(CatalogWithRoutes::from_snapshot(snapshot)));
     let (ready_tx, ready_rx) = watch::channel(Vec::new());
     let (members_tx, members_rx) = watch::channel(Arc::default());
     let (drain_tx, drain_rx) = mpsc::channel(4);
@@ -251,7 +251,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
             .clone()
             .record_changes_and_wake_clients(Cursor::new(&changes)),
     );
-    let mut local = LocalStatus::with_no_running_components();
+    let mut local = ComponentStatusReceivers::with_no_running_components();
     let (by_instance, results) = (passed_check("0f"), Default::default());
     local.checks_rx = watch::channel(CheckStatuses {
         by_instance,
@@ -269,7 +269,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         envoy_v1: EnvoyV1Settings {
             bind: "192.168.168.168".parse().unwrap(),
             use_hostnames: false,
-            api_alias: net::api_alias::ApiAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
+            api_alias: net::api_alias::ApiLoopbackAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
         },
         routing_tx,
         traffic: traffic::ClusterTrafficCollector::default(),

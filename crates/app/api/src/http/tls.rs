@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use rustls::{ServerConfig, crypto::ring};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -95,7 +95,7 @@ impl CertificateReloader {
     pub async fn watch_files(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
         let paths = [&files.certificate, &files.key];
         let mut watcher = FileWatcher::new(&paths).with_reload_trigger(reloads_rx);
-        let mut reporter = Reporter::default();
+        let mut reporter = ProblemReporter::default();
         loop {
             watcher.changed().await;
             let wanted = files.clone();
@@ -103,7 +103,7 @@ impl CertificateReloader {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));
-                    reporter.set(None);
+                    reporter.replace_problems(None);
                     let certificate = files.certificate.display();
                     if is_first {
                         info!(%certificate, "the API uses TLS");
@@ -118,10 +118,10 @@ impl CertificateReloader {
                         "the API rejects all requests until it can be read; everything else works"
                     };
                     let problem =
-                        Problem::warning("api", "cannot load TLS for the API").because(error);
+                        Problem::warning("api", "cannot load TLS for the API").with_cause(error);
                     let remedy =
                         format!("correct SIDECAR_API_TLS_CERT and SIDECAR_API_TLS_KEY; {effect}");
-                    reporter.set([problem.fix(remedy)]);
+                    reporter.replace_problems([problem.with_remedy(remedy)]);
                 }
             }
         }

@@ -13,10 +13,11 @@ use traffic::{SUMMARY_WINDOWS, TrafficSummary};
 use super::encoded::CachedEncodings;
 
 /// The latest traffic summary for each time window.
-pub(super) type SummaryCache = [Mutex<Option<Arc<CachedSummary>>>; SUMMARY_WINDOWS.len()];
+pub(super) type TrafficSummaryCache =
+    [Mutex<Option<Arc<CachedTrafficSummary>>>; SUMMARY_WINDOWS.len()];
 
 #[derive(Debug)]
-pub(super) struct CachedSummary {
+pub(super) struct CachedTrafficSummary {
     pub(super) summary: TrafficSummary,
     pub(super) encoded: CachedEncodings,
     pub(super) expires_at: Instant,

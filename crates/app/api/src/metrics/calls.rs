@@ -15,10 +15,10 @@ impl Metrics {
         );
         text.begin_family("Calls from this host's clients, as `sidecar top` counts them.")
             .counter("sidecar_service_calls_total")
-            .add_each(&totals, |total| total.calls);
+            .add_sample_per_item(&totals, |total| total.calls);
         text.begin_family("Failed calls from this host that the data plane detected.")
             .counter("sidecar_service_call_errors_total")
-            .add_each(&totals, |total| total.errors);
+            .add_sample_per_item(&totals, |total| total.errors);
         text.begin_family("Whether all data planes of this host report their calls. If not, the counts of calls are incomplete.")
             .gauge("sidecar_calls_counted")
             .write_unlabelled(u8::from(self.status.calls.was_last_sample_complete()));

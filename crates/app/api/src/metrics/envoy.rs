@@ -29,21 +29,21 @@ impl Metrics {
         let kinds = kinds.map(|kind| (format!("kind=\"{kind}\""), kind));
         text.begin_family("Current resources, by kind.")
             .gauge("sidecar_envoy_resources")
-            .add_each(&kinds, |kind| envoy.resources.get(kind).unwrap_or(&0));
+            .add_sample_per_item(&kinds, |kind| envoy.resources.get(kind).unwrap_or(&0));
         text.begin_family("Resources that at least one Envoy rejects.")
             .gauge("sidecar_envoy_rejected")
-            .add_each(&kinds, |kind| {
+            .add_sample_per_item(&kinds, |kind| {
                 let rejected = envoy.rejected.iter();
                 rejected.filter(|rejection| rejection.kind == *kind).count()
             });
         text.begin_family("Responses sent to Envoys.")
             .counter("sidecar_envoy_responses_total")
-            .add_each(&kinds, |kind| envoy.responses.get(kind).unwrap_or(&0));
+            .add_sample_per_item(&kinds, |kind| envoy.responses.get(kind).unwrap_or(&0));
         text.begin_family("Responses that Envoys accepted.")
             .counter("sidecar_envoy_acks_total")
-            .add_each(&kinds, |kind| envoy.acks.get(kind).unwrap_or(&0));
+            .add_sample_per_item(&kinds, |kind| envoy.acks.get(kind).unwrap_or(&0));
         text.begin_family("Responses that Envoys rejected.")
             .counter("sidecar_envoy_nacks_total")
-            .add_each(&kinds, |kind| envoy.nacks.get(kind).unwrap_or(&0));
+            .add_sample_per_item(&kinds, |kind| envoy.nacks.get(kind).unwrap_or(&0));
     }
 }

@@ -50,7 +50,7 @@ impl Metrics {
         let endpoints: Vec<_> = endpoints.collect();
         text.begin_family("Connections to an endpoint.")
             .counter("sidecar_kernel_connections_total")
-            .add_each(&endpoints, |endpoint| endpoint.connections);
+            .add_sample_per_item(&endpoints, |endpoint| endpoint.connections);
         // These metrics no longer have samples. Their names are still exported because released
         // versions had them.
         for name in ["sidecar_kernel_packets_total", "sidecar_kernel_bytes_total"] {

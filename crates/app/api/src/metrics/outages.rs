@@ -4,11 +4,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use catalog::{Service, Snapshot};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 use super::{MetricsText, escape_label};
 use crate::schema::{
-    ConditionContext, InstanceCounts, ServiceCondition, ServiceState, ServiceSummary,
+    InstanceCounts, ServiceCondition, ServiceConditionInputs, ServiceState, ServiceSummary,
     instances_by_service,
 };
 
@@ -17,7 +17,7 @@ const SERVICES_IN_METRICS_MAX: usize = 2000;
 
 type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
 
-pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
+pub(super) fn write_outage_metrics(view: &CatalogWithRoutes, text: &mut MetricsText) {
     let snapshot = &*view.catalog;
     let by_name = instances_by_service(snapshot);
     text.begin_family("Name of this host, as a label; the value is always 1.")
@@ -42,10 +42,10 @@ pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
     }
     text.begin_family("Healthy instances in the cluster: 0 while the service is down, no series once it is removed.")
         .gauge("sidecar_service_healthy_instances")
-        .add_each(&services, |counts| counts.alive);
+        .add_sample_per_item(&services, |counts| counts.alive);
     text.begin_family("Instances in the cluster whose check fails.")
         .gauge("sidecar_service_unhealthy_instances")
-        .add_each(&services, |counts| counts.unhealthy);
+        .add_sample_per_item(&services, |counts| counts.unhealthy);
     text.begin_family("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
         .gauge("sidecar_services_omitted")
         .write_unlabelled(omitted);
@@ -53,7 +53,7 @@ pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
 }
 
 fn write_outage_cause_metrics(
-    view: &RoutingView,
+    view: &CatalogWithRoutes,
     by_name: &InstancesByService<'_>,
     text: &mut MetricsText,
 ) {
@@ -62,7 +62,7 @@ fn write_outage_cause_metrics(
             "1 for each reason why a service is down or degraded, with its code in the API.",
         )
         .gauge("sidecar_service_cause");
-    let context = ConditionContext::new(&view.catalog, &view.host.homes);
+    let context = ServiceConditionInputs::new(&view.catalog, &view.host.homes);
     let faulty = by_name.iter().filter(|(_, instances)| {
         matches!(
             ServiceCondition::from_instances(instances, &context, false),
@@ -97,7 +97,7 @@ fn instance_counts_by_metric_label(
                 InstanceCounts::from_instances(snapshot, instances.iter().copied()),
             )
         })
-        .filter(|(_, counts)| counts.state() != ServiceState::Removed);
+        .filter(|(_, counts)| counts.service_state() != ServiceState::Removed);
     let labelled =
         services.map(|(name, counts)| (format!("service=\"{}\"", escape_label(name)), counts));
     labelled.collect()
@@ -106,8 +106,8 @@ fn instance_counts_by_metric_label(
 #[cfg(test)]
 pub(super) mod tests {
     use catalog::{
-        CatalogState, DepartedHost, DepartureKind, ExpiryPolicy, RecordAuthor, Service, Status,
-        json,
+        CatalogState, DepartedHost, DepartureKind, RecordAuthor, RecordExpiryPolicy, Service,
+        Status, json,
     };
 
     use super::*;
@@ -127,7 +127,7 @@ pub(super) mod tests {
             }
         };
         let mut state = CatalogState::new("a", "lab");
-        state.mark_member_up("a", ExpiryPolicy::Membership, now);
+        state.mark_member_up("a", RecordExpiryPolicy::Membership, now);
         for (name, status) in services {
             state
                 .merge_record(record("a", name, *status), RecordAuthor::Own, now)
@@ -154,7 +154,10 @@ pub(super) mod tests {
         services.push(("sick".to_owned(), Status::Unhealthy));
         services.push(("removed".to_owned(), Status::Tombstone));
         let mut text = MetricsText::default();
-        write_outage_metrics(&RoutingView::from_snapshot(cluster(&services)), &mut text);
+        write_outage_metrics(
+            &CatalogWithRoutes::from_snapshot(cluster(&services)),
+            &mut text,
+        );
         for line in [
             "sidecar_host_dead{host=\"b\"} 1\n",
             "sidecar_service_healthy_instances{service=\"a0\"} 1\n",

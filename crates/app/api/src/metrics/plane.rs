@@ -2,8 +2,8 @@
 
 use super::{MetricsText, UDP_LABEL, escape_label};
 use proxy::builtin::{
-    BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, ListenState, PortStatus,
-    RequestStatus, TunnelStatus,
+    BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
+    ListenState, PortStatus, TunnelStatus,
 };
 
 /// Maximum number of endpoints that get their own time series. Each endpoint adds up to 30 lines,
@@ -98,36 +98,36 @@ fn write_tunnel_metrics(tunnels: &TunnelStatus, text: &mut MetricsText) {
 fn write_proxy_port_metrics(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
     text.begin_family("Whether the proxy listens on the ServicePort.")
         .gauge("sidecar_proxy_listening")
-        .add_each(ports, |port| {
+        .add_sample_per_item(ports, |port| {
             u8::from(port.listen == ListenState::Listening)
         });
     text.begin_family("Open connections.")
         .gauge("sidecar_proxy_connections_open")
-        .add_each(ports, |port| port.connections_open);
+        .add_sample_per_item(ports, |port| port.connections_open);
     text.begin_family("Connections accepted.")
         .counter("sidecar_proxy_connections_total")
-        .add_each(ports, |port| port.connections_total);
+        .add_sample_per_item(ports, |port| port.connections_total);
     text.begin_family("Connections for which no endpoint was reachable.")
         .counter("sidecar_proxy_connections_unserved_total")
-        .add_each(ports, |port| port.connections_unserved);
+        .add_sample_per_item(ports, |port| port.connections_unserved);
     text.begin_family("Connections, requests and datagrams that a private service refused.")
         .counter("sidecar_proxy_refused_total")
-        .add_each(ports, |port| port.refused_total);
+        .add_sample_per_item(ports, |port| port.refused_total);
     text.begin_family("Failed connection attempts to endpoints.")
         .counter("sidecar_proxy_connect_failures_total")
-        .add_each(ports, |port| port.connect_failures);
+        .add_sample_per_item(ports, |port| port.connect_failures);
     text.begin_family("Bytes from clients to endpoints.")
         .counter("sidecar_proxy_to_endpoints_bytes_total")
-        .add_each(ports, |port| port.to_endpoints_bytes);
+        .add_sample_per_item(ports, |port| port.to_endpoints_bytes);
     text.begin_family("Bytes from endpoints to clients.")
         .counter("sidecar_proxy_to_clients_bytes_total")
-        .add_each(ports, |port| port.to_clients_bytes);
+        .add_sample_per_item(ports, |port| port.to_clients_bytes);
     text.begin_family("Client requests, in http and ws mode.")
         .counter("sidecar_proxy_requests_total")
-        .add_each(ports, |port| port.requests_total);
+        .add_sample_per_item(ports, |port| port.requests_total);
     text.begin_family("Retries of requests, at the same or another endpoint.")
         .counter("sidecar_proxy_retries_total")
-        .add_each(ports, |port| port.retries_total);
+        .add_sample_per_item(ports, |port| port.retries_total);
     let mut proxy_responses = text
         .begin_family(
             "Responses that the proxy generated because no endpoint responded, by status.",
@@ -143,27 +143,27 @@ fn write_proxy_port_metrics(ports: &[(String, &PortStatus)], text: &mut MetricsT
 fn write_endpoint_metrics(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     text.begin_family("Open connections; in http and ws mode, requests in flight.")
         .gauge("sidecar_proxy_endpoint_in_flight")
-        .add_each(endpoints, |endpoint| endpoint.connections_open);
+        .add_sample_per_item(endpoints, |endpoint| endpoint.connections_open);
     text.begin_family("Established connections to the endpoint.")
         .counter("sidecar_proxy_endpoint_connections_total")
-        .add_each(endpoints, |endpoint| endpoint.connections_total);
+        .add_sample_per_item(endpoints, |endpoint| endpoint.connections_total);
     text.begin_family("Failed connection attempts to the endpoint.")
         .counter("sidecar_proxy_endpoint_connect_failures_total")
-        .add_each(endpoints, |endpoint| endpoint.connect_failures);
+        .add_sample_per_item(endpoints, |endpoint| endpoint.connect_failures);
     let help = "Whether the endpoint is used only as a last resort, because recent connections \
                 to it failed.";
     text.begin_family(help)
         .gauge("sidecar_proxy_endpoint_avoided")
-        .add_each(endpoints, |endpoint| u8::from(endpoint.avoided));
+        .add_sample_per_item(endpoints, |endpoint| u8::from(endpoint.avoided));
     text.begin_family("Times that the endpoint became a last resort.")
         .counter("sidecar_proxy_endpoint_ejections_total")
-        .add_each(endpoints, |endpoint| endpoint.ejections);
+        .add_sample_per_item(endpoints, |endpoint| endpoint.ejections);
     text.begin_family("Bytes sent to the endpoint.")
         .counter("sidecar_proxy_endpoint_sent_bytes_total")
-        .add_each(endpoints, |endpoint| endpoint.sent_bytes);
+        .add_sample_per_item(endpoints, |endpoint| endpoint.sent_bytes);
     text.begin_family("Bytes received from the endpoint.")
         .counter("sidecar_proxy_endpoint_received_bytes_total")
-        .add_each(endpoints, |endpoint| endpoint.received_bytes);
+        .add_sample_per_item(endpoints, |endpoint| endpoint.received_bytes);
 }
 
 /// Writes the request metrics of the endpoints that are proxied in `http` or `ws` mode.
@@ -171,7 +171,7 @@ fn write_endpoint_request_metrics(endpoints: &[(String, &EndpointStatus)], text:
     let requests = endpoints.iter();
     let requests =
         requests.filter_map(|(labels, endpoint)| Some((labels, endpoint.requests.as_ref()?)));
-    let requests: Vec<(&String, &RequestStatus)> = requests.collect();
+    let requests: Vec<(&String, &EndpointRequestMetrics)> = requests.collect();
     let mut responses = text
         .begin_family("Requests, by class of the response status; failed if there was no response.")
         .counter("sidecar_proxy_endpoint_requests_total");

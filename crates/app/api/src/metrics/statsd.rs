@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use tokio::{
     net::UdpSocket,
     time::{Instant, MissedTickBehavior},
@@ -24,14 +24,14 @@ use net::resolver::Resolver;
 use sys::process::process_stats;
 
 /// Interval at which the metrics are sent to the statsd server.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const STATSD_SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the statsd server's name is resolved again. It is also resolved after any send
 /// error other than a refused connection.
 const SERVER_NAME_RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of consecutive reports without an error after which the statsd server counts as
 /// reachable. A single success proves nothing, because a UDP socket reports an error only on a
 /// later send.
-const SUCCESSES_UNTIL_REACHABLE: u32 = 3;
+const SEND_SUCCESSES_TO_COUNT_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 
@@ -58,16 +58,17 @@ pub async fn send_reports_forever(
         resolver,
         open: None,
         consecutive_successes: 0,
-        reporter: Reporter::default(),
+        reporter: ProblemReporter::default(),
     };
-    let mut ticks = tokio::time::interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
+    let mut ticks =
+        tokio::time::interval_at(Instant::now() + STATSD_SEND_INTERVAL, STATSD_SEND_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let newest = metrics.current_values();
         let packets = pack_datagrams(&statsd_lines(&last, &newest, &hostname));
         last = newest;
-        sender.send(&packets).await;
+        sender.send_and_track_reachability(&packets).await;
     }
 }
 
@@ -78,18 +79,18 @@ struct StatsdSender {
     open: Option<(UdpSocket, Instant)>,
     /// Number of consecutive reports without an error.
     consecutive_successes: u32,
-    reporter: Reporter,
+    reporter: ProblemReporter,
 }
 
 impl StatsdSender {
-    async fn send(&mut self, packets: &[Vec<u8>]) {
+    async fn send_and_track_reachability(&mut self, packets: &[Vec<u8>]) {
         let sent = self.try_send(packets).await;
         let receiver = format!("{}:{}", self.receiver.0, self.receiver.1);
         match sent {
             Ok(()) => {
                 self.consecutive_successes += 1;
-                if self.consecutive_successes >= SUCCESSES_UNTIL_REACHABLE {
-                    self.reporter.set(None);
+                if self.consecutive_successes >= SEND_SUCCESSES_TO_COUNT_REACHABLE {
+                    self.reporter.replace_problems(None);
                 }
             }
             Err(error) => {
@@ -100,9 +101,10 @@ impl StatsdSender {
                     self.open = None;
                 }
                 let what = format!("cannot send metrics to statsd at {receiver}");
-                let problem = Problem::warning("metrics", what).because(error);
-                self.reporter
-                    .set([problem.fix("start statsd, or correct SIDECAR_STATS_ADDR")]);
+                let problem = Problem::warning("metrics", what).with_cause(error);
+                self.reporter.replace_problems([
+                    problem.with_remedy("start statsd, or correct SIDECAR_STATS_ADDR")
+                ]);
             }
         }
     }
@@ -162,7 +164,10 @@ impl Metrics {
         let stats = self.gossip.stats();
         let node = &stats.node;
         let steps = &self.counters.timings;
-        let (announced, received) = (steps.announce.read(), steps.message.read());
+        let (announced, received) = (
+            steps.announce.count_and_total_micros(),
+            steps.message.count_and_total_micros(),
+        );
         let added = (announced.0 + received.0, announced.1 + received.1);
         let rounds = (node.gossip_rounds, stats.gossip_micros);
         let exchanges = (stats.exchanges_out, stats.exchange_micros);
@@ -196,15 +201,24 @@ impl Metrics {
             timers: vec![
                 ("services_state.AddServiceEntry", added),
                 ("services_state.BroadcastServices", announced),
-                ("services_state.BroadcastTombstones", steps.withdraw.read()),
-                ("services_state.SendServices", steps.send.read()),
+                (
+                    "services_state.BroadcastTombstones",
+                    steps.withdraw.count_and_total_micros(),
+                ),
+                (
+                    "services_state.SendServices",
+                    steps.send.count_and_total_micros(),
+                ),
                 (
                     "services_state.TombstoneOthersServices",
-                    steps.expire.read(),
+                    steps.expire.count_and_total_micros(),
                 ),
                 ("delegate.NotifyMsg", received),
                 ("delegate.GetBroadcasts", rounds),
-                ("delegate.MergeRemoteState", steps.merge.read()),
+                (
+                    "delegate.MergeRemoteState",
+                    steps.merge.count_and_total_micros(),
+                ),
                 ("memberlist.gossip", rounds),
                 ("memberlist.probeNode", (probes, node.probe_micros)),
                 ("memberlist.pushPullNode", exchanges),

@@ -25,13 +25,13 @@ impl memberlist::Delegate for NoState {
 }
 
 /// Returns the metrics of an agent whose gossip accepts only 127.0.0.1.
-async fn metrics(status: LocalStatus) -> (Metrics, impl Sized) {
+async fn metrics(status: ComponentStatusReceivers) -> (Metrics, impl Sized) {
     let mut config = memberlist::Config::lan("a", Ipv4Addr::LOCALHOST.into());
     config.bind = (Ipv4Addr::LOCALHOST, 0).into();
     config.allow_from = vec!["127.0.0.1".parse().unwrap()];
     let (gossip, events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
     let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(RoutingView::from_snapshot(
+        views_rx: watch::channel(Arc::new(CatalogWithRoutes::from_snapshot(
             outages::tests::cluster(&[]),
         )))
         .1,
@@ -87,7 +87,8 @@ async fn send(from: Ipv4Addr, to: SocketAddr, request: &[u8]) {
 #[tokio::test]
 async fn rejected_peer_requests_are_counted() {
     let (permitted, stranger) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2));
-    let (metrics, _events_rx) = metrics(LocalStatus::with_no_running_components()).await;
+    let (metrics, _events_rx) =
+        metrics(ComponentStatusReceivers::with_no_running_components()).await;
     let to = metrics.gossip.local_addr();
     let ping = StreamMessage::Ping(Ping {
         seq_no: 1,
@@ -110,7 +111,8 @@ async fn rejected_peer_requests_are_counted() {
 
 #[tokio::test]
 async fn source_metrics_follow_the_source_state() {
-    let (mut metrics, _events_rx) = metrics(LocalStatus::with_no_running_components()).await;
+    let (mut metrics, _events_rx) =
+        metrics(ComponentStatusReceivers::with_no_running_components()).await;
     for (state, up) in [("listing", 0), ("following", 1), ("unreachable", 0)] {
         metrics.status.sources_rx = sources(state);
         let scrape = metrics.render();

@@ -15,7 +15,7 @@ const SAMPLED_THREADS_MAX: usize = 1024;
 const STACKS_MAX: usize = 65_536;
 /// Lowest value in a call chain that is a context marker of the kernel (`PERF_CONTEXT_MAX`) and not
 /// an address.
-const CONTEXT_MARKER_MIN: u64 = u64::MAX - 4095;
+const PERF_CONTEXT_MARKER_MIN: u64 = u64::MAX - 4095;
 
 /// A call stack as addresses, innermost frame first.
 pub(super) type Stack = Vec<u64>;
@@ -84,7 +84,7 @@ impl StackSampler {
                 };
                 let chain = sample.callchain().unwrap_or_default().iter().copied();
                 let mut stack: Stack = chain
-                    .filter(|address| *address < CONTEXT_MARKER_MIN)
+                    .filter(|address| *address < PERF_CONTEXT_MARKER_MIN)
                     .collect();
                 if self.stacks.len() >= STACKS_MAX && !self.stacks.contains_key(&stack) {
                     stack = Stack::default();

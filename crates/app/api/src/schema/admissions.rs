@@ -4,13 +4,14 @@ use catalog::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{GuestState, HostKeyChangeProblem, InvitationState};
+use super::{GossipKeyChangeHostProblem, GuestState, InvitationState};
 
 /// The recent invitations and guests, and all expulsions, oldest first. Empty for an agent without
 /// a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Admissions {
+#[schemars(rename = "Admissions")]
+pub struct ClusterAccessRecords {
     pub invitations: Vec<Invitation>,
     pub expulsions: Vec<Expulsion>,
     pub guests: Vec<Guest>,
@@ -106,7 +107,7 @@ pub struct ExpelResponse {
     /// Hosts that are currently not members. They learn of the expulsion when they return.
     pub away: Vec<String>,
     /// The remaining hosts, which have not confirmed the expulsion.
-    pub unconfirmed: Vec<HostKeyChangeProblem>,
+    pub unconfirmed: Vec<GossipKeyChangeHostProblem>,
     /// Number of open invitations that were cancelled.
     pub cancelled_invitations: usize,
     /// Whether a guest was expelled rather than a host. The gossip key does not change for a guest.

@@ -10,8 +10,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AgentStatus, CheckStatus, ClusterStatus, DataPlaneName, GuestStatus, HostCounts,
-    InstanceCounts, SourceStatus, StandInDirectory, SubjectDiagnostics,
+    AgentStatus, CheckStatus, ClusterStatus, DataPlaneName, DiscoveredObjectDiagnostics,
+    GuestStatus, HostCounts, InstanceCounts, SourceStatus, StandInMountDirectory,
 };
 use crate::webhooks::ListenerStatus;
 
@@ -64,7 +64,7 @@ pub struct DataPlaneInfo {
     /// The directory through which stand-ins (containers that forward to a service on other hosts)
     /// reach the proxy. Missing for an agent without a state directory.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stand_ins: Option<StandInDirectory>,
+    pub stand_ins: Option<StandInMountDirectory>,
 }
 
 /// Status of each component of an agent, such as discovery, health checks and webhooks.
@@ -80,7 +80,7 @@ pub struct LocalStatusResponse {
     /// Current problems, failures first.
     pub problems: Vec<Problem>,
     pub sources: BTreeMap<String, SourceStatus>,
-    pub remarks: Vec<SubjectDiagnostics>,
+    pub remarks: Vec<DiscoveredObjectDiagnostics>,
     /// Health checks, by ID of the instance.
     pub checks: BTreeMap<String, CheckStatus>,
     /// Webhooks, by name.
@@ -130,14 +130,16 @@ pub struct Setting {
 
 /// Permissions of the client that made the request.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct Permissions {
-    pub commands: CommandAccess,
+#[schemars(rename = "Permissions")]
+pub struct ClientPermissions {
+    pub commands: ClientWriteAccess,
 }
 
 /// Condition under which the agent accepts commands, such as a drain, from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum CommandAccess {
+#[schemars(rename = "CommandAccess")]
+pub enum ClientWriteAccess {
     /// Commands are always accepted, because the client is on the agent's host.
     Allowed,
     /// Commands are accepted only with an API token.

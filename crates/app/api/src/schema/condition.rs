@@ -15,7 +15,7 @@ use super::{InstanceCounts, ServiceCondition, ServiceState, ServiceSummary};
 
 /// The cluster-wide state against which each service's condition is evaluated.
 #[derive(Debug)]
-pub(crate) struct ConditionContext<'a> {
+pub(crate) struct ServiceConditionInputs<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) homes: &'a Homes,
     /// The services, as (project, service) pairs, that a running container of the same project may
@@ -27,12 +27,12 @@ pub(crate) struct ConditionContext<'a> {
     called: BTreeSet<(&'a str, &'a str)>,
 }
 
-impl<'a> ConditionContext<'a> {
+impl<'a> ServiceConditionInputs<'a> {
     pub(crate) fn new(snapshot: &'a Snapshot, homes: &'a Homes) -> Self {
         let mut called = BTreeSet::new();
         for record in snapshot.services().filter(|record| !record.is_tombstone()) {
-            if let Some(project) = record.project() {
-                for service in record.tags.project_services() {
+            if let Some(project) = record.compose_project_name() {
+                for service in record.tags.compose_service_names() {
                     called.insert((project, service));
                 }
             }
@@ -46,7 +46,7 @@ impl<'a> ConditionContext<'a> {
 
     /// Whether a running container of the same project may call this instance's service, even if
     /// the instance itself is removed.
-    fn has_callers(&self, record: &Service) -> bool {
+    fn has_potential_callers_in_project(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         // Ignore ports that refuse connections: a background worker inherits the exposed ports of
         // its image without listening on them.
@@ -60,7 +60,7 @@ impl ServiceCondition {
     /// cluster's traffic statistics show failing calls to the service.
     pub(crate) fn from_instances(
         instances: &[&Arc<Service>],
-        context: &ConditionContext<'_>,
+        context: &ServiceConditionInputs<'_>,
         has_failing_calls: bool,
     ) -> Self {
         // Tell labelled containers from unlabelled ones: without Sidecar labels, a container's
@@ -70,16 +70,18 @@ impl ServiceCondition {
             record.name != record.image || ports.any(|port| port.service_port > 0)
         };
         let usable = instances.iter().copied();
-        let usable = usable.filter(|record| !context.homes.excludes_from_routing(record));
+        let usable = usable.filter(|record| !context.homes.is_data_instance_away_from_home(record));
         let counts = InstanceCounts::from_instances(context.snapshot, usable);
-        let is_called =
-            has_failing_calls || instances.iter().any(|record| context.has_callers(record));
+        let is_called = has_failing_calls
+            || instances
+                .iter()
+                .any(|record| context.has_potential_callers_in_project(record));
         Self::from_counts(counts, instances.iter().any(is_labelled), is_called)
     }
 
     fn from_counts(counts: InstanceCounts, is_labelled: bool, is_called: bool) -> Self {
         let should_run = is_labelled || counts.unhealthy > 0;
-        match counts.state() {
+        match counts.service_state() {
             ServiceState::Up if should_run && counts.unhealthy + counts.down > 0 => Self::Degraded,
             ServiceState::Up => Self::Up,
             ServiceState::Down if should_run => Self::Down,

@@ -62,7 +62,7 @@ pub struct HelloEvent {
 /// The event that tells a client that it has missed changes.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Reset")]
-pub struct ResetEvent {
+pub struct MissedChangesEvent {
     /// ID of the change after which the stream continues.
     pub last: String,
 }
@@ -108,7 +108,8 @@ pub struct ServicePortTraffic {
 
 /// Events of all hosts.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct History {
+#[schemars(rename = "History")]
+pub struct ClusterEventHistory {
     pub since: Timestamp,
     /// Agents that responded.
     pub hosts: Vec<String>,

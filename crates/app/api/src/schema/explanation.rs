@@ -1,6 +1,6 @@
 //! The response of `/api/v2/explain`.
 
-use problem::Finding;
+use problem::DiagnosticStep;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -26,5 +26,5 @@ pub struct ExplanationSection {
     pub title: String,
     pub routed: bool,
     /// The steps of the explanation, in order from the container to the client.
-    pub steps: Vec<Finding>,
+    pub steps: Vec<DiagnosticStep>,
 }

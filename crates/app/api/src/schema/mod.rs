@@ -22,11 +22,11 @@ pub use cluster_state::status::{
     BlockedUdpPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus,
     UnreachableInstance, UnreachablePeer,
 };
-pub use discovery::{SourceStatus, SubjectDiagnostics};
+pub use discovery::{DiscoveredObjectDiagnostics, SourceStatus};
 pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;
-pub use proxy::calls::CallUnit;
-pub use sys::json::encode_text as encode;
+pub use proxy::calls::CallCountUnit;
+pub use sys::json::encode_to_string as encode;
 pub use traffic::{
     CallerKind, CallerTraffic, HostTrafficCoverage, InstanceTraffic, ServiceTraffic,
     TrafficSummary, VersionTraffic,
@@ -36,7 +36,7 @@ pub use self::{
     admissions::*, agent::*, events::*, explanation::*, hosts::*, problems::*, routing::*,
     services::*,
 };
-pub(crate) use self::{condition::ConditionContext, summary::instances_by_service};
+pub(crate) use self::{condition::ServiceConditionInputs, summary::instances_by_service};
 
 /// Encodes a response as indented JSON, for endpoints that people also read.
 pub(crate) fn to_pretty_json(document: &impl serde::Serialize) -> String {

@@ -87,11 +87,11 @@ impl InstanceCounts {
             Status::Draining => &mut self.draining,
             Status::Tombstone => &mut self.tombstone,
         } += 1;
-        self.down += u64::from(snapshot.is_lost_with_dead_host(instance));
+        self.down += u64::from(snapshot.is_tombstoned_by_host_death(instance));
     }
 
     /// Returns the state of a service with these instances.
-    pub fn state(self) -> ServiceState {
+    pub fn service_state(self) -> ServiceState {
         if self.alive > 0 {
             ServiceState::Up
         } else if self.unhealthy + self.unknown + self.draining + self.down > 0 {
@@ -103,7 +103,7 @@ impl InstanceCounts {
 
     /// Whether there were instances, and all of them are removed.
     pub fn are_all_removed(self) -> bool {
-        self.tombstone > 0 && self.state() == ServiceState::Removed
+        self.tombstone > 0 && self.service_state() == ServiceState::Removed
     }
 
     /// Returns the counts as table cells. The count `down` has no column of its own, because a new

@@ -8,7 +8,9 @@ use std::{
 use catalog::{Protocol, Service, Snapshot};
 use routes::Routes;
 
-use super::{ConditionContext, InstanceCounts, ServiceCondition, ServiceSummary, proxy_mode_of};
+use super::{
+    InstanceCounts, ServiceCondition, ServiceConditionInputs, ServiceSummary, proxy_mode_of,
+};
 
 impl ServiceSummary {
     /// Summarises a service. `instances` are all its instances, including removed ones and those of
@@ -17,7 +19,7 @@ impl ServiceSummary {
         name: &str,
         instances: &[&Arc<Service>],
         routes: &Routes,
-        context: &ConditionContext<'_>,
+        context: &ServiceConditionInputs<'_>,
     ) -> Self {
         let (snapshot, homes) = (context.snapshot, context.homes);
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
@@ -25,7 +27,7 @@ impl ServiceSummary {
         let down = || {
             instances
                 .iter()
-                .filter(|record| snapshot.is_lost_with_dead_host(record))
+                .filter(|record| snapshot.is_tombstoned_by_host_death(record))
         };
         let ports = existing()
             .chain(down())
@@ -61,14 +63,14 @@ impl ServiceSummary {
             )
         });
         let copies = existing().chain(down());
-        let second_copies = copies.filter(|record| homes.excludes_from_routing(record));
+        let second_copies = copies.filter(|record| homes.is_data_instance_away_from_home(record));
         let empty_home = homes
             .host_of(name)
             .filter(|home| existing().all(|record| record.hostname != *home));
         let tcp_hosts = routes.named.get(name).map(|service| &service.tcp_hosts);
         let mut summary = Self {
             name: name.to_owned(),
-            state: counts.state(),
+            state: counts.service_state(),
             condition: Some(ServiceCondition::from_instances(instances, context, false)),
             causes: Vec::new(),
             instances: counts,
@@ -89,7 +91,7 @@ impl ServiceSummary {
             },
             project: instances
                 .iter()
-                .find_map(|record| record.project())
+                .find_map(|record| record.compose_project_name())
                 .map(str::to_owned),
         };
         summary.causes = summary.outage_causes();

@@ -14,15 +14,15 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use catalog::{Change, Timestamp, json};
-use problem::{Problem, Reporter};
+use catalog::{CatalogInstanceChange, Timestamp, json};
+use problem::{Problem, ProblemReporter};
 use tracing::{info, warn};
 
 use super::{ListenerStatus, WebhookSettings, cookies::Cookies};
 use crate::local_state;
 use sys::{
     backoff::Backoff,
-    journal::{Cursor, Lagged},
+    journal::{Cursor, MissedEntryCount},
     log::repeated_failure::FailureStreak,
 };
 
@@ -46,7 +46,7 @@ pub(super) struct WebhookWorker {
     name: String,
     url: String,
     settings: Arc<WebhookSettings>,
-    changes: Cursor<Change>,
+    changes: Cursor<CatalogInstanceChange>,
     cookies: Cookies,
     status: ListenerStatus,
     /// The `LastChanged` time of the last catalog state that was sent, whether or not the listener
@@ -104,14 +104,14 @@ impl WebhookWorker {
         while let Some(next) = self.changes.next().await {
             match next {
                 Ok(change) => self.deliver_with_retries(change).await,
-                Err(Lagged(missed)) => self.record_missed_changes(missed),
+                Err(MissedEntryCount(missed)) => self.record_missed_changes(missed),
             }
         }
     }
 
-    async fn deliver_with_retries(&mut self, mut change: Change) {
+    async fn deliver_with_retries(&mut self, mut change: CatalogInstanceChange) {
         let (mut failures, mut backoff) = (0, RETRY_BACKOFF);
-        let mut reporter = Reporter::default();
+        let mut reporter = ProblemReporter::default();
         while let Err(error) = self.post_change(&change).await {
             failures += 1;
             self.status.failed += 1;
@@ -121,8 +121,8 @@ impl WebhookWorker {
                 let (name, url) = (&self.name, &self.status.url);
                 let what = format!("listener {name} does not accept events");
                 let remedy = format!("start the program at {url}, or correct the URL");
-                let problem = Problem::failed("listener", what).about(name);
-                reporter.set([problem.because(error).fix(remedy)]);
+                let problem = Problem::failed("listener", what).with_subject(name);
+                reporter.replace_problems([problem.with_cause(error).with_remedy(remedy)]);
             }
             let quick = RETRY_DELAYS.get(failures - 1).copied();
             tokio::time::sleep(quick.unwrap_or_else(|| backoff.next_delay())).await;
@@ -130,14 +130,14 @@ impl WebhookWorker {
                 change = self.take_newest_change().unwrap_or(change);
             }
         }
-        reporter.set(None);
+        reporter.replace_problems(None);
         self.status.delivered += 1;
         self.status.trouble = None;
         self.publish_status();
     }
 
     /// Consumes all pending changes and returns the newest one, which supersedes the others.
-    fn take_newest_change(&mut self) -> Option<Change> {
+    fn take_newest_change(&mut self) -> Option<CatalogInstanceChange> {
         let mut newest = None;
         while let Some(next) = self.changes.try_next() {
             match next {
@@ -146,7 +146,7 @@ impl WebhookWorker {
                     self.status.merged += 1;
                     newest = Some(change);
                 }
-                Err(Lagged(missed)) => self.record_missed_changes(missed),
+                Err(MissedEntryCount(missed)) => self.record_missed_changes(missed),
             }
         }
         newest
@@ -164,7 +164,7 @@ impl WebhookWorker {
     }
 
     /// Sends one request; fails with the reason as text.
-    async fn post_change(&mut self, change: &Change) -> Result<(), String> {
+    async fn post_change(&mut self, change: &CatalogInstanceChange) -> Result<(), String> {
         let view = self.settings.views_rx.borrow().clone();
         let snapshot = match local_state::is_local_url(&self.url, &view.host) {
             true => Arc::new(local_state::snapshot_for_local_client(
@@ -173,7 +173,7 @@ impl WebhookWorker {
             )),
             false => view.catalog.clone(),
         };
-        let change = Change {
+        let change = CatalogInstanceChange {
             time: change.time.max(self.last_sent_timestamp.next_nanosecond()),
             ..change.clone()
         };

@@ -23,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::Change;
+use catalog::CatalogInstanceChange;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -33,7 +33,7 @@ use tracing::{info, warn};
 use self::delivery::WebhookWorker;
 use discovery::WebhookUrls;
 use net::http_client::{HttpClient, without_credentials};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::journal::SharedJournal;
 
 /// Maximum number of listeners, configured or discovered; further ones are ignored and logged.
@@ -74,9 +74,9 @@ pub struct WebhookSettings {
     /// The catalog writer's journal of changes. A change appears here only after the snapshot that
     /// contains it has been published. A listener that falls behind by more than the journal's
     /// capacity misses the oldest changes, but never the latest.
-    pub changes: SharedJournal<Change>,
+    pub changes: SharedJournal<CatalogInstanceChange>,
     /// The newest catalog state, which each request carries.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// HTTP client for the requests.
     pub client: HttpClient,
     /// Channel on which each webhook's status is published, by name.
@@ -119,7 +119,7 @@ impl WebhookDispatcher {
     ///
     /// A new listener receives nothing until the next change, because it is expected to fetch the
     /// initial state itself.
-    pub async fn track_discovered_listeners(
+    pub async fn sync_workers_on_listener_changes(
         mut self,
         mut listeners_rx: watch::Receiver<WebhookUrls>,
     ) {

@@ -11,7 +11,9 @@ use std::{
 
 use axum::http::{StatusCode, request::Parts};
 use bytes::Bytes;
-use catalog::{CatalogState, ExpiryPolicy, Now, RecordAuthor, Status, Timestamp};
+use catalog::{
+    CatalogState, RecordAuthor, RecordExpiryPolicy, Status, Timestamp, WallAndMonotonicTime,
+};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::*;
@@ -87,9 +89,9 @@ impl Receiver {
 /// The writer's side, and the dispatcher under test.
 struct Fixture {
     state: CatalogState,
-    now: Now,
-    changes: SharedJournal<Change>,
-    views_tx: watch::Sender<Arc<RoutingView>>,
+    now: WallAndMonotonicTime,
+    changes: SharedJournal<CatalogInstanceChange>,
+    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     listeners_tx: watch::Sender<WebhookUrls>,
     status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
     _task: AbortOnDropHandle<()>,
@@ -97,14 +99,14 @@ struct Fixture {
 
 impl Fixture {
     fn start(urls: Vec<String>) -> Self {
-        let now = Now {
+        let now = WallAndMonotonicTime {
             wall: "2026-02-03T09:15:27Z".parse().unwrap(),
             monotonic: std::time::Instant::now(),
         };
         let mut state = CatalogState::new("web-01", "lab");
-        state.mark_member_up("web-01", ExpiryPolicy::Membership, now);
+        state.mark_member_up("web-01", RecordExpiryPolicy::Membership, now);
         let changes = SharedJournal::new(sys::journal::Journal::new(256));
-        let view = RoutingView::from_snapshot(state.snapshot().clone());
+        let view = CatalogWithRoutes::from_snapshot(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
         let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let status_tx = watch::Sender::<BTreeMap<String, ListenerStatus>>::default();
@@ -117,7 +119,7 @@ impl Fixture {
             status_tx: status_tx.clone(),
         };
         let dispatcher = WebhookDispatcher::start(settings);
-        let task = tokio::spawn(dispatcher.track_discovered_listeners(listeners_rx));
+        let task = tokio::spawn(dispatcher.sync_workers_on_listener_changes(listeners_rx));
         Self {
             state,
             now,
@@ -152,7 +154,9 @@ impl Fixture {
         let catalog::MergeOutcome::New(Some(change)) = applied else {
             panic!("{applied:?}")
         };
-        let view = Arc::new(RoutingView::from_snapshot(self.state.snapshot().clone()));
+        let view = Arc::new(CatalogWithRoutes::from_snapshot(
+            self.state.snapshot().clone(),
+        ));
         self.views_tx.send_replace(view);
         self.changes.send_modify(|journal| journal.push(change));
     }

@@ -3,7 +3,7 @@
 
 use std::{io, marker::PhantomData, time::Duration};
 
-use config::environment;
+use config::read_unquoted_env_vars;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use net::{
     api_beacon,
@@ -12,7 +12,7 @@ use net::{
     pem, percent_encoded,
     resolver::Resolver,
 };
-use problem::{Error, Exit, Problem, ProblemCode};
+use problem::{CommandExitCode, Error, Problem, ProblemCode};
 use rustls::pki_types::CertificateDer;
 use serde::de::DeserializeOwned;
 use sys::files::user_file;
@@ -50,14 +50,14 @@ enum Method {
 
 /// An agent's raw JSON response, which is expected to deserialise as `T`.
 #[derive(Debug)]
-pub(crate) struct JsonResponse<T> {
+pub(crate) struct RawJsonResponse<T> {
     /// The JSON as received, including keys that this version does not know.
     pub(crate) text: String,
     url: String,
     content: PhantomData<T>,
 }
 
-impl<T: DeserializeOwned> JsonResponse<T> {
+impl<T: DeserializeOwned> RawJsonResponse<T> {
     /// Deserialises the response.
     pub(crate) fn deserialize(&self) -> Result<T, Error> {
         self.deserialize_as()
@@ -70,8 +70,8 @@ impl<T: DeserializeOwned> JsonResponse<T> {
                 "agent",
                 format!("unexpected response from {}", self.url),
             )
-            .because(error)
-            .fix(
+            .with_cause(error)
+            .with_remedy(
                 "check that this address is a sidecar agent with the same version as this command",
             );
             problem.into()
@@ -82,9 +82,10 @@ impl<T: DeserializeOwned> JsonResponse<T> {
 impl AgentClient {
     /// Returns the client for the agent that the flags or the environment of this process select.
     pub(crate) fn from_connection(connection: &ConnectionFlags) -> Result<Self, Error> {
-        Self::new(
-            connection.select_endpoint(&environment(), &api_beacon::published_api_addresses())?,
-        )
+        Self::new(connection.select_endpoint(
+            &read_unquoted_env_vars(),
+            &api_beacon::published_api_addresses(),
+        )?)
     }
 
     pub(crate) fn new(endpoint: AgentEndpoint) -> Result<Self, Error> {
@@ -124,7 +125,7 @@ impl AgentClient {
     }
 
     /// Sends a GET request.
-    pub(super) async fn get<T>(&self, path: &str) -> Result<JsonResponse<T>, Error> {
+    pub(super) async fn get<T>(&self, path: &str) -> Result<RawJsonResponse<T>, Error> {
         Ok(self.json_response(
             path,
             self.request_text(path, Method::Get, Duration::ZERO).await?,
@@ -136,7 +137,7 @@ impl AgentClient {
         &self,
         path: &str,
         extra_timeout: Duration,
-    ) -> Result<JsonResponse<T>, Error> {
+    ) -> Result<RawJsonResponse<T>, Error> {
         Ok(self.json_response(
             path,
             self.request_text(path, Method::Get, extra_timeout).await?,
@@ -149,7 +150,7 @@ impl AgentClient {
         &self,
         path: &str,
         extra_timeout: Duration,
-    ) -> Result<JsonResponse<T>, Error> {
+    ) -> Result<RawJsonResponse<T>, Error> {
         self.post(path, None, extra_timeout).await
     }
 
@@ -159,7 +160,7 @@ impl AgentClient {
         path: &str,
         json: Option<String>,
         extra_timeout: Duration,
-    ) -> Result<JsonResponse<T>, Error> {
+    ) -> Result<RawJsonResponse<T>, Error> {
         Ok(self.json_response(
             path,
             self.request_text(path, Method::Post(json), extra_timeout)
@@ -167,8 +168,8 @@ impl AgentClient {
         ))
     }
 
-    fn json_response<T>(&self, path: &str, text: String) -> JsonResponse<T> {
-        JsonResponse {
+    fn json_response<T>(&self, path: &str, text: String) -> RawJsonResponse<T> {
+        RawJsonResponse {
             text,
             url: self.endpoint.url(path),
             content: PhantomData,
@@ -225,21 +226,21 @@ impl AgentClient {
             // command (409).
             (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
             (404 | 409, Some(reason)) => {
-                Problem::failed("agent", endpoint.to_string()).because(reason)
+                Problem::failed("agent", endpoint.to_string()).with_cause(reason)
             }
-            (404 | 409, None) => self.unexpected_response(path, "no such path").fix(
+            (404 | 409, None) => self.unexpected_response(path, "no such path").with_remedy(
                 "check that this address is a sidecar agent with the same version as this command",
             ),
             (401 | 403 | 421, reason) => {
                 let what = format!("the agent at {endpoint} rejects the request");
                 let reason = reason.unwrap_or_else(|| format!("status {status}"));
-                let mut problem = Problem::failed("agent", what).because(reason);
+                let mut problem = Problem::failed("agent", what).with_cause(reason);
                 if status == 403 && endpoint.token.is_none() && !endpoint.is_this_host() {
-                    problem = problem.fix(
+                    problem = problem.with_remedy(
                         "pass the token with --token-file or SIDECAR_API_TOKEN, or run the command on that host",
                     );
                 }
-                return Err(Error::new(Exit::Refused, problem));
+                return Err(Error::new(CommandExitCode::Refused, problem));
             }
             (_, reason) => {
                 let reason = reason.as_deref().unwrap_or("no reason given");
@@ -268,7 +269,7 @@ impl AgentClient {
     fn unexpected_response(&self, path: &str, reason: &str) -> Problem {
         let (endpoint, path) = (&self.endpoint, path.split('?').next().unwrap_or(path));
         let what = format!("the agent at {endpoint} cannot answer {path}");
-        Problem::failed("agent", what).because(reason)
+        Problem::failed("agent", what).with_cause(reason)
     }
 
     /// Returns the error for an agent that cannot be reached. It names the address, the cause and a
@@ -321,7 +322,10 @@ impl AgentClient {
         };
         let problem = Problem::failed("agent", format!("cannot reach the agent at {endpoint}"))
             .with_code(ProblemCode::AgentUnreachable);
-        Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
+        Error::new(
+            CommandExitCode::Unreachable,
+            problem.with_cause(cause).with_remedy(remedy),
+        )
     }
 }
 
@@ -396,7 +400,7 @@ mod tests {
             scripted::start_mock_agent(ResponseScript::always_raw("220 mail.example ESMTP\r\n"))
                 .await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
-        assert_eq!(failure.exit, Exit::Unreachable);
+        assert_eq!(failure.exit, CommandExitCode::Unreachable);
         assert!(
             failure
                 .to_string()
@@ -405,7 +409,7 @@ mod tests {
         // No process listens on this port.
         agent.endpoint.address.port = 1;
         let failure = agent.get::<()>("/x").await.unwrap_err();
-        assert_eq!(failure.exit, Exit::Unreachable);
+        assert_eq!(failure.exit, CommandExitCode::Unreachable);
         assert_eq!(
             failure.to_string(),
             "cannot reach the agent at 127.0.0.1:1: connection refused; start the \
@@ -460,10 +464,14 @@ mod tests {
         let pinned = TrustedCertificates::Certificate(file.path().into());
         for (trust, certificate, expected) in [
             (&authorities, root, Ok("{}")),
-            (&authorities, other, Err(Exit::Unreachable)),
-            (&TrustedCertificates::System, root, Err(Exit::Unreachable)),
+            (&authorities, other, Err(CommandExitCode::Unreachable)),
+            (
+                &TrustedCertificates::System,
+                root,
+                Err(CommandExitCode::Unreachable),
+            ),
             (&pinned, leaf, Ok("{}")),
-            (&pinned, root, Err(Exit::Unreachable)),
+            (&pinned, root, Err(CommandExitCode::Unreachable)),
         ] {
             let pem = data_encoding::BASE64.encode(certificate);
             let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");

@@ -5,8 +5,8 @@
 use std::{fmt, time::Duration};
 
 use api::schema::{
-    DrainResponse, ExpelResponse, ForgetHostResponse, Guest, HomeChangeResponse, HostDrainResponse,
-    Invitation, JoinResponse, KeyChangeResponse, encode,
+    DrainResponse, ExpelResponse, ForgetHostResponse, GossipKeyChangeResponse, Guest,
+    HomeChangeResponse, HostDrainResponse, Invitation, JoinResponse, encode,
 };
 use catalog::HomeReason;
 use keys::store::command_proof::KeyCommandProof;
@@ -15,8 +15,8 @@ use problem::Error;
 use sys::text::values::format_duration;
 
 use super::{
-    agent::{AgentClient, JsonResponse, with_query},
-    queries::HOMES_EXTRA_TIMEOUT,
+    agent::{AgentClient, RawJsonResponse, with_query},
+    queries::HOME_LOOKUP_EXTRA_TIMEOUT,
 };
 
 /// Extra response time for a host drain: the agent saves the drain to disk, and counts the open
@@ -62,7 +62,7 @@ impl AgentClient {
         id: &str,
         action: DrainAction,
         times: DrainTimeouts,
-    ) -> Result<JsonResponse<DrainResponse>, Error> {
+    ) -> Result<RawJsonResponse<DrainResponse>, Error> {
         let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
         let [timeout, wait, idle] =
             [times.timeout, times.wait, times.idle].map(|time| time.map(format_duration));
@@ -83,7 +83,7 @@ impl AgentClient {
         timeout: Option<Duration>,
         wait: Duration,
         is_forced: bool,
-    ) -> Result<JsonResponse<HostDrainResponse>, Error> {
+    ) -> Result<RawJsonResponse<HostDrainResponse>, Error> {
         let extra_timeout = wait + HOST_DRAIN_EXTRA_TIMEOUT;
         let (timeout, wait) = (timeout.map(format_duration), format_duration(wait));
         let query = [
@@ -98,7 +98,7 @@ impl AgentClient {
     pub(crate) async fn forget_host(
         &self,
         host: &str,
-    ) -> Result<JsonResponse<ForgetHostResponse>, Error> {
+    ) -> Result<RawJsonResponse<ForgetHostResponse>, Error> {
         let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
         self.post_without_body(&path, FORGET_HOST_EXTRA_TIMEOUT)
             .await
@@ -112,7 +112,7 @@ impl AgentClient {
         host: &str,
         reason: HomeReason,
         is_forced: bool,
-    ) -> Result<JsonResponse<HomeChangeResponse>, Error> {
+    ) -> Result<RawJsonResponse<HomeChangeResponse>, Error> {
         let path = format!("/api/v2/homes/{}", percent_encoded(service));
         let reason = encode(&reason);
         let query = [
@@ -120,16 +120,17 @@ impl AgentClient {
             ("reason", Some(reason.trim_matches('"'))),
             ("force", is_forced.then_some("true")),
         ];
-        self.post_without_body(&with_query(&path, &query), HOMES_EXTRA_TIMEOUT)
+        self.post_without_body(&with_query(&path, &query), HOME_LOOKUP_EXTRA_TIMEOUT)
             .await
     }
 
     pub(crate) async fn forget_home(
         &self,
         service: &str,
-    ) -> Result<JsonResponse<HomeChangeResponse>, Error> {
+    ) -> Result<RawJsonResponse<HomeChangeResponse>, Error> {
         let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
-        self.post_without_body(&path, HOMES_EXTRA_TIMEOUT).await
+        self.post_without_body(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
+            .await
     }
 
     pub(crate) async fn join_cluster(
@@ -166,7 +167,7 @@ impl AgentClient {
         &self,
         host: &str,
         proof: Option<KeyCommandProof>,
-    ) -> Result<JsonResponse<ExpelResponse>, Error> {
+    ) -> Result<RawJsonResponse<ExpelResponse>, Error> {
         let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
         let path = path_with_proof_parameter(&path, proof.as_ref());
         self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
@@ -175,12 +176,12 @@ impl AgentClient {
 
     /// Changes the gossip keys. `change` is the name of a `join-token` flag; `without` lists hosts
     /// not to wait for.
-    pub(crate) async fn change_keys(
+    pub(crate) async fn change_gossip_keys(
         &self,
         change: &str,
         without: &[String],
         proof: Option<KeyCommandProof>,
-    ) -> Result<KeyChangeResponse, Error> {
+    ) -> Result<GossipKeyChangeResponse, Error> {
         let mut path =
             path_with_proof_parameter(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
         for host in without {

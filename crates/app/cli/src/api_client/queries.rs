@@ -1,5 +1,5 @@
 //! The API operations that read from an agent. If a command may print the raw response as JSON, the
-//! operation returns a [`JsonResponse`].
+//! operation returns a [`RawJsonResponse`].
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -9,17 +9,18 @@ use std::{
 #[cfg(target_os = "linux")]
 use api::schema::DockerDaemonIdentity;
 use api::schema::{
-    Admissions, BuiltinProxyStats, ClusterProblems, Explanation, HealthCheckFailures, History,
-    Homes, Hosts, Instance, InstanceDetail, InstanceStatus, Instances, LocalStatusResponse,
-    NameLookupResponse, Overview, ProjectDataInventories, Routes, Services, Settings,
-    TrafficSummary, WaitResponse,
+    BuiltinProxyStats, ClusterAccessRecords, ClusterEventHistory, ClusterProblems, Explanation,
+    HealthCheckFailures, Homes, Hosts, Instance, InstanceDetail, InstanceStatus,
+    InstanceWaitResponse, Instances, LocalStatusResponse, Overview,
+    ProjectContainersAndVolumesByHost, Routes, ServiceOrContainerLookupResponse, Services,
+    Settings, TrafficSummary,
 };
 use net::percent_encoded;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use serde::{Deserialize, de::DeserializeOwned};
 use sys::text::values::format_duration;
 
-use super::agent::{AgentClient, JsonResponse, with_query};
+use super::agent::{AgentClient, RawJsonResponse, with_query};
 
 /// Extra time for the agent to probe its proxy process.
 const PROXY_PROBE_EXTRA_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,7 +31,7 @@ const EXPLAIN_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
 /// agent queries all hosts and waits for any that do not respond.
 const TRAFFIC_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra timeout for the agent to ask all other hosts where the data of stateful services is.
-pub(super) const HOMES_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const HOME_LOOKUP_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of unhealthy instances whose check failure is fetched.
 const CHECK_FAILURES_FETCHED_MAX: usize = 8;
 
@@ -79,7 +80,7 @@ impl AgentClient {
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
     pub(crate) async fn fetch_cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
-        deserialize_if_supported(
+        deserialize_if_endpoint_exists(
             self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
                 .await,
         )
@@ -104,13 +105,15 @@ impl AgentClient {
         Ok(bind_ip)
     }
 
-    pub(crate) async fn fetch_admissions(&self) -> Result<Admissions, Error> {
+    pub(crate) async fn fetch_invites_guests_and_expulsions(
+        &self,
+    ) -> Result<ClusterAccessRecords, Error> {
         self.get("/api/v2/admissions").await?.deserialize()
     }
 
     /// Returns the reason why the agent does not have the keys of its cluster.
     pub(crate) async fn missing_cluster_keys_reason(&self) -> Result<Option<String>, Error> {
-        let admissions: Admissions = self
+        let admissions: ClusterAccessRecords = self
             .get("/api/v2/admissions?lists=false")
             .await?
             .deserialize()?;
@@ -121,7 +124,7 @@ impl AgentClient {
         self.fetch_hosts_response().await?.deserialize()
     }
 
-    pub(crate) async fn fetch_hosts_response(&self) -> Result<JsonResponse<Hosts>, Error> {
+    pub(crate) async fn fetch_hosts_response(&self) -> Result<RawJsonResponse<Hosts>, Error> {
         self.get("/api/v2/hosts").await
     }
 
@@ -129,7 +132,7 @@ impl AgentClient {
         self.fetch_services_response().await?.deserialize()
     }
 
-    pub(crate) async fn fetch_services_response(&self) -> Result<JsonResponse<Services>, Error> {
+    pub(crate) async fn fetch_services_response(&self) -> Result<RawJsonResponse<Services>, Error> {
         self.get("/api/v2/services").await
     }
 
@@ -142,7 +145,7 @@ impl AgentClient {
     pub(crate) async fn fetch_filtered_instances(
         &self,
         filter: InstanceFilter<'_>,
-    ) -> Result<JsonResponse<Instances>, Error> {
+    ) -> Result<RawJsonResponse<Instances>, Error> {
         let query = [
             ("service", filter.service),
             ("host", filter.host),
@@ -179,7 +182,10 @@ impl AgentClient {
     }
 
     /// Looks up a name as a service and as a container on the agent's host.
-    pub(crate) async fn look_up_name(&self, name: &str) -> Result<NameLookupResponse, Error> {
+    pub(crate) async fn look_up_name(
+        &self,
+        name: &str,
+    ) -> Result<ServiceOrContainerLookupResponse, Error> {
         let path = format!("/api/v2/names/{}", encode_path_segment(name));
         self.get(&path).await?.deserialize()
     }
@@ -198,7 +204,7 @@ impl AgentClient {
         selector: &str,
         condition: WaitCondition<'_>,
         timeout: Duration,
-    ) -> Result<JsonResponse<WaitResponse>, Error> {
+    ) -> Result<RawJsonResponse<InstanceWaitResponse>, Error> {
         let path = format!("/api/v2/wait/{}", percent_encoded(selector));
         let (time, count) = (
             format_duration(timeout),
@@ -218,7 +224,7 @@ impl AgentClient {
         &self,
         since: Duration,
         service: Option<&str>,
-    ) -> Result<JsonResponse<History>, Error> {
+    ) -> Result<RawJsonResponse<ClusterEventHistory>, Error> {
         let since = format_duration(since);
         let query = [("since", Some(&*since)), ("service", service)];
         self.get(&with_query("/api/v2/history", &query)).await
@@ -238,7 +244,7 @@ impl AgentClient {
         &self,
         window: &str,
         service: Option<&str>,
-    ) -> Result<JsonResponse<TrafficSummary>, Error> {
+    ) -> Result<RawJsonResponse<TrafficSummary>, Error> {
         let query = [("window", Some(window)), ("service", service)];
         let path = with_query("/api/v2/traffic", &query);
         self.get_with_extra_time(&path, TRAFFIC_EXTRA_TIMEOUT).await
@@ -258,7 +264,10 @@ impl AgentClient {
     /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
     pub(crate) async fn fetch_homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
-        deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
+        deserialize_if_endpoint_exists(
+            self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
+                .await,
+        )
     }
 
     /// Fetches from each host the list of a project's containers and data. Returns `None` if the
@@ -266,24 +275,27 @@ impl AgentClient {
     pub(crate) async fn fetch_project_inventories(
         &self,
         project: &str,
-    ) -> Result<Option<ProjectDataInventories>, Error> {
+    ) -> Result<Option<ProjectContainersAndVolumesByHost>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
-        deserialize_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
+        deserialize_if_endpoint_exists(
+            self.get_with_extra_time(&path, HOME_LOOKUP_EXTRA_TIMEOUT)
+                .await,
+        )
     }
 }
 
 /// Returns the URL at which an agent sends its whole catalog after each change, in the format of Go
 /// Sidecar.
-pub fn watch_url(address: SocketAddr) -> String {
+pub fn legacy_catalog_watch_url(address: SocketAddr) -> String {
     format!("http://{address}/api/watch?by_service=false")
 }
 
 /// Deserialises a response. Returns `None` if the agent is too old to have the requested endpoint.
-fn deserialize_if_supported<T: DeserializeOwned>(
-    response: Result<JsonResponse<T>, Error>,
+fn deserialize_if_endpoint_exists<T: DeserializeOwned>(
+    response: Result<RawJsonResponse<T>, Error>,
 ) -> Result<Option<T>, Error> {
     match response {
-        Err(failure) if failure.exit == Exit::No => Ok(None),
+        Err(failure) if failure.exit == CommandExitCode::No => Ok(None),
         document => document?.deserialize().map(Some),
     }
 }

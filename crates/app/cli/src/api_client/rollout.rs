@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{
-    DeployLockResponse, DrainResponse, Instance, RecordDeployResult, TrafficHoldState,
-    WaitResponse, encode,
+    DeployLockResponse, DrainResponse, Instance, InstanceWaitResponse, NewInstanceTrafficHoldState,
+    RecordDeployResult, encode,
 };
 use catalog::Status;
 use compose::deploy::effects::{self, HealthCheckResult, InstanceCallStats};
@@ -23,7 +23,7 @@ use crate::api_client::{
 const DEPLOY_LOCK_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Extra timeout for a deploy status request. The agent first queries Docker, and then asks all
 /// hosts for their traffic statistics.
-const DOCKER_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
+const DEPLOY_STATUS_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AgentClient {
     pub(crate) async fn record_deploy_event(
@@ -32,13 +32,13 @@ impl AgentClient {
         event: &DeployEvent,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}/events", percent_encoded(project));
-        self.post::<RecordDeployResult>(&path, Some(encode(event)), DOCKER_EXTRA_TIMEOUT)
+        self.post::<RecordDeployResult>(&path, Some(encode(event)), DEPLOY_STATUS_EXTRA_TIMEOUT)
             .await
             .map(drop)
     }
 
     /// Records a finished deploy and its commit: the only deploy report that a 0.6.0 agent accepts.
-    pub(crate) async fn record_legacy_deploy(
+    pub(crate) async fn record_deploy_with_v0_6_api(
         &self,
         project: &str,
         commit: Option<&str>,
@@ -46,7 +46,7 @@ impl AgentClient {
         let path = format!("/api/v2/deploys/{}", percent_encoded(project));
         self.post_without_body::<RecordDeployResult>(
             &with_query(&path, &[("commit", commit)]),
-            DOCKER_EXTRA_TIMEOUT,
+            DEPLOY_STATUS_EXTRA_TIMEOUT,
         )
         .await
         .map(drop)
@@ -62,7 +62,7 @@ impl AgentClient {
             percent_encoded(project)
         );
         Ok(self
-            .get_with_extra_time::<DeployStatus>(&path, DOCKER_EXTRA_TIMEOUT)
+            .get_with_extra_time::<DeployStatus>(&path, DEPLOY_STATUS_EXTRA_TIMEOUT)
             .await?
             .deserialize()?
             .services)
@@ -148,7 +148,11 @@ impl effects::AgentApi for RolloutAgent<'_> {
         Ok(())
     }
 
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error> {
+    async fn wait_until_routed(
+        &self,
+        id: &str,
+        timeout: Duration,
+    ) -> Result<InstanceWaitResponse, Error> {
         self.api
             .wait_for_instances(id, WaitCondition::default(), timeout)
             .await?
@@ -163,7 +167,7 @@ impl effects::AgentApi for RolloutAgent<'_> {
         let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
         let path = with_query(&path, &[("except", Some(&except.join(",")))]);
         self.api
-            .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
+            .post_without_body::<NewInstanceTrafficHoldState>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }
@@ -171,7 +175,7 @@ impl effects::AgentApi for RolloutAgent<'_> {
     async fn resume_routing_to_service(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
         self.api
-            .post_without_body::<TrafficHoldState>(&path, Duration::ZERO)
+            .post_without_body::<NewInstanceTrafficHoldState>(&path, Duration::ZERO)
             .await?;
         Ok(())
     }

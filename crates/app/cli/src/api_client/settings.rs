@@ -9,7 +9,7 @@ use std::{
 use api::schema::{self, Setting};
 use config::{
     AgentFlags, Config, ConfigError, ConfigPurpose, FlagValues, HIDDEN_SECRET_PLACEHOLDER,
-    UserDirectories, environment, print, user_directories,
+    UserDirectories, print, read_unquoted_env_vars, user_directories,
     variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting_name},
 };
 use keys::key_file::GossipKeySource;
@@ -63,7 +63,7 @@ impl AgentSettings {
         // Building the configuration needs the name of the agent's host, which the API does not
         // report. Use the agent's node name instead, since that defaults to the host name.
         let hostname = self.value_of("SIDECAR_NODE_NAME").unwrap_or_default();
-        let mut config = Config::resolve_for(
+        let mut config = Config::resolve_for_purpose(
             ConfigPurpose::Keyless,
             &FlagValues::new(),
             &variables,
@@ -103,7 +103,7 @@ impl AgentSettings {
 
     /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal
     /// if both are set.
-    pub(crate) fn differing_settings(&self, own: &Config) -> Vec<&Setting> {
+    pub(crate) fn settings_differing_from(&self, own: &Config) -> Vec<&Setting> {
         let differs = |setting: &&Setting| {
             own.setting(&setting.name).is_some_and(|own| {
                 let both_set = !own.value.is_empty() && setting.value == HIDDEN_SECRET_PLACEHOLDER;
@@ -135,7 +135,7 @@ impl LocalAgentSettings {
     /// it is too old to publish its settings.
     pub(crate) async fn find() -> Option<Self> {
         let agents = api_beacon::published_api_addresses();
-        let mut variables = environment();
+        let mut variables = read_unquoted_env_vars();
         variables.remove("SIDECAR_ADDR");
         // This process's configuration may be meant for an agent that is yet to start, with another
         // API address. So prefer the address of the only running agent.
@@ -164,16 +164,16 @@ impl LocalAgentSettings {
         let port = port.and_then(|port| port.parse().ok());
         match config {
             Ok(config) if port == Some(config.gossip_bind.port()) => Ok(config),
-            _ => flags.resolve(),
+            _ => flags.resolve_config(),
         }
     }
 
-    pub(crate) fn compare(&self, config: &Config) -> SettingsComparison {
+    pub(crate) fn compare_with_config(&self, config: &Config) -> SettingsComparison {
         SettingsComparison {
             agent: self.address.clone(),
             differing: self
                 .settings
-                .differing_settings(config)
+                .settings_differing_from(config)
                 .into_iter()
                 .cloned()
                 .collect(),
@@ -232,7 +232,10 @@ pub(crate) mod tests {
         assert_eq!(restored.node_name, "web-01");
         assert!(restored.gossip_security.is_private);
         assert_eq!(restored.seeds, [], "the shell's setting does not count");
-        assert_eq!(restored.discovery, config::Discovery::Chosen(Vec::new()));
+        assert_eq!(
+            restored.discovery,
+            config::DiscoverySourceSelection::Chosen(Vec::new())
+        );
         assert_eq!(restored.proxy.name(), "haproxy");
         assert_eq!(restored.bind_ip.to_string(), "10.0.0.9");
         assert!(restored.static_file.is_absolute());
@@ -247,7 +250,7 @@ pub(crate) mod tests {
             ("HAPROXY_RELOAD_COMMAND", "reload --password s3cret"),
         ]);
         let names = |own: &Config| {
-            let differing = published.differing_settings(own).into_iter();
+            let differing = published.settings_differing_from(own).into_iter();
             Vec::from_iter(differing.map(|setting| setting.name.clone()))
         };
         let same = config_from_variables(&[
@@ -259,7 +262,7 @@ pub(crate) mod tests {
         let bare = config_from_variables(&[]);
         let all = "SIDECAR_SEEDS SIDECAR_API_TOKEN SIDECAR_PROXY HAPROXY_RELOAD_COMMAND";
         assert_eq!(names(&bare).join(" "), all);
-        let listed = format!("{:?}", published.differing_settings(&bare));
+        let listed = format!("{:?}", published.settings_differing_from(&bare));
         for secret in ["0123456789abcdef", "s3cret"] {
             assert!(!listed.contains(secret), "{listed}");
         }

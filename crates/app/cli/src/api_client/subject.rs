@@ -5,7 +5,7 @@
 //! If a service and a container have the same name, the service is selected. If that container
 //! belongs to another service, a message tells the user its ID.
 
-use api::schema::{AgentHostContainer, NameLookupResponse};
+use api::schema::{AgentHostContainer, ServiceOrContainerLookupResponse};
 use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 
 use super::agent::AgentClient;
@@ -17,15 +17,18 @@ pub(crate) const CONTAINER_NAME_SCOPE_HINT: &str =
 
 /// A command-line argument, with the service and container that it names.
 #[derive(Debug)]
-pub(crate) struct ResolvedArgument<'a> {
+pub(crate) struct ResolvedServiceOrContainerArg<'a> {
     argument: &'a str,
-    named: NameLookupResponse,
+    named: ServiceOrContainerLookupResponse,
 }
 
-impl<'a> ResolvedArgument<'a> {
+impl<'a> ResolvedServiceOrContainerArg<'a> {
     /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
     /// looked up.
-    pub(crate) async fn resolve_and_warn(agent: &AgentClient, argument: &'a str) -> Self {
+    pub(crate) async fn resolve_and_warn_if_ambiguous(
+        agent: &AgentClient,
+        argument: &'a str,
+    ) -> Self {
         let subject = Self::resolve_silently(agent, argument).await;
         if let Some(notice) = subject.ambiguity_notice() {
             print_to_stderr(&notice);
@@ -33,9 +36,9 @@ impl<'a> ResolvedArgument<'a> {
         subject
     }
 
-    /// Like [`Self::resolve_and_warn`], but prints no message.
+    /// Like [`Self::resolve_and_warn_if_ambiguous`], but prints no message.
     pub(crate) async fn resolve_silently(agent: &AgentClient, argument: &'a str) -> Self {
-        let mut named = NameLookupResponse::default();
+        let mut named = ServiceOrContainerLookupResponse::default();
         if !is_container_id(argument) && argument.parse::<u16>().is_err() {
             // Ignore errors. An older agent cannot look up containers at all, and any other failure
             // will recur in the command's main request, which reports it.
@@ -63,14 +66,14 @@ impl<'a> ResolvedArgument<'a> {
 
     /// Returns the removed container that had the argument as its name. Returns `None` if the
     /// argument selects a service.
-    pub(crate) fn removed_container(&self) -> Option<&AgentHostContainer> {
+    pub(crate) fn removed_container_with_name(&self) -> Option<&AgentHostContainer> {
         let removed = self.named.removed.as_ref();
         removed.filter(|container| self.named.instances == 0 && container.service != self.argument)
     }
 
     /// Returns whether the argument is a name, not a container ID, and no service or container has
     /// that name yet.
-    pub(crate) fn is_unknown_name(&self) -> bool {
+    pub(crate) fn matches_no_service_or_container(&self) -> bool {
         !is_container_id(self.argument)
             && self.named.instances == 0
             && self.container_with_name().is_none()
@@ -78,7 +81,7 @@ impl<'a> ResolvedArgument<'a> {
 
     /// Returns the text by which the API selects the instances: a service name, an instance ID, or
     /// an ID prefix.
-    pub(crate) fn api_selector(&self) -> &str {
+    pub(crate) fn instance_selector_for_api(&self) -> &str {
         match self.selected_container() {
             Some(container) => &container.id,
             None if is_container_id(self.argument) => short_id(self.argument),
@@ -89,15 +92,15 @@ impl<'a> ResolvedArgument<'a> {
     /// Returns the container ID that the argument selects, if any. The container need not be
     /// announced as an instance.
     pub(crate) fn container_id(&self) -> Option<&str> {
-        Some(self.api_selector()).filter(|selector| is_container_id(selector))
+        Some(self.instance_selector_for_api()).filter(|selector| is_container_id(selector))
     }
 
-    /// Like [`Self::api_selector`], but if the container is not announced as an instance, returns
-    /// its name instead of its ID.
+    /// Like [`Self::instance_selector_for_api`], but if the container is not announced as an
+    /// instance, returns its name instead of its ID.
     pub(crate) fn selector_or_container_name(&self) -> &str {
         match self.selected_container() {
             Some(AgentHostContainer { status: None, .. }) => self.argument,
-            _ => self.api_selector(),
+            _ => self.instance_selector_for_api(),
         }
     }
 
@@ -143,16 +146,19 @@ mod tests {
                 service: service.to_owned(),
                 status: None,
             });
-            let named = NameLookupResponse {
+            let named = ServiceOrContainerLookupResponse {
                 instances,
                 container,
-                ..NameLookupResponse::default()
+                ..ServiceOrContainerLookupResponse::default()
             };
-            let subject = ResolvedArgument {
+            let subject = ResolvedServiceOrContainerArg {
                 argument: "web",
                 named,
             };
-            let outcome = (subject.api_selector(), subject.ambiguity_notice().is_some());
+            let outcome = (
+                subject.instance_selector_for_api(),
+                subject.ambiguity_notice().is_some(),
+            );
             assert_eq!(outcome, (selector, is_ambiguous), "{subject:?}");
         }
     }

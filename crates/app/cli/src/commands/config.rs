@@ -5,7 +5,7 @@ use config::{
     AgentFlags, Config, ConfigError, invalid_config_error,
     print::{self, INVALID_CONFIG_MESSAGE, indent_lines},
 };
-use problem::{Finding, FindingStatus};
+use problem::{DiagnosticStep, FindingStatus};
 use sys::text::pluralize;
 
 use crate::{
@@ -23,15 +23,15 @@ pub async fn print_config(
     json: bool,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let packaged = SystemdService::find(flags, false).await;
+    let packaged = SystemdService::inspect_if_installed(flags, false).await;
     let findings = packaged
         .as_ref()
-        .map(|packaged| packaged.findings("config"))
+        .map(|packaged| packaged.unit_and_settings_findings("config"))
         .unwrap_or_default();
     // If this user may not read the systemd service's settings file, show the shell's settings,
     // with a finding that says so.
     let service =
-        packaged.filter(|service| service.uses_service_settings() && service.settings.is_ok());
+        packaged.filter(|service| service.overrides_shell_settings() && service.settings.is_ok());
     let has_failed = findings
         .iter()
         .any(|finding| finding.state == FindingStatus::Failed);
@@ -42,13 +42,14 @@ pub async fn print_config(
         // cluster.
         Some(service) if has_failed => service.resolve_config().and(Err(Vec::new())),
         Some(service) => service.resolve_config(),
-        None => agent
-            .as_ref()
-            .map_or_else(|| flags.resolve(), |agent| agent.resolve_config(flags)),
+        None => agent.as_ref().map_or_else(
+            || flags.resolve_config(),
+            |agent| agent.resolve_config(flags),
+        ),
     };
-    let outcome = outcome.and_then(require_reachable_address);
+    let outcome = outcome.and_then(require_reachable_advertised_address);
     let running = agent.zip(outcome.as_ref().ok());
-    let running = running.map(|(agent, config)| agent.compare(config));
+    let running = running.map(|(agent, config)| agent.compare_with_config(config));
     let failure = match (&outcome, &service) {
         (Ok(_), _) => None,
         (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!(
@@ -69,7 +70,7 @@ pub async fn print_config(
             &findings,
         ));
     } else if let Ok(config) = &outcome {
-        let mut lines = config.display_lines();
+        let mut lines = config.settings_listing_lines();
         lines.extend(
             config
                 .warnings
@@ -94,15 +95,15 @@ pub async fn print_config(
     }
 }
 
-fn require_reachable_address(config: Config) -> Result<Config, Vec<ConfigError>> {
-    match config.unreachable_address_error() {
+fn require_reachable_advertised_address(config: Config) -> Result<Config, Vec<ConfigError>> {
+    match config.loopback_advertise_ip_error() {
         Some(error) => Err(vec![error]),
         None => Ok(config),
     }
 }
 
 /// Formats findings as the continuation lines of an error message.
-fn format_findings(findings: &[Finding]) -> String {
+fn format_findings(findings: &[DiagnosticStep]) -> String {
     let output = Output::stderr();
     indent_lines(
         findings

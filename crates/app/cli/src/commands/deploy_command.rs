@@ -5,14 +5,14 @@ use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 #[cfg(target_os = "linux")]
 use multi_host::session;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 #[cfg(target_os = "linux")]
 use super::compose;
 #[cfg(target_os = "linux")]
 use super::deploy;
 #[cfg(target_os = "linux")]
-use super::local_host::CONSOLE;
+use super::local_host::STDERR_CONSOLE;
 use super::up;
 #[cfg(target_os = "linux")]
 use crate::api_client::address::ConnectionFlags;
@@ -38,7 +38,7 @@ pub enum DeployCommand {
     /// Run a part of a deploy for such a session.
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
-    DeployPart(deploy::StageOptions),
+    DeployPart(deploy::RemoteDeployStageOptions),
     /// Write a Compose override to run some services on this host.
     #[cfg(target_os = "linux")]
     Compose(Box<compose::Options>),
@@ -52,7 +52,10 @@ impl DeployCommand {
     ///
     /// # Errors
     /// If the command fails.
-    pub fn run<'a>(&'a self, output: &'a mut Output) -> LocalBoxFuture<'a, Result<Exit, Error>> {
+    pub fn run<'a>(
+        &'a self,
+        output: &'a mut Output,
+    ) -> LocalBoxFuture<'a, Result<CommandExitCode, Error>> {
         // Boxed, so that the calling crate does not compile the commands' futures a second time.
         Box::pin(async move {
             match self {
@@ -67,10 +70,10 @@ impl DeployCommand {
                 Self::Exec(options) => up::containers::exec(options),
                 #[cfg(target_os = "linux")]
                 Self::Session { opening } => {
-                    session::run(opening, ConnectionFlags::default(), CONSOLE).await
+                    session::run(opening, ConnectionFlags::default(), STDERR_CONSOLE).await
                 }
                 #[cfg(target_os = "linux")]
-                Self::DeployPart(options) => deploy::run_stage(options).await,
+                Self::DeployPart(options) => deploy::run_remote_deploy_stage(options).await,
             }
         })
     }

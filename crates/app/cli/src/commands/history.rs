@@ -6,10 +6,10 @@ use api::schema::{InstanceStatus, Services, encode};
 use catalog::Status;
 use clap::Args;
 use history::{
-    EventKind, HostState, RosterAction,
+    AdmissionChange, EventKind, HostState,
     merge::{ClusterEvent, EventPropagation},
 };
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 use super::{drain::parse_positive_duration, projects};
 use crate::{
@@ -37,7 +37,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let document = agent
         .fetch_history(options.since, options.service.as_deref())
@@ -83,9 +83,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
                 "no service or project named {word:?} has an event in this \
                  period; check the name, or use a longer --since"
             ));
-            Ok(Exit::No)
+            Ok(CommandExitCode::No)
         }
-        None => Ok(Exit::Ok),
+        None => Ok(CommandExitCode::Ok),
     }
 }
 
@@ -157,11 +157,11 @@ fn describe_event(incident: &EventKind, output: &Output) -> String {
         },
         EventKind::Home { .. } => "home changed",
         EventKind::Roster { action, .. } => match action {
-            RosterAction::Invited => "invitation made",
-            RosterAction::Admitted => "host admitted",
-            RosterAction::Expelled => "host expelled",
-            RosterAction::GuestInvited => "guest invited",
-            RosterAction::GuestExpelled => "guest expelled",
+            AdmissionChange::Invited => "invitation made",
+            AdmissionChange::Admitted => "host admitted",
+            AdmissionChange::Expelled => "host expelled",
+            AdmissionChange::GuestInvited => "guest invited",
+            AdmissionChange::GuestExpelled => "guest expelled",
         },
         EventKind::Instance {
             previous, status, ..

@@ -4,7 +4,7 @@ use api::schema::{Home, HomeChangeResponse, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
 use cluster_state::data_homes::homes_unsupported_problem;
-use problem::{Error, Exit, shell_quote};
+use problem::{CommandExitCode, Error, shell_quote};
 
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient},
@@ -37,7 +37,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let Some(mut known) = agent.fetch_homes(false).await? else {
         return Err(Error::msg(
@@ -66,8 +66,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         false => output.write_lines(&home_change_lines(&change, &all.instances))?,
     }
     Ok(match change.unconfirmed.is_empty() {
-        true => Exit::Ok,
-        false => Exit::Unconfirmed,
+        true => CommandExitCode::Ok,
+        false => CommandExitCode::Unconfirmed,
     })
 }
 
@@ -93,17 +93,17 @@ async fn print_homes(
     instances: &[Instance],
     options: &Options,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     if options.json {
         output.write_json(&encode(known))?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     if known.homes.is_empty() {
         print_to_stderr(
             "no service has a home: the host with a stateful service's data \
              is recorded at its first deploy",
         );
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let overview = agent.fetch_overview().await?;
     let mut table = Table::new([
@@ -143,7 +143,7 @@ async fn print_homes(
     if !known.older_agents.is_empty() {
         print_to_stderr(&homes_unsupported_problem(&known.older_agents).to_string());
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Whether the instance belongs to a stateless Compose service, which gets traffic on any host.
@@ -172,7 +172,7 @@ fn running_instances<'a>(
     service: &'a str,
 ) -> impl Iterator<Item = &'a Instance> {
     let all = instances.iter();
-    all.filter(move |instance| instance.name == service && !instance.is_gone())
+    all.filter(move |instance| instance.name == service && !instance.is_tombstone())
 }
 
 fn runs_on(instances: &[Instance], service: &str, host: &str) -> bool {

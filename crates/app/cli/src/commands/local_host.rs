@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use api::schema::{
-    DockerDaemonIdentity, HomeChangeResponse, Homes, HostState, Instance, ProjectDataInventories,
-    StandInDirectory, WaitResponse,
+    DockerDaemonIdentity, HomeChangeResponse, Homes, HostState, Instance, InstanceWaitResponse,
+    ProjectContainersAndVolumesByHost, StandInMountDirectory,
 };
 use catalog::{HomeReason, Status};
 use cluster_state::data_homes::homes_unsupported_problem;
@@ -52,7 +52,7 @@ const AGENT_RESTART_RETRY: RetryPolicy = RetryPolicy {
 /// How long the agents keep the events of their history.
 const HISTORY_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) const CONSOLE: Console = Console {
+pub(super) const STDERR_CONSOLE: Console = Console {
     problem: finding::print_problem_to_stderr,
     line: |line| print_to_stderr(&escape_log_line_for_terminal(line)),
 };
@@ -67,7 +67,7 @@ impl ClusterClient for ConnectionFlags {
     async fn fetch_cluster_facts(
         &self,
         probes_homes: bool,
-    ) -> Result<(ClusterFacts, StandInDirectory), Error> {
+    ) -> Result<(ClusterFacts, StandInMountDirectory), Error> {
         let agent = AgentClient::from_connection(self)?;
         let overview = agent.fetch_overview().await?;
         let Some(directory) = overview.proxy.stand_ins else {
@@ -76,17 +76,19 @@ impl ClusterClient for ConnectionFlags {
                     "guest",
                     "`sidecar connect` cannot route the traffic of Compose projects",
                 )
-                .because(
+                .with_cause(
                     "its state directory is not writable, or is in use by another `sidecar \
                      connect`",
                 )
-                .fix("restart `sidecar connect` with another SIDECAR_STATE_DIR"),
+                .with_remedy("restart `sidecar connect` with another SIDECAR_STATE_DIR"),
                 None => Problem::failed(
                     "agent",
                     "the sidecar agent cannot route the traffic of Compose projects",
                 )
-                .because("it has no state directory, or is older than this command")
-                .fix("restart the agent with this version and a writable SIDECAR_STATE_DIR"),
+                .with_cause("it has no state directory, or is older than this command")
+                .with_remedy(
+                    "restart the agent with this version and a writable SIDECAR_STATE_DIR",
+                ),
             };
             return Err(problem.into());
         };
@@ -110,16 +112,16 @@ impl ClusterClient for ConnectionFlags {
             is_guest: overview.guest.is_some(),
             status: overview.status,
             instances: all.instances,
-            inventories: ProjectDataInventories::default(),
+            inventories: ProjectContainersAndVolumesByHost::default(),
             homes,
         };
         Ok((cluster, directory))
     }
 
-    async fn fetch_service_inventories(
+    async fn fetch_project_data_inventories(
         &self,
         project: &str,
-    ) -> Result<ProjectDataInventories, Error> {
+    ) -> Result<ProjectContainersAndVolumesByHost, Error> {
         let inventories = AgentClient::from_connection(self)?
             .fetch_project_inventories(project)
             .await?;
@@ -235,7 +237,11 @@ impl MemberAgent for ConnectionFlags {
         }
     }
 
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error> {
+    async fn wait_until_routed(
+        &self,
+        id: &str,
+        timeout: Duration,
+    ) -> Result<InstanceWaitResponse, Error> {
         let agent = AgentClient::from_connection(self)?;
         agent
             .wait_for_instances(id, WaitCondition::default(), timeout)
@@ -274,10 +280,10 @@ impl MemberAgent for ConnectionFlags {
         .await;
     }
 
-    async fn report_commit(&self, project: &str, commit: Option<&str>) {
+    async fn report_deployed_git_commit(&self, project: &str, commit: Option<&str>) {
         let _ = async {
             AgentClient::from_connection(self)?
-                .record_legacy_deploy(project, commit)
+                .record_deploy_with_v0_6_api(project, commit)
                 .await
         }
         .await;

@@ -3,13 +3,14 @@
 use std::slice::from_ref;
 
 use api::schema::{
-    Admissions, ForgetHostResponse, GuestState, Host, HostState, InstanceCounts, InvitationState,
+    ClusterAccessRecords, ForgetHostResponse, GuestState, Host, HostState, InstanceCounts,
+    InvitationState,
 };
 use clap::Args;
 use keys::trust::truncate_to_seconds;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
-use super::traffic::FailingTraffic;
+use super::traffic::RecentCallFailures;
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, staleness},
     terminal::{
@@ -32,7 +33,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     if let Some(host) = &options.forget {
         return forget_dead_host(&agent, host, options, output).await;
@@ -43,26 +44,32 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // timestamps.
     let overview = agent.fetch_overview().await?;
     if options.json {
-        output.write_json(&staleness::mark_if_stale(&document.text, &overview))?;
-        staleness::warn_if_stale(&overview);
-        return Ok(Exit::Ok);
+        output.write_json(&staleness::mark_json_if_catalog_stale(
+            &document.text,
+            &overview,
+        ))?;
+        staleness::warn_if_catalog_stale(&overview);
+        return Ok(CommandExitCode::Ok);
     }
-    let failing = FailingTraffic::fetch_with_short_timeout(&agent).await;
+    let failing = RecentCallFailures::fetch_with_short_timeout(&agent).await;
     // Older agents lack this endpoint.
-    let admissions = agent.fetch_admissions().await.unwrap_or_default();
+    let admissions = agent
+        .fetch_invites_guests_and_expulsions()
+        .await
+        .unwrap_or_default();
     // List an expelled host only in the table of expulsions.
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
     hosts
         .hosts
         .retain(|host| host.state != HostState::Left || !is_expelled(&host.name));
     output.write_table(&hosts_table(&hosts.hosts, &overview.now, &failing))?;
-    for table in admission_tables(&admissions) {
+    for table in guest_invite_and_expulsion_tables(&admissions) {
         output.write_unwrapped("\n")?;
         output.write_table(&table)?;
     }
     failing.warn_if_stats_missing();
-    staleness::warn_if_stale(&overview);
-    Ok(Exit::Ok)
+    staleness::warn_if_catalog_stale(&overview);
+    Ok(CommandExitCode::Ok)
 }
 
 async fn forget_dead_host(
@@ -70,12 +77,12 @@ async fn forget_dead_host(
     host: &str,
     options: &Options,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let document = agent.forget_host(host).await?;
     let ForgetHostResponse { name, unconfirmed } = document.deserialize()?;
     if options.json {
         output.write_json(&document.text)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let mut lines = vec![format!(
         "{name} and its instances are forgotten; it is a member again if it returns, unless it was expelled"
@@ -87,7 +94,7 @@ async fn forget_dead_host(
         ));
     }
     output.write_lines(&lines)?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Formats the time since the last contact with a host.
@@ -104,7 +111,7 @@ fn last_heard_text(host: &Host, now: &str) -> String {
 
 /// Returns a host's cell in the TROUBLE column. The cell shows the number of the host's instances
 /// that are down. If there are none, it names the services whose calls fail on that host.
-fn trouble_column_cell(host: &Host, failing: &FailingTraffic) -> String {
+fn down_or_failing_services_cell(host: &Host, failing: &RecentCallFailures) -> String {
     match host.instances.down {
         0 => failing
             .describe_host_failures(&host.name)
@@ -129,8 +136,12 @@ fn version_cell(host: &Host, all: &[Host]) -> String {
     format!("{number}+{commit}")
 }
 
-fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
-    let problem_cells = Vec::from_iter(hosts.iter().map(|host| trouble_column_cell(host, failing)));
+fn hosts_table(hosts: &[Host], now: &str, failing: &RecentCallFailures) -> Table {
+    let problem_cells = Vec::from_iter(
+        hosts
+            .iter()
+            .map(|host| down_or_failing_services_cell(host, failing)),
+    );
     // Show the optional columns only if some host has a value for them. In most clusters, no host
     // does.
     let has_problems = problem_cells.iter().any(|problem| !problem.is_empty());
@@ -168,7 +179,7 @@ fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
 
 /// Returns one table each for the guests, the open invitations and the expulsions, omitting empty
 /// ones.
-fn admission_tables(admissions: &Admissions) -> Vec<Table> {
+fn guest_invite_and_expulsion_tables(admissions: &ClusterAccessRecords) -> Vec<Table> {
     let mut guests = Table::new(["GUEST", "UNTIL", "SERVICES", "BY", "FINGERPRINT"]);
     for guest in admissions
         .guests
@@ -265,7 +276,7 @@ mod tests {
             json: false,
         };
         let mut output = Output::in_memory();
-        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
+        assert_eq!(run(&options, &mut output).await, Ok(CommandExitCode::Ok));
         expect![[r#"
             HOST           STATE    KIND        ADDRESS   HEARD    ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  VERSION  TROUBLE
             web-01         alive    sidecar     10.0.0.1  itself   2      1          0        0         3     0.4.0    -
@@ -275,7 +286,7 @@ mod tests {
         "#]].assert_eq(&output.buffered_text());
         let mut output = Output::in_memory();
         options.json = true;
-        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
+        assert_eq!(run(&options, &mut output).await, Ok(CommandExitCode::Ok));
         assert_eq!(output.buffered_text().trim_end(), HOSTS);
     }
 }

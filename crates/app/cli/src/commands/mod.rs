@@ -38,7 +38,7 @@ use ::config::AgentFlags;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 pub use preview::preview_lines;
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 
 use self::keys::{expel, invite, join, join_token};
 pub use self::{
@@ -93,11 +93,13 @@ pub enum ClientCommand {
 }
 
 /// Runs a long-lived command until Ctrl-C.
-async fn run_until_ctrl_c(task: impl Future<Output = Result<Exit, Error>>) -> Result<Exit, Error> {
+async fn run_until_ctrl_c(
+    task: impl Future<Output = Result<CommandExitCode, Error>>,
+) -> Result<CommandExitCode, Error> {
     tokio::select! {
         outcome = task => outcome,
         interrupted = tokio::signal::ctrl_c() => match interrupted {
-            Ok(()) => Ok(Exit::Ok),
+            Ok(()) => Ok(CommandExitCode::Ok),
             Err(error) => Err(Error::msg(format!("cannot install signal handlers: {error}"))),
         }
     }
@@ -115,14 +117,14 @@ pub fn run<'a>(
     root_command: fn() -> clap::Command,
     advice: fn() -> Option<Problem>,
     output: &'a mut Output,
-) -> LocalBoxFuture<'a, Result<Exit, Error>> {
+) -> LocalBoxFuture<'a, Result<CommandExitCode, Error>> {
     // Boxed, so that the calling crate does not compile the commands' futures a second time.
     Box::pin(async move {
         let outcome = dispatch(command, agent, root_command, advice, output).await;
         outcome.map_err(|error| match error.exit {
-            Exit::Unreachable => {
-                advice().map_or(error, |problem| Error::new(Exit::Unreachable, problem))
-            }
+            CommandExitCode::Unreachable => advice().map_or(error, |problem| {
+                Error::new(CommandExitCode::Unreachable, problem)
+            }),
             _ => error,
         })
     })
@@ -134,7 +136,7 @@ async fn dispatch(
     root_command: fn() -> clap::Command,
     advice: fn() -> Option<Problem>,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     match command {
         ClientCommand::Status(options) => status::run(options, output).await,
         ClientCommand::Members(options) => members::run(options, output).await,

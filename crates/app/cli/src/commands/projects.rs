@@ -97,7 +97,7 @@ pub(super) fn http_mode_hints(
             "mode",
             format!("HTTP errors of {listed} ({project}) are not measured"),
         )
-        .fix(format!(
+        .with_remedy(format!(
             "to measure them, set `http: true` in sidecar.yaml, or add `--http {argument}` to your deploy on {hosts}"
         ))
     });

@@ -20,14 +20,17 @@ use crate::{
 pub(super) async fn warn_if_api_is_public(agent: &AgentClient) {
     let overview = agent.fetch_overview().await.ok();
     if let Some((overview, settings)) = overview.zip(AgentSettings::fetch(agent).await)
-        && let Some(problem) = public_api_warning(&overview, &settings)
+        && let Some(problem) = unauthenticated_public_api_warning(&overview, &settings)
     {
         print_to_stderr(&format!("warning: {problem}"));
     }
 }
 
 /// Returns a warning if this host's agent serves its API at a public address without a token.
-pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) -> Option<Problem> {
+pub(super) fn unauthenticated_public_api_warning(
+    overview: &Overview,
+    settings: &AgentSettings,
+) -> Option<Problem> {
     // Also check the agent's setting for read tokens, because an older agent does not report
     // `closed_to_public`.
     let token_reads = settings
@@ -51,8 +54,10 @@ pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) 
     let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port()));
     let what = format!("the API answers at the public address {public} without a token");
     let problem = Problem::warning("api", what)
-        .because("unless a firewall closes the port, anyone can list all services and hosts")
-        .fix("set SIDECAR_API_TOKEN and SIDECAR_API_TOKEN_READS=true, or restart the agent with");
+        .with_cause("unless a firewall closes the port, anyone can list all services and hosts")
+        .with_remedy(
+            "set SIDECAR_API_TOKEN and SIDECAR_API_TOKEN_READS=true, or restart the agent with",
+        );
     Some(problem.with_command(format!("SIDECAR_HTTP_BIND={loopback}")))
 }
 

@@ -13,7 +13,7 @@ const DURATION_FLAG_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of a deploy.
 #[derive(Debug, Args)]
-pub(super) struct ReleaseOptions {
+pub(super) struct DeployRolloutFlags {
     /// Print the steps, and change nothing.
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -40,18 +40,18 @@ pub(super) struct ReleaseOptions {
     #[arg(long, value_name = "DURATION", value_parser = |text: &str| parse_duration_up_to(DURATION_FLAG_MAX, text))]
     pub(super) timeout: Option<Duration>,
     /// Time that a new container must stay healthy; default: 5s, or its update_config.monitor.
-    #[arg(long, value_name = "DURATION", value_parser = parse_watch_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_traffic_watch_duration)]
     pub(super) watch: Option<Duration>,
 }
 
-fn parse_watch_duration(text: &str) -> Result<Duration, String> {
+fn parse_traffic_watch_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text) {
         Some(Duration::ZERO) => Ok(Duration::ZERO),
         _ => parse_duration_up_to(DURATION_FLAG_MAX, text),
     }
 }
 
-impl ReleaseOptions {
+impl DeployRolloutFlags {
     pub(super) fn to_deploy_options(&self) -> DeployOptions {
         DeployOptions {
             dry_run: self.dry_run,

@@ -7,16 +7,16 @@ use api::schema::{
     OutageCause, Overview, Port, ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
-use problem::{Error, Exit, ProblemCode, shell_quote};
+use problem::{CommandExitCode, Error, ProblemCode, shell_quote};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sys::text::suggest::similar_names;
 
-use super::{projects, traffic::FailingTraffic};
+use super::{projects, traffic::RecentCallFailures};
 use crate::{
     api_client::{
         address::ConnectionFlags,
-        agent::{AgentClient, JsonResponse},
+        agent::{AgentClient, RawJsonResponse},
         queries::InstanceFilter,
         staleness,
     },
@@ -82,8 +82,8 @@ impl StatusFilter {
     }
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    print_listing(
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
+    fetch_and_print_service_listing(
         &AgentClient::from_connection(&options.connection)?,
         options,
         output,
@@ -91,17 +91,17 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     .await
 }
 
-async fn print_listing(
+async fn fetch_and_print_service_listing(
     agent: &AgentClient,
     options: &Options,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     // Continue if the agent cannot provide the overview: the lists do not depend on it.
     let overview = agent
         .fetch_overview()
         .await
         .or_else(|failure| match failure.exit {
-            Exit::No => Ok(Overview::default()),
+            CommandExitCode::No => Ok(Overview::default()),
             _ => Err(failure),
         })?;
     let mut listing = ListingPrinter {
@@ -111,8 +111,8 @@ async fn print_listing(
         output,
     };
     let outcome = listing.print_services_or_instances().await;
-    staleness::warn_if_stale(&overview);
-    outcome.map(|()| Exit::Ok)
+    staleness::warn_if_catalog_stale(&overview);
+    outcome.map(|()| CommandExitCode::Ok)
 }
 
 struct ListingPrinter<'a> {
@@ -188,7 +188,9 @@ impl ListingPrinter<'_> {
             )?;
             return Ok(true);
         }
-        listed.retain(|instance| self.options.all || status.is_some() || !instance.is_removed());
+        listed.retain(|instance| {
+            self.options.all || status.is_some() || !instance.is_removed_by_live_host()
+        });
         if listed.is_empty() {
             self.print_gone_count(count)?;
             warn_down_services(
@@ -199,7 +201,7 @@ impl ListingPrinter<'_> {
         } else {
             let (mut failures, failing) = tokio::join!(
                 agent.fetch_check_failures(&listed),
-                FailingTraffic::fetch_with_short_timeout(agent)
+                RecentCallFailures::fetch_with_short_timeout(agent)
             );
             failures.extend(reasons_for_instances_off_home(agent, &listed).await?);
             let table = instances_table(
@@ -218,7 +220,7 @@ impl ListingPrinter<'_> {
     /// Prints the services in `names`, or all services if it is `None`.
     async fn print_services(
         &mut self,
-        document: &JsonResponse<Services>,
+        document: &RawJsonResponse<Services>,
         all: &[ServiceSummary],
         names: Option<&[&str]>,
     ) -> Result<(), Error> {
@@ -252,7 +254,7 @@ impl ListingPrinter<'_> {
             )
         };
         let (checks, failing) =
-            tokio::join!(checks, FailingTraffic::fetch_with_short_timeout(agent));
+            tokio::join!(checks, RecentCallFailures::fetch_with_short_timeout(agent));
         let down = failing.down_services(all);
         let count = listed.len();
         listed.retain(|service| {
@@ -271,7 +273,7 @@ impl ListingPrinter<'_> {
                 ));
             }
         }
-        warn_missing_services(agent, &listed).await;
+        warn_missing_project_services(agent, &listed).await;
         failing.warn_if_stats_missing();
         Ok(())
     }
@@ -285,7 +287,7 @@ impl ListingPrinter<'_> {
     /// a later version are preserved.
     fn print_filtered_json(
         &mut self,
-        document: &JsonResponse<impl DeserializeOwned>,
+        document: &RawJsonResponse<impl DeserializeOwned>,
         list: &str,
         wanted: &[bool],
     ) -> Result<(), Error> {
@@ -298,13 +300,13 @@ impl ListingPrinter<'_> {
             text = value.to_string();
         }
         self.output
-            .write_json(&staleness::mark_if_stale(&text, self.overview))
+            .write_json(&staleness::mark_json_if_catalog_stale(&text, self.overview))
     }
 }
 
 /// Warns about services that this host needs but that are missing from the table. Only the projects
 /// of the `listed` services are considered.
-async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
+async fn warn_missing_project_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
     }
@@ -335,7 +337,7 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
     for service in services.iter().filter(|service| service.is_down()) {
         let name = &service.name;
         if instances.iter().any(|instance| instance.name == *name) {
-            let causes = format_outage_causes(service, None, &FailingTraffic::default());
+            let causes = format_outage_causes(service, None, &RecentCallFailures::default());
             print_to_stderr(&format!(
                 "{name} is down: {causes}; run `sidecar explain {}`",
                 shell_quote(name)
@@ -433,7 +435,7 @@ fn services_table(
     services: &[&ServiceSummary],
     down: &[String],
     checks: &HashMap<String, String>,
-    failing: &FailingTraffic,
+    failing: &RecentCallFailures,
 ) -> Table {
     let headings = ["SERVICE"]
         .into_iter()
@@ -470,7 +472,7 @@ fn services_table(
 pub(super) fn format_outage_causes(
     service: &ServiceSummary,
     check: Option<&String>,
-    failing: &FailingTraffic,
+    failing: &RecentCallFailures,
 ) -> String {
     let has_healthy = service.instances.alive > 0;
     let check = check.map_or("its check fails", String::as_str);
@@ -496,7 +498,7 @@ fn instances_table(
     matching: &[&Instance],
     now: &str,
     failures: &HealthCheckFailures,
-    failing: &FailingTraffic,
+    failing: &RecentCallFailures,
     output: &Output,
 ) -> Table {
     let mut table = Table::new([

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use ::traffic::SUMMARY_WINDOWS;
-use api::schema::{CallUnit, ServiceTraffic, Services, TrafficSummary, encode};
+use api::schema::{CallCountUnit, ServiceTraffic, Services, TrafficSummary, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::text::pluralize;
 use tokio::time::{Instant, sleep_until};
 
@@ -14,7 +14,7 @@ use super::{
     services::unknown_name_hint,
     traffic::{
         self,
-        coverage::{self, ExtraStatsKind},
+        coverage::{self, LatencyOrCallerStats},
         format_percent,
     },
 };
@@ -79,16 +79,16 @@ struct TrafficSnapshot {
     unknown: Option<String>,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let name = options.name.as_deref();
     if options.json && name.is_none() {
         let document = agent.fetch_traffic_response(&options.window, None).await?;
         document.deserialize()?;
         output.write_json(&document.text)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let first = fetch_sample(&agent, &options.window, name).await?;
+    let first = fetch_traffic_snapshot(&agent, &options.window, name).await?;
     if let Some((name, remedy)) = name.zip(first.unknown.as_ref()) {
         return Err(Error::msg(format!(
             "no project or service has the name {name:?}; {remedy}"
@@ -104,10 +104,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             .iter()
             .for_each(|note| print_to_stderr(note));
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-async fn fetch_sample(
+async fn fetch_traffic_snapshot(
     agent: &AgentClient,
     window: &str,
     name: Option<&str>,
@@ -151,7 +151,7 @@ async fn sleep_then_fetch_sample(
     at: Instant,
 ) -> Result<TrafficSnapshot, Error> {
     sleep_until(at).await;
-    fetch_sample(agent, window, name).await
+    fetch_traffic_snapshot(agent, window, name).await
 }
 
 /// Returns the time at which the agent will have new statistics.
@@ -275,9 +275,9 @@ fn failure_and_missing_stats_notes(
             abbreviated_list(&waiting)
         ));
     }
-    notes.extend(coverage::coverage_gap_notes(
+    notes.extend(coverage::incomplete_host_stats_notes(
         summary,
-        ExtraStatsKind::Latency,
+        LatencyOrCallerStats::Latency,
     ));
     notes.extend_from_slice(hints);
     for (gap, names) in names_by_gap {
@@ -304,8 +304,8 @@ fn traffic_table(summary: &TrafficSummary, sort: SortColumn) -> Table {
     ]);
     for service in services {
         let rate = match service.unit {
-            CallUnit::Requests => " req/s",
-            CallUnit::Connections => " conn/s",
+            CallCountUnit::Requests => " req/s",
+            CallCountUnit::Connections => " conn/s",
         };
         let cell = |value: Option<f64>, unit| value.map(|value| format_number(value) + unit);
         let mut errors = format_percent(service.error_share);
@@ -364,7 +364,10 @@ mod tests {
         let (agent, _heads_rx) =
             scripted::start_mock_agent(script.with_v2_response("services", &services)).await;
         assert_eq!(
-            fetch_sample(&agent, "1m", None).await.unwrap().down,
+            fetch_traffic_snapshot(&agent, "1m", None)
+                .await
+                .unwrap()
+                .down,
             expected
         );
     }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use api::schema::{Instance, Services, WaitInstanceState, WaitOutcome, WaitResponse};
+use api::schema::{AwaitedInstanceState, Instance, InstanceWaitResponse, Services, WaitOutcome};
 use clap::Args;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::text::values::format_duration;
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +19,7 @@ use crate::{
         agent::AgentClient,
         queries::WaitCondition,
         retry::RetryPolicy,
-        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedArgument},
+        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedServiceOrContainerArg},
     },
     terminal::{
         output::{Colour, Output, print_to_stderr},
@@ -63,19 +63,26 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     await_agent(&agent, options.timeout).await?;
-    let subject = ResolvedArgument::resolve_and_warn(&agent, &options.subject).await;
+    let subject =
+        ResolvedServiceOrContainerArg::resolve_and_warn_if_ambiguous(&agent, &options.subject)
+            .await;
     let until = Instant::now() + options.timeout;
-    let removed = subject.removed_container().filter(|_| options.gone);
-    let selector = removed.map_or_else(|| subject.api_selector(), |container| &container.id);
-    if subject.is_unknown_name() && removed.is_none() {
+    let removed = subject
+        .removed_container_with_name()
+        .filter(|_| options.gone);
+    let selector = removed.map_or_else(
+        || subject.instance_selector_for_api(),
+        |container| &container.id,
+    );
+    if subject.matches_no_service_or_container() && removed.is_none() {
         suggest_full_names(&agent, &options.subject).await;
     }
     let document = tokio::select! {
         document = agent.wait_for_instances(selector, options.condition(), options.timeout) => document,
-        id = await_container(&agent, &options.subject), if subject.is_unknown_name() && removed.is_none() => {
+        id = await_container_id(&agent, &options.subject), if subject.matches_no_service_or_container() && removed.is_none() => {
             agent.wait_for_instances(&id, options.condition(), until.saturating_duration_since(Instant::now())).await
         }
     }?;
@@ -88,16 +95,16 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     } else {
         output.write_lines(&options.outcome_lines(&waited, output))?;
     }
-    for WaitInstanceState { instance, .. } in &waited.instances {
+    for AwaitedInstanceState { instance, .. } in &waited.instances {
         if options.gone && instance.is_draining() {
             print_sticky_sessions_note(instance);
         }
     }
     Ok(match waited.outcome {
-        WaitOutcome::Confirmed => Exit::Ok,
-        WaitOutcome::Unconfirmed => Exit::Unrouted,
-        WaitOutcome::Unhealthy => Exit::Unhealthy,
-        _ => Exit::No,
+        WaitOutcome::Confirmed => CommandExitCode::Ok,
+        WaitOutcome::Unconfirmed => CommandExitCode::Unrouted,
+        WaitOutcome::Unhealthy => CommandExitCode::Unhealthy,
+        _ => CommandExitCode::No,
     })
 }
 
@@ -105,7 +112,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error> {
     let within = AGENT_START_RETRY.timeout.min(timeout);
     let reach = async || match agent.fetch_overview().await {
-        Err(error) if error.exit == Exit::Unreachable => Err(error),
+        Err(error) if error.exit == CommandExitCode::Unreachable => Err(error),
         _ => Ok(()),
     };
     RetryPolicy {
@@ -134,10 +141,10 @@ async fn suggest_full_names(agent: &AgentClient, argument: &str) {
 
 /// Waits until a container with this name exists, and returns its ID. The container may appear late
 /// because Compose is still pulling its image.
-async fn await_container(agent: &AgentClient, name: &str) -> String {
+async fn await_container_id(agent: &AgentClient, name: &str) -> String {
     loop {
         sleep(CONTAINER_LOOKUP_INTERVAL).await;
-        if let Some(container) = ResolvedArgument::resolve_silently(agent, name)
+        if let Some(container) = ResolvedServiceOrContainerArg::resolve_silently(agent, name)
             .await
             .selected_container()
         {
@@ -159,10 +166,10 @@ impl Options {
     /// instances waited for. The user may have meant that container.
     fn ambiguity_notice(
         &self,
-        subject: &ResolvedArgument<'_>,
-        waited: &WaitResponse,
+        subject: &ResolvedServiceOrContainerArg<'_>,
+        waited: &InstanceWaitResponse,
     ) -> Option<String> {
-        if waited.instances.is_empty() && subject.is_unknown_name() {
+        if waited.instances.is_empty() && subject.matches_no_service_or_container() {
             return Some(CONTAINER_NAME_SCOPE_HINT.to_owned());
         }
         let (name, container) = (&self.subject, subject.container_with_name()?);
@@ -182,7 +189,7 @@ impl Options {
         })
     }
 
-    fn outcome_lines(&self, waited: &WaitResponse, output: &Output) -> Vec<String> {
+    fn outcome_lines(&self, waited: &InstanceWaitResponse, output: &Output) -> Vec<String> {
         // Describe the instances in the user's own words, such as `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
@@ -195,7 +202,7 @@ impl Options {
                 lines.push(format!("{subject}: no instance is healthy"));
             }
             WaitOutcome::Confirmed | WaitOutcome::Unconfirmed => {
-                let names = Vec::from_iter(alive.clone().map(name_and_role));
+                let names = Vec::from_iter(alive.clone().map(format_instance_with_standby_note));
                 let names = escape_for_terminal(&names.join(", "));
                 lines.push(format!("{subject}: healthy instances: {names}"));
             }
@@ -237,13 +244,13 @@ impl Options {
     }
 }
 
-fn name_and_role(waited: &WaitInstanceState) -> String {
+fn format_instance_with_standby_note(waited: &AwaitedInstanceState) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let role = if waited.standby { " (standby)" } else { "" };
     format!("{id} on {host}{role}")
 }
 
-fn instance_line(waited: &WaitInstanceState) -> String {
+fn instance_line(waited: &AwaitedInstanceState) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let mut line = format!("  {id} on {host} is {}", waited.instance.display_status());
     line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));

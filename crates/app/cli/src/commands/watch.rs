@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{Hosts, InstanceChange, InstanceStatus};
 use clap::Args;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
@@ -16,7 +16,7 @@ use crate::{
         events::{ServerSentEvent, Subscription},
     },
     terminal::{
-        output::{Colour, Output, RecurringMessages, print_to_stderr, wait_for_stdout_close},
+        output::{Colour, MessageDeduplicator, Output, print_to_stderr, wait_for_stdout_close},
         text::{escape_for_terminal, format_millis, format_timestamp_millis},
         wrap::display_width,
     },
@@ -41,11 +41,11 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     tokio::select! {
         outcome = run_until_ctrl_c(options.print_changes_forever(&agent, output)) => outcome,
-        () = wait_for_stdout_close() => Ok(Exit::Ok),
+        () = wait_for_stdout_close() => Ok(CommandExitCode::Ok),
     }
 }
 
@@ -56,12 +56,12 @@ impl Options {
         &self,
         agent: &AgentClient,
         output: &mut Output,
-    ) -> Result<Exit, Error> {
+    ) -> Result<CommandExitCode, Error> {
         let mut changes = agent.subscribe_to_changes(None).await?;
         // A new connection resumes after the last received event.
         let mut last_id = None;
         let mut backoff = RECONNECT_BACKOFF;
-        let mut down = DownInstances::default();
+        let mut down = InstancesOnDeadHosts::default();
         loop {
             match changes.next_events().await {
                 Ok(events) => {
@@ -82,7 +82,7 @@ impl Options {
         &self,
         event: &ServerSentEvent,
         agent: &AgentClient,
-        down: &mut DownInstances,
+        down: &mut InstancesOnDeadHosts,
         output: &mut Output,
     ) -> Result<(), Error> {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
@@ -93,7 +93,7 @@ impl Options {
                 // Replacing line breaks is safe: in JSON they occur only between tokens.
                 Ok(_) if self.json => output.write_json(&event.data.replace(['\n', '\r'], " "))?,
                 Ok(mut change) => {
-                    let was_down = down.track_change(&mut change, agent).await;
+                    let was_down = down.mark_down_if_host_is_dead(&mut change, agent).await;
                     output.write_lines(&[format_change(&change, was_down, output)])?;
                 }
                 Err(error) => print_to_stderr(&format!("cannot read a change: {error}")),
@@ -107,16 +107,20 @@ impl Options {
 /// The host name and ID of each instance on a dead host. The command tracks them itself, because a
 /// change event looks the same whether the instance's host died or left.
 #[derive(Debug, Default)]
-struct DownInstances(BTreeSet<(String, String)>);
+struct InstancesOnDeadHosts(BTreeSet<(String, String)>);
 
-impl DownInstances {
+impl InstancesOnDeadHosts {
     /// Marks the instance in `change` as down if its host is dead. Returns whether the instance was
     /// down before this change. The result is meaningful only if the instance's previous status was
     /// `Tombstone`.
-    async fn track_change(&mut self, change: &mut InstanceChange, agent: &AgentClient) -> bool {
+    async fn mark_down_if_host_is_dead(
+        &mut self,
+        change: &mut InstanceChange,
+        agent: &AgentClient,
+    ) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());
-        if !(change.derived && instance.is_gone()) {
+        if !(change.derived && instance.is_tombstone()) {
             return self.0.remove(&key) || change.derived;
         }
         if !self.0.contains(&key) {
@@ -145,7 +149,7 @@ async fn reconnect(
     print_to_stderr(&format!(
         "lost the connection to {place}: {cause}; reconnecting"
     ));
-    let mut notices = RecurringMessages::default();
+    let mut notices = MessageDeduplicator::default();
     loop {
         sleep(backoff.next_delay()).await;
         match agent.subscribe_to_changes(last_id).await {
@@ -155,7 +159,7 @@ async fn reconnect(
                 return Ok(changes);
             }
             // A rejected client stays rejected, so do not retry.
-            Err(failure) if failure.exit == Exit::Refused => return Err(failure),
+            Err(failure) if failure.exit == CommandExitCode::Refused => return Err(failure),
             Err(failure) => notices.update_and_print_new([failure.to_string()]),
         }
     }

@@ -17,7 +17,7 @@ use crate::packaged::SETTINGS_FILE;
 const SIDECAR_YAML_FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
 const SIDECAR_YAML_BYTES_MAX: u64 = 16 << 20;
 /// The environment variables with which the user can select an agent.
-const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
+const AGENT_ADDRESS_ENV_VARS: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 
 /// Returns advice to run the command on one of the project's hosts, to show in place of the error
 /// that no agent is reachable.
@@ -28,7 +28,7 @@ pub fn run_on_project_host_advice() -> Option<Problem> {
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
     let has_agent =
         Path::new(SETTINGS_FILE).exists() || !api_beacon::published_api_addresses().is_empty();
-    if has_agent || ADDRESS_VARIABLES.iter().any(is_set) {
+    if has_agent || AGENT_ADDRESS_ENV_VARS.iter().any(is_set) {
         return None;
     }
     let args = env::args_os().skip(1);
@@ -75,7 +75,7 @@ fn ssh_command_advice(directory: &Path, args: &[String]) -> Option<Problem> {
     // host.
     let args = Vec::from_iter(args.iter().map(|arg| shell_quote(&shell_quote(arg)))).join(" ");
     let problem = Problem::failed("agent", "no agent is running on this machine")
-        .fix(format!("run the command on a host from {name}"))
+        .with_remedy(format!("run the command on a host from {name}"))
         .with_command(format!("{ssh} {destination} {sidecar} {args}"));
     Some(problem)
 }

@@ -5,16 +5,16 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use api::{
     http::{self, AccessPolicy, Api, EventLog, HostListCache, ProcessRole},
-    local_status::LocalStatus,
-    schema::{DataPlaneInfo, StandInDirectory},
+    local_status::ComponentStatusReceivers,
+    schema::{DataPlaneInfo, StandInMountDirectory},
 };
 use cluster_state::{
-    route_ack::{Confirmation, RouteAckResult},
+    route_ack::{HostRouteAck, RouteAckResult},
     writer::ConfirmRoutingRequest,
 };
 use config::Config;
 use guest::{GuestOutputChannels, GuestPublisher, GuestStatusReader};
-use net::{api_alias::ApiAlias, api_beacon};
+use net::{api_alias::ApiLoopbackAlias, api_beacon};
 use proxy::plane::PlaneReports;
 use sys::journal::Cursor;
 use tokio::{net::TcpListener, sync::mpsc};
@@ -51,16 +51,16 @@ impl LocalApi {
                 outputs.members_tx.subscribe(),
             )),
             views_rx,
-            local: LocalStatus {
+            local: ComponentStatusReceivers {
                 problems: problem::current_problems,
                 planes,
                 calls: calls.clone(),
-                ..LocalStatus::with_no_running_components()
+                ..ComponentStatusReceivers::with_no_running_components()
             },
             envoy_v1: http::EnvoyV1Settings {
                 bind: GuestPublisher::BIND_ADDRESS,
                 use_hostnames: false,
-                api_alias: ApiAlias::new(config.http_bind, 0),
+                api_alias: ApiLoopbackAlias::new(config.http_bind, 0),
             },
             routing_tx,
             history: Default::default(),
@@ -76,7 +76,7 @@ impl LocalApi {
             proxy: DataPlaneInfo {
                 plane: drivers::kinds::DataPlaneKind::Builtin.name().into(),
                 bind_ip: Some(GuestPublisher::BIND_ADDRESS),
-                stand_ins: stand_in_directory.map(|directory| StandInDirectory {
+                stand_ins: stand_in_directory.map(|directory| StandInMountDirectory {
                     path: directory.display().to_string(),
                     container: sys::process::container::own_container_id(),
                     locks: false,
@@ -118,7 +118,10 @@ impl LocalApi {
                 "{wanted} is taken: other commands reach this guest with --addr {address}"
             );
         }
-        sys::task::spawn(confirm_routes(self.guest_name(), self.routing_rx));
+        sys::task::spawn(auto_confirm_routing_requests(
+            self.guest_name(),
+            self.routing_rx,
+        ));
         sys::task::spawn(http::poll_status(self.api.clone()));
         sys::task::spawn(async move {
             let _beacon = api_beacon::publish_api_address(address);
@@ -132,9 +135,12 @@ impl LocalApi {
 ///
 /// No further check is needed. A request arrives only after this process's own routes meet the wait
 /// condition, and `sidecar connect` does not ask other hosts.
-async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<ConfirmRoutingRequest>) {
+async fn auto_confirm_routing_requests(
+    host: String,
+    mut routing_rx: mpsc::Receiver<ConfirmRoutingRequest>,
+) {
     while let Some(request) = routing_rx.recv().await {
-        let own = Confirmation {
+        let own = HostRouteAck {
             host: host.clone(),
             after: Duration::ZERO,
         };

@@ -12,9 +12,9 @@ use std::{
 use api::schema::{DataPlaneInfo, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
 use guest::{ForwardablePort, ForwardableService, GuestOutputChannels, PortForward};
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
+use routes::CatalogWithRoutes;
 use routes::PortKey;
-use routes::RoutingView;
 
 use crate::api_client::{
     address::{ConnectionFlags, local_connect_address},
@@ -46,7 +46,7 @@ impl LocalMemberAgent {
             return Ok(None);
         }
         let overview = match agent.fetch_overview().await {
-            Err(failure) if failure.exit == Exit::Unreachable => return Ok(None),
+            Err(failure) if failure.exit == CommandExitCode::Unreachable => return Ok(None),
             overview => overview?,
         };
         Ok(overview.guest.is_none().then(|| Self {
@@ -59,7 +59,7 @@ impl LocalMemberAgent {
 
     /// Keeps the set of local ports up to date with the agent's services. Returns only if the
     /// agent's proxy refuses to serve a port.
-    pub(super) async fn keep_ports_updated(
+    pub(super) async fn sync_forwarded_ports_with_services(
         mut self,
         forwards: Vec<PortForward>,
         outputs: GuestOutputChannels,
@@ -68,7 +68,9 @@ impl LocalMemberAgent {
         loop {
             match self.fetch_services().await {
                 Ok(mut services) => {
-                    if let Err(failure) = self.assign_port_addresses(&mut services, &forwards).await
+                    if let Err(failure) = self
+                        .assign_proxy_addresses_to_ports(&mut services, &forwards)
+                        .await
                     {
                         return failure;
                     }
@@ -95,13 +97,16 @@ impl LocalMemberAgent {
         // agent.
         let mut pending = overview.status.awaited.iter();
         if let Some(part) = pending.find(|part| {
-            !["proxy", RoutingView::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str())
+            !["proxy", CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str())
         }) {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem
-                .because(format!("it is waiting for: {part}"))
-                .fix("try again in a few seconds; if the problem remains, run");
-            return Err(Error::new(Exit::No, problem.with_command("sidecar doctor")));
+                .with_cause(format!("it is waiting for: {part}"))
+                .with_remedy("try again in a few seconds; if the problem remains, run");
+            return Err(Error::new(
+                CommandExitCode::No,
+                problem.with_command("sidecar doctor"),
+            ));
         }
         let services = self.agent.fetch_services().await?;
         let routes = self.agent.fetch_routes().await?;
@@ -112,7 +117,7 @@ impl LocalMemberAgent {
             .collect())
     }
 
-    async fn assign_port_addresses(
+    async fn assign_proxy_addresses_to_ports(
         &mut self,
         services: &mut [ForwardableService],
         forwards: &[PortForward],
@@ -161,7 +166,7 @@ impl LocalMemberAgent {
         let none = "the agent has no state directory, so its proxy serves no projects: set SIDECAR_STATE_DIR";
         let directory = self.plane.stand_ins.as_ref();
         let directory = directory.ok_or_else(|| Error::msg(none))?;
-        super::shared_socket::share_socket(directory, service, port).await
+        super::shared_socket::open_socket_served_by_proxy(directory, service, port).await
     }
 
     #[cfg(not(target_os = "linux"))]

@@ -26,10 +26,10 @@ use guest::{
 };
 use keys::{guest_connection::GuestClient, trust::TrustRejection};
 use net::{connector::Dialer, resolver::Resolver};
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 use proxy::{
     builtin::{self, BuiltinPlane},
-    plane::PlaneRunner,
+    plane::DataPlaneRunner,
 };
 use sys::process::raise_descriptor_limit;
 use tokio::{
@@ -48,7 +48,7 @@ use crate::terminal::{Output, output::print_to_stderr};
 
 /// How long to wait for the first contact with a cluster member if a program is given after `--`.
 /// Without such a program, `sidecar connect` waits indefinitely.
-const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of traffic samples that wait to be sent to a cluster member.
 const QUEUED_TRAFFIC_SAMPLES_MAX: usize = 16;
 
@@ -63,7 +63,7 @@ pub struct Options {
     program: Vec<OsString>,
 }
 
-pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let mut signals = ShutdownSignals::listen()
         .map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))?;
     let member = match GuestSettings::is_guest_join_line_set() {
@@ -73,7 +73,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     raise_descriptor_limit();
     let (forwards, proxy_shutdown) = (options.forwards.clone(), CancellationToken::new());
     let (session, proxy) = match member {
-        Some(member) => start_member_session(member, forwards, proxy_shutdown.clone()),
+        Some(member) => start_session_on_cluster_member(member, forwards, proxy_shutdown.clone()),
         None => {
             let settings = GuestSettings::from_environment(!options.program.is_empty())?;
             logging::start(settings.config.log_level, settings.config.log_format);
@@ -95,7 +95,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 /// How a session ended, if it did not fail.
 enum SessionEnd {
     /// Stopped by a signal.
-    Stopped(Exit),
+    Stopped(CommandExitCode),
     /// The program after `--` exited with this code.
     ProgramExited(i32),
 }
@@ -105,10 +105,10 @@ struct ConnectSession {
     /// The future that keeps the local ports up to date. It completes only on failure.
     port_updater: Pin<Box<dyn Future<Output = Error> + Send>>,
     status_reader: GuestStatusReader,
-    role: SessionRole,
+    role: GuestOrMemberSession,
 }
 
-enum SessionRole {
+enum GuestOrMemberSession {
     /// Runs as a guest of the cluster. The settings are kept because they hold the lock on the
     /// directory for stand-in sockets.
     Guest(Box<(LocalApi, GuestSettings)>),
@@ -129,16 +129,16 @@ async fn run_session(
     } = session;
     let has_program = !options.program.is_empty();
     let contact_timeout = if has_program {
-        FIRST_CONTACT_TIMEOUT
+        FIRST_MEMBER_CONTACT_TIMEOUT
     } else {
         Duration::MAX
     };
     let first = tokio::select! {
         first = timeout(contact_timeout, status_reader.next()) => first.map_err(|_| {
-            Error::msg("no cluster member responded; check this machine's network or VPN").with_exit_code(Exit::Unreachable)
+            Error::msg("no cluster member responded; check this machine's network or VPN").with_exit_code(CommandExitCode::Unreachable)
         })?,
         failure = &mut following => return Err(failure),
-        _ = signals.next() => return Ok(SessionEnd::Stopped(Exit::No)),
+        _ = signals.next() => return Ok(SessionEnd::Stopped(CommandExitCode::No)),
     };
     require_usable_ports(&first.ports, options)?;
     // If a program is given after `--`, print to standard error, since standard output belongs to
@@ -146,13 +146,15 @@ async fn run_session(
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
     let (heading, _held) = match role {
-        SessionRole::Guest(guest) => {
+        GuestOrMemberSession::Guest(guest) => {
             let (local_api, settings) = *guest;
-            let heading = report::guest_heading(&local_api.guest_name(), &first);
+            let heading = report::guest_ports_heading(&local_api.guest_name(), &first);
             local_api.start(settings.config.http_bind).await;
             (heading, settings.stand_ins)
         }
-        SessionRole::Member(name) => (report::member_heading(&name, &first), None),
+        GuestOrMemberSession::Member(name) => {
+            (report::cluster_member_ports_heading(&name, &first), None)
+        }
     };
     logging::flush();
     output.write_lines(&[heading])?;
@@ -164,9 +166,9 @@ async fn run_session(
         ));
     }
     tokio::select! {
-        never = print_changes(status_reader, first, output) => match never {},
+        never = print_guest_status_changes(status_reader, first, output) => match never {},
         failure = following => Err(failure),
-        _ = signals.next() => Ok(SessionEnd::Stopped(Exit::Ok)),
+        _ = signals.next() => Ok(SessionEnd::Stopped(CommandExitCode::Ok)),
     }
 }
 
@@ -175,13 +177,13 @@ fn create_local_proxy(
     mut options: builtin::BuiltinProxyOptions,
     outputs: &GuestOutputChannels,
     shutdown: CancellationToken,
-) -> (BuiltinPlane, PlaneRunner) {
+) -> (BuiltinPlane, DataPlaneRunner) {
     options.limits.drain_deadline = Duration::ZERO;
-    let planes = PlaneRunner {
+    let planes = DataPlaneRunner {
         // Turn off the proxy's own problem reports, whose fixes are meant for a host with an agent.
         // This command shows suitable fixes in its table of ports instead.
         reports_problems: false,
-        ..PlaneRunner::new(outputs.proxy_views_tx.subscribe(), shutdown)
+        ..DataPlaneRunner::new(outputs.proxy_views_tx.subscribe(), shutdown)
     };
     let plane = BuiltinPlane::new(&options, GuestPublisher::BIND_ADDRESS, None);
     (
@@ -192,7 +194,7 @@ fn create_local_proxy(
 
 /// Starts a session on a host that is a cluster member. Returns the session, and the task that runs
 /// its local proxy.
-fn start_member_session(
+fn start_session_on_cluster_member(
     member: LocalMemberAgent,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
@@ -205,10 +207,10 @@ fn start_member_session(
     );
     let session = ConnectSession {
         status_reader: outputs.status_reader(plane.status()),
-        role: SessionRole::Member(member.hostname.clone()),
-        port_updater: Box::pin(member.keep_ports_updated(forwards, outputs)),
+        role: GuestOrMemberSession::Member(member.hostname.clone()),
+        port_updater: Box::pin(member.sync_forwarded_ports_with_services(forwards, outputs)),
     };
-    (session, sys::task::spawn(planes.drive(plane)))
+    (session, sys::task::spawn(planes.start_control_loop(plane)))
 }
 
 /// Starts a session as a guest, with a local proxy and a recorder for its traffic statistics.
@@ -233,7 +235,7 @@ fn start_guest_session(
     };
     let (plane, planes) = create_local_proxy(plane_options, &outputs, proxy_shutdown);
     let (paths, plane_rx) = (plane.guest_tunnels(), plane.status());
-    let proxy = sys::task::spawn(planes.drive(plane));
+    let proxy = sys::task::spawn(planes.start_control_loop(plane));
 
     let (traffic, (member_tx, calls_rx)) = (
         HostTrafficHandle::default(),
@@ -264,18 +266,18 @@ fn start_guest_session(
         calls_rx,
     };
     let session = ConnectSession {
-        port_updater: Box::pin(async { rejection_error(subscriber.run().await) }),
+        port_updater: Box::pin(async { invitation_rejected_error(subscriber.run().await) }),
         status_reader,
-        role: SessionRole::Guest(Box::new((local_api, settings))),
+        role: GuestOrMemberSession::Guest(Box::new((local_api, settings))),
     };
     Ok((session, proxy))
 }
 
-fn rejection_error(rejection: TrustRejection) -> Error {
+fn invitation_rejected_error(rejection: TrustRejection) -> Error {
     let problem = Problem::failed("guest", rejection.to_string())
-        .fix("to get a new invitation, run this on a cluster member");
+        .with_remedy("to get a new invitation, run this on a cluster member");
     Error::new(
-        Exit::Refused,
+        CommandExitCode::Refused,
         problem.with_command("sudo sidecar invite --guest"),
     )
 }
@@ -306,7 +308,7 @@ fn require_usable_ports(ports: &[GuestPort], options: &Options) -> Result<(), Er
     }
 }
 
-async fn print_changes(
+async fn print_guest_status_changes(
     mut status_reader: GuestStatusReader,
     mut before: GuestStatus,
     output: &mut Output,

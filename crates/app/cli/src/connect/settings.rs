@@ -7,7 +7,8 @@ use std::{
 };
 
 use config::{
-    Config, ConfigPurpose, FlagValues, environment, invalid_config_error, user_directories,
+    Config, ConfigPurpose, FlagValues, invalid_config_error, read_unquoted_env_vars,
+    user_directories,
 };
 use keys::{
     guest_line::GuestJoinLine,
@@ -30,7 +31,7 @@ const VARIABLES_SHARED_WITH_AGENT: [&str; 6] = [
 ];
 /// The subdirectory of the state directory that holds the socket for stand-ins. Its name differs
 /// from the one that an agent uses, because an agent and a guest may share a state directory.
-const STAND_INS_DIR: &str = "guest";
+const STAND_IN_SOCKETS_DIR: &str = "guest";
 
 #[derive(Debug)]
 pub(super) struct GuestSettings {
@@ -53,7 +54,7 @@ impl GuestSettings {
     /// count: the command may be running in an agent's container, where the variable holds the
     /// agent's own join line.
     pub(super) fn is_guest_join_line_set() -> bool {
-        let all = environment();
+        let all = read_unquoted_env_vars();
         all.get(TOKEN_ENV_VAR)
             .is_some_and(|text| !text.is_empty() && JoinToken::parse(text).is_err())
     }
@@ -61,7 +62,7 @@ impl GuestSettings {
     /// Reads the settings from the environment. `has_program` says that a command follows `--`; the
     /// default log level is then `warn` instead of `info`.
     pub(super) fn from_environment(has_program: bool) -> Result<Self, Error> {
-        let all = environment();
+        let all = read_unquoted_env_vars();
         let remedy = "run `sudo sidecar invite --guest` on a cluster member, and set SIDECAR_JOIN on this \
          machine to the line that it prints";
         let text = all.get(TOKEN_ENV_VAR).filter(|text| !text.is_empty());
@@ -93,7 +94,7 @@ impl GuestSettings {
         let seeds = variables.get(SEEDS_VARIABLE).into_iter().chain(&line.seeds);
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
         variables.insert(SEEDS_VARIABLE.to_owned(), seeds);
-        let config = Config::resolve_for(
+        let config = Config::resolve_for_purpose(
             ConfigPurpose::Keyless,
             &FlagValues::new(),
             &variables,
@@ -107,7 +108,7 @@ impl GuestSettings {
             .filter(|_| cfg!(target_os = "linux"));
         Ok(Self {
             stand_ins: directory
-                .and_then(|directory| lock_directory(directory.join(STAND_INS_DIR))),
+                .and_then(|directory| lock_directory(directory.join(STAND_IN_SOCKETS_DIR))),
             line,
             config,
         })

@@ -11,23 +11,23 @@ use std::{
     time::Duration,
 };
 
-use api::schema::StandInDirectory;
+use api::schema::StandInMountDirectory;
 use catalog::Protocol;
 use compose::engine;
 use guest::GuestPublisher;
 use net::linux::stand_in::{Message, PORT_NOT_REQUESTED_REASON, PROTOCOL_VERSION, StandInChannel};
-use problem::{Error, Exit, Problem, shell_quote};
+use problem::{CommandExitCode, Error, Problem, shell_quote};
 use routes::PortKey;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Timeout for the agent's proxy to accept the socket. It includes time for the proxy to start,
 /// because the proxy may not run until a project has its first service.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const SOCKET_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to hand the socket to a proxy process. Meanwhile, clients wait in the
 /// socket's listen backlog.
-const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
+const SOCKET_HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-struct SharedSocket {
+struct ProxyServedSocket {
     /// Directory of the proxy's socket.
     directory: PathBuf,
     service: String,
@@ -37,12 +37,12 @@ struct SharedSocket {
 
 /// Opens a local socket for a port of a Compose service, and hands it to the agent's proxy. Returns
 /// the socket's address. The proxy serves the port there for as long as this process runs.
-pub(super) async fn share_socket(
-    directory: &StandInDirectory,
+pub(super) async fn open_socket_served_by_proxy(
+    directory: &StandInMountDirectory,
     service: &str,
     port: PortKey,
 ) -> Result<SocketAddr, Error> {
-    let failure = |error| handover_error(service, port.1, &error);
+    let failure = |error| socket_handover_error(service, port.1, &error);
     let directory = match directory.container == sys::process::container::own_container_id() {
         true => directory.path.clone(),
         false => {
@@ -55,22 +55,22 @@ pub(super) async fn share_socket(
         }
     };
     let (socket, address) = bind_local_socket(port.0).map_err(failure)?;
-    let shared = SharedSocket {
+    let shared = ProxyServedSocket {
         directory: directory.into(),
         service: service.to_owned(),
         port,
         socket,
     };
-    let deadline = Instant::now() + HANDOVER_TIMEOUT;
+    let deadline = Instant::now() + SOCKET_HANDOVER_TIMEOUT;
     let channel = loop {
-        match shared.hand_to_proxy().await {
+        match shared.send_socket_to_proxy().await {
             Ok(channel) => break channel,
             Err(error)
                 if error.kind() == ErrorKind::PermissionDenied || deadline <= Instant::now() =>
             {
                 return Err(failure(error));
             }
-            Err(_) => sleep(HANDOVER_RETRY_DELAY).await,
+            Err(_) => sleep(SOCKET_HANDOVER_RETRY_DELAY).await,
         }
     };
     sys::task::spawn(shared.resend_after_proxy_restarts(channel));
@@ -93,24 +93,24 @@ fn bind_local_socket(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
     })
 }
 
-fn handover_error(service: &str, port: u16, error: &io::Error) -> Error {
+fn socket_handover_error(service: &str, port: u16, error: &io::Error) -> Error {
     let problem = Problem::failed("connect", format!("{service}:{port} is not served"));
     if error.kind() != ErrorKind::PermissionDenied {
-        let problem = problem.because(format!("this host's proxy rejected the port: {error}"));
-        return Error::new(Exit::No, problem.with_command("sidecar doctor"));
+        let problem = problem.with_cause(format!("this host's proxy rejected the port: {error}"));
+        return Error::new(CommandExitCode::No, problem.with_command("sidecar doctor"));
     }
     let service = shell_quote(service);
     let problem = problem
-        .because("only root and the agent's user may expose a project's port on a cluster member")
-        .fix(format!(
+        .with_cause("only root and the agent's user may expose a project's port on a cluster member")
+        .with_remedy(format!(
             "use sudo, or set SIDECAR_JOIN to the join line from `sudo sidecar invite --guest --only {service}`"
         ));
-    Error::new(Exit::Refused, problem)
+    Error::new(CommandExitCode::Refused, problem)
 }
 
-impl SharedSocket {
+impl ProxyServedSocket {
     /// Hands the socket to the current proxy process.
-    async fn hand_to_proxy(&self) -> io::Result<StandInChannel> {
+    async fn send_socket_to_proxy(&self) -> io::Result<StandInChannel> {
         let channel = StandInChannel::connect(&self.directory)?;
         let hello = Message::Hello {
             version: PROTOCOL_VERSION,
@@ -121,7 +121,7 @@ impl SharedSocket {
         };
         channel.send(&hello, None).await?;
         // The proxy starts by requesting a socket for each port that the hello message lists.
-        match timeout(HANDOVER_TIMEOUT, channel.receive()).await?? {
+        match timeout(SOCKET_HANDOVER_TIMEOUT, channel.receive()).await?? {
             (Message::Open(port), _) if port == self.port => {}
             (Message::Refused(reason), _) => {
                 return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
@@ -145,9 +145,9 @@ impl SharedSocket {
             }
             drop(channel);
             channel = loop {
-                match self.hand_to_proxy().await {
+                match self.send_socket_to_proxy().await {
                     Ok(channel) => break channel,
-                    Err(_) => sleep(HANDOVER_RETRY_DELAY).await,
+                    Err(_) => sleep(SOCKET_HANDOVER_RETRY_DELAY).await,
                 }
             };
         }

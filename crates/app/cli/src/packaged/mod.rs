@@ -2,7 +2,7 @@
 //! an environment file, so the user's shell does not have them.
 //!
 //! The same host may also run an agent by hand or in a container. So each command first determines
-//! whether the service is the agent that the user means; see [`ServiceRole`].
+//! whether the service is the agent that the user means; see [`SystemdAgentRelevance`].
 
 mod unit;
 
@@ -14,10 +14,10 @@ use std::{
 
 use config::{
     AgentFlags, Config, ConfigError,
-    service::{RESTART_COMMAND, SETTINGS_FILE_COMPONENT, ServiceSettings},
+    service::{RESTART_AGENT_COMMAND, SETTINGS_FILE_CHECK_NAME, SystemdServiceSettings},
 };
 use net::api_beacon;
-use problem::{Finding, Problem};
+use problem::{DiagnosticStep, Problem};
 
 use self::unit::{SystemdUnit, UnitState};
 
@@ -27,7 +27,7 @@ const SETTINGS_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Whether the systemd service is the agent that the user's command refers to, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServiceRole {
+pub(crate) enum SystemdAgentRelevance {
     /// The running agent is the one that the systemd service started.
     Running,
     /// No agent is running, and the shell has no agent settings, so the user means the systemd
@@ -43,12 +43,12 @@ pub(crate) enum ServiceRole {
 /// The systemd service `sidecar` and its settings.
 #[derive(Debug)]
 pub(crate) struct SystemdService {
-    pub(crate) role: ServiceRole,
+    pub(crate) role: SystemdAgentRelevance,
     /// Whether commands use the systemd service's settings, because the user's shell sets none.
     uses_service_settings: bool,
     is_failing: bool,
     /// The service's settings, or the problem if one of its files cannot be read.
-    pub(crate) settings: Result<ServiceSettings, Problem>,
+    pub(crate) settings: Result<SystemdServiceSettings, Problem>,
     /// A warning, present if the settings have changed since the agent started and need a restart
     /// to take effect.
     restart_warning: Option<Problem>,
@@ -58,7 +58,10 @@ impl SystemdService {
     /// Inspects the systemd service. Returns `None` if this host has no settings file, or if the
     /// unit reads no environment file. `has_answered` is true if an agent has already responded to
     /// this command.
-    pub(crate) async fn find(flags: &AgentFlags, has_answered: bool) -> Option<Self> {
+    pub(crate) async fn inspect_if_installed(
+        flags: &AgentFlags,
+        has_answered: bool,
+    ) -> Option<Self> {
         Path::new(SETTINGS_FILE).exists().then_some(())?;
         let unit = SystemdUnit::load().await;
         unit.files.first()?;
@@ -67,26 +70,31 @@ impl SystemdService {
             !flags.has_settings(),
         );
         let role = match unit.state {
-            UnitState::Running if agents <= 1 || is_bare => ServiceRole::Running,
-            _ if has_answered || agents > 0 => ServiceRole::OtherAgentRunning,
-            UnitState::Stopped | UnitState::Failing if is_bare => ServiceRole::NextToStart,
-            _ => ServiceRole::ManualAgentPlanned,
+            UnitState::Running if agents <= 1 || is_bare => SystemdAgentRelevance::Running,
+            _ if has_answered || agents > 0 => SystemdAgentRelevance::OtherAgentRunning,
+            UnitState::Stopped | UnitState::Failing if is_bare => {
+                SystemdAgentRelevance::NextToStart
+            }
+            _ => SystemdAgentRelevance::ManualAgentPlanned,
         };
         let settings = read_service_settings(&unit);
         Some(Self {
             role,
             uses_service_settings: is_bare
-                && matches!(role, ServiceRole::Running | ServiceRole::NextToStart),
+                && matches!(
+                    role,
+                    SystemdAgentRelevance::Running | SystemdAgentRelevance::NextToStart
+                ),
             is_failing: unit.state == UnitState::Failing,
             restart_warning: restart_needed_warning(&unit, settings.as_ref().ok())
-                .filter(|_| role == ServiceRole::Running),
+                .filter(|_| role == SystemdAgentRelevance::Running),
             settings,
         })
     }
 
     /// Whether commands should use the systemd service's settings instead of the shell's
     /// environment.
-    pub(crate) fn uses_service_settings(&self) -> bool {
+    pub(crate) fn overrides_shell_settings(&self) -> bool {
         self.uses_service_settings
     }
 
@@ -94,36 +102,38 @@ impl SystemdService {
     /// with an empty list of errors.
     pub(crate) fn resolve_config(&self) -> Result<Config, Vec<ConfigError>> {
         match &self.settings {
-            Ok(settings) => settings.resolve(&sys::hostname(), &keys::store::join_line_file::read),
+            Ok(settings) => {
+                settings.resolve_config(&sys::hostname(), &keys::store::join_line_file::read)
+            }
             Err(_) => Err(Vec::new()),
         }
     }
 
     /// Returns the findings about the systemd service and its settings. `command` is the current
     /// subcommand, which a suggested fix may repeat with `sudo`.
-    pub(crate) fn findings(&self, command: &str) -> Vec<Finding> {
+    pub(crate) fn unit_and_settings_findings(&self, command: &str) -> Vec<DiagnosticStep> {
         let errors = self.resolve_config().err().unwrap_or_default();
         let mut problems = match &self.settings {
             Ok(settings) => settings.problems(&errors),
             Err(unreadable) => vec![
                 unreadable
                     .clone()
-                    .fix("run the command as root")
+                    .with_remedy("run the command as root")
                     .with_command(format!("sudo sidecar {command}")),
             ],
         };
         if matches!(
             self.role,
-            ServiceRole::ManualAgentPlanned | ServiceRole::OtherAgentRunning
+            SystemdAgentRelevance::ManualAgentPlanned | SystemdAgentRelevance::OtherAgentRunning
         ) {
             if !self.is_failing {
-                return Vec::from_iter(self.settings_unused_note());
+                return Vec::from_iter(self.settings_file_not_applied_note());
             }
             problems = problems.into_iter().map(Problem::into_warning).collect();
         }
         if self.is_failing && errors.is_empty() {
             let failing = Problem::warning("service", "sidecar.service failed")
-                .fix("check its log")
+                .with_remedy("check its log")
                 .with_command("sudo journalctl --unit sidecar --lines 20 --no-pager");
             problems.push(failing);
         }
@@ -131,50 +141,53 @@ impl SystemdService {
         // the new one would fail to start.
         problems.extend(self.restart_warning.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
-            return vec![Finding::ok(
-                SETTINGS_FILE_COMPONENT,
+            return vec![DiagnosticStep::ok(
+                SETTINGS_FILE_CHECK_NAME,
                 format!("the service has valid settings in {SETTINGS_FILE}"),
             )];
         }
-        let note = self.settings_unused_note().into_iter();
-        note.chain(problems.into_iter().map(Finding::from))
+        let note = self.settings_file_not_applied_note().into_iter();
+        note.chain(problems.into_iter().map(DiagnosticStep::from))
             .collect()
     }
 
     /// Returns the findings about the systemd service for `doctor`. If the settings file is
     /// unreadable, that is not reported as a failure, because the package lets only root read it.
-    pub(crate) fn doctor_findings(&self) -> Vec<Finding> {
+    pub(crate) fn doctor_findings(&self) -> Vec<DiagnosticStep> {
         let unreadable = self
             .settings
             .as_ref()
             .err()
             .filter(|_| !rustix::process::geteuid().is_root());
-        let excused = |finding: Finding| match unreadable {
+        let excused = |finding: DiagnosticStep| match unreadable {
             Some(problem) if problem.what == finding.what => finding.into_passed(),
             _ => finding,
         };
-        self.findings("doctor").into_iter().map(excused).collect()
+        self.unit_and_settings_findings("doctor")
+            .into_iter()
+            .map(excused)
+            .collect()
     }
 
     /// Returns a note if the service's settings file does not apply to the agent that the user
     /// means.
-    fn settings_unused_note(&self) -> Option<Finding> {
+    fn settings_file_not_applied_note(&self) -> Option<DiagnosticStep> {
         let whose = match self.role {
-            ServiceRole::Running | ServiceRole::NextToStart => return None,
-            ServiceRole::ManualAgentPlanned => "an agent that is started from this shell",
-            ServiceRole::OtherAgentRunning => "the running agent",
+            SystemdAgentRelevance::Running | SystemdAgentRelevance::NextToStart => return None,
+            SystemdAgentRelevance::ManualAgentPlanned => "an agent that is started from this shell",
+            SystemdAgentRelevance::OtherAgentRunning => "the running agent",
         };
         let has_lines = self
             .settings
             .as_ref()
-            .map_or(true, ServiceSettings::has_assignment_lines);
+            .map_or(true, SystemdServiceSettings::has_assignment_lines);
         let text = format!("{SETTINGS_FILE} applies only to sidecar.service, not to {whose}");
-        has_lines.then(|| Finding::ok(SETTINGS_FILE_COMPONENT, text))
+        has_lines.then(|| DiagnosticStep::ok(SETTINGS_FILE_CHECK_NAME, text))
     }
 }
 
-fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem> {
-    let mut settings = ServiceSettings::from_unit_variables(unit.variables.clone());
+fn read_service_settings(unit: &SystemdUnit) -> Result<SystemdServiceSettings, Problem> {
+    let mut settings = SystemdServiceSettings::from_unit_variables(unit.variables.clone());
     for path in &unit.files {
         let mut content = Vec::new();
         let file = File::open(path);
@@ -184,7 +197,7 @@ fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem>
             Err(error) => {
                 let what =
                     format!("cannot read {path}, so the settings of the service are not checked");
-                return Err(Problem::warning(SETTINGS_FILE_COMPONENT, what).because(error));
+                return Err(Problem::warning(SETTINGS_FILE_CHECK_NAME, what).with_cause(error));
             }
         }
     }
@@ -194,16 +207,16 @@ fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem>
 /// Returns a warning if the service's files differ from the settings of the running agent.
 fn restart_needed_warning(
     unit: &SystemdUnit,
-    settings: Option<&ServiceSettings>,
+    settings: Option<&SystemdServiceSettings>,
 ) -> Option<Problem> {
     let modified = unit
         .files
         .iter()
         .filter_map(|path| fs::metadata(path).ok()?.modified().ok());
     let is_modified = unit.started.is_some() && modified.max() > unit.started;
-    let cause = match settings.zip(unit.running_variables()) {
+    let cause = match settings.zip(unit.running_agent_environment()) {
         Some((settings, running)) => {
-            let changes = settings.changed_settings(&running, is_modified);
+            let changes = settings.settings_differing_from_running(&running, is_modified);
             changes.first()?;
             format!(
                 "the running agent has not loaded the changes to {}",
@@ -217,8 +230,12 @@ fn restart_needed_warning(
         None => return None,
     };
     let problem = Problem::warning(
-        SETTINGS_FILE_COMPONENT,
+        SETTINGS_FILE_CHECK_NAME,
         "sidecar.service was not restarted after its settings changed",
     );
-    Some(problem.because(cause).with_command(RESTART_COMMAND))
+    Some(
+        problem
+            .with_cause(cause)
+            .with_command(RESTART_AGENT_COMMAND),
+    )
 }

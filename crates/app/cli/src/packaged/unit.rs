@@ -83,7 +83,7 @@ impl SystemdUnit {
 
     /// Returns the variables with which the running agent was started; `None` if this user may not
     /// read them.
-    pub(super) fn running_variables(&self) -> Option<BTreeMap<String, String>> {
+    pub(super) fn running_agent_environment(&self) -> Option<BTreeMap<String, String>> {
         let content = fs::read(format!("/proc/{}/environ", self.process?)).ok()?;
         Some(parse_assignments(
             String::from_utf8_lossy(&content).split('\0'),

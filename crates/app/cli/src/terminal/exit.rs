@@ -10,14 +10,14 @@ Exit codes (only 0 or 1 for the agent, and from config to simulate):
 
 #[cfg(test)]
 mod tests {
-    use problem::Exit;
+    use problem::CommandExitCode;
 
     use super::*;
 
     #[test]
     fn help_and_docs_list_every_exit_code() {
         let docs = include_str!("../../../../../docs/reference/commands.md");
-        for code in Exit::Ok as u8..=Exit::Unrouted as u8 {
+        for code in CommandExitCode::Ok as u8..=CommandExitCode::Unrouted as u8 {
             assert!(EXIT_CODES_HELP.contains(&format!("  {code}  ")), "{code}");
             assert!(docs.contains(&format!("\n| {code} | ")), "{code}");
         }

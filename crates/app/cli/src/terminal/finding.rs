@@ -4,7 +4,7 @@
 //! A terminal gets separate lines for the cause and the fix. A pipe gets one line per problem,
 //! which scripts rely on.
 
-use problem::{Error, Finding, FindingStatus, Problem};
+use problem::{DiagnosticStep, Error, FindingStatus, Problem};
 
 use super::{
     output::{Colour, Output},
@@ -14,10 +14,10 @@ use super::{
 
 /// Maximum width of a problem printed on one line. A longer one gets a separate line for its cause,
 /// even in a wider terminal.
-const ONE_LINE_COLUMNS_MAX: usize = 100;
+const SINGLE_LINE_FINDING_WIDTH_MAX: usize = 100;
 
 /// Formats a finding as one item for [`Output::lines`], in the form `✗ port  result: cause → fix`.
-pub(crate) fn format_finding(finding: &Finding, output: &Output) -> String {
+pub(crate) fn format_finding(finding: &DiagnosticStep, output: &Output) -> String {
     let label = format!(
         "{} {:<8}",
         status_symbol(finding.state, output),
@@ -37,10 +37,14 @@ pub fn error_line(error: &Error, output: &Output) -> String {
     if !output.is_terminal() || fits_on_one_line(&line, output) {
         return line;
     }
-    format_finding_for_terminal("sidecar: ", &Finding::from(*error.problem.clone()), output)
+    format_finding_for_terminal(
+        "sidecar: ",
+        &DiagnosticStep::from(*error.problem.clone()),
+        output,
+    )
 }
 
-fn format_finding_for_terminal(label: &str, finding: &Finding, output: &Output) -> String {
+fn format_finding_for_terminal(label: &str, finding: &DiagnosticStep, output: &Output) -> String {
     let mut text = format!("{label}{}", text_with_cause(finding, ": "));
     if !fits_on_one_line(&text, output) {
         text = format!("{label}{}", text_with_cause(finding, "\n"));
@@ -57,7 +61,7 @@ fn format_finding_for_terminal(label: &str, finding: &Finding, output: &Output) 
     }
 }
 
-fn text_with_cause(finding: &Finding, separator: &str) -> String {
+fn text_with_cause(finding: &DiagnosticStep, separator: &str) -> String {
     let what = printable_message(&finding.what);
     match &finding.cause {
         Some(cause) => format!("{what}{separator}{}", printable_message(cause)),
@@ -66,7 +70,7 @@ fn text_with_cause(finding: &Finding, separator: &str) -> String {
 }
 
 fn fits_on_one_line(line: &str, output: &Output) -> bool {
-    display_width(line) <= output.width.min(ONE_LINE_COLUMNS_MAX)
+    display_width(line) <= output.width.min(SINGLE_LINE_FINDING_WIDTH_MAX)
 }
 
 pub(crate) fn status_symbol(state: FindingStatus, output: &Output) -> String {
@@ -91,13 +95,13 @@ mod tests {
 
     #[test]
     fn line_has_cause_and_remedy_without_control_characters() {
-        let problem = Problem::failed("port", "closed\u{1b}").because("in use");
-        let finding = problem.fix("stop it").with_command("kill 7").into();
+        let problem = Problem::failed("port", "closed\u{1b}").with_cause("in use");
+        let finding = problem.with_remedy("stop it").with_command("kill 7").into();
         assert_eq!(
             format_finding(&finding, &Output::in_memory()),
             "✗ port     closed\\u{1b}: in use → stop it: kill 7"
         );
-        let finding = Finding::ok("a", "b");
+        let finding = DiagnosticStep::ok("a", "b");
         assert_eq!(
             format_finding(&finding, &Output::in_memory()),
             "✓ a        b"
@@ -107,9 +111,9 @@ mod tests {
     #[test]
     fn long_error_has_separate_lines_only_on_a_terminal() {
         let problem =
-            Problem::failed("ssh", "cannot log in to web-02").because("permission denied");
+            Problem::failed("ssh", "cannot log in to web-02").with_cause("permission denied");
         let error = problem
-            .fix("install your key")
+            .with_remedy("install your key")
             .with_command("ssh-copy-id web-02")
             .into();
         let mut output = Output::in_memory();
@@ -128,11 +132,14 @@ mod tests {
 
     #[test]
     fn command_has_its_own_lines_on_a_terminal() {
-        let problem = Problem::failed("services", "port 80 is closed").because("it is in use");
+        let problem = Problem::failed("services", "port 80 is closed").with_cause("it is in use");
         let problem = problem.with_command("docker run -l 'Name=a b' -p 8080:80 registry/web");
         let mut output = Output::in_memory();
         output.width = 40;
-        let findings = [problem.clone().fix("publish it").into(), problem.into()];
+        let findings = [
+            problem.clone().with_remedy("publish it").into(),
+            problem.into(),
+        ];
         let items = findings.map(|finding| format_finding(&finding, &output));
         output.write_lines(&items).unwrap();
         expect_test::expect![[r#"

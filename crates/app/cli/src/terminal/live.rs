@@ -41,7 +41,7 @@ pub(crate) fn erase_live_lines() {
 }
 
 /// Erases the live lines, and keeps them from being redrawn while `write` runs.
-pub(super) fn with_lines_hidden<T>(write: impl FnOnce() -> T) -> T {
+pub(super) fn with_live_lines_hidden<T>(write: impl FnOnce() -> T) -> T {
     let mut drawn = lock(&LIVE_LINE_COUNT);
     match &mut *drawn {
         Some(count) => overwrite_lines(std::mem::take(count), &[]),

@@ -11,7 +11,7 @@ use std::{
 
 use api_types::InstanceStatus;
 use clap::builder::StyledStr;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
@@ -180,8 +180,12 @@ impl Output {
     /// Writes already sanitised text, without wrapping it.
     pub fn write_unwrapped(&mut self, text: &str) -> Result<(), Error> {
         let written = match &mut self.sink {
-            Sink::Stdout => live::with_lines_hidden(|| io::stdout().write_all(text.as_bytes())),
-            Sink::Stderr => live::with_lines_hidden(|| io::stderr().write_all(text.as_bytes())),
+            Sink::Stdout => {
+                live::with_live_lines_hidden(|| io::stdout().write_all(text.as_bytes()))
+            }
+            Sink::Stderr => {
+                live::with_live_lines_hidden(|| io::stderr().write_all(text.as_bytes()))
+            }
             #[cfg(test)]
             Sink::Kept(kept) => {
                 kept.push_str(text);
@@ -191,7 +195,7 @@ impl Output {
         let written = written.and_then(|()| io::stdout().flush());
         written.map_err(|error| match error.kind() {
             // The reader has closed the output early, as `head` does. This is not an error.
-            io::ErrorKind::BrokenPipe => Error::msg("").with_exit_code(Exit::Ok),
+            io::ErrorKind::BrokenPipe => Error::msg("").with_exit_code(CommandExitCode::Ok),
             _ => Error::msg(format!("cannot write the output: {error}")),
         })
     }
@@ -217,9 +221,9 @@ pub(crate) fn print_to_stderr(text: &str) {
 
 /// Messages of a command that runs in a loop. Each is printed only once for as long as it applies.
 #[derive(Debug, Default)]
-pub(crate) struct RecurringMessages(pub(crate) BTreeSet<String>);
+pub(crate) struct MessageDeduplicator(pub(crate) BTreeSet<String>);
 
-impl RecurringMessages {
+impl MessageDeduplicator {
     /// Sets the messages that currently apply, and prints those that did not apply at the last
     /// call.
     pub(crate) fn update_and_print_new(&mut self, messages: impl IntoIterator<Item = String>) {

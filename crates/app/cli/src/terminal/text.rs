@@ -9,7 +9,7 @@ pub(crate) use sys::text::format_timestamp_millis;
 /// otherwise be as long as a whole catalog record.
 const UNTRUSTED_TEXT_CHARS_MAX: usize = 400;
 /// Maximum number of names that a message lists before it only counts the rest.
-const LISTED_NAMES_MAX: usize = 5;
+const ABBREVIATED_LIST_NAMES_MAX: usize = 5;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such
 /// as `\u{1b}`. The result is on one line and of bounded length.
@@ -57,7 +57,7 @@ pub(crate) fn escape_json_for_terminal(document: &str) -> String {
 pub(crate) fn abbreviated_list(names: &[String]) -> String {
     sys::text::format_list_up_to(
         names.iter().map(|name| escape_for_terminal(name)),
-        LISTED_NAMES_MAX,
+        ABBREVIATED_LIST_NAMES_MAX,
     )
 }
 
@@ -73,8 +73,9 @@ pub(crate) fn format_number(value: f64) -> String {
 
 /// Returns the abbreviated fingerprints, separated by commas.
 pub(crate) fn format_short_fingerprints(fingerprints: &[String]) -> String {
-    let short =
-        |text: &String| String::from_iter(text.chars().take(catalog::Fingerprint::SHORT_DIGITS));
+    let short = |text: &String| {
+        String::from_iter(text.chars().take(catalog::Fingerprint::SHORT_HEX_DIGITS))
+    };
     Vec::from_iter(fingerprints.iter().map(short)).join(",")
 }
 

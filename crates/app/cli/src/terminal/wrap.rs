@@ -7,7 +7,7 @@ use unicode_width::UnicodeWidthChar as _;
 /// control characters are escaped.
 pub(crate) const SHELL_COMMAND_MARKER: char = '\u{1}';
 /// Line ending that makes a shell continue the command on the next line.
-const SHELL_CONTINUATION: &str = " \\";
+const SHELL_LINE_CONTINUATION: &str = " \\";
 
 /// Wraps `item` into lines of at most `width` columns. A line is wider only if it holds a single
 /// long word. If `width` is `usize::MAX`, the text is returned unchanged.
@@ -94,7 +94,7 @@ impl LineFiller {
 
     fn push_command(&mut self, command: &str) {
         for (index, word) in shell_words(command).enumerate() {
-            let needed = display_width(word.trim_end()) + SHELL_CONTINUATION.len();
+            let needed = display_width(word.trim_end()) + SHELL_LINE_CONTINUATION.len();
             if !self.fits_on_line(needed) && word != " " {
                 self.text.extend((index > 0).then_some('\\'));
                 self.start_line(needed);

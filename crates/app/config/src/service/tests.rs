@@ -16,8 +16,8 @@ fn token() -> String {
     token.encode().to_string()
 }
 
-fn settings(content: &[u8]) -> ServiceSettings {
-    let mut settings = ServiceSettings::default();
+fn settings(content: &[u8]) -> SystemdServiceSettings {
+    let mut settings = SystemdServiceSettings::default();
     settings.add_environment_file("file", content);
     settings
 }
@@ -51,11 +51,11 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
                 .as_bytes(),
         );
         assert!(settings.attempted_gossip_key_location().is_some(), "{text}");
-        let outcome = settings.resolve("web-01", &|_| Ok(None));
+        let outcome = settings.resolve_config("web-01", &|_| Ok(None));
         let problems = settings.problems(outcome.as_ref().err().map_or(&[], Vec::as_slice));
         let printed = format!(
             "{problems:?} {:?}",
-            outcome.map(|config| (config.display_lines(), config.warnings))
+            outcome.map(|config| (config.settings_listing_lines(), config.warnings))
         );
         assert!(!printed.contains(&token[12..40]), "{text}");
         report.push_str(&format!("{text:?}\n"));
@@ -115,7 +115,11 @@ fn file_of_the_package_has_no_mistake_and_no_key() {
 #[test]
 fn other_settings_are_named_by_their_line() {
     let settings = settings(b"SIDECAR_DNS_BIND=x\nSIDECAR_DNS_BIND=true\nexport SIDECAR_ZONE=a\nSIDECAR_SEDS=a\n#SIDECAR_REGION=b");
-    let problems = settings.problems(&settings.resolve("web-01", &|_| Ok(None)).unwrap_err());
+    let problems = settings.problems(
+        &settings
+            .resolve_config("web-01", &|_| Ok(None))
+            .unwrap_err(),
+    );
     let expected = [
         "file, line 2: SIDECAR_DNS_BIND is not usable",
         "file, line 3: SIDECAR_ZONE is ignored",
@@ -136,9 +140,12 @@ fn changes_since_the_start_include_secrets_and_removed_lines() {
         ("SIDECAR_REGION", "b"),
     ]);
     let token = "SIDECAR_API_TOKEN (file, line 2)";
-    assert_eq!(settings.changed_settings(&running, false), [token]);
     assert_eq!(
-        settings.changed_settings(&running, true),
+        settings.settings_differing_from_running(&running, false),
+        [token]
+    );
+    assert_eq!(
+        settings.settings_differing_from_running(&running, true),
         ["SIDECAR_REGION (removed)", token]
     );
 }

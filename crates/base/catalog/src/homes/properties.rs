@@ -12,7 +12,7 @@ const DB_SERVICE_NAME: &str = "shop/db";
 const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 #[derive(Debug, Clone)]
-enum Event {
+enum SimulationEvent {
     /// An operator makes `home` the service's home by running a command on the host `at`. That host
     /// syncs with all reachable hosts before and after the decision.
     Decide {
@@ -42,7 +42,7 @@ enum Event {
     },
 }
 
-fn arbitrary_event() -> impl Strategy<Value = Event> {
+fn arbitrary_event() -> impl Strategy<Value = SimulationEvent> {
     let host = || 0..HOSTS.len();
     let reason = prop_oneof![
         Just(HomeReason::Move),
@@ -50,18 +50,22 @@ fn arbitrary_event() -> impl Strategy<Value = Event> {
         Just(HomeReason::Command)
     ];
     prop_oneof![
-        (host(), host(), reason).prop_map(|(at, home, reason)| Event::Decide { at, home, reason }),
-        (host(), host()).prop_map(|(at, home)| Event::FirstStart { at, home }),
-        (host(), host()).prop_map(|(one, other)| Event::SyncPair { one, other }),
-        host().prop_map(|at| Event::Restart { at }),
-        prop::array::uniform5(0..3_u8).prop_map(Event::Partition),
-        (host(), any::<u32>()).prop_map(|(at, seconds)| Event::SetClock { at, seconds }),
+        (host(), host(), reason).prop_map(|(at, home, reason)| SimulationEvent::Decide {
+            at,
+            home,
+            reason
+        }),
+        (host(), host()).prop_map(|(at, home)| SimulationEvent::FirstStart { at, home }),
+        (host(), host()).prop_map(|(one, other)| SimulationEvent::SyncPair { one, other }),
+        host().prop_map(|at| SimulationEvent::Restart { at }),
+        prop::array::uniform5(0..3_u8).prop_map(SimulationEvent::Partition),
+        (host(), any::<u32>()).prop_map(|(at, seconds)| SimulationEvent::SetClock { at, seconds }),
     ]
 }
 
 /// The test's own record of a home decision, against which the hosts' tables are checked.
 #[derive(Debug)]
-struct RecordedDecision {
+struct RecordedHomeDecision {
     home: &'static str,
     /// The earlier decisions that the deciding host knew, as indexes into
     /// `SimulatedCluster::decisions`.
@@ -73,19 +77,19 @@ struct SimulatedCluster {
     tables: [Homes; HOSTS.len()],
     sides: [u8; HOSTS.len()],
     clocks: [u32; HOSTS.len()],
-    decisions: Vec<RecordedDecision>,
+    decisions: Vec<RecordedHomeDecision>,
     /// For each host, the decisions that have reached it, as indexes into `decisions`.
     known: [BTreeSet<usize>; HOSTS.len()],
 }
 
 impl SimulatedCluster {
-    fn simulate_events(events: &[Event], has_clocks: bool) -> Self {
+    fn simulate_events(events: &[SimulationEvent], has_clocks: bool) -> Self {
         let mut cluster = Self::default();
         for event in events {
             match *event {
-                Event::Decide { at, home, reason } => {
+                SimulationEvent::Decide { at, home, reason } => {
                     cluster.sync_with_reachable(at);
-                    cluster.decide(at, home, reason);
+                    cluster.record_home_decision(at, home, reason);
                     cluster.sync_with_reachable(at);
                     for host in cluster.hosts_reachable_from(at) {
                         assert_eq!(
@@ -94,19 +98,25 @@ impl SimulatedCluster {
                         );
                     }
                 }
-                Event::FirstStart { at, home } if cluster.tables[at].is_empty() => {
-                    cluster.decide(at, home, HomeReason::FirstStart);
+                SimulationEvent::FirstStart { at, home } if cluster.tables[at].is_empty() => {
+                    cluster.record_home_decision(at, home, HomeReason::FirstStart);
                 }
-                Event::SyncPair { one, other } if cluster.sides[one] == cluster.sides[other] => {
+                SimulationEvent::SyncPair { one, other }
+                    if cluster.sides[one] == cluster.sides[other] =>
+                {
                     cluster.sync_pair(one, other);
                 }
-                Event::Restart { at } => {
+                SimulationEvent::Restart { at } => {
                     let file = serde_json::to_vec(&cluster.tables[at]).unwrap();
                     cluster.tables[at] = serde_json::from_slice(&file).unwrap();
                 }
-                Event::Partition(sides) => cluster.sides = sides,
-                Event::SetClock { at, seconds } if has_clocks => cluster.clocks[at] = seconds,
-                Event::FirstStart { .. } | Event::SyncPair { .. } | Event::SetClock { .. } => {}
+                SimulationEvent::Partition(sides) => cluster.sides = sides,
+                SimulationEvent::SetClock { at, seconds } if has_clocks => {
+                    cluster.clocks[at] = seconds;
+                }
+                SimulationEvent::FirstStart { .. }
+                | SimulationEvent::SyncPair { .. }
+                | SimulationEvent::SetClock { .. } => {}
             }
         }
         cluster
@@ -119,7 +129,7 @@ impl SimulatedCluster {
             .collect()
     }
 
-    fn decide(&mut self, at: usize, home: usize, reason: HomeReason) {
+    fn record_home_decision(&mut self, at: usize, home: usize, reason: HomeReason) {
         let metadata = HomeDecisionMetadata {
             by: "a",
             reason,
@@ -135,7 +145,7 @@ impl SimulatedCluster {
         if self.tables[at] != before {
             let (home, known) = (HOSTS[home], self.known[at].clone());
             self.known[at].insert(self.decisions.len());
-            self.decisions.push(RecordedDecision { home, known });
+            self.decisions.push(RecordedHomeDecision { home, known });
         }
     }
 
@@ -205,14 +215,14 @@ proptest! {
     fn different_decisions_in_a_partition_are_reported(before in vec(arbitrary_event(), 0..30), moves in vec(0..3_usize, 1..4)) {
         let mut cluster = SimulatedCluster::simulate_events(&before, true);
         cluster.sides = [0; HOSTS.len()];
-        cluster.decide(0, 3, HomeReason::Command);
+        cluster.record_home_decision(0, 3, HomeReason::Command);
         cluster.sync_with_reachable(0);
-        cluster.decide(0, 3, HomeReason::Command);
+        cluster.record_home_decision(0, 3, HomeReason::Command);
         cluster.sync_with_reachable(0);
         for home in &moves {
-            cluster.decide(0, *home, HomeReason::Move);
+            cluster.record_home_decision(0, *home, HomeReason::Move);
         }
-        cluster.decide(4, 4, HomeReason::Restore);
+        cluster.record_home_decision(4, 4, HomeReason::Restore);
         cluster.sync_with_reachable(0);
         let home = cluster.tables[0].get(DB_SERVICE_NAME).unwrap();
         let named = BTreeSet::from_iter(home.conflicting_hosts().into_iter().chain(home.host()));

@@ -3,7 +3,8 @@
 use serde_json::{Map, Value};
 
 use crate::{
-    ClaimState, InvalidService, LocalityPolicy, Port, PortAccess, Service, Status, Tags, Timestamp,
+    InvalidService, LocalityPolicy, Port, PortReachability, Service, ServicePortOwnership, Status,
+    Tags, Timestamp,
 };
 
 /// Reason for rejecting a record or state document.
@@ -146,10 +147,10 @@ fn timestamp_field(
 
 fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
     let map = expect_object("Service", value)?;
-    let mut ports = port_list_field(map, "Ports", PortAccess::Public)?;
+    let mut ports = port_list_field(map, "Ports", PortReachability::Public)?;
     let tags = ports.as_mut().and_then(Tags::take_from_gossip_ports);
     let tags = tags.unwrap_or_else(|| tags_from_field(map));
-    if let Some(private) = port_list_field(map, "PrivatePorts", PortAccess::Local)? {
+    if let Some(private) = port_list_field(map, "PrivatePorts", PortReachability::Local)? {
         ports.get_or_insert_default().extend(private);
     }
     let service = Service {
@@ -191,7 +192,7 @@ fn tags_from_field(map: &Map<String, Value>) -> Tags {
 fn port_list_field(
     map: &Map<String, Value>,
     field: &'static str,
-    access: PortAccess,
+    access: PortReachability,
 ) -> Result<Option<Vec<Port>>, DecodeError> {
     match find_field(map, field) {
         None => Ok(None),
@@ -204,14 +205,16 @@ fn port_list_field(
     }
 }
 
-fn port_from_json(value: &Value, access: PortAccess) -> Result<Port, DecodeError> {
+fn port_from_json(value: &Value, access: PortReachability) -> Result<Port, DecodeError> {
     let map = expect_object("Port", value)?;
-    Ok(Port::from_gossip_entry(Port {
+    Ok(Port::from_gossip_port_entry(Port {
         kind: string_field(map, "Type")?,
         port: port_number_field(map, "Port")?,
         service_port: port_number_field(map, "ServicePort")?,
         ip: string_field(map, "IP")?,
         access,
-        claim_state: ClaimState::from_name(find_field(map, "Standing").and_then(Value::as_str)),
+        claim_state: ServicePortOwnership::from_name(
+            find_field(map, "Standing").and_then(Value::as_str),
+        ),
     }))
 }

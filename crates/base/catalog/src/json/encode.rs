@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
-use crate::{Change, ClaimState, Port, Service, Snapshot, Timestamp};
+use crate::{CatalogInstanceChange, Port, Service, ServicePortOwnership, Snapshot, Timestamp};
 
 /// Characters that Go escapes in strings, in addition to those that JSON requires.
 const GO_ESCAPED_CHARS: [char; 5] = ['<', '>', '&', '\u{2028}', '\u{2029}'];
@@ -78,20 +78,20 @@ impl Serialize for RecordJson<'_> {
         for port in service.port_list() {
             let mut port = Cow::Borrowed(port);
             if reader == JsonAudience::Peer {
-                if let Some(Cow::Owned(entry)) = port.to_gossip_entry() {
+                if let Some(Cow::Owned(entry)) = port.to_gossip_port_entry() {
                     port = Cow::Owned(entry);
                 }
-            } else if service.is_tombstone() && port.claim_state != ClaimState::Holding {
+            } else if service.is_tombstone() && port.claim_state != ServicePortOwnership::Holding {
                 // Hide the claim state of a removed instance from API clients. Only peers need it.
-                port.to_mut().claim_state = ClaimState::Holding;
+                port.to_mut().claim_state = ServicePortOwnership::Holding;
             }
-            match port.is_private() {
+            match port.has_host_only_address() {
                 true => private.push(port),
                 false => ports.push(port),
             }
         }
         let tags_entry = service
-            .tags_gossip_entry()
+            .tags_as_gossip_port_entry()
             .filter(|_| reader == JsonAudience::Peer);
         ports.extend(tags_entry.as_ref().map(Cow::Borrowed));
         let mut fields = serializer.serialize_map(None)?;
@@ -141,13 +141,14 @@ struct HostRecordsJson<'a> {
 fn state_json(snapshot: &Snapshot, reader: JsonAudience) -> StateJson<'_> {
     let include_derived = reader == JsonAudience::Client;
     let hosts = snapshot.hosts.values();
-    let hosts = hosts.filter(|host| include_derived || host.records_as_written().next().is_some());
+    let hosts =
+        hosts.filter(|host| include_derived || host.records_as_announced().next().is_some());
     let servers = hosts.map(|host| {
         let entries = host.entries.iter();
         let records = entries.filter_map(|(id, entry)| {
             let record = match include_derived {
                 true => entry.visible_record(),
-                false if entry.is_derived_tombstone() => return None,
+                false if entry.is_tombstoned_by_expiry_or_host_down() => return None,
                 false => &entry.record,
             };
             Some((&**id, RecordJson(record, reader)))
@@ -257,7 +258,7 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
 }
 
 /// Encodes a webhook's request body as compact JSON: the whole state and the change that led to it.
-pub fn encode_change_event(snapshot: &Snapshot, change: &Change) -> String {
+pub fn encode_change_event(snapshot: &Snapshot, change: &CatalogInstanceChange) -> String {
     to_compact_json(&WebhookBodyJson {
         state: state_json(snapshot, JsonAudience::Client),
         change_event: ChangeEventJson {

@@ -1,6 +1,6 @@
 //! The times at which records, and hosts that are down, expire. Usually there are no deadlines,
 //! because the live records of a member under
-//! [`ExpiryPolicy::Membership`](crate::ExpiryPolicy::Membership) do not expire.
+//! [`RecordExpiryPolicy::Membership`](crate::RecordExpiryPolicy::Membership) do not expire.
 //!
 //! The deadlines are the only part of the catalog state that depends on when records were received.
 //! They are kept in persistent collections, so that cloning the state stays cheap.
@@ -11,17 +11,17 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 /// What expires at a deadline: one record (host and ID), or, without an ID, a host that is down
 /// together with all its records.
-type DeadlineKey = (Arc<str>, Option<Arc<str>>);
+type ExpiryDeadlineKey = (Arc<str>, Option<Arc<str>>);
 
 /// The times at which records and down hosts expire, indexed both by time and by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Deadlines {
+pub(super) struct ExpiryDeadlines {
     /// All deadlines, earliest first.
-    due: RedBlackTreeSetSync<(Instant, DeadlineKey)>,
-    by_key: RedBlackTreeMapSync<DeadlineKey, Instant>,
+    due: RedBlackTreeSetSync<(Instant, ExpiryDeadlineKey)>,
+    by_key: RedBlackTreeMapSync<ExpiryDeadlineKey, Instant>,
 }
 
-impl Deadlines {
+impl ExpiryDeadlines {
     /// Returns whether this host is down and its entry has not expired yet.
     pub(super) fn is_host_down(&self, host: &str) -> bool {
         self.by_key.contains_key(&(host.into(), None))
@@ -62,7 +62,7 @@ impl Deadlines {
     }
 
     /// Removes and returns the soonest deadline if it has passed.
-    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(Instant, DeadlineKey)> {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(Instant, ExpiryDeadlineKey)> {
         let (at, (host, id)) = self.due.first().filter(|(at, _)| *at <= now)?.clone();
         self.set_deadline(&host, id.as_ref(), None);
         Some((at, (host, id)))
@@ -70,7 +70,7 @@ impl Deadlines {
 }
 
 #[cfg(test)]
-impl Deadlines {
+impl ExpiryDeadlines {
     /// Returns the host and ID of each record that has a deadline.
     pub(super) fn records_with_deadline(&self) -> Vec<(Arc<str>, Arc<str>)> {
         let keys = self.by_key.keys().cloned();
@@ -78,7 +78,7 @@ impl Deadlines {
     }
 
     /// Returns whether both indexes hold the same deadlines.
-    pub(super) fn is_consistent(&self) -> bool {
+    pub(super) fn time_and_key_indexes_match(&self) -> bool {
         self.due.size() == self.by_key.size()
             && self
                 .due

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{CatalogState, FUTURE_CLOCK_SKEW_MAX, Now};
+use super::{CatalogState, FUTURE_CLOCK_SKEW_MAX, WallAndMonotonicTime};
 use crate::{DEPARTED_HOST_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_HOSTS_MAX};
 
 impl CatalogState {
     /// Merges a departed-host entry from this agent, from stored state, or from a peer. Ignores it
     /// if the host is a member, if a later entry is known, or if its times are impossible.
-    pub fn merge_departed_host(&mut self, mut host: DepartedHost, now: Now) {
+    pub fn merge_departed_host(&mut self, mut host: DepartedHost, now: WallAndMonotonicTime) {
         let latest = host.last_heard.unwrap_or(host.since).max(host.since);
         let is_impossible = latest > now.wall.plus(FUTURE_CLOCK_SKEW_MAX);
         let is_member = self.view.members.contains_key(&*host.name);
@@ -26,9 +26,9 @@ impl CatalogState {
             }
         }
         if !host.is_dead() {
-            self.unmark_host_silent(&host.name);
+            self.end_silent_host_grace_period(&host.name);
         }
-        host.normalise_instances();
+        host.prune_and_sort_tombstones();
         let departed = &mut self.view.departed;
         departed.insert_mut(host.name.as_str().into(), Arc::new(host));
         if departed.size() > DEPARTED_HOSTS_MAX {
@@ -42,7 +42,7 @@ impl CatalogState {
     }
 
     /// Forgets the hosts that died or left more than [`DEPARTED_HOST_LIFESPAN`] ago.
-    pub fn expire_departed_hosts(&mut self, now: Now) {
+    pub fn expire_departed_hosts(&mut self, now: WallAndMonotonicTime) {
         for (name, host) in &self.view.departed.clone() {
             if is_expired(host, now.wall) {
                 self.view.departed.remove_mut(name);
@@ -67,14 +67,14 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::{DepartureKind, ExpiryPolicy, Service, json};
+    use crate::{DepartureKind, RecordExpiryPolicy, Service, json};
 
     fn time(seconds: u64) -> Timestamp {
         Timestamp::EPOCH.plus(Duration::from_secs(1_800_000_000 + seconds))
     }
 
-    fn at(seconds: u64) -> Now {
-        Now {
+    fn at(seconds: u64) -> WallAndMonotonicTime {
+        WallAndMonotonicTime {
             wall: time(seconds),
             monotonic: Instant::now(),
         }
@@ -109,7 +109,7 @@ mod tests {
 
     fn merged(hosts: impl IntoIterator<Item = DepartedHost>) -> CatalogState {
         let mut state = CatalogState::new("a", "lab");
-        state.mark_member_up("a", ExpiryPolicy::Membership, at(0));
+        state.mark_member_up("a", RecordExpiryPolicy::Membership, at(0));
         for host in hosts {
             state.merge_departed_host(host, at(1000));
         }
@@ -120,7 +120,7 @@ mod tests {
         let snapshot = state.snapshot();
         let down = snapshot
             .services_including_departed()
-            .filter(|record| snapshot.is_lost_with_dead_host(record));
+            .filter(|record| snapshot.is_tombstoned_by_host_death(record));
         down.map(|record| record.id.as_str()).collect()
     }
 
@@ -132,7 +132,7 @@ mod tests {
         let mut state = merged([serde_json::from_str(&stored).unwrap()]);
         assert_eq!(down(&state), ["1", "2"]);
         assert_eq!(state.snapshot().services().count(), 0);
-        state.mark_member_up("b", ExpiryPolicy::Membership, at(1000));
+        state.mark_member_up("b", RecordExpiryPolicy::Membership, at(1000));
         assert_eq!(state.snapshot().services_including_departed().count(), 0);
     }
 

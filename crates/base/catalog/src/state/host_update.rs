@@ -3,38 +3,38 @@
 
 use std::{sync::Arc, time::Instant};
 
-use super::deadlines::Deadlines;
+use super::deadlines::ExpiryDeadlines;
 use crate::{
     Digest, HostRecords, Service, Status, TOMBSTONES_PER_HOST_MAX, Timestamp,
-    claims::ClaimIndex,
-    digest::IdentityHash,
-    entry::{HostMembership, RecordEntry, RecordValidity, with_status},
-    recent::RecentChange,
+    claims::ServicePortClaimIndex,
+    digest::RecordKeyHash,
+    entry::{HostMembership, RecordEntry, RecordFreshness, with_status},
+    recent::RecordChangeLogNode,
 };
 
 /// An update of one host's records in progress. Borrows the digest, deadlines and indexes that must
 /// change with them.
-pub(super) struct HostUpdate<'a> {
+pub(super) struct HostRecordsUpdate<'a> {
     pub(super) host: &'a mut HostRecords,
     /// Membership state of the host before this update.
     pub(super) before: HostMembership,
     /// Current membership state of the host.
     pub(super) membership: HostMembership,
     pub(super) digest: &'a mut Arc<Digest>,
-    pub(super) deadlines: &'a mut Deadlines,
-    pub(super) claims: &'a mut ClaimIndex,
-    pub(super) recent: &'a mut Option<Arc<RecentChange>>,
+    pub(super) deadlines: &'a mut ExpiryDeadlines,
+    pub(super) claims: &'a mut ServicePortClaimIndex,
+    pub(super) recent: &'a mut Option<Arc<RecordChangeLogNode>>,
     /// The changes that are visible to readers, each as the instance's new and previous record.
     pub(super) changed: Vec<(Arc<Service>, Option<Arc<Service>>)>,
 }
 
-impl HostUpdate<'_> {
+impl HostRecordsUpdate<'_> {
     /// Stores `record`, replacing any previous record of the same instance. Callers may also pass
     /// the record that is already stored, to recompute its deadline and how snapshots show it.
     pub(super) fn store_record(
         &mut self,
         record: Arc<Service>,
-        validity: RecordValidity,
+        validity: RecordFreshness,
         received: Instant,
     ) {
         let (id, old) = match self.host.entries.get_key_value(&*record.id) {
@@ -42,10 +42,10 @@ impl HostUpdate<'_> {
             None => (Arc::from(&*record.id), None),
         };
         let updated = record.updated;
-        let hides_ports = self.host.hides_ports_of(&record);
+        let hides_ports = self.host.is_record_beyond_port_limit(&record);
         let new = RecordEntry::new(record, self.membership, validity, hides_ports, old.as_ref());
         let deadline = new
-            .time_to_deadline(self.membership)
+            .time_to_expiry_or_deletion(self.membership)
             .map(|span| received + span);
         self.deadlines
             .set_deadline(&self.host.name, Some(&id), deadline);
@@ -53,7 +53,7 @@ impl HostUpdate<'_> {
         if let Some(old) = &old {
             self.unindex_tombstone(old);
         }
-        if new.record.is_tombstone() || validity == RecordValidity::Overdue {
+        if new.record.is_tombstone() || validity == RecordFreshness::Overdue {
             self.host.tombstones.insert_mut((updated, id.clone()));
         }
         self.store_entry(&id, old.as_ref(), new);
@@ -62,7 +62,7 @@ impl HostUpdate<'_> {
         {
             self.host.newest_dropped_tombstone =
                 self.host.newest_dropped_tombstone.max(Some(updated));
-            self.forget_record(&id);
+            self.remove_record_without_tombstone(&id);
         }
     }
 
@@ -79,8 +79,8 @@ impl HostUpdate<'_> {
                 .push((new.visible_record().clone(), visible.cloned()));
         }
         self.update_counts_and_indexes(&new.record, old, Some(&new));
-        if old.is_none_or(|old| !old.shares_allocation(&new)) {
-            RecentChange::push(self.recent, &self.host.name, id, self.host.entries.size());
+        if old.is_none_or(|old| !old.ptr_eq(&new)) {
+            RecordChangeLogNode::push(self.recent, &self.host.name, id, self.host.entries.size());
             self.host.entries.insert_mut(id.clone(), new);
         }
     }
@@ -91,7 +91,7 @@ impl HostUpdate<'_> {
     }
 
     /// Removes a record as if it had never been received.
-    pub(super) fn forget_record(&mut self, id: &Arc<str>) {
+    pub(super) fn remove_record_without_tombstone(&mut self, id: &Arc<str>) {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
@@ -103,7 +103,7 @@ impl HostUpdate<'_> {
         self.update_counts_and_indexes(&old.record, Some(&old), None);
         self.deadlines.set_deadline(&self.host.name, Some(id), None);
         self.unindex_tombstone(&old);
-        RecentChange::push(self.recent, &self.host.name, id, self.host.entries.size());
+        RecordChangeLogNode::push(self.recent, &self.host.name, id, self.host.entries.size());
         self.host.entries.remove_mut(id);
     }
 
@@ -123,9 +123,10 @@ impl HostUpdate<'_> {
     ) {
         let [shown_before, shown] =
             [old, new].map(|entry| entry.map(|entry| &**entry.visible_record()));
-        self.claims.replace_instance_claims(shown_before, shown);
+        self.claims
+            .replace_instance_port_claims(shown_before, shown);
         self.host.update_instance_and_port_counts(old, new);
-        let identity = IdentityHash::new(&record.hostname, &record.id);
+        let identity = RecordKeyHash::new(&record.hostname, &record.id);
         let [was, is] = [old, new].map(|entry| entry.map(|entry| &entry.record));
         if !matches!((was, is), (Some(was), Some(is)) if Arc::ptr_eq(was, is)) {
             let (was, is) = (was.map(AsRef::as_ref), is.map(AsRef::as_ref));

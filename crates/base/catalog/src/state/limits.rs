@@ -2,18 +2,23 @@
 
 use std::sync::Arc;
 
-use super::{CatalogState, Change, Now, host_update::HostUpdate};
+use super::{
+    CatalogInstanceChange, CatalogState, WallAndMonotonicTime, host_update::HostRecordsUpdate,
+};
 use crate::{
-    HostLoad, HostRecords, LIVE_INSTANCES_PER_HOST_MAX, Service,
+    HostInstanceAndPortCounts, HostRecords, LIVE_INSTANCES_PER_HOST_MAX, Service,
     entry::{HostMembership, RecordEntry},
-    load::{first_beyond_port_limit, port_limit_rank},
+    load::{first_record_beyond_port_limit, port_retention_sort_key},
 };
 
 impl CatalogState {
     /// Brings every host within its limits on instances and ports, and shows hidden ports again if
     /// they now fit. The task that owns the state calls this before it publishes a snapshot. Only
     /// hosts that have reached a limit are visited.
-    pub fn enforce_per_host_limits(&mut self, now: Now) -> Vec<Change> {
+    pub fn enforce_per_host_limits(
+        &mut self,
+        now: WallAndMonotonicTime,
+    ) -> Vec<CatalogInstanceChange> {
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.hosts_at_limit) {
             let Some(host) = self.view.hosts.get(&name) else {
@@ -36,9 +41,9 @@ impl CatalogState {
                 now.wall,
                 |update| {
                     if has_surplus {
-                        update.drop_surplus_instances();
+                        update.drop_instances_over_host_limit();
                     }
-                    update.recompute_hidden_ports();
+                    update.recompute_instances_over_port_limit();
                 },
             ));
         }
@@ -46,7 +51,9 @@ impl CatalogState {
     }
 
     /// Hosts that have too many ports, or have reached the instance limit.
-    pub fn overloaded_hosts(&self) -> impl Iterator<Item = (&str, HostLoad)> {
+    pub fn hosts_at_instance_or_port_limit(
+        &self,
+    ) -> impl Iterator<Item = (&str, HostInstanceAndPortCounts)> {
         let hosts = self.hosts_at_limit.iter();
         let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
         let loads = hosts.map(|host| (&*host.name, host.load));
@@ -63,21 +70,21 @@ impl HostRecords {
     }
 
     /// Whether this record's ports must be hidden because the host exceeds its port limit.
-    pub(super) fn hides_ports_of(&self, record: &Service) -> bool {
+    pub(super) fn is_record_beyond_port_limit(&self, record: &Service) -> bool {
         let cut = self.first_over_port_limit.as_deref();
-        cut.is_some_and(|cut| port_limit_rank(record) >= port_limit_rank(cut))
+        cut.is_some_and(|cut| port_retention_sort_key(record) >= port_retention_sort_key(cut))
     }
 
     /// Whether the host is at its instance limit, and `record` has a higher ID than all its live
     /// records. The highest IDs are dropped first, so storing `record` would be pointless.
-    pub(super) fn lacks_capacity_for(&self, record: &Service) -> bool {
+    pub(super) fn would_drop_at_instance_limit(&self, record: &Service) -> bool {
         let is_beyond = |last: &Arc<str>| **last < *record.id;
         self.load.is_at_instance_limit()
             && !record.is_tombstone()
-            && self.highest_live_id().is_some_and(is_beyond)
+            && self.highest_live_instance_id().is_some_and(is_beyond)
     }
 
-    fn highest_live_id(&self) -> Option<&Arc<str>> {
+    fn highest_live_instance_id(&self) -> Option<&Arc<str>> {
         let mut entries = self.entries.iter().rev();
         let (id, _) = entries.find(|(_, entry)| entry.live_record().is_some())?;
         Some(id)
@@ -91,7 +98,7 @@ impl HostRecords {
         new: Option<&RecordEntry>,
     ) {
         let [old, new] = [old, new].map(|entry| entry?.live_record().map(AsRef::as_ref));
-        if old.map(port_limit_rank) == new.map(port_limit_rank) {
+        if old.map(port_retention_sort_key) == new.map(port_retention_sort_key) {
             return;
         }
         if let Some(old) = old {
@@ -100,32 +107,32 @@ impl HostRecords {
         if let Some(new) = new {
             self.load.add_instance(new.port_list().len());
         }
-        let mut ranks = old.into_iter().chain(new).map(port_limit_rank);
+        let mut ranks = old.into_iter().chain(new).map(port_retention_sort_key);
         self.needs_port_limit_check |= match &self.first_over_port_limit {
-            Some(cut) => ranks.any(|changed| changed <= port_limit_rank(cut)),
+            Some(cut) => ranks.any(|changed| changed <= port_retention_sort_key(cut)),
             None => !self.load.has_capacity_for_ports(0),
         };
     }
 }
 
-impl HostUpdate<'_> {
-    fn drop_surplus_instances(&mut self) {
+impl HostRecordsUpdate<'_> {
+    fn drop_instances_over_host_limit(&mut self) {
         while self.host.load.instances > LIVE_INSTANCES_PER_HOST_MAX
-            && let Some(id) = self.host.highest_live_id().cloned()
+            && let Some(id) = self.host.highest_live_instance_id().cloned()
         {
-            self.forget_record(&id);
+            self.remove_record_without_tombstone(&id);
         }
     }
 
     /// Recomputes which instances have their ports hidden. Visits all records.
-    fn recompute_hidden_ports(&mut self) {
+    fn recompute_instances_over_port_limit(&mut self) {
         let entries = self.host.entries.clone();
         let live = entries.values().filter_map(RecordEntry::live_record);
-        self.host.first_over_port_limit = first_beyond_port_limit(live.collect()).cloned();
+        self.host.first_over_port_limit = first_record_beyond_port_limit(live.collect()).cloned();
         self.host.needs_port_limit_check = false;
         for (id, old) in &entries {
-            let hides_ports = self.host.hides_ports_of(&old.record);
-            if old.live_record().is_some() && old.hides_ports() != hides_ports {
+            let hides_ports = self.host.is_record_beyond_port_limit(&old.record);
+            if old.live_record().is_some() && old.has_ports_hidden_by_limit() != hides_ports {
                 self.store_entry(id, Some(old), old.with_ports_hidden(hides_ports));
             }
         }

@@ -3,13 +3,18 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use super::{CatalogState, Now};
-use crate::{SILENT_HOST_GRACE_PERIOD, Service, SilenceStage, SilentHost, Status};
+use super::{CatalogState, WallAndMonotonicTime};
+use crate::{HostDeathGraceStage, SILENT_HOST_GRACE_PERIOD, Service, SilentHost, Status};
 
 impl CatalogState {
     /// Starts the grace period of a member that has stopped responding at `address`; see
     /// [`SilentHost`]. Must be called before [`CatalogState::mark_member_down`].
-    pub fn mark_host_silent(&mut self, name: &str, address: SocketAddr, now: Now) {
+    pub fn start_silent_host_grace_period(
+        &mut self,
+        name: &str,
+        address: SocketAddr,
+        now: WallAndMonotonicTime,
+    ) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
         };
@@ -22,31 +27,31 @@ impl CatalogState {
         let silent = Arc::new(SilentHost {
             address,
             instances,
-            stage: SilenceStage::Alleged,
+            stage: HostDeathGraceStage::Alleged,
             since: now.monotonic,
         });
         Arc::make_mut(&mut self.view.silent).insert(host.name.clone(), silent);
     }
 
     /// Ends a host's grace period after being declared dead, if it is in one.
-    pub fn unmark_host_silent(&mut self, name: &str) {
+    pub fn end_silent_host_grace_period(&mut self, name: &str) {
         if !self.view.silent.contains_key(name) {
             return;
         }
         Arc::make_mut(&mut self.view.silent).remove(name);
-        self.set_tunnel_host(name, None);
+        self.set_member_tunnel_endpoint(name, None);
         self.view.version += 1;
     }
 
     /// Advances the grace period of hosts that were just declared dead: confirms a death that was
     /// not refuted in time, and drops hosts whose grace period has ended.
-    pub(super) fn advance_silence_stages(&mut self, now: Now) {
+    pub(super) fn advance_silent_host_grace_periods(&mut self, now: WallAndMonotonicTime) {
         self.unmark_silent_hosts_where(|host| {
             host.since + SILENT_HOST_GRACE_PERIOD <= now.monotonic
         });
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
-        for host in hosts.filter(|host| host.deadline() <= now.monotonic) {
-            Arc::make_mut(host).stage = SilenceStage::Confirmed;
+        for host in hosts.filter(|host| host.grace_stage_deadline() <= now.monotonic) {
+            Arc::make_mut(host).stage = HostDeathGraceStage::Confirmed;
             self.view.version += 1;
         }
     }
@@ -54,14 +59,14 @@ impl CatalogState {
     pub(super) fn unmark_silent_hosts_where(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
         let silent = self.view.silent.clone();
         for (name, _) in silent.iter().filter(|(_, host)| is_over(host)) {
-            self.unmark_host_silent(name);
+            self.end_silent_host_grace_period(name);
         }
     }
 
     /// If `record` changes an instance of a host that was just declared dead, removes the instance
     /// from that host's last known instances. Such records can still arrive: a peer that can reach
     /// the host may relay a failed health check.
-    pub(super) fn remove_changed_silent_instance(&mut self, record: &Service) {
+    pub(super) fn remove_from_silent_host_if_changed(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;
             instances

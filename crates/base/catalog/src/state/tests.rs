@@ -3,13 +3,13 @@ mod properties;
 
 use super::*;
 use crate::Status::{Alive, Draining, Tombstone, Unhealthy, Unknown};
-use crate::{BucketSet, recent::RecentChange, service::tests::service};
+use crate::{BucketSet, recent::RecordChangeLogNode, service::tests::service};
 
-fn now(seconds: u64) -> Now {
+fn now(seconds: u64) -> WallAndMonotonicTime {
     // A fixed base keeps every test in one monotonic frame.
     static BASE: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     let base = *BASE.get_or_init(Instant::now);
-    Now {
+    WallAndMonotonicTime {
         wall: Timestamp::EPOCH.plus(Duration::from_secs(seconds)),
         monotonic: base + Duration::from_secs(seconds),
     }
@@ -20,7 +20,7 @@ fn at(seconds: u64) -> i128 {
 }
 
 /// Applies a valid record of a peer.
-fn apply(state: &mut CatalogState, record: Service, now: Now) -> MergeOutcome {
+fn apply(state: &mut CatalogState, record: Service, now: WallAndMonotonicTime) -> MergeOutcome {
     state.merge_record(record, RecordAuthor::Peer, now).unwrap()
 }
 
@@ -38,13 +38,13 @@ fn receive(
 /// A state in which the agent `a` is a member, with the instance `1` alive since second 5.
 fn with_member() -> CatalogState {
     let mut state = CatalogState::new("me", "c");
-    state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
+    state.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
     receive(&mut state, "a", "1", Alive, 5);
     state
 }
 
 fn status_of(state: &CatalogState, host: &str, id: &str) -> Option<Status> {
-    Some(state.snapshot().service(host, id)?.status)
+    Some(state.snapshot().instance_by_host_and_id(host, id)?.status)
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn refresh_is_a_new_record_but_no_change() {
         MergeOutcome::New(None)
     );
     assert_eq!(state.snapshot().changes, changes);
-    let refreshed = state.snapshot().service("a", "1").unwrap();
+    let refreshed = state.snapshot().instance_by_host_and_id("a", "1").unwrap();
     assert_eq!(refreshed.updated, now(65).wall);
 }
 
@@ -112,8 +112,8 @@ fn only_the_own_host_ends_draining() {
 #[test]
 fn draining_is_sticky_only_for_refreshing_hosts() {
     for (upkeep, expected) in [
-        (ExpiryPolicy::Refresh, Draining),
-        (ExpiryPolicy::Membership, Alive),
+        (RecordExpiryPolicy::Refresh, Draining),
+        (RecordExpiryPolicy::Membership, Alive),
     ] {
         let mut state = CatalogState::new("me", "c");
         state.mark_member_up("a", upkeep, now(1));
@@ -146,7 +146,7 @@ fn dead_host_shows_tombstones_until_it_returns() {
     assert_eq!(state.stored_record("a", "1").unwrap().status, Alive);
     assert!(!state.snapshot().members.contains_key("a"));
     assert!(!crate::json::encode_push_pull_state(state.snapshot()).contains("\"a\""));
-    let back = state.mark_member_up("a", ExpiryPolicy::Membership, now(100));
+    let back = state.mark_member_up("a", RecordExpiryPolicy::Membership, now(100));
     assert_eq!(back.len(), 2);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     assert_eq!(status_of(&state, "a", "2"), Some(Unhealthy));
@@ -165,17 +165,17 @@ fn records_and_tombstones_expire_by_time_of_receipt() {
     let mut state = CatalogState::new("me", "c");
     // The origin's clock is 30 s behind; only the time since receipt counts.
     apply(&mut state, service("a", "1", at(70), Alive), now(100));
-    assert!(state.process_expired_deadlines(now(179)).is_empty());
+    assert!(state.expire_records_and_tombstones(now(179)).is_empty());
     assert_eq!(state.next_expiry(), Some(now(180).monotonic));
-    assert_eq!(state.process_expired_deadlines(now(180)).len(), 1);
+    assert_eq!(state.expire_records_and_tombstones(now(180)).len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    assert!(state.process_expired_deadlines(now(181)).is_empty());
+    assert!(state.expire_records_and_tombstones(now(181)).is_empty());
     apply(&mut state, service("a", "1", at(175), Alive), now(182));
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     apply(&mut state, service("a", "1", at(178), Tombstone), now(183));
-    state.process_expired_deadlines(now(183 + 3 * 3600 - 1));
+    state.expire_records_and_tombstones(now(183 + 3 * 3600 - 1));
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    state.process_expired_deadlines(now(183 + 3 * 3600));
+    state.expire_records_and_tombstones(now(183 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
 }
@@ -185,9 +185,9 @@ fn expired_record_is_forgotten_by_time_of_receipt() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 100);
     // A late call expires the record once; the tombstone still counts from the receipt.
-    assert_eq!(state.process_expired_deadlines(now(1000)).len(), 1);
+    assert_eq!(state.expire_records_and_tombstones(now(1000)).len(), 1);
     assert_eq!(state.next_expiry(), Some(now(100 + 3 * 3600).monotonic));
-    state.process_expired_deadlines(now(100 + 3 * 3600));
+    state.expire_records_and_tombstones(now(100 + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
 
@@ -199,12 +199,12 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
     // Longer ago than the lifespan of a tombstone: a short absence must not cost the records.
     state.mark_member_down("a", now(day));
     assert_eq!(state.next_expiry(), Some(now(day + 3 * 3600).monotonic));
-    state.process_expired_deadlines(now(day + 1));
-    let changes = state.mark_member_up("a", ExpiryPolicy::Membership, now(day + 2));
+    state.expire_records_and_tombstones(now(day + 1));
+    let changes = state.mark_member_up("a", RecordExpiryPolicy::Membership, now(day + 2));
     assert_eq!(changes.len(), 1);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
     state.mark_member_down("a", now(2 * day));
-    state.process_expired_deadlines(now(2 * day + 3 * 3600));
+    state.expire_records_and_tombstones(now(2 * day + 3 * 3600));
     assert_eq!(status_of(&state, "a", "1"), None);
     assert!(state.snapshot().hosts.get("a").is_none());
     assert_eq!(state.next_expiry(), None);
@@ -214,23 +214,23 @@ fn records_of_an_agent_are_valid_while_it_is_a_member() {
 #[test]
 fn switch_to_refresh_upkeep_starts_the_lifespan() {
     let mut state = with_member();
-    state.mark_member_up("a", ExpiryPolicy::Refresh, now(1000));
-    assert_eq!(state.process_expired_deadlines(now(1079)), []);
-    assert_eq!(state.process_expired_deadlines(now(1080)).len(), 1);
+    state.mark_member_up("a", RecordExpiryPolicy::Refresh, now(1000));
+    assert_eq!(state.expire_records_and_tombstones(now(1079)), []);
+    assert_eq!(state.expire_records_and_tombstones(now(1080)).len(), 1);
 }
 
 #[test]
 fn down_state_of_a_host_without_records_expires() {
     let mut state = CatalogState::new("me", "c");
-    state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
+    state.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
     state.mark_member_down("a", now(5));
-    state.process_expired_deadlines(now(5 + 3 * 3600 - 1));
+    state.expire_records_and_tombstones(now(5 + 3 * 3600 - 1));
     receive(&mut state, "a", "1", Alive, 3 * 3600);
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
-    state.process_expired_deadlines(now(6 * 3600 - 1));
+    state.expire_records_and_tombstones(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.host_membership("a"), HostMembership::Down);
-    state.process_expired_deadlines(now(6 * 3600));
+    state.expire_records_and_tombstones(now(6 * 3600));
     assert!(!state.snapshot().hosts.contains_key("a"));
     assert_eq!(state.host_membership("a"), HostMembership::Unknown);
 }
@@ -239,8 +239,8 @@ fn down_state_of_a_host_without_records_expires() {
 fn digests_exclude_derived_tombstones() {
     let (mut one, mut other) = (CatalogState::new("me", "c"), CatalogState::new("you", "c"));
     for state in [&mut one, &mut other] {
-        state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
-        state.mark_member_up("go", ExpiryPolicy::Refresh, now(1));
+        state.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
+        state.mark_member_up("go", RecordExpiryPolicy::Refresh, now(1));
         receive(state, "a", "1", Alive, 5);
         receive(state, "go", "1", Alive, 5);
     }
@@ -276,8 +276,8 @@ fn digests_exclude_derived_tombstones() {
 fn draining_records_live_ten_minutes() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Draining, 5);
-    assert!(state.process_expired_deadlines(now(604)).is_empty());
-    assert_eq!(state.process_expired_deadlines(now(605)).len(), 1);
+    assert!(state.expire_records_and_tombstones(now(604)).is_empty());
+    assert_eq!(state.expire_records_and_tombstones(now(605)).len(), 1);
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn snapshots_share_untouched_hosts() {
 fn forgotten_future_records_leave_no_trace() {
     let mut state = CatalogState::new("a", "c");
     for host in ["a", "b"] {
-        state.mark_member_up(host, ExpiryPolicy::Membership, now(1));
+        state.mark_member_up(host, RecordExpiryPolicy::Membership, now(1));
         receive(&mut state, host, "1", Alive, 5);
     }
     let digest = state.snapshot().digest.clone();
@@ -346,10 +346,10 @@ fn forgotten_future_records_leave_no_trace() {
 fn forget_others_keeps_own_records_and_membership() {
     let mut state = CatalogState::new("me", "c");
     for (host, upkeep) in [
-        ("me", ExpiryPolicy::Membership),
-        ("peer", ExpiryPolicy::Membership),
-        ("go", ExpiryPolicy::Refresh),
-        ("down", ExpiryPolicy::Membership),
+        ("me", RecordExpiryPolicy::Membership),
+        ("peer", RecordExpiryPolicy::Membership),
+        ("go", RecordExpiryPolicy::Refresh),
+        ("down", RecordExpiryPolicy::Membership),
     ] {
         state.mark_member_up(host, upkeep, now(1));
     }
@@ -359,7 +359,7 @@ fn forget_others_keeps_own_records_and_membership() {
         }
     }
     state.mark_member_down("down", now(6));
-    let changes = state.forget_other_hosts("me", now(7));
+    let changes = state.remove_records_of_other_hosts("me", now(7));
     // The host that was down has no second change.
     let changed = changes.iter().map(|change| &*change.service.hostname);
     assert_eq!(Vec::from_iter(changed), ["go", "peer", "stranger"]);
@@ -381,7 +381,7 @@ fn forget_others_keeps_own_records_and_membership() {
 fn forget_others_keeps_the_own_down_state() {
     let mut state = CatalogState::new("me", "c");
     state.mark_member_down("me", now(1));
-    state.forget_other_hosts("me", now(2));
+    state.remove_records_of_other_hosts("me", now(2));
     assert_eq!(state.host_membership("me"), HostMembership::Down);
 }
 
@@ -389,12 +389,12 @@ fn forget_others_keeps_the_own_down_state() {
 fn live_records_of_agents_have_no_deadline() {
     let record = |host: &str| service(host, "1", at(5), Alive);
     let (mut one, mut other) = (CatalogState::new("me", "c"), CatalogState::new("me", "c"));
-    one.mark_member_up("a", ExpiryPolicy::Membership, now(1));
+    one.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
     apply(&mut one, record("a"), now(5));
     apply(&mut other, record("a"), now(50));
-    other.mark_member_up("a", ExpiryPolicy::Membership, now(60));
+    other.mark_member_up("a", RecordExpiryPolicy::Membership, now(60));
     assert_eq!(one.deadlines, other.deadlines);
-    assert_eq!(one.deadlines, Deadlines::default());
+    assert_eq!(one.deadlines, ExpiryDeadlines::default());
     assert_eq!(one.view.hosts["a"].entries, other.view.hosts["a"].entries);
 }
 
@@ -411,14 +411,14 @@ fn applied_record_is_not_copied() {
 #[test]
 fn dead_host_has_one_deadline_for_all_records() {
     let mut state = CatalogState::new("me", "c");
-    state.mark_member_up("a", ExpiryPolicy::Refresh, now(1));
+    state.mark_member_up("a", RecordExpiryPolicy::Refresh, now(1));
     for id in ["1", "2", "3"] {
         receive(&mut state, "a", id, Alive, 5);
     }
     state.mark_member_down("a", now(10));
     let forgotten = 10 + 3 * 3600;
     assert_eq!(state.next_expiry(), Some(now(forgotten).monotonic));
-    assert_eq!(state.process_expired_deadlines(now(forgotten)), []);
+    assert_eq!(state.expire_records_and_tombstones(now(forgotten)), []);
     assert_eq!(state.next_expiry(), None);
     assert!(state.snapshot().hosts.is_empty());
 }
@@ -427,7 +427,7 @@ fn dead_host_has_one_deadline_for_all_records() {
 fn clone_for_another_host_shares_all_records() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
-    let other = state.clone_for_host("you");
+    let other = state.clone_with_local_hostname("you");
     assert_eq!(&*other.snapshot().hostname, "you");
     assert_eq!(&*state.snapshot().hostname, "me");
     assert!(other.view.hosts.ptr_eq(&state.view.hosts));
@@ -436,7 +436,7 @@ fn clone_for_another_host_shares_all_records() {
 #[test]
 fn records_older_than_evicted_tombstones_need_confirmation() {
     let mut state = CatalogState::new("me", "c");
-    state.mark_member_up("a", ExpiryPolicy::Membership, now(5));
+    state.mark_member_up("a", RecordExpiryPolicy::Membership, now(5));
     let tombstones = i128::try_from(TOMBSTONES_PER_HOST_MAX).unwrap();
     receive(&mut state, "a", "old", Alive, 5);
     for number in 0..tombstones + 10 {
@@ -484,7 +484,10 @@ fn change_is_found_without_comparing_all_records() {
     let before = state.snapshot().clone();
     receive(&mut state, "a", "7", Unhealthy, 6);
     let after = state.snapshot();
-    let changed = RecentChange::changed_between(before.recent.as_ref(), after.recent.as_ref());
+    let changed = RecordChangeLogNode::record_keys_changed_between(
+        before.recent.as_ref(),
+        after.recent.as_ref(),
+    );
     assert_eq!(changed, Some([("a", "7")].into()));
     assert_eq!(after.changes_since(&before).len(), 1);
 }

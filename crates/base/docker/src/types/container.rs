@@ -216,7 +216,9 @@ impl Container {
 
     /// Whether the container may store data in a volume, named or not. Bind mounts do not count.
     pub fn has_data_volume(&self) -> bool {
-        self.mounts().iter().any(ContainerMount::is_data_volume)
+        self.mounts()
+            .iter()
+            .any(ContainerMount::is_writable_non_temp_volume)
     }
 
     /// Ports in the Docker daemon's order.
@@ -293,7 +295,7 @@ impl Container {
 
     /// Returns a copy that counts as running, for when an event has reported that the container was
     /// unpaused.
-    pub fn as_unpaused(&self) -> Self {
+    pub fn clone_as_unpaused(&self) -> Self {
         Self {
             state: None,
             ..self.clone()

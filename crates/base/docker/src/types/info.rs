@@ -29,7 +29,7 @@ pub struct DaemonVariant {
 }
 
 impl DaemonInfo {
-    pub fn kind(&self) -> DaemonVariant {
+    pub fn daemon_variant(&self) -> DaemonVariant {
         DaemonVariant {
             is_podman: self.is_podman,
             is_rootless: self.is_rootless(),

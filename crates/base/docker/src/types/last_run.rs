@@ -12,7 +12,7 @@ const PRODUCTIVE_RUN_DURATION_MIN: Duration = Duration::from_secs(1);
 /// if its event was not seen. That is common: Docker keeps only its last 256 events, and each
 /// health check produces three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LastRun {
+pub struct LastContainerRun {
     pub exit_code: Option<i64>,
     pub duration: Option<Duration>,
     /// Whether the kernel killed one of the container's processes for lack of memory.
@@ -23,16 +23,16 @@ pub struct LastRun {
 
 /// Derives the last run of one container from its events.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RunTracker {
-    pub last: LastRun,
-    current: LastRun,
+pub struct ContainerRunTracker {
+    pub last: LastContainerRun,
+    current: LastContainerRun,
     started_at: Option<i64>,
     has_exited: bool,
 }
 
-impl RunTracker {
+impl ContainerRunTracker {
     /// Applies one of the container's events, and returns whether it ends a run.
-    pub fn apply(&mut self, event: &EngineEvent) -> bool {
+    pub fn apply_container_event(&mut self, event: &EngineEvent) -> bool {
         match event.action {
             EventAction::Started(_) => {
                 *self = Self {
@@ -59,7 +59,7 @@ impl RunTracker {
         let nanos = at
             .zip(self.started_at)
             .map(|(end, start)| end.abs_diff(start));
-        self.last = LastRun {
+        self.last = LastContainerRun {
             exit_code: Some(exit_code),
             duration: nanos.map(Duration::from_nanos),
             ..self.current
@@ -68,18 +68,18 @@ impl RunTracker {
     }
 }
 
-impl LastRun {
+impl LastContainerRun {
     pub(crate) fn from_events(events: impl IntoIterator<Item = EngineEvent>) -> Self {
-        let mut tracker = RunTracker::default();
+        let mut tracker = ContainerRunTracker::default();
         for event in events {
-            tracker.apply(&event);
+            tracker.apply_container_event(&event);
         }
         tracker.last
     }
 
     /// Whether the run did some work and then exited with 0, as a queue worker with a time limit
     /// does.
-    pub fn did_work_and_succeeded(&self) -> bool {
+    pub fn succeeded_after_min_duration(&self) -> bool {
         self.exit_code == Some(0)
             && self
                 .duration
@@ -117,7 +117,7 @@ mod tests {
             (vec![], false),
         ] {
             assert_eq!(
-                LastRun::from_events(events.clone()).did_work_and_succeeded(),
+                LastContainerRun::from_events(events.clone()).succeeded_after_min_duration(),
                 is_clean,
                 "{events:?}"
             );
@@ -136,7 +136,7 @@ mod tests {
                 });
                 crate::types::parse_event(line.to_string().as_bytes())
             };
-            let run = LastRun::from_events(actions.split(' ').map(event));
+            let run = LastContainerRun::from_events(actions.split(' ').map(event));
             (run.exit_code, run.is_out_of_memory, run.was_signalled)
         };
         assert_eq!(

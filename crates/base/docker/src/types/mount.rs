@@ -41,8 +41,8 @@ impl ContainerMount {
     }
 
     /// Whether this is a volume in which the container may store data.
-    pub fn is_data_volume(&self) -> bool {
-        let is_scratch = self.is_anonymous() && is_scratch_path(&self.destination);
+    pub fn is_writable_non_temp_volume(&self) -> bool {
+        let is_scratch = self.is_anonymous() && is_temporary_files_path(&self.destination);
         self.kind == "volume" && self.is_writable && !is_scratch
     }
 
@@ -59,7 +59,7 @@ pub fn is_anonymous_volume(name: &str) -> bool {
 
 /// Whether an anonymous volume mounted at this container path holds only temporary files. Do not
 /// use this for named volumes: a name shows that the user wants to keep the contents.
-pub fn is_scratch_path(path: &str) -> bool {
+pub fn is_temporary_files_path(path: &str) -> bool {
     // Do not match subdirectories, which may hold real data: Kafka keeps its messages in
     // `/tmp/kafka-logs`.
     let is_temporary = ["/tmp", "/var/tmp"]
@@ -94,7 +94,7 @@ mod tests {
         ] {
             let listed = json!(["other form", { "Type": "volume", "Name": name, "Destination": path, "RW": true }]);
             assert_eq!(
-                ContainerMount::parse_list(&listed)[0].is_data_volume(),
+                ContainerMount::parse_list(&listed)[0].is_writable_non_temp_volume(),
                 is_data,
                 "{path}"
             );

@@ -27,7 +27,7 @@ pub struct Volume {
 
 impl Volume {
     /// Whether the volume's files are in its `mountpoint` even while no container uses it.
-    pub fn is_plain_directory(&self) -> bool {
+    pub fn is_local_without_driver_options(&self) -> bool {
         self.driver.as_deref() == Some("local") && self.options.iter().all(Labels::is_empty)
     }
 

@@ -5,13 +5,13 @@
     reason = "outside of test functions clippy does not see that this is a test"
 )]
 
-use gotemplate::{Functions, Object, ParameterType, Record, Time, Value};
+use gotemplate::{Functions, Object, ParameterType, PlainStruct, Time, Value};
 use serde_json::Value as Json;
 
 /// A service record: fields in the order of the record, and the methods that templates use.
 #[derive(Debug)]
 struct Service {
-    fields: Record,
+    fields: PlainStruct,
     json: Json,
 }
 
@@ -30,7 +30,7 @@ impl Service {
             ("ProxyMode", text(&json["ProxyMode"])),
             ("Status", Value::Int(json["Status"].as_i64().unwrap())),
         ];
-        let (fields, json) = (Record::new("*main.Service", fields), json.clone());
+        let (fields, json) = (PlainStruct::new("*main.Service", fields), json.clone());
         Self { fields, json }
     }
 
@@ -87,7 +87,7 @@ fn port(json: &Json) -> Value {
         ("ServicePort", int64(&json["ServicePort"])),
         ("IP", text(&json["IP"])),
     ];
-    Value::object(Record::new("main.Port", fields))
+    Value::object(PlainStruct::new("main.Port", fields))
 }
 
 /// Returns the data and functions for a check's arguments.
@@ -157,7 +157,10 @@ fn haproxy(file: &Json) -> (Value, Functions<'static>) {
             let name = arguments[0].as_str().unwrap();
             Ok(name.replace(is_invalid, "-").into())
         });
-    (Value::object(Record::new(type_name, fields)), functions)
+    (
+        Value::object(PlainStruct::new(type_name, fields)),
+        functions,
+    )
 }
 
 /// Cases of a vector file, with the data and functions for their templates.

@@ -38,7 +38,7 @@ pub(super) enum ConnectionSocketFilter {
 
 /// Result of scanning all visible processes.
 #[derive(Default)]
-struct ProcessScan {
+struct ContainerAndListenerIndex {
     /// One PID for each container with its own network namespace, keyed by short container ID.
     containers: HashMap<String, u32>,
     /// Addresses on which a process listens in this host's network namespace.
@@ -53,12 +53,12 @@ pub(super) fn socket_filters_for_ports(
     let scan = scan_processes();
     ports
         .iter()
-        .map(|port| scan.filter_for_port(port))
+        .map(|port| scan.connection_filter_for_port(port))
         .collect()
 }
 
-impl ProcessScan {
-    fn filter_for_port(&self, port: &InstancePort) -> Option<ConnectionSocketFilter> {
+impl ContainerAndListenerIndex {
+    fn connection_filter_for_port(&self, port: &InstancePort) -> Option<ConnectionSocketFilter> {
         let address = port.address;
         if port.is_reached_only_via_proxy {
             return Some(ConnectionSocketFilter::Outgoing(address));
@@ -75,14 +75,14 @@ impl ProcessScan {
     }
 }
 
-fn scan_processes() -> ProcessScan {
+fn scan_processes() -> ContainerAndListenerIndex {
     let sockets = read_sockets("self").unwrap_or_default().into_iter();
     let listening = sockets.filter(|socket| socket.state == STATE_LISTEN);
     let mut listening: HashMap<_, _> = listening
         .map(|socket| (socket.inode, socket.local))
         .collect();
     let own_network = network_namespace_id("self");
-    let mut scan = ProcessScan::default();
+    let mut scan = ContainerAndListenerIndex::default();
     for process in process_ids().take(SCANNED_PROCESSES_MAX) {
         let is_apart = network_namespace_id(&process.to_string())
             .is_some_and(|other| Some(other) != own_network);
@@ -223,7 +223,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::connections::ConnectionObserver;
+    use crate::connections::OpenConnectionLister;
 
     #[test]
     fn older_process_is_found_in_either_order() {
@@ -246,7 +246,7 @@ mod tests {
         };
         let (here, elsewhere) = ([127, 0, 0, 1], [192, 0, 2, 1]);
         let ports = [port(here, false), port(here, true), port(elsewhere, false)];
-        let observer = ConnectionObserver::new(&ports);
+        let observer = OpenConnectionLister::new(&ports);
         let counts = || {
             Vec::from_iter(
                 observer

@@ -38,7 +38,7 @@ const RTPROT_STATIC: u8 = 4;
 
 /// Network settings of the temporary test client that is attached to a Docker bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BridgeTestClient {
+pub struct BridgeProbeClientSettings {
     /// Index of the bridge.
     pub bridge: u32,
     /// An unused address in the bridge's subnet, for the test client. `prefix_bits` is the subnet's
@@ -49,7 +49,7 @@ pub struct BridgeTestClient {
     pub gateway: Ipv4Addr,
 }
 
-impl BridgeTestClient {
+impl BridgeProbeClientSettings {
     /// Returns those of `targets` that accept a connection from the client within `limit`. Blocks
     /// for that time.
     ///
@@ -61,7 +61,7 @@ impl BridgeTestClient {
         limit: Duration,
     ) -> Result<Vec<SocketAddr>, NetlinkError> {
         let client = std::thread::spawn(move || {
-            self.join_bridge()?;
+            self.enter_new_namespace_on_bridge()?;
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
@@ -73,7 +73,7 @@ impl BridgeTestClient {
     }
 
     /// Moves this thread into a new network namespace with an interface on the bridge.
-    fn join_bridge(self) -> Result<(), NetlinkError> {
+    fn enter_new_namespace_on_bridge(self) -> Result<(), NetlinkError> {
         let host = netlink::connect(NETLINK_ROUTE)?;
         #[expect(
             deprecated,

@@ -3,7 +3,7 @@
 
 use std::{net::IpAddr, os::unix::net::UnixDatagram};
 
-use catalog::BridgePort;
+use catalog::BridgeMemberInterface;
 
 use super::rtnetlink::{family_and_prefix_length, read_u32};
 use crate::{
@@ -27,7 +27,7 @@ const AF_BRIDGE: u8 = 7;
 
 /// Returns the bridge port (an interface attached to a bridge) behind which `ip` is found. The
 /// kernel learns the port once this host has tried to connect to `ip`. Needs no privilege.
-pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
+pub fn bridge_port(ip: IpAddr) -> Option<BridgeMemberInterface> {
     let (family, _) = family_and_prefix_length(ip);
     let (bridge, link_address) = find_neighbour(family, |interface, neighbour| {
         let is_wanted = parse_ip_bytes(neighbour.get_bytes(NDA_DST)?)? == ip;

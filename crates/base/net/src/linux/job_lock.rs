@@ -18,13 +18,13 @@ use tokio::{
 use super::{stand_in, unix_socket::is_own_user_or_root};
 
 /// Name of the agent's socket in the directory that stand-ins mount.
-pub const SOCKET_NAME: &str = "locks.sock";
+pub const JOB_LOCK_SOCKET_NAME: &str = "locks.sock";
 /// Maximum length of a message, in bytes. Enough for a request that names a few hundred services.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
 
 /// A request for the lock that keeps a Compose job from running on two hosts at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LockRequest {
+pub struct JobLockRequest {
     /// The job's name, such as `shop/migrate`.
     pub job: String,
     /// The services that the job depends on.
@@ -34,8 +34,8 @@ pub struct LockRequest {
 /// A request to the agent from a job's lock container, or from a stand-in (a placeholder container
 /// that carries a service's name).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AgentQuery {
-    Lock(LockRequest),
+pub enum JobOrStandInRequest {
+    Lock(JobLockRequest),
     /// A stand-in asks whether it may exit. Agents of version 0.5.0 do not know this query, and
     /// close the connection instead of replying.
     MayExit {
@@ -58,7 +58,7 @@ pub enum AgentReply {
     Failed(String),
 }
 
-impl LockRequest {
+impl JobLockRequest {
     fn parse(text: &str) -> Option<Self> {
         let mut words = text.strip_prefix("lock ")?.split(' ').map(str::to_owned);
         Some(Self {
@@ -68,10 +68,10 @@ impl LockRequest {
     }
 }
 
-impl AgentQuery {
+impl JobOrStandInRequest {
     fn parse(text: &str) -> Option<Self> {
         let Some(rest) = text.strip_prefix("end ") else {
-            return LockRequest::parse(text).map(Self::Lock);
+            return JobLockRequest::parse(text).map(Self::Lock);
         };
         let mut words = rest.split(' ');
         Some(Self::MayExit {
@@ -82,7 +82,7 @@ impl AgentQuery {
 
     /// Sends this query to the agent whose socket is in `directory`, and returns the reply.
     pub async fn send(&self, directory: &Path) -> io::Result<AgentReply> {
-        let mut agent = stand_in::connect_at(&directory.join(SOCKET_NAME))?;
+        let mut agent = stand_in::connect_at(&directory.join(JOB_LOCK_SOCKET_NAME))?;
         agent.write_all(self.to_string().as_bytes()).await?;
         receive_message(&mut agent, AgentReply::parse).await
     }
@@ -101,7 +101,7 @@ impl AgentQuery {
     }
 }
 
-impl fmt::Display for AgentQuery {
+impl fmt::Display for JobOrStandInRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lock(request) => request.fmt(f),
@@ -110,7 +110,7 @@ impl fmt::Display for AgentQuery {
     }
 }
 
-impl fmt::Display for LockRequest {
+impl fmt::Display for JobLockRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "lock {}", self.job)?;
         let mut dependencies = self.dependencies.iter();
@@ -146,7 +146,7 @@ impl fmt::Display for AgentReply {
 
 /// Listens on the agent's lock socket in `directory`.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
-    stand_in::listen_with_name(directory, SOCKET_NAME)
+    stand_in::listen_on_socket_file(directory, JOB_LOCK_SOCKET_NAME)
 }
 
 async fn receive_message<T>(peer: &mut UnixStream, parse: fn(&str) -> Option<T>) -> io::Result<T> {
@@ -165,12 +165,12 @@ mod tests {
     #[test]
     fn released_messages_are_read_and_written() {
         for text in ["lock shop/migrate", "lock shop/migrate shop/db shop/redis"] {
-            let request = LockRequest::parse(text).unwrap();
+            let request = JobLockRequest::parse(text).unwrap();
             assert_eq!(request.job, "shop/migrate");
             assert_eq!(request.to_string(), text);
         }
         for text in ["lock shop/migrate", "end shop/db 1500"] {
-            assert_eq!(AgentQuery::parse(text).unwrap().to_string(), text);
+            assert_eq!(JobOrStandInRequest::parse(text).unwrap().to_string(), text);
         }
         for text in ["granted a b", "held a b", "failed a b"] {
             assert_eq!(AgentReply::parse(text).unwrap().to_string(), text);

@@ -21,10 +21,10 @@ const INTERFACE_NAME: &str = "sidecar-dns";
 /// Index of the dummy interface. It is fixed because the settings file is named after the index,
 /// and must exist before the interface does. The kernel assigns indexes from 1 up, so such a high
 /// one is free.
-const INTERFACE_INDEX: u32 = 168_168_168;
+const DUMMY_INTERFACE_INDEX: u32 = 168_168_168;
 const RUNTIME_DIRECTORY: &str = "/run/systemd/resolve";
 
-fn link_settings_directory() -> PathBuf {
+fn resolved_link_state_directory() -> PathBuf {
     Path::new(RUNTIME_DIRECTORY).join("netif")
 }
 
@@ -45,33 +45,33 @@ pub fn register_zone(zone: &str, server: SocketAddr) -> io::Result<()> {
     let settings = format!(
         "LLMNR=no\nMDNS=no\nDNSSEC=no\nDNSOVERTLS=no\nDEFAULT_ROUTE=no\nSERVERS={address}\nDOMAINS=~{zone}\n"
     );
-    let file = link_settings_directory().join(INTERFACE_INDEX.to_string());
+    let file = resolved_link_state_directory().join(DUMMY_INTERFACE_INDEX.to_string());
     if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
         unregister_zone();
-        fs::create_dir_all(link_settings_directory())?;
+        fs::create_dir_all(resolved_link_state_directory())?;
         // systemd-resolved must own the directory, because it stores the settings of other
         // interfaces there.
         let owner = fs::metadata(RUNTIME_DIRECTORY)?;
         chown(
-            link_settings_directory(),
+            resolved_link_state_directory(),
             Some(owner.uid()),
             Some(owner.gid()),
         )?;
         fs::write(&file, settings)?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
     }
-    rtnetlink::add_dummy_interface(INTERFACE_NAME, INTERFACE_INDEX, server.ip())
+    rtnetlink::add_dummy_interface(INTERFACE_NAME, DUMMY_INTERFACE_INDEX, server.ip())
         .map_err(io::Error::other)
 }
 
 /// Removes the interface and its settings, if they exist.
 pub fn unregister_zone() {
-    if rtnetlink::delete_link(INTERFACE_INDEX).is_err() {
+    if rtnetlink::delete_link(DUMMY_INTERFACE_INDEX).is_err() {
         return;
     }
     // If systemd-resolved is running, it soon deletes the settings file itself. Wait for that, so
     // that it does not delete the file of a later registration instead.
-    let file = link_settings_directory().join(INTERFACE_INDEX.to_string());
+    let file = resolved_link_state_directory().join(DUMMY_INTERFACE_INDEX.to_string());
     for _ in (0..20).take_while(|_| file.exists()) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }

@@ -63,7 +63,7 @@ const DOCKERD_PROCESS_NAME: &str = "dockerd";
 ///
 /// # Errors
 /// When the sock_diag query fails.
-pub fn addresses_without_acceptor(
+pub fn addresses_no_process_listens_on(
     protocol: Protocol,
     mut addresses: BTreeSet<SocketAddr>,
 ) -> Result<BTreeSet<SocketAddr>, NetlinkError> {
@@ -367,7 +367,7 @@ mod tests {
             let port = listener.local_addr().unwrap().port();
             let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), port);
             let is_accepted = |ip| {
-                let left = addresses_without_acceptor(Protocol::Tcp, [at(ip)].into());
+                let left = addresses_no_process_listens_on(Protocol::Tcp, [at(ip)].into());
                 left.unwrap().is_empty()
             };
             assert!(is_accepted(own));

@@ -35,10 +35,10 @@ pub const PORTS_PER_STAND_IN_MAX: usize = 256;
 pub const PORT_NOT_REQUESTED_REASON: &str = "it is not asked for";
 /// Word in a stand-in's hello message that announces support for [`Message::Close`]. Older proxies
 /// take the word for an invalid port and skip it.
-const SUPPORTS_CLOSE_TOKEN: &str = "can-close";
+const SUPPORTS_CLOSE_MESSAGE_FLAG: &str = "can-close";
 /// Prefix of a word that names a partner service, which is a service that shares a host name with
 /// the stand-in's service. Such words appear in hello messages and on a stand-in's command line.
-pub const PARTNER_TOKEN_PREFIX: &str = "partner=";
+pub const PARTNER_SERVICE_ARGUMENT_PREFIX: &str = "partner=";
 /// Maximum number of partners that a stand-in lists. A partner is another service that shares a
 /// host name with the stand-in's service.
 pub const LISTED_PARTNER_SERVICES_MAX: usize = 8;
@@ -90,8 +90,9 @@ pub fn format_port((protocol, number): (Protocol, u16)) -> String {
 }
 
 /// Parses a word such as `partner=shop/replica`.
-pub fn parse_partner_token(word: &str) -> Option<String> {
-    word.strip_prefix(PARTNER_TOKEN_PREFIX).map(str::to_owned)
+pub fn parse_partner_service_argument(word: &str) -> Option<String> {
+    word.strip_prefix(PARTNER_SERVICE_ARGUMENT_PREFIX)
+        .map(str::to_owned)
 }
 
 /// Makes a listening socket drop SYN packets, which clients then retransmit. Newer kernels require
@@ -106,11 +107,11 @@ pub fn start_dropping_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
     const OP_JUMP_IF_SET: u16 = 0x45;
     const OP_RETURN: u16 = 0x06;
     const TCP_FLAGS_OFFSET: u32 = 13;
-    const SYN: u32 = 0x02;
+    const TCP_FLAG_SYN: u32 = 0x02;
 
     SockRef::from(&listener).attach_filter(&[
         SockFilter::new(OP_LOAD_BYTE, 0, 0, TCP_FLAGS_OFFSET),
-        SockFilter::new(OP_JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(OP_JUMP_IF_SET, 0, 1, TCP_FLAG_SYN),
         SockFilter::new(OP_RETURN, 0, 0, 0),
         SockFilter::new(OP_RETURN, 0, 0, u32::MAX),
     ])
@@ -132,10 +133,12 @@ impl Message {
             "stand-in" => Self::Hello {
                 version: words.next()?.parse().ok()?,
                 service: words.next()?.to_owned(),
-                can_close: words.clone().any(|word| word == SUPPORTS_CLOSE_TOKEN),
+                can_close: words
+                    .clone()
+                    .any(|word| word == SUPPORTS_CLOSE_MESSAGE_FLAG),
                 partners: words
                     .clone()
-                    .filter_map(parse_partner_token)
+                    .filter_map(parse_partner_service_argument)
                     .take(LISTED_PARTNER_SERVICES_MAX)
                     .collect(),
                 ports: words
@@ -166,14 +169,14 @@ impl fmt::Display for Message {
             } => {
                 write!(f, "stand-in {version} {service}")?;
                 if *can_close {
-                    write!(f, " {SUPPORTS_CLOSE_TOKEN}")?;
+                    write!(f, " {SUPPORTS_CLOSE_MESSAGE_FLAG}")?;
                 }
                 for port in ports {
                     write!(f, " {}", format_port(*port))?;
                 }
-                partners
-                    .iter()
-                    .try_for_each(|partner| write!(f, " {PARTNER_TOKEN_PREFIX}{partner}"))
+                partners.iter().try_for_each(|partner| {
+                    write!(f, " {PARTNER_SERVICE_ARGUMENT_PREFIX}{partner}")
+                })
             }
             Self::Open(port) => write!(f, "open {}", format_port(*port)),
             Self::Close(port) => write!(f, "close {}", format_port(*port)),
@@ -187,10 +190,10 @@ impl fmt::Display for Message {
 
 /// Opens the proxy's socket, atomically replacing that of an earlier proxy.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
-    listen_with_name(directory, PROXY_SOCKET_FILE_NAME)
+    listen_on_socket_file(directory, PROXY_SOCKET_FILE_NAME)
 }
 
-pub(super) fn listen_with_name(directory: &Path, name: &str) -> io::Result<UnixListener> {
+pub(super) fn listen_on_socket_file(directory: &Path, name: &str) -> io::Result<UnixListener> {
     std::fs::create_dir_all(directory)?;
     let fresh = directory.join(name).with_extension("new");
     // Remove any leftover from a process that was killed before the rename below.
@@ -273,7 +276,7 @@ mod tests {
     fn recorded_messages_of_version_1_are_read_and_written() {
         let recording = include_str!("../../tests/vectors/stand_in/1.txt");
         let lines = recording.lines().filter(|line| !line.starts_with('#'));
-        let released = sys::release_fixtures::fixture_lines("stand-in");
+        let released = sys::release_fixtures::distinct_lines_across_releases("stand-in");
         let lines = lines.chain(released.iter().map(String::as_str));
         let mut kinds = std::collections::HashSet::new();
         for text in lines.map(|line| &line[2..]) {

@@ -20,10 +20,10 @@ pub(super) fn sort_by_reachability(
     addresses.sort_by_cached_key(|&address| {
         let source = source(address);
         let (label, precedence) = label_and_precedence(address);
-        let scope = scope(address);
+        let scope = address_scope_rank(address);
         (
             source.is_none(),
-            source.is_none_or(|source| self::scope(source) != scope),
+            source.is_none_or(|source| address_scope_rank(source) != scope),
             source.is_none_or(|source| label_and_precedence(source).0 != label),
             Reverse(precedence),
             scope,
@@ -47,7 +47,7 @@ fn label_and_precedence(address: IpAddr) -> (u8, u8) {
 }
 
 /// Returns the scope of a unicast address. Link-local sorts before global.
-fn scope(address: IpAddr) -> u8 {
+fn address_scope_rank(address: IpAddr) -> u8 {
     const LINK_LOCAL_SCOPE: u8 = 2;
     const GLOBAL_SCOPE: u8 = 14;
     let is_link = match address {

@@ -69,7 +69,7 @@ impl ResolvConf {
 
     /// Returns the fully qualified names to try for `name`, according to the search list, in the
     /// order in which to query them.
-    pub(super) fn candidate_names(&self, name: &str) -> Result<Vec<Name>, String> {
+    pub(super) fn expand_with_search_list(&self, name: &str) -> Result<Vec<Name>, String> {
         let mut given =
             Name::from_ascii(name).map_err(|error| format!("not a host name: {error}"))?;
         if given.is_fqdn() {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     fn candidates(text: &str, name: &str) -> String {
-        let names = ResolvConf::parse(text.as_bytes(), 53).candidate_names(name);
+        let names = ResolvConf::parse(text.as_bytes(), 53).expand_with_search_list(name);
         Vec::from_iter(names.unwrap().iter().map(Name::to_ascii)).join(" ")
     }
 

@@ -186,10 +186,10 @@ async fn tracked_name_keeps_its_address_while_only_the_other_family_is_answered(
     let address = IpAddr::from([10, 0, 0, 7]);
     let mut tracker = DnsNameTracker::new(resolver, Duration::from_secs(60));
     tracker.start_tracking("db.lab", Some(address));
-    tracker.changed().await;
+    tracker.wait_for_lookup_change().await;
     assert!(
         tracker
-            .selected_addresses()
+            .selected_address_per_name()
             .eq([("db.lab".to_owned(), address)])
     );
     assert_eq!(tracker.failed_lookups().count(), 1);

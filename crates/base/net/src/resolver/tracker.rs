@@ -120,15 +120,16 @@ impl DnsNameTracker {
         let is_pending = |name: &TrackedName| name.address.is_none() && name.error.is_none();
         let first_results = async {
             while self.names.values().any(is_pending) {
-                self.changed().await;
+                self.wait_for_lookup_change().await;
             }
         };
-        // A timeout is not an error: the caller gets the remaining results through `changed`.
+        // A timeout is not an error: the caller gets the remaining results through
+        // `wait_for_lookup_change`.
         let _ = tokio::time::timeout(timeout, first_results).await;
     }
 
     /// Applies lookup results until an address or an error changes. Cancel safe.
-    pub async fn changed(&mut self) {
+    pub async fn wait_for_lookup_change(&mut self) {
         // The tracker holds a sender, so the channel never closes.
         while let Some(LookupResult { name, result }) = self.lookups_rx.recv().await {
             let Some(tracked) = self.names.get_mut(&name) else {
@@ -145,7 +146,8 @@ impl DnsNameTracker {
                     (tracked.address, Some(reason.to_owned()))
                 }
                 Ok(ResolvedAddresses { ips: listed, .. }) => {
-                    let selected = select_address(&listed, tracked.address, self.family, has_route);
+                    let selected =
+                        select_preferred_address(&listed, tracked.address, self.family, has_route);
                     tracked.resolved = listed;
                     (selected, None)
                 }
@@ -159,7 +161,7 @@ impl DnsNameTracker {
     }
 
     /// Returns each tracked name that has an address, with its selected address.
-    pub fn selected_addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
+    pub fn selected_address_per_name(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
     }
@@ -174,7 +176,7 @@ impl DnsNameTracker {
     /// Returns the name's other resolved addresses that have the same IP family as its selected
     /// address. They are in ascending order, starting after the selected address and wrapping
     /// around. A caller that keeps switching to the first alternative therefore visits them all.
-    pub fn alternative_addresses(&self, name: &str) -> Vec<IpAddr> {
+    pub fn other_addresses_of_same_family(&self, name: &str) -> Vec<IpAddr> {
         let tracked = self.names.get(name);
         let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
             return Vec::new();
@@ -185,8 +187,8 @@ impl DnsNameTracker {
         others
     }
 
-    /// Makes one of the [`Self::alternative_addresses`] the address of a name.
-    pub fn switch_address(&mut self, name: &str, address: IpAddr) {
+    /// Makes one of the [`Self::other_addresses_of_same_family`] the address of a name.
+    pub fn set_selected_address(&mut self, name: &str, address: IpAddr) {
         if let Some(tracked) = self.names.get_mut(name) {
             tracked.address = Some(address);
         }
@@ -211,7 +213,7 @@ fn lookup_failed_for_family_of(addresses: &ResolvedAddresses, address: IpAddr) -
 /// Selects the address to use from `listed`, which is sorted by reachability. Prefers addresses
 /// that have the same IP version as the address `family`. Among addresses of one IP version, keeps
 /// the `current` one.
-fn select_address(
+fn select_preferred_address(
     listed: &[IpAddr],
     current: Option<IpAddr>,
     family: Option<IpAddr>,
@@ -241,10 +243,13 @@ mod tests {
             (&[v6], Some(first), true, v6),
             (&[v6], Some(first), false, first),
         ] {
-            let selected = select_address(listed, current, Some(first), |_| has_route);
+            let selected = select_preferred_address(listed, current, Some(first), |_| has_route);
             assert_eq!(selected, Some(expected), "{listed:?} {current:?}");
         }
-        assert_eq!(select_address(&[v6, first], None, None, |_| true), Some(v6));
+        assert_eq!(
+            select_preferred_address(&[v6, first], None, None, |_| true),
+            Some(v6)
+        );
     }
 
     #[tokio::test]
@@ -256,8 +261,11 @@ mod tests {
         tracker.start_tracking("not a name", Some(second));
         tracker.names.get_mut("not a name").unwrap().resolved = listed.into();
         for expected in [[third, first], [first, second], [second, third]] {
-            assert_eq!(tracker.alternative_addresses("not a name"), expected);
-            tracker.switch_address("not a name", expected[0]);
+            assert_eq!(
+                tracker.other_addresses_of_same_family("not a name"),
+                expected
+            );
+            tracker.set_selected_address("not a name", expected[0]);
         }
     }
 
@@ -267,11 +275,11 @@ mod tests {
         let mut tracker = DnsNameTracker::new(Resolver::default(), minute);
         // Neither an invalid name nor an IP address needs a DNS server.
         tracker.start_tracking("not a name", Some(address));
-        tracker.changed().await;
+        tracker.wait_for_lookup_change().await;
         assert_eq!(tracker.failed_lookups().count(), 1);
         assert!(
             tracker
-                .selected_addresses()
+                .selected_address_per_name()
                 .eq([("not a name".to_owned(), address)])
         );
 
@@ -279,7 +287,7 @@ mod tests {
         tracker.wait_for_first_results(minute).await;
         assert!(
             tracker
-                .selected_addresses()
+                .selected_address_per_name()
                 .eq([("10.0.0.7".to_owned(), address)])
         );
         assert!(

@@ -169,12 +169,12 @@ fn ssl_cert_variables_replace_the_default_paths() {
                 at(name).into()
             }
         };
-        let named = CertPaths::from_env_variables(|variable| match variable {
+        let named = RootCertPaths::from_env_variables(|variable| match variable {
             "SSL_CERT_FILE" => Some(value(file)),
             "SSL_CERT_DIR" => Some(value(directory)),
             _ => None,
         });
-        let default = CertPaths {
+        let default = RootCertPaths {
             file: Some(at("file")),
             directories: vec![at("directory")],
         };

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
@@ -41,7 +41,7 @@ pub async fn watch_and_reload(
     mut on_change: impl FnMut(io::Result<Zeroizing<String>>) -> Result<(), Problem>,
 ) {
     let mut watcher = FileWatcher::new(&[&path]);
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     while shutdown
         .run_until_cancelled(watcher.changed())
         .await
@@ -51,6 +51,6 @@ pub async fn watch_and_reload(
         if text.is_err() {
             watcher.force_change_on_next_poll();
         }
-        reporter.set(on_change(text).err());
+        reporter.replace_problems(on_change(text).err());
     }
 }

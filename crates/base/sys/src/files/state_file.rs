@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use problem::{Problem, Reporter, shell_quote};
+use problem::{Problem, ProblemReporter, shell_quote};
 use serde::{
     Deserializer as _, Serialize,
     de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor},
@@ -56,14 +56,14 @@ pub struct StateFile {
     /// Maximum number of bytes that are read.
     pub bytes_max: u64,
     /// How an outdated or corrupt copy of the file is treated.
-    pub kind: OldCopyPolicy,
+    pub kind: StaleOrCorruptFilePolicy,
     /// Describes what is lost if the agent starts without the file. Used in warnings.
     pub consequence_if_lost: &'static str,
 }
 
 /// How an outdated or corrupt copy of a state file is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OldCopyPolicy {
+pub enum StaleOrCorruptFilePolicy {
     /// If a write fails, the outdated copy of the file stays on disk until it can be replaced.
     Plain,
     /// An outdated copy of the file is worse than no file. If a write fails, the old copy is
@@ -111,13 +111,13 @@ impl StateFile {
     /// If `document` is not a struct, or has a map whose keys JSON cannot represent.
     pub fn encode(self, document: &impl Serialize) -> Vec<u8> {
         #[derive(Serialize)]
-        struct Versioned<T> {
+        struct DocumentWithFormatVersion<T> {
             version: u32,
             #[serde(flatten)]
             document: T,
         }
         let version = self.version;
-        json::encode(&Versioned { version, document })
+        json::encode(&DocumentWithFormatVersion { version, document })
     }
 
     /// Replaces the file. If `backup` is set, the old file is kept with that suffix. Blocks.
@@ -127,7 +127,7 @@ impl StateFile {
     pub fn write(self, directory: &Path, content: &[u8], backup: Option<&str>) -> io::Result<()> {
         let path = directory.join(self.name);
         let beside = |suffix| directory.join(format!("{}.{suffix}", self.name));
-        let mode = if self.kind == OldCopyPolicy::Secret {
+        let mode = if self.kind == StaleOrCorruptFilePolicy::Secret {
             0o600
         } else {
             DEFAULT_FILE_MODE
@@ -145,7 +145,7 @@ impl StateFile {
             // The disk may be full. Delete the outdated file and try again, as the freed space may
             // be enough for the new one.
             Err(_)
-                if self.kind == OldCopyPolicy::MustBeFresh
+                if self.kind == StaleOrCorruptFilePolicy::MustBeFresh
                     && backup.is_none()
                     && fs::remove_file(&path).is_ok() =>
             {
@@ -212,19 +212,19 @@ struct StateDirectoryInner {
     /// Whether the directory was writable at the start.
     was_writable: bool,
     /// Contents that are not on disk yet. The mutex is held while files are written.
-    pending: Mutex<PendingWrites>,
+    pending: Mutex<UnwrittenStateFiles>,
     failed: Notify,
 }
 
 #[derive(Default)]
-struct PendingWrites {
+struct UnwrittenStateFiles {
     /// Newest content of each file that is not on disk yet.
     contents: BTreeMap<StateFile, Zeroizing<Vec<u8>>>,
     /// Backup suffix for each file whose old copy must be kept on the next write.
     backups: BTreeMap<StateFile, String>,
-    reporter: Reporter,
+    reporter: ProblemReporter,
     /// A problem reporter for each file that was written in a newer format.
-    newer_format_reporters: BTreeMap<StateFile, Reporter>,
+    newer_format_reporters: BTreeMap<StateFile, ProblemReporter>,
 }
 
 /// Omits the contents of the files from debug output, because they may be secrets.
@@ -277,7 +277,7 @@ impl StateDirectory {
         let error = match file.read(&shared.path, parse) {
             // The directory is not writable, so the previous agent probably could not update the
             // file either. Treat the file as out of date.
-            Ok(_) if !shared.was_writable && file.kind == OldCopyPolicy::MustBeFresh => {
+            Ok(_) if !shared.was_writable && file.kind == StaleOrCorruptFilePolicy::MustBeFresh => {
                 return None;
             }
             Ok(stored) => return stored,
@@ -288,7 +288,7 @@ impl StateDirectory {
             Err(error) => {
                 let path = shared.path.join(file.name);
                 warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.consequence_if_lost);
-                if file.kind == OldCopyPolicy::Secret {
+                if file.kind == StaleOrCorruptFilePolicy::Secret {
                     self.keep_backup_on_next_write(file, "unreadable");
                 }
             }
@@ -301,8 +301,12 @@ impl StateDirectory {
         self.load(file, |content| {
             serde_json::from_slice(content).map_err(|error| match file.kind {
                 // The parser's message may quote a secret.
-                OldCopyPolicy::Secret => io::Error::new(ErrorKind::InvalidData, "it is damaged"),
-                OldCopyPolicy::Plain | OldCopyPolicy::MustBeFresh => error.into(),
+                StaleOrCorruptFilePolicy::Secret => {
+                    io::Error::new(ErrorKind::InvalidData, "it is damaged")
+                }
+                StaleOrCorruptFilePolicy::Plain | StaleOrCorruptFilePolicy::MustBeFresh => {
+                    error.into()
+                }
             })
         })
     }
@@ -321,7 +325,7 @@ impl StateDirectory {
     pub fn flush_and_check_writable(&self) -> bool {
         let Some(shared) = &self.0 else { return false };
         let mut pending = lock(&shared.pending);
-        shared.flush(&mut pending);
+        shared.write_pending_files(&mut pending);
         // Write some bytes, because creating an empty file can succeed on a full disk.
         pending.contents.is_empty() && probe_writable(&shared.path, b"test").is_ok()
     }
@@ -332,7 +336,7 @@ impl StateDirectory {
         let Some(shared) = &self.0 else { return false };
         let mut pending = lock(&shared.pending);
         pending.contents.insert(file, content);
-        shared.flush(&mut pending);
+        shared.write_pending_files(&mut pending);
         !pending.contents.contains_key(&file)
     }
 
@@ -354,7 +358,7 @@ impl StateDirectory {
         while let Some(shared) = self.0.clone() {
             shared.failed.notified().await;
             sleep_until(backoff.schedule_next_attempt()).await;
-            run_blocking_work(move || shared.flush(&mut lock(&shared.pending))).await;
+            run_blocking_work(move || shared.write_pending_files(&mut lock(&shared.pending))).await;
         }
     }
 }
@@ -382,9 +386,9 @@ impl StateDirectoryInner {
         }
         let (path, kept) = (path.display(), kept.display());
         let problem = Problem::warning("state", format!("this agent has started without {path}"))
-            .about(&path)
-            .because(format!("{later}; {}", file.consequence_if_lost))
-            .fix(format!(
+            .with_subject(&path)
+            .with_cause(format!("{later}; {}", file.consequence_if_lost))
+            .with_remedy(format!(
                 "to use it, stop the agent, rename {kept} to {path} and start the newer \
                  version; to continue without it, restart the agent"
             ));
@@ -392,11 +396,11 @@ impl StateDirectoryInner {
             .newer_format_reporters
             .entry(file)
             .or_default()
-            .set([problem]);
+            .replace_problems([problem]);
     }
 
     /// Writes all pending files. If there are none, tests whether the directory is writable.
-    fn flush(&self, pending: &mut PendingWrites) {
+    fn write_pending_files(&self, pending: &mut UnwrittenStateFiles) {
         let mut failure = None;
         if pending.contents.is_empty() {
             failure = probe_writable(&self.path, b"").err();
@@ -413,16 +417,16 @@ impl StateDirectoryInner {
         self.report_write_failure(pending, failure);
     }
 
-    fn report_write_failure(&self, pending: &mut PendingWrites, failure: Option<io::Error>) {
+    fn report_write_failure(&self, pending: &mut UnwrittenStateFiles, failure: Option<io::Error>) {
         let problem = failure.map(|error| {
             self.failed.notify_one();
             let losses = pending.contents.keys();
             let losses =
                 losses.map(|file| format!("; after a restart, {}", file.consequence_if_lost));
             let cause = format!("{error}{}", losses.collect::<String>());
-            unwritable_problem(&self.path, error.kind()).because(cause)
+            unwritable_problem(&self.path, error.kind()).with_cause(cause)
         });
-        pending.reporter.set(problem);
+        pending.reporter.replace_problems(problem);
     }
 }
 
@@ -438,14 +442,16 @@ fn probe_writable(directory: &Path, content: &[u8]) -> io::Result<()> {
 fn unwritable_problem(directory: &Path, kind: ErrorKind) -> Problem {
     let path = directory.to_string_lossy();
     let what = format!("cannot write to SIDECAR_STATE_DIR {path}");
-    let problem = Problem::warning("state", what).about(&path);
+    let problem = Problem::warning("state", what).with_subject(&path);
     let (user, path) = (rustix::process::geteuid().as_raw(), shell_quote(&path));
     match kind {
         ErrorKind::NotFound | ErrorKind::PermissionDenied => problem
-            .fix("create the directory, owned by the agent's user")
+            .with_remedy("create the directory, owned by the agent's user")
             .with_command(format!("sudo install -d -m 700 -o {user} {path}")),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => problem.fix("free space on its disk"),
-        _ => problem.fix(
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            problem.with_remedy("free space on its disk")
+        }
+        _ => problem.with_remedy(
             "mount a writable disk at that path, or set SIDECAR_STATE_DIR to another directory",
         ),
     }
@@ -457,7 +463,7 @@ mod tests {
 
     use super::*;
 
-    fn file(kind: OldCopyPolicy) -> StateFile {
+    fn file(kind: StaleOrCorruptFilePolicy) -> StateFile {
         StateFile {
             name: "file",
             version: 1,
@@ -478,7 +484,7 @@ mod tests {
             .newer_format_reporters
             .values()
             .chain([&pending.reporter]);
-        reporters.flat_map(Reporter::problems).collect()
+        reporters.flat_map(ProblemReporter::problems).collect()
     }
 
     #[test]
@@ -487,7 +493,7 @@ mod tests {
         let path = parent.path().join("state");
         let (directory, secret) = (
             StateDirectory::open(&path, true),
-            file(OldCopyPolicy::Secret),
+            file(StaleOrCorruptFilePolicy::Secret),
         );
         assert_eq!(directory.load(secret, text), None);
         assert!(directory.save(secret, "one".into()) && directory.save(secret, "two".into()));
@@ -500,8 +506,8 @@ mod tests {
     #[test]
     fn outdated_file_is_removed_if_it_cannot_be_replaced() {
         for (kind, left) in [
-            (OldCopyPolicy::MustBeFresh, None),
-            (OldCopyPolicy::Plain, Some("old")),
+            (StaleOrCorruptFilePolicy::MustBeFresh, None),
+            (StaleOrCorruptFilePolicy::Plain, Some("old")),
         ] {
             let path = tempfile::tempdir().unwrap();
             let directory = StateDirectory::open(path.path(), true);
@@ -522,7 +528,7 @@ mod tests {
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
         let obstacle = path.path().join("file.new");
         fs::create_dir(&obstacle).unwrap();
-        directory.save(file(OldCopyPolicy::Plain), "one".into());
+        directory.save(file(StaleOrCorruptFilePolicy::Plain), "one".into());
         assert!(!directory.flush_and_check_writable());
         fs::remove_dir(obstacle).unwrap();
         assert!(directory.flush_and_check_writable());
@@ -535,7 +541,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, secret) = (
             StateDirectory::open(path.path(), true),
-            file(OldCopyPolicy::Secret),
+            file(StaleOrCorruptFilePolicy::Secret),
         );
         let path = |name| path.path().join(name);
         fs::write(path("file"), b"\xff").unwrap();
@@ -570,7 +576,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, plain) = (
             StateDirectory::open(path.path(), true),
-            file(OldCopyPolicy::Plain),
+            file(StaleOrCorruptFilePolicy::Plain),
         );
         assert!(directory.save_json(plain, &Document { port: 80 }).await);
         let saved = directory.load(plain, text).unwrap();
@@ -584,9 +590,9 @@ mod tests {
     #[test]
     fn files_of_a_later_version_are_kept_and_reported() {
         for kind in [
-            OldCopyPolicy::Plain,
-            OldCopyPolicy::MustBeFresh,
-            OldCopyPolicy::Secret,
+            StaleOrCorruptFilePolicy::Plain,
+            StaleOrCorruptFilePolicy::MustBeFresh,
+            StaleOrCorruptFilePolicy::Secret,
         ] {
             let path = tempfile::tempdir().unwrap();
             let downgrades = [
@@ -619,7 +625,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let (directory, current) = (
             StateDirectory::open(path.path(), true),
-            file(OldCopyPolicy::MustBeFresh),
+            file(StaleOrCorruptFilePolicy::MustBeFresh),
         );
         assert!(directory.save(current, "old".into()));
         directory.keep_backup_on_next_write(current, "version-2");
@@ -641,7 +647,7 @@ mod tests {
         let path = parent.path().join("state");
         let (directory, plain) = (
             StateDirectory::open(&path, true),
-            file(OldCopyPolicy::Plain),
+            file(StaleOrCorruptFilePolicy::Plain),
         );
         tokio::spawn(directory.clone().retry_failed_writes());
         fs::remove_dir(&path).unwrap();

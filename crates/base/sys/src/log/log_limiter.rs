@@ -8,7 +8,7 @@ use std::{
 /// Maximum number of message keys that the limiter remembers. Beyond this number the oldest key is
 /// evicted. A flood of distinct keys therefore uses bounded memory, and at worst causes some
 /// repeated lines.
-const TRACKED_KEYS_MAX: usize = 1024;
+const TRACKED_MESSAGE_KEYS_MAX: usize = 1024;
 
 /// Rate limiter that lets each kind of log message, identified by a key, through once per period.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl LogLimiter {
     }
 
     /// Returns whether a message with this `key` may be logged now, and if so records it as logged.
-    pub fn allows(&mut self, key: &str, now: Instant) -> bool {
+    pub fn try_admit_message(&mut self, key: &str, now: Instant) -> bool {
         if self
             .last
             .get(key)
@@ -35,7 +35,7 @@ impl LogLimiter {
         {
             return false;
         }
-        if self.last.len() >= TRACKED_KEYS_MAX {
+        if self.last.len() >= TRACKED_MESSAGE_KEYS_MAX {
             let oldest = self
                 .last
                 .iter()
@@ -56,13 +56,13 @@ mod tests {
     fn each_key_is_allowed_once_per_period_and_memory_is_bounded() {
         let start = Instant::now();
         let mut throttle = LogLimiter::new(Duration::from_secs(60));
-        assert!(throttle.allows("a", start));
-        assert!(!throttle.allows("a", start + Duration::from_secs(59)));
-        assert!(throttle.allows("b", start));
-        assert!(throttle.allows("a", start + Duration::from_secs(60)));
+        assert!(throttle.try_admit_message("a", start));
+        assert!(!throttle.try_admit_message("a", start + Duration::from_secs(59)));
+        assert!(throttle.try_admit_message("b", start));
+        assert!(throttle.try_admit_message("a", start + Duration::from_secs(60)));
         for key in 0..5000 {
-            throttle.allows(&key.to_string(), start);
+            throttle.try_admit_message(&key.to_string(), start);
         }
-        assert!(throttle.last.len() <= TRACKED_KEYS_MAX);
+        assert!(throttle.last.len() <= TRACKED_MESSAGE_KEYS_MAX);
     }
 }

@@ -38,8 +38,8 @@ pub fn low_descriptor_limit_warning() -> Option<Problem> {
     );
     (limit < recommended).then(|| {
         Problem::warning("limits", format!("only {limit} files may be open"))
-            .because("under load, clients have to wait")
-            .fix(format!(
+            .with_cause("under load, clients have to wait")
+            .with_remedy(format!(
                 "allow {recommended} or more with LimitNOFILE= in the systemd unit, docker run --ulimit nofile=, or ulimit -n"
             ))
     })

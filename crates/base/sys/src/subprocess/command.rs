@@ -114,7 +114,7 @@ async fn run_with_start_hook(
     let status = timeout(limit, ended).await;
     // All output of the program is in the pipe by now. End of file may never come, as children can
     // hold the pipe open.
-    output.drain();
+    output.read_available_output();
     let output = output.into_text();
     match status {
         Ok(Ok(status)) if status.success() => Ok(output),
@@ -167,7 +167,7 @@ impl Drop for ProcessGroup {
         {
             tracing::warn!(pid = %leader, %error, "cannot kill the process group of a command");
         }
-        self.orphans.watch(leader);
+        self.orphans.reap_group_orphans_on_exit(leader);
     }
 }
 
@@ -213,14 +213,14 @@ impl CommandOutput {
     /// Waits for output and reads it.
     async fn read(&mut self) {
         match self.pipe.readable().await {
-            Ok(()) => self.drain(),
+            Ok(()) => self.read_available_output(),
             Err(_) => self.is_open = false,
         }
     }
 
     /// Reads available output, up to a limit: a program that never stops writing must not block the
     /// caller.
-    fn drain(&mut self) {
+    fn read_available_output(&mut self) {
         let mut buffer = [0; 4096];
         for _ in 0..64 {
             match self.pipe.try_read(&mut buffer) {
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
     use crate::subprocess::{
         shell_words,
-        test_observer::{ProcessObserver, wait_for_exit},
+        test_observer::{SpawnedProcessExitProbe, wait_for_exit},
     };
 
     /// Generous timeout that only a failing test reaches.
@@ -311,7 +311,7 @@ mod tests {
     #[tokio::test]
     #[ignore = "asserts a wall-clock time; tests/run runs it"]
     async fn child_that_keeps_the_output_open_causes_no_delay() {
-        let witness = ProcessObserver::new();
+        let witness = SpawnedProcessExitProbe::new();
         let fifo = witness.directory.path().join("fifo");
         // The grandchild inherits standard output and ends when the test closes the FIFO.
         let line = format!("/bin/sh -c 'cat {} & exit 3'", fifo.display());
@@ -325,9 +325,9 @@ mod tests {
 
     #[tokio::test]
     async fn timeout_kills_grandchildren() {
-        let witness = ProcessObserver::new();
-        let check = tokio::spawn(run_line(witness.command_line()));
-        let (_, fifo, _witness) = witness.wait_for_start().await;
+        let witness = SpawnedProcessExitProbe::new();
+        let check = tokio::spawn(run_line(witness.sleeping_grandchild_command()));
+        let (_, fifo, _witness) = witness.wait_for_process_start().await;
         tokio::time::pause();
         tokio::time::advance(TEST_TIMEOUT).await;
         let outcome = check.await.unwrap();
@@ -339,9 +339,9 @@ mod tests {
 
     #[tokio::test]
     async fn dropped_check_kills_grandchildren() {
-        let witness = ProcessObserver::new();
-        let check = tokio::spawn(run_line(witness.command_line()));
-        let (_, fifo, _witness) = witness.wait_for_start().await;
+        let witness = SpawnedProcessExitProbe::new();
+        let check = tokio::spawn(run_line(witness.sleeping_grandchild_command()));
+        let (_, fifo, _witness) = witness.wait_for_process_start().await;
         check.abort();
         wait_for_exit(fifo).await;
     }

@@ -24,7 +24,7 @@ pub struct ProcessReaper(Arc<Mutex<Vec<Pid>>>);
 impl ProcessReaper {
     /// Watches a process group whose members this process may inherit as orphans, and reaps them
     /// when they exit. No other code may call `wait` on these processes.
-    pub fn watch(&self, group: Pid) {
+    pub fn reap_group_orphans_on_exit(&self, group: Pid) {
         if reap_and_check_group_empty(group) {
             return;
         }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
     use crate::subprocess::{
         command, shell_words,
-        test_observer::{ProcessObserver, wait_for_exit},
+        test_observer::{SpawnedProcessExitProbe, wait_for_exit},
     };
 
     /// Generous timeout that only a failing test reaches.
@@ -110,13 +110,13 @@ mod tests {
         let orphans = ProcessReaper::default();
         let shutdown = CancellationToken::new();
         let reaper = tokio::spawn(orphans.clone().run(shutdown.clone()));
-        let witness = ProcessObserver::new();
-        let line = shell_words::split(&witness.command_line()).unwrap();
+        let witness = SpawnedProcessExitProbe::new();
+        let line = shell_words::split(&witness.sleeping_grandchild_command()).unwrap();
         let check = tokio::spawn({
             let orphans = orphans.clone();
             async move { command::run(&line, AMPLE, &orphans).await }
         });
-        let (grandchild, fifo, _witness) = witness.wait_for_start().await;
+        let (grandchild, fifo, _witness) = witness.wait_for_process_start().await;
         let ended = signal(SignalKind::child()).unwrap();
         check.abort();
         wait_for_exit(fifo).await;

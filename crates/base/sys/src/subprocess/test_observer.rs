@@ -15,11 +15,11 @@ use rustix::process::{Pid, test_kill_process};
 /// has started. End of file proves that all processes that held the FIFO are dead. Tests therefore
 /// need no sleeps.
 #[derive(Debug)]
-pub struct ProcessObserver {
+pub struct SpawnedProcessExitProbe {
     pub directory: tempfile::TempDir,
 }
 
-impl ProcessObserver {
+impl SpawnedProcessExitProbe {
     #[expect(clippy::new_without_default, reason = "it creates files")]
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
@@ -34,7 +34,7 @@ impl ProcessObserver {
 
     /// Returns the command for the test to run. It spawns a grandchild process that holds the FIFO
     /// open and sleeps for an hour.
-    pub fn command_line(&self) -> String {
+    pub fn sleeping_grandchild_command(&self) -> String {
         let fifo = Path::new(self.directory.path()).join("fifo");
         format!(
             "/bin/sh -c 'echo before; sh -c \"echo \\$\\$; exec sleep 3600\" > {} & wait'",
@@ -42,9 +42,9 @@ impl ProcessObserver {
         )
     }
 
-    /// Waits until the process spawned by [`Self::command_line`] has written its PID. Returns that
-    /// PID, the open FIFO and this observer.
-    pub async fn wait_for_start(self) -> (Pid, io::BufReader<std::fs::File>, Self) {
+    /// Waits until the process spawned by [`Self::sleeping_grandchild_command`] has written its
+    /// PID. Returns that PID, the open FIFO and this observer.
+    pub async fn wait_for_process_start(self) -> (Pid, io::BufReader<std::fs::File>, Self) {
         tokio::task::spawn_blocking(move || {
             let fifo = std::fs::File::open(self.directory.path().join("fifo")).unwrap();
             let mut fifo = io::BufReader::new(fifo);

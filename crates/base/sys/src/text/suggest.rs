@@ -1,7 +1,7 @@
 //! "Did you mean": suggestions for misspelled words, by edit distance. Pure.
 //!
-//! [`KnownWords`] and [`is_typo`] are strict, since an unknown label or variable may be meant for
-//! another program. [`similar_names`] is lenient, for a name that is certainly wrong.
+//! [`SpellingDictionary`] and [`is_typo`] are strict, since an unknown label or variable may be
+//! meant for another program. [`similar_names`] is lenient, for a name that is certainly wrong.
 //! [`nearest_name`] always returns the best match, however distant.
 
 use strsim::osa_distance as distance;
@@ -20,15 +20,15 @@ const SUBSTRING_MATCH_CHARS_MIN: usize = 3;
 /// A set of known words, normalised once so that many possibly misspelled words can be compared
 /// with them.
 #[derive(Debug)]
-pub struct KnownWords<'a>(Vec<(String, &'a str)>);
+pub struct SpellingDictionary<'a>(Vec<(String, &'a str)>);
 
-impl<'a> KnownWords<'a> {
+impl<'a> SpellingDictionary<'a> {
     /// The correct word closest to `word`; `None` if none is near.
     pub fn closest(&self, word: &str) -> Option<&'a str> {
         if word.chars().count() > COMPARED_WORD_CHARS_MAX {
             return None;
         }
-        let word = normalize(word);
+        let word = lowercase_without_separators(word);
         let candidates = self.0.iter().filter(|(correct, _)| is_typo(&word, correct));
         candidates
             .min_by_key(|(correct, _)| distance(&word, correct))
@@ -36,12 +36,12 @@ impl<'a> KnownWords<'a> {
     }
 }
 
-impl<'a> FromIterator<&'a str> for KnownWords<'a> {
+impl<'a> FromIterator<&'a str> for SpellingDictionary<'a> {
     fn from_iter<T: IntoIterator<Item = &'a str>>(words: T) -> Self {
         Self(
             words
                 .into_iter()
-                .map(|word| (normalize(word), word))
+                .map(|word| (lowercase_without_separators(word), word))
                 .collect(),
         )
     }
@@ -49,11 +49,11 @@ impl<'a> FromIterator<&'a str> for KnownWords<'a> {
 
 /// Returns the name most similar to `word`, however much it differs. The first one wins a tie.
 pub fn nearest_name<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
-    let word = normalize(&String::from_iter(
+    let word = lowercase_without_separators(&String::from_iter(
         word.chars().take(COMPARED_WORD_CHARS_MAX),
     ));
     let names = names.iter().map(String::as_str);
-    names.min_by_key(|name| distance(&word, &normalize(name)))
+    names.min_by_key(|name| distance(&word, &lowercase_without_separators(name)))
 }
 
 /// Returns the known names that are similar to the unknown `word`: up to a third of the letters may
@@ -98,7 +98,7 @@ fn sorted_name_parts(name: &str) -> Vec<&str> {
 }
 
 /// Normalises a word: removes separators and converts it to lower case.
-pub fn normalize(word: &str) -> String {
+pub fn lowercase_without_separators(word: &str) -> String {
     let separators = ['_', '-', '.', ' '];
     let kept = word.chars().filter(|char| !separators.contains(char));
     kept.flat_map(char::to_lowercase).collect()
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn nearest_word_is_suggested_within_the_maximum_distance() {
         let vocabulary = ["SIDECAR_SEEDS", "SIDECAR_PROXY", "SIDECAR_BIND_IP"];
-        let vocabulary = KnownWords::from_iter(vocabulary);
+        let vocabulary = SpellingDictionary::from_iter(vocabulary);
         let closest = |word| vocabulary.closest(word);
         assert_eq!(closest("SIDECAR_SEED"), Some("SIDECAR_SEEDS"));
         assert_eq!(closest("SIDECR_PROXI"), Some("SIDECAR_PROXY"));

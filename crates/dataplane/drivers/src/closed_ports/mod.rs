@@ -23,17 +23,17 @@ use std::{
 use catalog::{Protocol, ProxyMode, Service};
 use futures_util::future::{BoxFuture, OptionFuture};
 
-use routes::{InterceptionMode, PortKey, RoutingView};
+use routes::{CatalogWithRoutes, InterceptionMode, PortKey};
 use tokio::time::{Instant, sleep_until};
 
 use self::syn_socket::{SynSocket, WATCHED_PORTS_MAX};
 use proxy::{
     builtin::ListenState,
     calls::{
-        CallCountsSample, CallSource, CallUnit, CounterReadContext, SourceCallCounts,
-        UndetectableErrors,
+        CallCountUnit, CallCounterReadContext, CallCountsFromClient, CallCountsSample, CallSource,
+        UndetectableErrorKinds,
     },
-    plane::{PlaneCounters, PlaneRunner},
+    plane::{DataPlaneRunner, PlaneCounters},
 };
 use sys::lock;
 
@@ -46,25 +46,25 @@ const DELAY_TO_SCAN_TIME_RATIO: u32 = 50;
 const PER_CLIENT_COUNTERS_MAX: usize = 4096;
 /// How long a client IP address is assumed to belong to the same container. SYNs from one address
 /// within this time are attributed to one client.
-const SAME_CLIENT_WINDOW: Duration = Duration::from_millis(100);
+const CLIENT_IP_ATTRIBUTION_TTL: Duration = Duration::from_millis(100);
 
 /// Counter of refused connections.
 #[derive(Debug, Default)]
-struct RefusedConnectionCounter(Mutex<RefusedConnectionCounts>);
+struct RefusedConnectionCounter(Mutex<RefusedConnectionLedger>);
 
 #[derive(Debug, Default)]
-struct RefusedConnectionCounts {
-    ports: BTreeMap<PortKey, ClosedPort>,
+struct RefusedConnectionLedger {
+    ports: BTreeMap<PortKey, UnroutedServicePort>,
     /// Refused connections since the last read, keyed by service and client address. Each list is
     /// ordered oldest first.
-    refused_connections: BTreeMap<(String, Option<IpAddr>), Vec<SourceCallCounts>>,
+    refused_connections: BTreeMap<(String, Option<IpAddr>), Vec<CallCountsFromClient>>,
     entries: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ClosedPort {
+struct UnroutedServicePort {
     service: String,
-    unit: CallUnit,
+    unit: CallCountUnit,
     /// Whether the raw socket watches this port for SYNs.
     is_observed: bool,
     /// The routes version in which this port first had no route. A data plane on an older version
@@ -74,7 +74,7 @@ struct ClosedPort {
 
 /// Counts the connections that this host refuses at the service address `bind`. Runs until the
 /// channel of route updates closes.
-pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
+pub async fn run(mut planes: DataPlaneRunner, bind: IpAddr) {
     let closed = Arc::new(RefusedConnectionCounter::default());
     planes
         .reports
@@ -97,7 +97,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
         };
         match request {
             Some(Ok((client, port))) => {
-                if !is_port_served(&planes, port) {
+                if !is_port_handled_by_a_proxy(&planes, port) {
                     let client = Some(client).filter(|ip| *ip != bind && !ip.is_loopback());
                     let served_routes = planes.reports.served_routes().routes;
                     lock(&closed.0).count_refused_connection(
@@ -139,7 +139,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
 /// Returns whether a data plane handles connections to the port: either the port has gained a route
 /// since the last catalog scan, or the built-in proxy still listens there to respond with 503. That
 /// data plane counts the connection, so this module must not count it again.
-fn is_port_served(planes: &PlaneRunner, port: u16) -> bool {
+fn is_port_handled_by_a_proxy(planes: &DataPlaneRunner, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
     let builtin = planes.reports.builtin_status().unwrap_or_default();
     let status = builtin.ports.get(&port);
@@ -147,7 +147,10 @@ fn is_port_served(planes: &PlaneRunner, port: u16) -> bool {
 }
 
 /// Returns the ServicePorts that appear in the catalog's service records but have no route.
-fn find_ports_without_route(view: &RoutingView, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
+fn find_ports_without_route(
+    view: &CatalogWithRoutes,
+    bind: IpAddr,
+) -> BTreeMap<PortKey, UnroutedServicePort> {
     let mut owners = BTreeMap::<PortKey, &Service>::new();
     for record in view.catalog.services().filter(|_| view.is_routing) {
         for port in record.port_list() {
@@ -185,13 +188,13 @@ fn find_ports_without_route(view: &RoutingView, bind: IpAddr) -> BTreeMap<PortKe
             is_dedicated && key.0 == Protocol::Tcp && !is_diverted && observed < WATCHED_PORTS_MAX;
         observed += usize::from(is_observed);
         let unit = match (key.0, owner.parsed_proxy_mode()) {
-            (Protocol::Tcp, Some(ProxyMode::Http | ProxyMode::Ws)) => CallUnit::Requests,
-            _ => CallUnit::Connections,
+            (Protocol::Tcp, Some(ProxyMode::Http | ProxyMode::Ws)) => CallCountUnit::Requests,
+            _ => CallCountUnit::Connections,
         };
         let service = owner.name.clone();
         ports.insert(
             key,
-            ClosedPort {
+            UnroutedServicePort {
                 service,
                 unit,
                 is_observed,
@@ -202,8 +205,8 @@ fn find_ports_without_route(view: &RoutingView, bind: IpAddr) -> BTreeMap<PortKe
     ports
 }
 
-impl RefusedConnectionCounts {
-    fn replace_ports(&mut self, mut ports: BTreeMap<PortKey, ClosedPort>) {
+impl RefusedConnectionLedger {
+    fn replace_ports(&mut self, mut ports: BTreeMap<PortKey, UnroutedServicePort>) {
         for (key, port) in &mut ports {
             if let Some(earlier) = self.ports.get(key) {
                 port.since_routes = earlier.since_routes;
@@ -231,15 +234,15 @@ impl RefusedConnectionCounts {
             .entry((port.service.clone(), client))
             .or_default();
         let is_same_client = entries.last().is_some_and(|last| match last.source {
-            CallSource::Address { connected, .. } => now < connected + SAME_CLIENT_WINDOW,
+            CallSource::Address { connected, .. } => now < connected + CLIENT_IP_ATTRIBUTION_TTL,
             _ => true,
         });
         if !is_same_client {
             self.entries += 1;
-            entries.push(SourceCallCounts {
+            entries.push(CallCountsFromClient {
                 service: port.service.clone(),
                 unit: port.unit,
-                ..SourceCallCounts::default()
+                ..CallCountsFromClient::default()
             });
         }
         if let Some(calls) = entries.last_mut() {
@@ -258,7 +261,7 @@ impl PlaneCounters for RefusedConnectionCounter {
     /// an entry, even if it had no calls.
     fn take_call_counts<'a>(
         &'a self,
-        _: CounterReadContext<'a>,
+        _: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         let counts = &mut *lock(&self.0);
         let mut sample = CallCountsSample::default();
@@ -273,20 +276,18 @@ impl PlaneCounters for RefusedConnectionCounter {
             BTreeSet::from_iter(ports.map(|port| (&port.service, port.unit, port.is_observed)));
         sample
             .calls
-            .extend(
-                services
-                    .into_iter()
-                    .map(|(service, unit, is_observed)| SourceCallCounts {
-                        service: service.clone(),
-                        unit,
-                        unseen: if is_observed {
-                            UndetectableErrors::NONE
-                        } else {
-                            UndetectableErrors::REFUSED_CONNECTIONS
-                        },
-                        ..SourceCallCounts::default()
-                    }),
-            );
+            .extend(services.into_iter().map(|(service, unit, is_observed)| {
+                CallCountsFromClient {
+                    service: service.clone(),
+                    unit,
+                    unseen: if is_observed {
+                        UndetectableErrorKinds::NONE
+                    } else {
+                        UndetectableErrorKinds::REFUSED_CONNECTIONS
+                    },
+                    ..CallCountsFromClient::default()
+                }
+            }));
         Box::pin(async { Ok(sample) })
     }
 }
@@ -297,11 +298,11 @@ mod tests {
 
     #[test]
     fn request_counts_once_all_data_planes_have_closed_the_port() {
-        let mut counts = RefusedConnectionCounts::default();
+        let mut counts = RefusedConnectionLedger::default();
         for since_routes in [7, 9] {
-            let port = ClosedPort {
+            let port = UnroutedServicePort {
                 service: "db".to_owned(),
-                unit: CallUnit::Connections,
+                unit: CallCountUnit::Connections,
                 is_observed: true,
                 since_routes,
             };

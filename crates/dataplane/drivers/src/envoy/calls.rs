@@ -17,18 +17,18 @@ use serde::Deserialize;
 
 use super::{
     names::{is_grpc_cluster, route_of_cluster},
-    outcomes::CallOutcomes,
+    outcomes::CallOutcomesSinceLastRead,
 };
 use proxy::calls::{
-    CallCountsSample, CallUnit, CounterDeltas, SourceCallCounts, UndetectableErrors,
+    CallCountUnit, CallCountsFromClient, CallCountsSample, CounterDeltas, UndetectableErrorKinds,
 };
 
 /// Regular expression for the names of the Envoy cluster statistics that
 /// [`StatsResponse::calls_since_last_reading`] reads.
-const STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
+const CALL_STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
-pub(super) type StatDeltaTracker = CounterDeltas<(String, Option<Duration>)>;
+pub(super) type EnvoyCounterDeltaTracker = CounterDeltas<(String, Option<Duration>)>;
 
 /// Response of `/stats?format=json`.
 #[derive(Debug, Deserialize)]
@@ -77,7 +77,7 @@ pub(super) fn stats_url_path(with_buckets: bool) -> String {
     };
     format!(
         "/stats?format=json&usedonly&filter={}{buckets}",
-        percent_encoded(STAT_NAME_REGEX)
+        percent_encoded(CALL_STAT_NAME_REGEX)
     )
 }
 
@@ -86,8 +86,8 @@ impl StatsResponse {
     /// per-endpoint results, if Envoy's `/clusters` could be read.
     pub(super) fn calls_since_last_reading(
         self,
-        last: &mut StatDeltaTracker,
-        outcomes: Option<CallOutcomes>,
+        last: &mut EnvoyCounterDeltaTracker,
+        outcomes: Option<CallOutcomesSinceLastRead>,
         routes: &Routes,
     ) -> CallCountsSample {
         let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
@@ -107,7 +107,7 @@ impl StatsResponse {
         }
         cap_protocol_error_counts(&mut counters);
         count_cancelled_grpc_as_completed(&mut counters);
-        let mut clusters = BTreeMap::<u16, [SourceCallCounts; 2]>::new();
+        let mut clusters = BTreeMap::<u16, [CallCountsFromClient; 2]>::new();
         for ((name, time), count) in last.update_and_diff(counters).into_iter().chain(gauges) {
             let Some((cluster, stat)) = split_stat_name(&name) else {
                 continue;
@@ -115,18 +115,18 @@ impl StatsResponse {
             let Some((port, route)) = route_of_cluster(cluster, routes) else {
                 continue;
             };
-            let (total, errors, open) = match (call_unit_of(route), stat) {
-                (CallUnit::Requests, "rq_completed") | (CallUnit::Connections, "cx_total") => {
-                    (count, 0, 0)
-                }
-                (CallUnit::Requests, "rq_5xx" | "cx_protocol_error")
-                | (CallUnit::Connections, "cx_connect_fail") => (0, count, 0),
-                (CallUnit::Requests, "rq_active") | (CallUnit::Connections, "cx_active") => {
-                    (0, 0, count)
-                }
+            let (total, errors, open) = match (request_or_connection_unit(route), stat) {
+                (CallCountUnit::Requests, "rq_completed")
+                | (CallCountUnit::Connections, "cx_total") => (count, 0, 0),
+                (CallCountUnit::Requests, "rq_5xx" | "cx_protocol_error")
+                | (CallCountUnit::Connections, "cx_connect_fail") => (0, count, 0),
+                (CallCountUnit::Requests, "rq_active")
+                | (CallCountUnit::Connections, "cx_active") => (0, 0, count),
                 // These connections failed before Envoy tried any endpoint.
-                (CallUnit::Connections, "cx_none_healthy" | "cx_overflow") => (count, count, 0),
-                (CallUnit::Requests, "rq_time") => (0, 0, 0),
+                (CallCountUnit::Connections, "cx_none_healthy" | "cx_overflow") => {
+                    (count, count, 0)
+                }
+                (CallCountUnit::Requests, "rq_time") => (0, 0, 0),
                 _ => continue,
             };
             let calls =
@@ -139,7 +139,7 @@ impl StatsResponse {
             }
         }
         let has_outcomes = outcomes.is_some();
-        let CallOutcomes { by_port, instances } = outcomes.unwrap_or_default();
+        let CallOutcomesSinceLastRead { by_port, instances } = outcomes.unwrap_or_default();
         for (port, outcome) in by_port {
             let [plain, grpc] = clusters.entry(port).or_default();
             plain.total += outcome.abandoned;
@@ -154,23 +154,23 @@ impl StatsResponse {
             let Some(route) = routes.by_port.get(&port) else {
                 continue;
             };
-            let unit = call_unit_of(route);
+            let unit = request_or_connection_unit(route);
             let both = [
-                (plain, UndetectableErrors::NONE),
-                (grpc, UndetectableErrors::ENVOY_GRPC_ABORTS),
+                (plain, UndetectableErrorKinds::NONE),
+                (grpc, UndetectableErrorKinds::ENVOY_GRPC_ABORTS),
             ];
             let used = both
                 .into_iter()
-                .filter(|(counts, _)| *counts != SourceCallCounts::default());
-            calls.extend(used.map(|(counts, unseen)| SourceCallCounts {
+                .filter(|(counts, _)| *counts != CallCountsFromClient::default());
+            calls.extend(used.map(|(counts, unseen)| CallCountsFromClient {
                 service: route.service.clone(),
                 unit,
                 unseen: match unit {
-                    CallUnit::Connections => {
-                        UndetectableErrors::ENVOY_ESTABLISHED_CONNECTION_ERRORS
+                    CallCountUnit::Connections => {
+                        UndetectableErrorKinds::ENVOY_ESTABLISHED_CONNECTION_ERRORS
                     }
-                    CallUnit::Requests if has_outcomes => unseen,
-                    CallUnit::Requests => UndetectableErrors::ENVOY_WITHOUT_CLUSTER_STATS,
+                    CallCountUnit::Requests if has_outcomes => unseen,
+                    CallCountUnit::Requests => UndetectableErrorKinds::ENVOY_WITHOUT_CLUSTER_STATS,
                 },
                 ..counts
             }));
@@ -215,10 +215,10 @@ fn count_cancelled_grpc_as_completed(counters: &mut BTreeMap<(String, Option<Dur
     }
 }
 
-fn call_unit_of(route: &Route) -> CallUnit {
+fn request_or_connection_unit(route: &Route) -> CallCountUnit {
     match route.mode {
-        ProxyMode::Tcp => CallUnit::Connections,
-        ProxyMode::Http | ProxyMode::Ws => CallUnit::Requests,
+        ProxyMode::Tcp => CallCountUnit::Connections,
+        ProxyMode::Http | ProxyMode::Ws => CallCountUnit::Requests,
     }
 }
 
@@ -244,10 +244,10 @@ mod tests {
     use super::*;
 
     fn read(
-        last: &mut StatDeltaTracker,
+        last: &mut EnvoyCounterDeltaTracker,
         counters: &[(&str, u64)],
         histograms: &Value,
-    ) -> Vec<SourceCallCounts> {
+    ) -> Vec<CallCountsFromClient> {
         let web = (80, "acme/web:1.2", ProxyMode::Http);
         let routes = proxy::test_data::routes(&[web, (5432, "db", ProxyMode::Tcp)]);
         let stat = |(name, value): &(&str, u64)| json!({"name": format!("cluster.{name}"), "value": value});
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn clusters_are_counted_by_the_mode_of_their_service() {
-        let mut last = StatDeltaTracker::default();
+        let mut last = EnvoyCounterDeltaTracker::default();
         // The histograms of an Envoy without buckets.
         let summary = json!({"supported_quantiles": [50], "computed_quantiles": []});
         let earlier = [("acme/web_1.2_80.upstream_rq_completed", 100)];
@@ -284,9 +284,9 @@ mod tests {
             .iter()
             .map(|calls| (calls.unit, calls.total, calls.errors, calls.open));
         let expected = [
-            (CallUnit::Requests, 10, 3, 0),
-            (CallUnit::Requests, 5, 0, 1),
-            (CallUnit::Connections, 10, 4, 4),
+            (CallCountUnit::Requests, 10, 3, 0),
+            (CallCountUnit::Requests, 5, 0, 1),
+            (CallCountUnit::Connections, 10, 4, 4),
         ];
         assert_eq!(Vec::from_iter(figures), expected);
         assert_eq!(calls[0].service, "acme/web:1.2");
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn grpc_calls_without_a_response_are_calls() {
-        let mut last = StatDeltaTracker::default();
+        let mut last = EnvoyCounterDeltaTracker::default();
         read(&mut last, &[], &json!({}));
         let hanging = [("acme/web_1.2_80_grpc.upstream_rq_total", 10)];
         assert_eq!(read(&mut last, &hanging, &json!({}))[0].total, 10);
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn latency_is_the_increase_of_the_buckets() {
-        let mut last = StatDeltaTracker::default();
+        let mut last = EnvoyCounterDeltaTracker::default();
         let histograms = |fast: u64, slow: u64| {
             let totals = json!([
                 {"lower_bound": 0, "width": 0, "count": fast},

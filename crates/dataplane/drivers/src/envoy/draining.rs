@@ -8,14 +8,14 @@ use std::{
 
 use catalog::{Service, Snapshot, Status};
 
-use super::names::ServiceKey;
+use super::names::PortAndServiceName;
 use routes::{self, Endpoint};
 
 /// The endpoints of the draining instances in the newest catalog snapshot, by service and port.
 #[derive(Debug, Default)]
 pub(super) struct DrainingEndpoints {
     seen: Option<Arc<Snapshot>>,
-    by_key: BTreeMap<ServiceKey, BTreeSet<Endpoint>>,
+    by_key: BTreeMap<PortAndServiceName, BTreeSet<Endpoint>>,
 }
 
 static NO_ENDPOINTS: BTreeSet<Endpoint> = BTreeSet::new();
@@ -23,7 +23,10 @@ static NO_ENDPOINTS: BTreeSet<Endpoint> = BTreeSet::new();
 impl DrainingEndpoints {
     /// Updates the draining endpoints from a newer catalog snapshot. Returns each service and port
     /// whose set of draining instances has changed.
-    pub(super) fn update(&mut self, snapshot: &Arc<Snapshot>) -> BTreeSet<ServiceKey> {
+    pub(super) fn update_from_snapshot(
+        &mut self,
+        snapshot: &Arc<Snapshot>,
+    ) -> BTreeSet<PortAndServiceName> {
         let older = self.seen.replace(snapshot.clone());
         let older = older.unwrap_or_else(|| Arc::new(Snapshot::empty("", "")));
         let mut touched = BTreeSet::new();
@@ -53,11 +56,11 @@ impl DrainingEndpoints {
     }
 
     /// Returns the draining endpoints of a service at a port.
-    pub(super) fn get(&self, key: &ServiceKey) -> &BTreeSet<Endpoint> {
+    pub(super) fn get(&self, key: &PortAndServiceName) -> &BTreeSet<Endpoint> {
         self.by_key.get(key).unwrap_or(&NO_ENDPOINTS)
     }
 
-    pub(super) fn keys(&self) -> impl Iterator<Item = &ServiceKey> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &PortAndServiceName> {
         self.by_key.keys()
     }
 
@@ -67,7 +70,7 @@ impl DrainingEndpoints {
     }
 }
 
-fn endpoints_of_instance(service: &Arc<Service>) -> Vec<(ServiceKey, Endpoint)> {
+fn endpoints_of_instance(service: &Arc<Service>) -> Vec<(PortAndServiceName, Endpoint)> {
     let addresses = routes::public_tcp_addresses(service).into_iter();
     addresses
         .map(|(port, address)| {

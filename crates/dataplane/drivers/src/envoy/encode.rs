@@ -220,7 +220,7 @@ pub(super) fn load_assignment(
 /// listener's connections when the listener's configuration changes. To avoid that after an
 /// upgrade, the agent can still produce each earlier encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListenerEncoding {
+pub(super) enum ListenerEncodingVersion {
     Current,
     /// The encoding of sidecar 0.4.0 to 0.6.0. It lacks HTTP/1.0 support, so Envoy rejects such
     /// requests with status 426.
@@ -230,12 +230,12 @@ pub(super) enum ListenerEncoding {
     V0_3,
 }
 
-impl ListenerEncoding {
+impl ListenerEncodingVersion {
     pub(super) const LEGACY: [Self; 2] = [Self::V0_4, Self::V0_3];
 }
 
 pub(super) fn listener(
-    encoding: ListenerEncoding,
+    encoding: ListenerEncodingVersion,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -273,7 +273,7 @@ pub(super) fn listener(
 }
 
 fn connection_manager(
-    encoding: ListenerEncoding,
+    encoding: ListenerEncodingVersion,
     name: &str,
     service: &str,
     at: SocketAddr,
@@ -292,7 +292,7 @@ fn connection_manager(
             )),
             // A value of 0 disables the route's idle timeout. The connection manager's own timeout
             // still limits the wait for request headers.
-            idle_timeout: (encoding != ListenerEncoding::V0_3)
+            idle_timeout: (encoding != ListenerEncodingVersion::V0_3)
                 .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
@@ -319,7 +319,7 @@ fn connection_manager(
         }],
         route_config: Some(routes),
         // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
-        http_protocol_options: (encoding == ListenerEncoding::Current).then(|| {
+        http_protocol_options: (encoding == ListenerEncodingVersion::Current).then(|| {
             Http1ProtocolOptions {
                 accept_http_10: true,
                 // `Host` is optional in HTTP/1.0, but Envoy needs one.

@@ -37,14 +37,14 @@ use std::{
 
 use futures_util::future::OptionFuture;
 use net::resolver::{DnsNameTracker, Resolver};
-use problem::{Problem, Reporter};
-use routes::RoutingView;
+use problem::{Problem, ProblemReporter};
+use routes::CatalogWithRoutes;
 use tokio::time::Instant;
 
-pub use self::traffic::AdminClient;
-use self::{resources::ResourceBuilder, server::XdsServer, service_settings::SettingsFile};
+pub use self::traffic::EnvoyAdminClient;
+use self::{resources::ResourceBuilder, server::XdsServer, service_settings::ServiceSettingsFile};
 pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedResourceStatus, XdsStreamStatus};
-use proxy::plane::{NextCheckTime, Plane, PlaneReport, PlaneSpecificStatus};
+use proxy::plane::{DataPlane, NextCheckTime, PlaneReport, PlaneSpecificStatus};
 
 /// How long after startup Envoy may take to connect before a problem is reported.
 const ENVOY_CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -80,15 +80,15 @@ pub struct EnvoyPlane {
     /// Resolves the endpoints' host names if `ENVOY_USE_HOSTNAMES` is set. If a name does not
     /// resolve, its endpoints keep the addresses from the catalog.
     hosts: Option<DnsNameTracker>,
-    lookup_reporter: Reporter,
-    settings_file: Option<SettingsFile>,
+    lookup_reporter: ProblemReporter,
+    settings_file: Option<ServiceSettingsFile>,
     is_main_plane: bool,
     /// Version of the last routes for which resources were published.
     published: Option<u64>,
     /// Time by which an Envoy should have connected.
     connect_deadline: Instant,
     /// Reports problems that do not affect the routes.
-    reporter: Reporter,
+    reporter: ProblemReporter,
 }
 
 impl EnvoyPlane {
@@ -97,16 +97,16 @@ impl EnvoyPlane {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
             resource_builder: ResourceBuilder::new(settings.bind)
-                .with_builtin_fallback(settings.is_main_plane),
+                .with_builtin_proxy_fallback(settings.is_main_plane),
             hosts: settings
                 .hostnames
                 .map(|resolver| DnsNameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
-            lookup_reporter: Reporter::default(),
-            settings_file: settings.settings_file.map(SettingsFile::new),
+            lookup_reporter: ProblemReporter::default(),
+            settings_file: settings.settings_file.map(ServiceSettingsFile::new),
             is_main_plane: settings.is_main_plane,
             published: None,
             connect_deadline: Instant::now() + ENVOY_CONNECT_GRACE_PERIOD,
-            reporter: Reporter::default(),
+            reporter: ProblemReporter::default(),
         }
     }
 
@@ -131,12 +131,12 @@ impl EnvoyPlane {
         }
         let (address, is_absent) = (
             self.server.address,
-            self.server.status.served_routes().is_absent,
+            self.server.status.routes_applied_by_all_envoys().is_absent,
         );
         (is_absent && self.connect_deadline <= Instant::now()).then(|| {
             Problem::failed("envoy", format!("no Envoy has connected to {address}"))
-                .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
-                .fix("start Envoy")
+                .with_cause("SIDECAR_PROXY is envoy, so services are not reachable from this host")
+                .with_remedy("start Envoy")
                 .with_command("sidecar envoy-bootstrap > envoy.json && envoy -c envoy.json")
         })
     }
@@ -145,11 +145,11 @@ impl EnvoyPlane {
         if let Some(hosts) = &mut self.hosts {
             hosts.set_names(&self.resource_builder.instance_hostnames());
             self.resource_builder
-                .set_host_addresses(Arc::new(hosts.selected_addresses().collect()));
+                .set_host_addresses(Arc::new(hosts.selected_address_per_name().collect()));
             let problems = hosts
                 .failed_lookups()
                 .map(|(name, reason)| dns_lookup_problem(name, reason));
-            self.lookup_reporter.set(problems);
+            self.lookup_reporter.replace_problems(problems);
         }
         self.server
             .status
@@ -171,15 +171,15 @@ impl EnvoyPlane {
 
 fn dns_lookup_problem(name: &str, reason: &str) -> Problem {
     Problem::warning("envoy", format!("cannot resolve the hostname {name}"))
-        .about(name)
-        .because(reason)
-        .fix("add it to DNS or /etc/hosts; until then, Envoy uses the last resolved address, or the instance's IP")
+        .with_subject(name)
+        .with_cause(reason)
+        .with_remedy("add it to DNS or /etc/hosts; until then, Envoy uses the last resolved address, or the instance's IP")
 }
 
-impl Plane for EnvoyPlane {
+impl DataPlane for EnvoyPlane {
     const NAME: &'static str = "envoy";
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
         if self.published.is_none() {
             self.reload_settings_if_changed().await;
         }
@@ -199,9 +199,10 @@ impl Plane for EnvoyPlane {
         None
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
         self.server.listen().await;
-        self.reporter.set(self.envoy_not_connected_problem());
+        self.reporter
+            .replace_problems(self.envoy_not_connected_problem());
         let routes = self.published?;
         if self.reload_settings_if_changed().await {
             self.publish_resources(routes);
@@ -217,14 +218,20 @@ impl Plane for EnvoyPlane {
     fn report(&self) -> PlaneReport {
         let status = &self.server.status;
         PlaneReport {
-            served: self.is_main_plane.then(|| status.served_routes()),
+            served: self
+                .is_main_plane
+                .then(|| status.routes_applied_by_all_envoys()),
             error: self.server.problem.clone().filter(|_| self.is_main_plane),
-            detail: PlaneSpecificStatus::Envoy(Arc::new(status.current())),
+            detail: PlaneSpecificStatus::Envoy(Arc::new(status.current_status())),
         }
     }
 
     async fn wait_for_event(&mut self) -> NextCheckTime {
-        let lookup = OptionFuture::from(self.hosts.as_mut().map(DnsNameTracker::changed));
+        let lookup = OptionFuture::from(
+            self.hosts
+                .as_mut()
+                .map(DnsNameTracker::wait_for_lookup_change),
+        );
         tokio::select! {
             () = self.server.status.progress.notified() => self.send_resources_to_xds_server(self.published?),
             Some(()) = lookup => self.publish_resources(self.published?),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use routes::{Route, Routes};
 
 /// A ServicePort and the name of a service that uses it.
-pub(super) type ServiceKey = (u16, String);
+pub(super) type PortAndServiceName = (u16, String);
 
 /// Name suffix of the xDS resources for gRPC requests. All other names end with a ServicePort.
 const GRPC_SUFFIX: &str = ":grpc";
@@ -40,10 +40,12 @@ pub(super) fn is_grpc_cluster(cluster: &str) -> bool {
 /// another service, or if the cluster leads to the built-in proxy, which counts those requests
 /// itself.
 pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
-    const SEPARATORS: [char; 2] = [':', '_'];
+    const CLUSTER_NAME_SEPARATORS: [char; 2] = [':', '_'];
     let of_grpc = cluster.strip_suffix("grpc");
-    let listener = of_grpc.and_then(|rest| rest.strip_suffix(SEPARATORS));
-    let (service, port) = listener.unwrap_or(cluster).rsplit_once(SEPARATORS)?;
+    let listener = of_grpc.and_then(|rest| rest.strip_suffix(CLUSTER_NAME_SEPARATORS));
+    let (service, port) = listener
+        .unwrap_or(cluster)
+        .rsplit_once(CLUSTER_NAME_SEPARATORS)?;
     let port = port.parse().ok()?;
     let route = routes
         .by_port

@@ -37,22 +37,22 @@ pub(super) type CountsByEndpoint = HashMap<(String, SocketAddr), EndpointCounts>
 
 /// Call results since Envoy's endpoint counters were last read, by port and by instance.
 #[derive(Debug, Default)]
-pub(super) struct CallOutcomes {
-    pub(super) by_port: BTreeMap<u16, PortErrorCounts>,
+pub(super) struct CallOutcomesSinceLastRead {
+    pub(super) by_port: BTreeMap<u16, AbandonedAndGrpcErrorCounts>,
     pub(super) instances: Vec<InstanceCallCounts>,
 }
 
 /// Numbers of failed calls to one ServicePort that are derived from Envoy's per-endpoint counters,
 /// because its cluster statistics do not show these failures.
 #[derive(Debug, Default)]
-pub(super) struct PortErrorCounts {
+pub(super) struct AbandonedAndGrpcErrorCounts {
     pub(super) abandoned: u64,
     pub(super) grpc_errors: u64,
 }
 
 /// Envoy's per-endpoint counters at the last read, from which the increases are computed.
 #[derive(Debug, Default)]
-pub(super) struct EndpointOutcomeTracker {
+pub(super) struct EndpointCounterDeltaTracker {
     /// Each endpoint's counters, and how many abandoned requests were already reported. `None`
     /// before the first reading.
     counts: Option<HashMap<(String, SocketAddr), (EndpointCounts, u64)>>,
@@ -66,13 +66,13 @@ impl EndpointCounts {
     }
 }
 
-impl EndpointOutcomeTracker {
+impl EndpointCounterDeltaTracker {
     pub(super) fn outcomes_since_last_reading(
         &mut self,
         endpoints: CountsByEndpoint,
         routes: &Routes,
-    ) -> CallOutcomes {
-        let (mut outcomes, mut kept) = (CallOutcomes::default(), HashMap::new());
+    ) -> CallOutcomesSinceLastRead {
+        let (mut outcomes, mut kept) = (CallOutcomesSinceLastRead::default(), HashMap::new());
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
                 // The first reading only sets the baseline, as its counts may be arbitrarily old.
@@ -142,7 +142,7 @@ mod tests {
         routes
             .by_port
             .insert(80, route("web", ProxyMode::Http, &[address]).into());
-        let mut last = EndpointOutcomeTracker::default();
+        let mut last = EndpointCounterDeltaTracker::default();
         for (case, [requests, active, successes], given_up) in [
             ("before the agent, with a stream", [9, 1, 5], 0),
             ("the stream ends", [9, 0, 5], 0),

@@ -32,12 +32,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     draining::DrainingEndpoints,
-    encode::{self, EndpointLbSettings, ListenerEncoding},
-    names::{ServiceKey, grpc_cluster_name},
+    encode::{self, EndpointLbSettings, ListenerEncodingVersion},
+    names::{PortAndServiceName, grpc_cluster_name},
     service_settings::SettingsByService,
 };
 use proxy::is_own_listener;
-use routes::{Endpoint, PortPlacement, Route, Routes};
+use routes::{Endpoint, PortProxyPlacement, Route, Routes};
 
 /// Number of resource updates whose change lists are kept. An xDS stream that is further behind has
 /// to compare all resources.
@@ -102,7 +102,7 @@ pub struct Resource {
     pub encoded: Vec<u8>,
     /// The encodings that earlier sidecar releases produced for this resource, where they differ
     /// from the current encoding. An Envoy that already has one of these encodings keeps it.
-    legacy: Vec<(ListenerEncoding, Arc<Self>)>,
+    legacy: Vec<(ListenerEncodingVersion, Arc<Self>)>,
 }
 
 impl Resource {
@@ -119,7 +119,7 @@ impl Resource {
     /// current encoding.
     pub(super) fn with_legacy_encoding(
         mut self,
-        encoding: ListenerEncoding,
+        encoding: ListenerEncodingVersion,
         encoded: Vec<u8>,
     ) -> Self {
         if encoded != self.encoded {
@@ -131,14 +131,17 @@ impl Resource {
 
     /// Returns the variant of this resource that uses `encoding`, or this resource itself if it has
     /// no such variant.
-    pub(super) fn variant_for_encoding(self: &Arc<Self>, encoding: ListenerEncoding) -> &Arc<Self> {
+    pub(super) fn variant_for_encoding(
+        self: &Arc<Self>,
+        encoding: ListenerEncodingVersion,
+    ) -> &Arc<Self> {
         let former = self.legacy.iter().find(|(other, _)| *other == encoding);
         former.map_or(self, |(_, resource)| resource)
     }
 }
 
 /// The resources, by type and name, that changed in one update.
-type ChangeSet = Arc<Vec<(ResourceType, Arc<str>)>>;
+type ChangedResourceNames = Arc<Vec<(ResourceType, Arc<str>)>>;
 
 /// All resources at one time. Cloning is cheap: consecutive versions share unchanged resources.
 #[derive(Debug, Clone, Default)]
@@ -147,7 +150,7 @@ pub struct Resources {
     pub version: u64,
     by_kind: [RedBlackTreeMapSync<Arc<str>, Arc<Resource>>; 3],
     /// The change lists of the latest updates, newest last.
-    change_sets: VecDeque<ChangeSet>,
+    change_sets: VecDeque<ChangedResourceNames>,
 }
 
 impl Resources {
@@ -168,7 +171,7 @@ impl Resources {
 
     /// Returns the resources that changed since version `number`; `None` if the change lists no
     /// longer reach back that far.
-    pub(super) fn changed_since(
+    pub(super) fn changed_since_version(
         &self,
         number: u64,
     ) -> Option<impl Iterator<Item = &(ResourceType, Arc<str>)>> {
@@ -178,7 +181,7 @@ impl Resources {
     }
 
     /// Adds, replaces or removes resources. Returns whether anything has changed.
-    pub(super) fn apply_changes(
+    pub(super) fn upsert_or_remove_resources(
         &mut self,
         changes: impl IntoIterator<Item = (ResourceType, Arc<str>, Option<Resource>)>,
     ) -> bool {
@@ -209,14 +212,14 @@ impl Resources {
 
 /// Which xDS resources exist for one service at one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct ResourcePresence {
+struct ServiceResourcePresence {
     has_cluster: bool,
     has_grpc: bool,
     /// Proxy mode of the Envoy listener; `None` if there is no listener.
     listener: Option<ProxyMode>,
 }
 
-impl ResourcePresence {
+impl ServiceResourcePresence {
     fn count(self, kind: ResourceType) -> usize {
         match kind {
             ResourceType::Cluster | ResourceType::Endpoints => {
@@ -240,7 +243,7 @@ pub struct ResourceBuilder {
     /// Resolved address of each host name. Empty unless `ENVOY_USE_HOSTNAMES` is set.
     hosts: Arc<HashMap<String, IpAddr>>,
     /// The set of resources of each service and port that has any.
-    resource_sets: HashMap<ServiceKey, ResourcePresence>,
+    resource_sets: HashMap<PortAndServiceName, ServiceResourcePresence>,
     /// Total number of resources of each type.
     counts: [usize; 3],
     /// The encoded resources; `None` until [`Self::enable_protobuf_encoding`].
@@ -265,7 +268,7 @@ impl ResourceBuilder {
 
     /// Sets whether the built-in proxy serves the ports that [need it](Route::needs_builtin).
     #[must_use]
-    pub fn with_builtin_fallback(self, has_fallback: bool) -> Self {
+    pub fn with_builtin_proxy_fallback(self, has_fallback: bool) -> Self {
         Self {
             has_fallback,
             ..self
@@ -295,7 +298,7 @@ impl ResourceBuilder {
     /// Applies newer routes and a snapshot that is at least as new. Returns whether resources have
     /// changed.
     pub fn update_routes(&mut self, routes: &Arc<Routes>, snapshot: &Arc<Snapshot>) -> bool {
-        let mut touched = self.draining.update(snapshot);
+        let mut touched = self.draining.update_from_snapshot(snapshot);
         for (port, _) in routes.by_port.changes_since(&self.routes.by_port) {
             for routes in [&self.routes, routes] {
                 let route = routes.by_port.get(&port);
@@ -322,7 +325,7 @@ impl ResourceBuilder {
         };
         let routed = self.routes.by_port.iter();
         let routed = routed.filter(|(_, route)| route.instances().any(differs));
-        let mut touched: BTreeSet<ServiceKey> = routed
+        let mut touched: BTreeSet<PortAndServiceName> = routed
             .map(|(port, route)| (*port, route.service.clone()))
             .collect();
         touched.extend(self.draining.keys().cloned());
@@ -343,27 +346,31 @@ impl ResourceBuilder {
         self.has_fallback && route.needs_builtin_proxy()
     }
 
-    fn all_service_keys(&self) -> BTreeSet<ServiceKey> {
+    fn all_service_keys(&self) -> BTreeSet<PortAndServiceName> {
         let routed = self.routes.by_port.iter();
         let routed = routed.map(|(port, route)| (*port, route.service.clone()));
         routed.chain(self.draining.keys().cloned()).collect()
     }
 
-    fn rebuild_services(&mut self, keys: BTreeSet<ServiceKey>) -> bool {
+    fn rebuild_services(&mut self, keys: BTreeSet<PortAndServiceName>) -> bool {
         let mut changes = Vec::new();
         for key in keys {
             let (resource_set, endpoints) = self.decide_resources_and_endpoints(&key);
             if self.resources.is_some() {
                 changes.extend(self.encode_service_resources(&key, resource_set, &endpoints));
             }
-            self.record_resource_presence(key, resource_set);
+            self.record_which_resources_exist(key, resource_set);
         }
         let resources = self.resources.as_mut();
-        resources.is_some_and(|resources| resources.apply_changes(changes))
+        resources.is_some_and(|resources| resources.upsert_or_remove_resources(changes))
     }
 
     /// Stores which resources a service has at a port, and updates the totals.
-    fn record_resource_presence(&mut self, key: ServiceKey, resource_set: ResourcePresence) {
+    fn record_which_resources_exist(
+        &mut self,
+        key: PortAndServiceName,
+        resource_set: ServiceResourcePresence,
+    ) {
         let before = self.resource_sets.remove(&key).unwrap_or_default();
         for kind in ResourceType::ALL {
             self.counts[kind.index()] += resource_set.count(kind);
@@ -378,15 +385,18 @@ impl ResourceBuilder {
     /// service's endpoints at that port.
     fn decide_resources_and_endpoints(
         &self,
-        key: &ServiceKey,
-    ) -> (ResourcePresence, BTreeMap<SocketAddr, EndpointLbSettings>) {
+        key: &PortAndServiceName,
+    ) -> (
+        ServiceResourcePresence,
+        BTreeMap<SocketAddr, EndpointLbSettings>,
+    ) {
         let (port, service) = key;
         let route = self.routes.by_port.get(port);
         let route = route.filter(|route| route.service == *service);
         let builtin_route = route.filter(|route| self.is_served_by_builtin_proxy(route));
         let own_route = route.filter(|_| builtin_route.is_none());
         let endpoints = match builtin_route {
-            Some(route) => self.builtin_proxy_endpoints(*port, route),
+            Some(route) => self.endpoints_forwarding_to_builtin_proxy(*port, route),
             None => self.endpoint_lb_settings(*port, route, self.draining.get(key)),
         };
         let has_cluster =
@@ -408,7 +418,7 @@ impl ResourceBuilder {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.is_draining))
         };
-        let resource_set = ResourcePresence {
+        let resource_set = ServiceResourcePresence {
             has_cluster,
             has_grpc,
             listener: own_route.map(|route| route.mode).filter(has_listener),
@@ -420,8 +430,8 @@ impl ResourceBuilder {
     /// returned as `None`, which removes it.
     fn encode_service_resources(
         &self,
-        (port, service): &ServiceKey,
-        resource_set: ResourcePresence,
+        (port, service): &PortAndServiceName,
+        resource_set: ServiceResourcePresence,
         endpoints: &BTreeMap<SocketAddr, EndpointLbSettings>,
     ) -> [(ResourceType, Arc<str>, Option<Resource>); 5] {
         let name: Arc<str> = format!("{service}:{port}").into();
@@ -432,8 +442,8 @@ impl ResourceBuilder {
             let encoded = |encoding| {
                 encode::listener(encoding, &name, service, address, mode, &service_settings)
             };
-            let mut listener = Resource::new(&name, encoded(ListenerEncoding::Current));
-            for encoding in ListenerEncoding::LEGACY {
+            let mut listener = Resource::new(&name, encoded(ListenerEncodingVersion::Current));
+            for encoding in ListenerEncodingVersion::LEGACY {
                 listener = listener.with_legacy_encoding(encoding, encoded(encoding));
             }
             listener
@@ -460,12 +470,12 @@ impl ResourceBuilder {
     /// endpoint is the built-in proxy, so that Envoy forwards requests on its remaining connections
     /// there. In `tcp` mode there are no endpoints, since an existing TCP connection never picks
     /// another one.
-    fn builtin_proxy_endpoints(
+    fn endpoints_forwarding_to_builtin_proxy(
         &self,
         port: u16,
         route: &Route,
     ) -> BTreeMap<SocketAddr, EndpointLbSettings> {
-        if route.mode == ProxyMode::Tcp || route.placement == PortPlacement::Unserved {
+        if route.mode == ProxyMode::Tcp || route.placement == PortProxyPlacement::Unserved {
             return BTreeMap::new();
         }
         let ip = match self.bind {

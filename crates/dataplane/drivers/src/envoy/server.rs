@@ -1,4 +1,5 @@
-//! The xDS gRPC service. It runs one task per stream, and leaves all decisions to [`Subscription`].
+//! The xDS gRPC service. It runs one task per stream, and leaves all decisions to
+//! [`XdsClientSession`].
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -15,7 +16,7 @@ use envoy_types::pb::{
     },
     google::{protobuf::Any, rpc},
 };
-use net::{agent_port::AgentPort, http_server};
+use net::{agent_port::AgentListenerKind, http_server};
 use problem::Problem;
 use tokio::{
     net::TcpListener,
@@ -32,7 +33,7 @@ use tracing::debug;
 use super::{
     resources::{Resource, ResourceType, Resources},
     status::SharedXdsStatus,
-    subscription::{Protocol, Request, Response, Subscription, truncate_nack_message},
+    subscription::{Protocol, Request, Response, XdsClientSession, truncate_nack_message},
 };
 
 /// Maximum number of concurrent streams. Each Envoy has one.
@@ -87,7 +88,7 @@ impl XdsServer {
         let listener = match TcpListener::bind(self.address).await {
             Ok(listener) => listener,
             Err(error) => {
-                let explain = || AgentPort::Xds.bind_failure_problem(self.address, &error);
+                let explain = || AgentListenerKind::Xds.bind_failure_problem(self.address, &error);
                 self.problem.get_or_insert_with(explain);
                 return self.status.set_listen_result(Err(error.to_string()));
             }
@@ -118,7 +119,10 @@ impl XdsServer {
     /// Publishes `resources` to all xDS streams. `routes_version` is the version of the routes from
     /// which they were built.
     pub(super) fn publish(&self, routes_version: u64, resources: &Resources) {
-        if self.status.set_latest_versions(routes_version, resources) {
+        if self
+            .status
+            .set_routes_and_resource_versions(routes_version, resources)
+        {
             debug!(number = resources.version, "resources for Envoy");
             let resources = Arc::new(resources.clone());
             self.resources_tx.send_replace(Some(resources));
@@ -171,7 +175,7 @@ impl XdsService {
             number,
             node: self.node.clone(),
             status: self.status.clone(),
-            subscription: Subscription::new(Q::PROTOCOL),
+            subscription: XdsClientSession::new(Q::PROTOCOL),
             resources_rx: self.resources_rx.clone(),
         };
         sys::task::spawn(stream.run(requests, responses_tx));
@@ -185,7 +189,7 @@ struct XdsStream {
     /// Name of this agent's host.
     node: String,
     status: Arc<SharedXdsStatus>,
-    subscription: Subscription,
+    subscription: XdsClientSession,
     resources_rx: ResourcesReceiver,
 }
 
@@ -205,7 +209,7 @@ impl XdsStream {
         loop {
             while let Some(response) = self.subscription.poll_response(Instant::now().into_std()) {
                 self.status
-                    .increment_counter(response.kind, |status| &mut status.responses);
+                    .increment_resource_type_counter(response.kind, |status| &mut status.responses);
                 let response = Q::encode_response(response, &self.node);
                 if responses_tx.try_send(Ok(response)).is_err() {
                     return;
@@ -213,7 +217,10 @@ impl XdsStream {
             }
             self.status
                 .update_stream_status(self.number, &self.subscription);
-            let deadline = self.subscription.next_poll_time().map(Instant::from_std);
+            let deadline = self
+                .subscription
+                .next_delayed_send_time()
+                .map(Instant::from_std);
             tokio::select! {
                 () = responses_tx.closed() => return,
                 changed = self.resources_rx.changed() => {
@@ -253,13 +260,16 @@ impl XdsStream {
             return;
         };
         let now = Instant::now().into_std();
-        match self.subscription.handle_request(kind, request, now) {
+        match self
+            .subscription
+            .process_discovery_request(kind, request, now)
+        {
             Some(true) => self
                 .status
-                .increment_counter(kind, |status| &mut status.acks),
+                .increment_resource_type_counter(kind, |status| &mut status.acks),
             Some(false) => self
                 .status
-                .increment_counter(kind, |status| &mut status.nacks),
+                .increment_resource_type_counter(kind, |status| &mut status.nacks),
             None => {}
         }
     }

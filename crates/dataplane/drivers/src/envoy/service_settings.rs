@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, io::ErrorKind, path::PathBuf, time::Duration};
 
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, Unexpected},
@@ -130,20 +130,20 @@ impl SettingsByService {
 
 /// The file with per-service Envoy settings, reread when it changes.
 #[derive(Debug)]
-pub(super) struct SettingsFile {
+pub(super) struct ServiceSettingsFile {
     path: PathBuf,
     /// The file's metadata at the last read: `None` before the first read, `Some(None)` if the file
     /// was missing.
     fingerprint: Option<Option<FileFingerprint>>,
-    reporter: Reporter,
+    reporter: ProblemReporter,
 }
 
-impl SettingsFile {
+impl ServiceSettingsFile {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path,
             fingerprint: None,
-            reporter: Reporter::default(),
+            reporter: ProblemReporter::default(),
         }
     }
 
@@ -164,15 +164,16 @@ impl SettingsFile {
         if settings.is_ok() && fingerprint.is_some() {
             info!(%file, "service settings for Envoy loaded");
         }
-        self.reporter.set(settings.as_ref().err().map(|error| {
-            Problem::warning(
-                "envoy",
-                format!("invalid service settings for Envoy in {file}"),
-            )
-            .about(&file)
-            .because(error)
-            .fix("correct the file; the previous settings stay in use until then")
-        }));
+        self.reporter
+            .replace_problems(settings.as_ref().err().map(|error| {
+                Problem::warning(
+                    "envoy",
+                    format!("invalid service settings for Envoy in {file}"),
+                )
+                .with_subject(&file)
+                .with_cause(error)
+                .with_remedy("correct the file; the previous settings stay in use until then")
+            }));
         settings.ok()
     }
 }

@@ -18,7 +18,7 @@ use proxy::plane::{
 use super::{
     names::port_from_resource_name,
     resources::{ResourceType, Resources},
-    subscription::{Protocol, Rejection, Subscription},
+    subscription::{Protocol, Rejection, XdsClientSession},
 };
 
 /// Maximum number of rejected xDS resources that the status lists.
@@ -38,7 +38,7 @@ struct XdsServerState {
     /// The version number of the newest routes, and the version number of the xDS resources built
     /// from them.
     newest: Option<(u64, u64)>,
-    streams: BTreeMap<u64, StreamState>,
+    streams: BTreeMap<u64, XdsStreamAckState>,
     /// The latest routes version that all connected Envoys have applied, with the ports that they
     /// rejected.
     served: ServedRoutes,
@@ -46,7 +46,7 @@ struct XdsServerState {
 }
 
 #[derive(Debug, Default)]
-struct StreamState {
+struct XdsStreamAckState {
     status: XdsStreamStatus,
     /// The resources version for which the client has acknowledged or rejected every change.
     settled_at: Option<u64>,
@@ -60,7 +60,7 @@ impl SharedXdsStatus {
 
     /// Returns the latest routes version that all connected Envoys have applied, with the ports
     /// that they rejected.
-    pub(super) fn served_routes(&self) -> ServedRoutes {
+    pub(super) fn routes_applied_by_all_envoys(&self) -> ServedRoutes {
         let content = &mut *self.lock();
         let (served, streams) = (&mut content.served, content.streams.values());
         served.is_absent = content.streams.is_empty();
@@ -78,7 +78,7 @@ impl SharedXdsStatus {
     }
 
     /// Returns the current status.
-    pub(super) fn current(&self) -> EnvoyStatus {
+    pub(super) fn current_status(&self) -> EnvoyStatus {
         let content = self.lock();
         let mut rejected = BTreeMap::new();
         for stream in content.streams.values() {
@@ -126,7 +126,11 @@ impl SharedXdsStatus {
 
     /// Records the version numbers of the newest routes and of the resources built from them.
     /// Returns whether the resources changed.
-    pub(super) fn set_latest_versions(&self, routes_version: u64, resources: &Resources) -> bool {
+    pub(super) fn set_routes_and_resource_versions(
+        &self,
+        routes_version: u64,
+        resources: &Resources,
+    ) -> bool {
         let before = self
             .lock()
             .newest
@@ -151,9 +155,9 @@ impl SharedXdsStatus {
             held: map_by_resource_type(|_| 0),
             ..XdsStreamStatus::default()
         };
-        let stream = StreamState {
+        let stream = XdsStreamAckState {
             status,
-            ..StreamState::default()
+            ..XdsStreamAckState::default()
         };
         content.streams.insert(number, stream);
         Some(number)
@@ -172,7 +176,7 @@ impl SharedXdsStatus {
     }
 
     /// Increments the count for resource type `kind` in the status counter that `counter` selects.
-    pub(super) fn increment_counter(
+    pub(super) fn increment_resource_type_counter(
         &self,
         kind: ResourceType,
         counter: fn(&mut EnvoyStatus) -> &mut CountsByResourceType,
@@ -181,9 +185,9 @@ impl SharedXdsStatus {
         *counter(status).entry(kind.as_str()).or_default() += 1;
     }
 
-    pub(super) fn update_stream_status(&self, number: u64, subscription: &Subscription) {
-        let settled = subscription.has_nothing_outstanding();
-        let settled_at = subscription.last_settled_version();
+    pub(super) fn update_stream_status(&self, number: u64, subscription: &XdsClientSession) {
+        let settled = subscription.is_all_sent_and_answered();
+        let settled_at = subscription.last_fully_answered_version();
         let counts = map_by_resource_type(|kind| subscription.known_client_state_count(kind));
         let rejected = subscription
             .rejections()

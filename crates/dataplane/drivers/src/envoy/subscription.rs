@@ -6,7 +6,7 @@
 //! - Resources are sent in dependency order. A listener waits for its clusters and their endpoints.
 //!   A cluster is removed after its listener. A listener that is replaced by another on the same
 //!   port is removed in the response that adds the new one. No change waits for an ACK for longer
-//!   than [`DEPENDENCY_WAIT_MAX`].
+//!   than [`DEPENDENCY_ACK_WAIT_MAX`].
 //! - After a NACK, the response's changes are resent in parts until each rejected resource is
 //!   identified. Rejected resources are omitted, or keep their previous version, until they change.
 //!   They do not block other resources.
@@ -28,15 +28,15 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3;
 
-use self::type_state::{ClientResourceState, ResourceChange, ResourceTypeState};
+use self::type_state::{PerTypeSubscriptionState, ResourceChange, ResourceHeldByClient};
 use super::{
-    encode::ListenerEncoding,
+    encode::ListenerEncodingVersion,
     names::{grpc_cluster_name, listener_name_for_cluster, port_from_resource_name},
     resources::{Resource, ResourceType, Resources},
 };
 
 /// Suffix that the agent appends to the version of a state-of-the-world listener response. It tells
-/// a later agent that this Envoy has its listeners in [`ListenerEncoding::Current`].
+/// a later agent that this Envoy has its listeners in [`ListenerEncodingVersion::Current`].
 const CURRENT_ENCODING_VERSION_SUFFIX: &str = "-2";
 /// Length of a version hash, without [`CURRENT_ENCODING_VERSION_SUFFIX`].
 const VERSION_HASH_DIGITS: usize = 16;
@@ -45,7 +45,7 @@ const VERSION_HASH_DIGITS: usize = 16;
 const NACK_MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum time that a change is held back until the client acknowledges the resources that the
 /// change depends on.
-pub const DEPENDENCY_WAIT_MAX: Duration = Duration::from_secs(1);
+pub const DEPENDENCY_ACK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Variant of the xDS protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,12 +108,12 @@ pub struct Rejection {
 
 /// Protocol state of one xDS stream: what the client subscribes to, and what it has been sent.
 #[derive(Debug)]
-pub struct Subscription {
+pub struct XdsClientSession {
     protocol: Protocol,
     /// The resources to serve; `None` until the agent has computed its first routes. No responses
     /// are sent before that.
     resources: Option<Arc<Resources>>,
-    kinds: [ResourceTypeState; 3],
+    kinds: [PerTypeSubscriptionState; 3],
     nonces: u64,
     /// Time of the last [`Self::poll_response`].
     polled: Option<Instant>,
@@ -121,7 +121,7 @@ pub struct Subscription {
 
 /// Whether a change may be sent now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SendDecision {
+enum ChangeSendPermission {
     Allowed,
     /// Wait until the client has acknowledged a response that this change depends on.
     Wait,
@@ -129,34 +129,34 @@ enum SendDecision {
     Blocked,
 }
 
-impl Subscription {
+impl XdsClientSession {
     /// Creates the state of a new stream.
     pub fn new(protocol: Protocol) -> Self {
         Self {
             protocol,
             resources: None,
-            kinds: ResourceType::ALL.map(ResourceTypeState::new),
+            kinds: ResourceType::ALL.map(PerTypeSubscriptionState::new),
             nonces: 0,
             polled: None,
         }
     }
 
     /// Whether the client has ACKed or NACKed all responses, and no changes are left to send.
-    pub fn has_nothing_outstanding(&self) -> bool {
+    pub fn is_all_sent_and_answered(&self) -> bool {
         let has_nothing_outstanding =
-            |state: &ResourceTypeState| state.pending.is_none() && state.dirty.is_empty();
+            |state: &PerTypeSubscriptionState| state.pending.is_none() && state.dirty.is_empty();
         self.kinds.iter().all(has_nothing_outstanding)
     }
 
     /// Returns the [`Resources::number`] of the current resources if the client has accepted or
     /// rejected all of them. Returns `None` while changes are outstanding, or before the client has
     /// subscribed.
-    pub fn last_settled_version(&self) -> Option<u64> {
+    pub fn last_fully_answered_version(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
         let is_complete =
             is_subscribed(ResourceType::Cluster) && is_subscribed(ResourceType::Listener);
-        (is_complete && self.has_nothing_outstanding()).then_some(resources.version)
+        (is_complete && self.is_all_sent_and_answered()).then_some(resources.version)
     }
 
     /// Returns for how many resources of this type the agent knows the client's state: either the
@@ -167,13 +167,16 @@ impl Subscription {
 
     /// Returns the resources that the client rejects.
     pub fn rejections(&self) -> impl Iterator<Item = Rejection> {
-        self.kinds.iter().flat_map(ResourceTypeState::rejections)
+        self.kinds
+            .iter()
+            .flat_map(PerTypeSubscriptionState::rejections)
     }
 
     /// Replaces the resources to serve, and marks those that changed for sending.
     pub fn set_resources(&mut self, resources: &Arc<Resources>) {
         let previous = self.resources.replace(resources.clone());
-        let changed = previous.and_then(|previous| resources.changed_since(previous.version));
+        let changed =
+            previous.and_then(|previous| resources.changed_since_version(previous.version));
         if let Some(changed) = changed {
             for (kind, name) in changed {
                 let state = &mut self.kinds[kind.index()];
@@ -184,13 +187,13 @@ impl Subscription {
             return;
         }
         for state in &mut self.kinds {
-            state.mark_all_dirty(resources);
+            state.mark_all_resources_outdated(resources);
         }
     }
 
     /// Processes a request for a resource type. Returns `Some(true)` if it ACKs the outstanding
     /// response, `Some(false)` if it NACKs it, and otherwise `None`.
-    pub fn handle_request(
+    pub fn process_discovery_request(
         &mut self,
         kind: ResourceType,
         request: Request,
@@ -228,17 +231,17 @@ impl Subscription {
 
     /// Returns when to call [`Self::poll_response`] again if no other event occurs. Valid after
     /// `poll_response` has returned `None`.
-    pub fn next_poll_time(&self) -> Option<Instant> {
+    pub fn next_delayed_send_time(&self) -> Option<Instant> {
         let kinds = self.kinds.iter();
         // Skip deadlines that had already passed at the last poll. Their resources could not be
         // sent then, so only a new event can unblock them.
-        let deadlines = kinds.flat_map(ResourceTypeState::send_deadlines);
+        let deadlines = kinds.flat_map(PerTypeSubscriptionState::delayed_resource_send_times);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
 
     fn next_response(&mut self, kind: ResourceType, now: Instant) -> Option<Response> {
         let resources = self.resources.clone()?;
-        self.kinds[kind.index()].schedule_due_retries(now);
+        self.kinds[kind.index()].schedule_due_nack_retries(now);
         loop {
             let state = &mut self.kinds[kind.index()];
             if !state.is_subscribed || state.pending.is_some() {
@@ -247,7 +250,7 @@ impl Subscription {
             let retry_batch = state.retry_batches.pop_front();
             let is_retry = retry_batch.is_some();
             let (changes, some_wait) =
-                self.sendable_changes(kind, &resources, retry_batch.as_ref(), now);
+                self.changes_with_dependencies_met(kind, &resources, retry_batch.as_ref(), now);
             let state = &mut self.kinds[kind.index()];
             if changes.is_empty() && is_retry {
                 continue;
@@ -289,7 +292,7 @@ impl Subscription {
             if !endpoints.is_subscribed
                 && matches!(
                     clusters.client.get(name),
-                    Some(ClientResourceState::Version(_))
+                    Some(ResourceHeldByClient::Version(_))
                 )
             {
                 endpoints.uncertain.insert(name.clone());
@@ -312,7 +315,7 @@ impl Subscription {
     ///
     /// `retry_batch` is a subset of a rejected response that is being retried. If it is set, only
     /// the resources in that batch and all removals are considered.
-    fn sendable_changes(
+    fn changes_with_dependencies_met(
         &mut self,
         kind: ResourceType,
         resources: &Resources,
@@ -331,21 +334,21 @@ impl Subscription {
         let encoding = if !state.has_sent_response
             && state.first_version == legacy_v0_3_version(kind, resources)
         {
-            ListenerEncoding::V0_3
+            ListenerEncodingVersion::V0_3
         } else {
-            default_listener_encoding(state)
+            encoding_for_new_listeners(state)
         };
         for name in candidates {
             let client = state.client.get(name);
             let is_held = |former: &&Arc<Resource>| {
-                client.and_then(ClientResourceState::version) == Some(&former.version)
+                client.and_then(ResourceHeldByClient::version) == Some(&former.version)
             };
             let target = resources
                 .get(kind, name)
                 .filter(|_| state.is_subscribed_to(name));
             let target = target.map(|current| {
-                let former =
-                    ListenerEncoding::LEGACY.map(|encoding| current.variant_for_encoding(encoding));
+                let former = ListenerEncodingVersion::LEGACY
+                    .map(|encoding| current.variant_for_encoding(encoding));
                 former
                     .into_iter()
                     .find(is_held)
@@ -354,7 +357,7 @@ impl Subscription {
             match target {
                 Some(resource) => {
                     let is_current =
-                        client.and_then(ClientResourceState::version) == Some(&resource.version);
+                        client.and_then(ResourceHeldByClient::version) == Some(&resource.version);
                     if (is_current && !state.uncertain.contains(name))
                         || state.is_rejected_by_client(resource)
                     {
@@ -364,16 +367,20 @@ impl Subscription {
                     if retry_batch.is_some_and(|retry_batch| !retry_batch.contains(name)) {
                         continue;
                     }
-                    match self.decide_addition(kind, name, resources) {
-                        SendDecision::Allowed => due.push((name.clone(), Some(resource.clone()))),
-                        SendDecision::Wait if state.is_dependency_wait_expired(name, now) => {
+                    match self.decide_when_to_send_upsert(kind, name, resources) {
+                        ChangeSendPermission::Allowed => {
                             due.push((name.clone(), Some(resource.clone())));
                         }
-                        SendDecision::Wait => {
+                        ChangeSendPermission::Wait
+                            if state.is_dependency_wait_expired(name, now) =>
+                        {
+                            due.push((name.clone(), Some(resource.clone())));
+                        }
+                        ChangeSendPermission::Wait => {
                             pending_listener_ports.extend(port_from_resource_name(name));
                             later.push(name.clone());
                         }
-                        SendDecision::Blocked => settled.push(name.clone()),
+                        ChangeSendPermission::Blocked => settled.push(name.clone()),
                     }
                 }
                 None => {
@@ -386,8 +393,10 @@ impl Subscription {
                         settled.push(name.clone());
                         continue;
                     }
-                    match self.decide_removal(kind, name) {
-                        SendDecision::Wait if !state.is_dependency_wait_expired(name, now) => {
+                    match self.decide_when_to_send_removal(kind, name) {
+                        ChangeSendPermission::Wait
+                            if !state.is_dependency_wait_expired(name, now) =>
+                        {
                             later.push(name.clone());
                         }
                         _ => due.push((name.clone(), None)),
@@ -425,46 +434,46 @@ impl Subscription {
         (due, some_wait)
     }
 
-    fn decide_addition(
+    fn decide_when_to_send_upsert(
         &self,
         kind: ResourceType,
         name: &str,
         resources: &Resources,
-    ) -> SendDecision {
+    ) -> ChangeSendPermission {
         if kind != ResourceType::Listener || self.kinds[kind.index()].client_has(name) {
-            return SendDecision::Allowed;
+            return ChangeSendPermission::Allowed;
         }
         let [clusters, endpoints, _] = &self.kinds;
         if !clusters.is_subscribed {
-            return SendDecision::Allowed;
+            return ChangeSendPermission::Allowed;
         }
         if clusters.rejected.contains_key(name) || endpoints.rejected.contains_key(name) {
-            return SendDecision::Blocked;
+            return ChangeSendPermission::Blocked;
         }
         let is_ready =
             |name: &str| clusters.client_has_and_keeps_resource(name) && endpoints.client_has(name);
         // If the client has rejected the gRPC cluster, the listener is not blocked for good. It is
-        // sent anyway once it has waited for `DEPENDENCY_WAIT_MAX`.
+        // sent anyway once it has waited for `DEPENDENCY_ACK_WAIT_MAX`.
         let grpc = grpc_cluster_name(name);
         let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {
-            SendDecision::Allowed
+            ChangeSendPermission::Allowed
         } else {
-            SendDecision::Wait
+            ChangeSendPermission::Wait
         }
     }
 
-    fn decide_removal(&self, kind: ResourceType, name: &str) -> SendDecision {
+    fn decide_when_to_send_removal(&self, kind: ResourceType, name: &str) -> ChangeSendPermission {
         let [clusters, _, listeners] = &self.kinds;
         let (before, name) = match kind {
             ResourceType::Cluster => (listeners, listener_name_for_cluster(name)),
             ResourceType::Endpoints => (clusters, name),
-            ResourceType::Listener => return SendDecision::Allowed,
+            ResourceType::Listener => return ChangeSendPermission::Allowed,
         };
         if before.is_subscribed && before.client_may_have(name) {
-            SendDecision::Wait
+            ChangeSendPermission::Wait
         } else {
-            SendDecision::Allowed
+            ChangeSendPermission::Allowed
         }
     }
 
@@ -482,10 +491,10 @@ impl Subscription {
             Protocol::Sotw => {
                 let states = state.client.iter();
                 let applied = states.filter_map(|(name, client)| match client {
-                    ClientResourceState::Resource(resource) => {
+                    ResourceHeldByClient::Resource(resource) => {
                         Some((name.clone(), resource.clone()))
                     }
-                    ClientResourceState::Version(_) | ClientResourceState::Nothing => None,
+                    ResourceHeldByClient::Version(_) | ResourceHeldByClient::Nothing => None,
                 });
                 let mut all: BTreeMap<Arc<str>, Arc<Resource>> = applied.collect();
                 for (name, resource) in &changes {
@@ -496,7 +505,7 @@ impl Subscription {
                 }
                 let mut version = hash_resource_versions(all.values());
                 if kind == ResourceType::Listener
-                    && default_listener_encoding(state) == ListenerEncoding::Current
+                    && encoding_for_new_listeners(state) == ListenerEncodingVersion::Current
                 {
                     version.push_str(CURRENT_ENCODING_VERSION_SUFFIX);
                 }
@@ -534,17 +543,19 @@ fn hash_resource_versions<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>
 /// resources of this type.
 fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
     let all = resources.all(kind);
-    hash_resource_versions(all.map(|current| current.variant_for_encoding(ListenerEncoding::V0_3)))
+    hash_resource_versions(
+        all.map(|current| current.variant_for_encoding(ListenerEncodingVersion::V0_3)),
+    )
 }
 
 /// Returns the encoding for listeners that the client is not known to have already.
 ///
 /// If a state-of-the-world client first reported a version hash without a suffix, sidecar 0.6.0 or
 /// earlier configured it, so it gets a legacy encoding. All other clients get the current encoding.
-fn default_listener_encoding(state: &ResourceTypeState) -> ListenerEncoding {
+fn encoding_for_new_listeners(state: &PerTypeSubscriptionState) -> ListenerEncodingVersion {
     match state.first_version.len() {
-        VERSION_HASH_DIGITS => ListenerEncoding::V0_4,
-        _ => ListenerEncoding::Current,
+        VERSION_HASH_DIGITS => ListenerEncodingVersion::V0_4,
+        _ => ListenerEncodingVersion::Current,
     }
 }
 

@@ -18,12 +18,12 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    calls::{self, StatDeltaTracker, StatsResponse},
+    calls::{self, EnvoyCounterDeltaTracker, StatsResponse},
     names::route_of_cluster,
-    outcomes::{CountsByEndpoint, EndpointCounts, EndpointOutcomeTracker},
+    outcomes::{CountsByEndpoint, EndpointCounterDeltaTracker, EndpointCounts},
 };
 use proxy::{
-    calls::{CallCountsSample, CounterReadContext},
+    calls::{CallCounterReadContext, CallCountsSample},
     plane::PlaneCounters,
     traffic::{EndpointTraffic, Traffic},
 };
@@ -40,12 +40,12 @@ const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 /// Client for the admin interface of an Envoy on this host. It works regardless of which discovery
 /// API that Envoy gets its configuration from.
 #[derive(Debug)]
-pub struct AdminClient {
+pub struct EnvoyAdminClient {
     /// The `host:port` of Envoy's admin interface; `None` if it has none.
     address: Option<String>,
     client: HttpClient,
-    last_stats: Mutex<StatDeltaTracker>,
-    last_endpoints: Mutex<EndpointOutcomeTracker>,
+    last_stats: Mutex<EnvoyCounterDeltaTracker>,
+    last_endpoints: Mutex<EndpointCounterDeltaTracker>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -67,7 +67,7 @@ struct EnvoyHostStatus {
     #[serde(default)]
     stats: Vec<EndpointCounter>,
     #[serde(default)]
-    health_status: EndpointHealth,
+    health_status: EndpointOutlierStatus,
 }
 
 #[derive(Debug, Deserialize)]
@@ -91,7 +91,7 @@ struct EndpointCounter {
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct EndpointHealth {
+struct EndpointOutlierStatus {
     #[serde(default)]
     failed_outlier_check: bool,
 }
@@ -103,7 +103,7 @@ impl EnvoyHostStatus {
     }
 }
 
-impl PlaneCounters for AdminClient {
+impl PlaneCounters for EnvoyAdminClient {
     fn add_traffic<'a>(
         &'a self,
         routes: &'a Routes,
@@ -119,7 +119,7 @@ impl PlaneCounters for AdminClient {
 
     fn take_call_counts<'a>(
         &'a self,
-        reading: CounterReadContext<'a>,
+        reading: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move {
             let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
@@ -139,7 +139,7 @@ impl PlaneCounters for AdminClient {
     }
 }
 
-impl AdminClient {
+impl EnvoyAdminClient {
     /// Creates a client for the admin interface at `address` (`host:port`), which is `None` if
     /// Envoy has no such interface.
     pub fn new(address: Option<String>, client: HttpClient) -> Self {

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::stat::{StatRow, StatTable, port_from_proxy_name};
 use proxy::calls::{
-    CallCountsSample, CallUnit, InstanceCallCounts, InstanceIdentifier, SourceCallCounts,
-    UndetectableErrors, counter_increase,
+    CallCountUnit, CallCountsFromClient, CallCountsSample, InstanceCallCounts, InstanceIdentifier,
+    UndetectableErrorKinds, counter_increase,
 };
 
 /// First HAProxy version that by default aborts a request when its client closes the connection
@@ -37,28 +37,28 @@ pub(super) struct CallDeltaTracker {
     /// The counters from the last reading, keyed by backend name. A port without a backend is keyed
     /// by the name of its frontend.
     proxies: HashMap<String, BackendOrFrontendCounters>,
-    /// Calls not yet returned by [`CallDeltaTracker::take_new_calls`], by service.
-    untaken: BTreeMap<String, SourceCallCounts>,
-    /// Total and error counts not yet returned by [`CallDeltaTracker::take_new_calls`], by
-    /// instance.
+    /// Calls not yet returned by [`CallDeltaTracker::take_unreported_call_counts`], by service.
+    untaken: BTreeMap<String, CallCountsFromClient>,
+    /// Total and error counts not yet returned by
+    /// [`CallDeltaTracker::take_unreported_call_counts`], by instance.
     untaken_instances: BTreeMap<InstanceIdentifier, (u64, u64)>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct BackendOrFrontendCounters {
     service: Option<String>,
-    unit: CallUnit,
-    unseen: UndetectableErrors,
+    unit: CallCountUnit,
+    unseen: UndetectableErrorKinds,
     open: u64,
-    stats: CallStats,
+    stats: HaproxyCallCounters,
     /// Each server's instance and counters, keyed by server name.
-    servers: HashMap<String, (Option<InstanceIdentifier>, CallStats)>,
+    servers: HashMap<String, (Option<InstanceIdentifier>, HaproxyCallCounters)>,
 }
 
 /// Call counters of a HAProxy frontend, backend or server. Also used for the difference between two
 /// readings.
 #[derive(Debug, Clone, Copy, Default)]
-struct CallStats {
+struct HaproxyCallCounters {
     total: u64,
     /// Responses with a 4xx status; the next field counts 5xx. A backend's counts include HAProxy's
     /// own responses.
@@ -69,7 +69,7 @@ struct CallStats {
     client_aborts: u64,
 }
 
-impl CallStats {
+impl HaproxyCallCounters {
     fn from_row(row: &StatRow<'_>) -> Self {
         let failed = row.number("econ") + row.number("eresp");
         let (total, broken) = match (row.text("svname"), row.text("mode")) {
@@ -225,7 +225,7 @@ impl CallDeltaTracker {
             .retain(|_, calls| calls.total > 0 || calls.errors > 0 || calls.open > 0);
     }
 
-    pub(super) fn take_new_calls(&mut self) -> CallCountsSample {
+    pub(super) fn take_unreported_call_counts(&mut self) -> CallCountsSample {
         let calls = std::mem::take(&mut self.untaken).into_iter();
         let instances = std::mem::take(&mut self.untaken_instances).into_iter();
         let instances = instances.map(|(name, (total, errors))| InstanceCallCounts {
@@ -236,7 +236,7 @@ impl CallDeltaTracker {
         });
         CallCountsSample {
             calls: calls
-                .map(|(service, calls)| SourceCallCounts { service, ..calls })
+                .map(|(service, calls)| CallCountsFromClient { service, ..calls })
                 .collect(),
             instances: instances.collect(),
         }
@@ -244,17 +244,21 @@ impl CallDeltaTracker {
 }
 
 /// Returns the kinds of errors that this HAProxy version cannot observe in a backend.
-fn unobservable_errors(backend: &str, unit: CallUnit, version: (u32, u32)) -> UndetectableErrors {
+fn error_kinds_haproxy_cannot_count(
+    backend: &str,
+    unit: CallCountUnit,
+    version: (u32, u32),
+) -> UndetectableErrorKinds {
     let is_grpc_pool = backend
         .strip_prefix('g')
         .is_some_and(|number| number.parse::<u16>().is_ok());
     match unit {
-        CallUnit::Connections => UndetectableErrors::HAPROXY_IN_CONNECTION_ERRORS,
+        CallCountUnit::Connections => UndetectableErrorKinds::HAPROXY_IN_CONNECTION_ERRORS,
         _ if is_grpc_pool || backend.starts_with("grpc-") => {
-            UndetectableErrors::HAPROXY_GRPC_STATUSES
+            UndetectableErrorKinds::HAPROXY_GRPC_ERROR_STATUSES
         }
-        _ if version < ABORT_ON_CLOSE_MIN_VERSION => UndetectableErrors::HAPROXY_CLIENT_ABORTS,
-        CallUnit::Requests => UndetectableErrors::NONE,
+        _ if version < ABORT_ON_CLOSE_MIN_VERSION => UndetectableErrorKinds::HAPROXY_CLIENT_ABORTS,
+        CallCountUnit::Requests => UndetectableErrorKinds::NONE,
     }
 }
 
@@ -268,7 +272,7 @@ pub(super) fn parse_proxy_counts<'a>(
     let mut proxies = HashMap::<_, BackendOrFrontendCounters>::new();
     for row in StatTable::new(table).rows() {
         let (name, part) = (row.text("pxname"), row.text("svname"));
-        let (route, stats) = (route_of(name), CallStats::from_row(&row));
+        let (route, stats) = (route_of(name), HaproxyCallCounters::from_row(&row));
         let counts = proxies
             .entry((part != "FRONTEND", name.to_owned()))
             .or_default();
@@ -282,11 +286,11 @@ pub(super) fn parse_proxy_counts<'a>(
         counts.service = route.map(|route| route.service.clone());
         counts.stats = stats;
         if row.text("mode") == "http" {
-            counts.unit = CallUnit::Requests;
+            counts.unit = CallCountUnit::Requests;
         }
         if part == "BACKEND" {
             counts.open = row.number("scur");
-            counts.unseen = unobservable_errors(name, counts.unit, version);
+            counts.unseen = error_kinds_haproxy_cannot_count(name, counts.unit, version);
         }
     }
     let with_backend = proxies.keys().filter(|(is_backend, _)| *is_backend);
@@ -324,8 +328,8 @@ mod tests {
             parse_proxy_counts(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
         let process = (pid, Duration::from_secs(uptime_secs));
         ledger.record_reading(process, Instant::now(), proxies, false);
-        let calls = ledger.take_new_calls().calls.into_iter();
-        let line = |calls: SourceCallCounts| {
+        let calls = ledger.take_unreported_call_counts().calls.into_iter();
+        let line = |calls: CallCountsFromClient| {
             format!(
                 "{} {} {} {}",
                 calls.service, calls.total, calls.errors, calls.open
@@ -360,7 +364,7 @@ stats,BACKEND,0,9,0,http,0,9,";
             parse_proxy_counts(table, (3, 4), &|_| Some(&web)),
         );
         ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
-        let calls = ledger.take_new_calls().calls;
+        let calls = ledger.take_unreported_call_counts().calls;
         assert_eq!((calls[0].total, calls[0].errors), (2, 2));
     }
 
@@ -391,14 +395,14 @@ stats,BACKEND,0,9,0,http,0,9,";
                 parse_proxy_counts(&table, (3, 4), &|_| Some(&web)),
             );
             ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
-            let CallCountsSample { calls, instances } = ledger.take_new_calls();
+            let CallCountsSample { calls, instances } = ledger.take_unreported_call_counts();
             assert_eq!((calls[0].total, calls[0].errors), (1, errors), "{case}");
             assert_eq!(
                 (instances[0].total, instances[0].errors),
                 (1, errors),
                 "{case}"
             );
-            assert_eq!(calls[0].unseen, UndetectableErrors::NONE);
+            assert_eq!(calls[0].unseen, UndetectableErrorKinds::NONE);
         }
     }
 

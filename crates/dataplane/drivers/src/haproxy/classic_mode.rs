@@ -16,28 +16,28 @@
 use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
-use problem::{Problem, Reporter};
-use routes::{Routes, RoutingView};
+use problem::{Problem, ProblemReporter};
+use routes::{CatalogWithRoutes, Routes};
 use sys::files::{file_fingerprint::FileFingerprint, user_file};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
 
 use super::{
     HaproxyConfig,
-    capacity::{ConnectionCapacity, ProcessLimits},
+    capacity::{DescriptorAndCpuLimits, MaxconnAndThreadLimits},
     config_file::ConfigFile,
     error::HaproxyError,
-    instances::{OmissionReason, TemplateCatalog},
+    instances::{TemplateCatalog, TemplateOmissionReason},
     process::HaproxyProcess,
-    reconciliation::{HaproxyContext, ReconcileScope},
-    servable_routes,
+    reconciliation::{HaproxyProcessAndStatus, ReconcileScope},
+    routes_haproxy_can_serve,
     template::{self, TemplateSettings},
 };
 
-/// The `maxconn` that the built-in template prefers. `STATS_PORT_COUNT` is the number of ports that
-/// the template opens for HAProxy's statistics page.
+/// The `maxconn` that the built-in template prefers. `STATS_PAGE_LISTENER_COUNT` is the number of
+/// ports that the template opens for HAProxy's statistics page.
 const BUILT_IN_TEMPLATE_MAXCONN: u64 = 4096;
-const STATS_PORT_COUNT: usize = 1;
+const STATS_PAGE_LISTENER_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.
 const TCP_KEEPALIVE_MIN_VERSION: (u32, u32) = (2, 3);
 
@@ -52,7 +52,7 @@ pub(super) struct ClassicMode {
     is_current: bool,
     /// Metadata of the template file at the last check, to detect changes.
     template_fingerprint: Option<FileFingerprint>,
-    omissions: Reporter,
+    omissions: ProblemReporter,
     has_keepalive_times: bool,
     /// Earliest time of the next reload.
     hold_down_end: Option<Instant>,
@@ -62,8 +62,8 @@ impl ClassicMode {
     /// Makes HAProxy run the configuration of `view`.
     pub(super) async fn reconcile(
         &mut self,
-        haproxy: &mut HaproxyContext,
-        view: &RoutingView,
+        haproxy: &mut HaproxyProcessAndStatus,
+        view: &CatalogWithRoutes,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         haproxy.status.is_running = haproxy.process.is_running();
@@ -85,7 +85,7 @@ impl ClassicMode {
         }
         // Give recovering instances their final weight at once: reloading HAProxy for each step of
         // the gradual ramp-up would cost more than it helps.
-        let routes = servable_routes(&view.routes.with_ramp_up_completed(), haproxy.bind);
+        let routes = routes_haproxy_can_serve(&view.routes.with_ramp_up_completed(), haproxy.bind);
         let catalog = TemplateCatalog::new(&view.catalog, &routes);
         self.report_omitted_instances(&catalog);
         self.render_and_reload(haproxy, &catalog, &routes).await?;
@@ -93,7 +93,7 @@ impl ClassicMode {
         let missing = catalog.omitted.into_iter().filter(|omitted| {
             // Do not report an instance with only UDP ports as missing, since HAProxy never serves
             // UDP.
-            !matches!(&omitted.reason, OmissionReason::PortsDiffer { has, .. } if has.is_empty())
+            !matches!(&omitted.reason, TemplateOmissionReason::PortsDiffer { has, .. } if has.is_empty())
         });
         let missing = missing.map(|omitted| (omitted.hostname, omitted.id));
         haproxy.served.missing_instances = missing.collect();
@@ -117,7 +117,7 @@ impl ClassicMode {
     /// Renders the configuration, and reloads HAProxy unless it already runs that configuration.
     async fn render_and_reload(
         &mut self,
-        haproxy: &mut HaproxyContext,
+        haproxy: &mut HaproxyProcessAndStatus,
         catalog: &TemplateCatalog,
         routes: &Routes,
     ) -> Result<(), HaproxyError> {
@@ -149,7 +149,7 @@ impl ClassicMode {
         }
         let file = ConfigFile::new(&config.config_file);
         let collect = haproxy.counters.save_counts_before_reload(routes);
-        if let Err(error) = install_and_reload(process, &file, &content, collect).await {
+        if let Err(error) = install_config_and_reload(process, &file, &content, collect).await {
             file.restore_backup();
             return Err(error);
         }
@@ -166,16 +166,17 @@ impl ClassicMode {
     }
 
     fn report_omitted_instances(&mut self, catalog: &TemplateCatalog) {
-        self.omissions.set(catalog.omitted.iter().map(|omitted| {
-            let (service, id, host) = (&omitted.service, &omitted.id, &omitted.hostname);
-            let what = format!(
-                "instance is left out of HAProxy's configuration: {service} {id} at {host}"
-            );
-            let problem = Problem::warning("route", what)
-                .about(id)
-                .because(&omitted.reason);
-            problem.fix("set the same labels on all instances")
-        }));
+        self.omissions
+            .replace_problems(catalog.omitted.iter().map(|omitted| {
+                let (service, id, host) = (&omitted.service, &omitted.id, &omitted.hostname);
+                let what = format!(
+                    "instance is left out of HAProxy's configuration: {service} {id} at {host}"
+                );
+                let problem = Problem::warning("route", what)
+                    .with_subject(id)
+                    .with_cause(&omitted.reason);
+                problem.with_remedy("set the same labels on all instances")
+            }));
     }
 }
 
@@ -184,7 +185,7 @@ fn error_mapper_for_step<E: Display>(step: &'static str) -> impl Fn(E) -> Haprox
 }
 
 /// Verifies and installs a configuration, and reloads HAProxy.
-async fn install_and_reload(
+async fn install_config_and_reload(
     process: &HaproxyProcess,
     file: &ConfigFile,
     content: &str,
@@ -234,17 +235,17 @@ async fn install_and_reload(
 fn compute_connection_capacity(
     config: &HaproxyConfig,
     catalog: &TemplateCatalog,
-) -> ConnectionCapacity {
+) -> MaxconnAndThreadLimits {
     if config.reload_command.is_some() {
-        return ConnectionCapacity {
+        return MaxconnAndThreadLimits {
             connections: BUILT_IN_TEMPLATE_MAXCONN,
             threads: None,
         };
     }
     let ports = catalog.services.values().map(|service| service.ports.len());
-    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATS_PORT_COUNT;
-    ProcessLimits::for_next_worker(None)
-        .connection_capacity(ports as u64, BUILT_IN_TEMPLATE_MAXCONN)
+    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATS_PAGE_LISTENER_COUNT;
+    DescriptorAndCpuLimits::for_next_worker(None)
+        .maxconn_and_threads_that_fit(ports as u64, BUILT_IN_TEMPLATE_MAXCONN)
 }
 
 /// Returns the template's name and source.
@@ -284,14 +285,15 @@ mod tests {
     use std::sync::Arc;
 
     use catalog::{
-        CatalogState as Catalog, ExpiryPolicy, LocalHost, Locality, LocalityPolicy, RecordAuthor,
+        CatalogState as Catalog, LocalHost, Locality, LocalityPolicy, RecordAuthor,
+        RecordExpiryPolicy,
     };
     use routes::RouteDeriver;
 
     use super::*;
-    use crate::haproxy::test_script::{classic_config, plane_for_test};
+    use crate::haproxy::test_script::{classic_mode_test_config, plane_for_test};
     use proxy::{
-        plane::Plane as _,
+        plane::DataPlane as _,
         test_data::{now, service},
     };
 
@@ -300,10 +302,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let template_file = dir.path().join("template");
         std::fs::write(&template_file, "global\n    daemon").unwrap();
-        let mut config = classic_config(dir.path());
+        let mut config = classic_mode_test_config(dir.path());
         config.template_file = Some(template_file);
-        let view = Arc::new(RoutingView::empty("here", "lab"));
-        plane_for_test(&config).apply(&view).await;
+        let view = Arc::new(CatalogWithRoutes::empty("here", "lab"));
+        plane_for_test(&config).apply_routing_view(&view).await;
         let text = std::fs::read_to_string(&config.config_file).unwrap();
         assert_eq!(text, "global\n    daemon\n");
     }
@@ -311,32 +313,33 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn changed_zone_of_a_host_changes_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
-        let config = classic_config(dir.path());
+        let config = classic_mode_test_config(dir.path());
         let mut catalog = Catalog::new("here", "lab");
         for host in ["here", "far"] {
-            catalog.mark_member_up(host, ExpiryPolicy::Membership, now());
+            catalog.mark_member_up(host, RecordExpiryPolicy::Membership, now());
             let mut instance = service(host, "1", "web", &[(10_000, 8001)]);
             instance.locality = Some(LocalityPolicy::Zone);
             catalog
                 .merge_record(instance, RecordAuthor::Own, now())
                 .unwrap();
         }
-        let mut deriver = RouteDeriver::for_host_at([10, 0, 0, 1].into());
+        let mut deriver = RouteDeriver::with_advertised_ip([10, 0, 0, 1].into());
         let mut plane = plane_for_test(&config);
         for (zone, servers) in [("b", 1), ("a", 2), ("b", 1)] {
             for (host, zone) in [("here", "a"), ("far", zone)] {
                 let (zone, region) = (zone.to_owned(), String::new());
                 catalog.set_locality(host, Some(Locality { zone, region }));
             }
-            let routes = deriver.derive(catalog.snapshot(), &LocalHost::default());
+            let routes = deriver
+                .derive_routes_and_report_problems(catalog.snapshot(), &LocalHost::default());
             let number = routes.number;
-            let view = Arc::new(RoutingView {
+            let view = Arc::new(CatalogWithRoutes {
                 catalog: Arc::new(catalog.snapshot().clone()),
                 routes,
                 is_routing: true,
-                ..RoutingView::empty("here", "lab")
+                ..CatalogWithRoutes::empty("here", "lab")
             });
-            plane.apply(&view).await;
+            plane.apply_routing_view(&view).await;
             assert_eq!(plane.report().served.unwrap().routes, number);
             let text = std::fs::read_to_string(&config.config_file).unwrap();
             let count =

@@ -170,8 +170,9 @@ mod tests {
         let wanted = "[haproxy.main()] Cannot raise FD limit to 8223, limit is 4096.; start sidecar \
                       with a higher limit of open files (LimitNOFILE, ulimit -n), or set a lower \
                       maxconn in the template";
-        let process =
-            HaproxyProcess::new(crate::haproxy::test_script::classic_config(Path::new("")));
+        let process = HaproxyProcess::new(crate::haproxy::test_script::classic_mode_test_config(
+            Path::new(""),
+        ));
         let reason = |output: &str| process.extract_failure_reason(output);
         assert_eq!(reason(&output(17)), wanted);
         assert_eq!(reason(&output(18)), wanted);

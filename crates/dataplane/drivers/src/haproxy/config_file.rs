@@ -71,7 +71,7 @@ impl ConfigFile {
             draft.write_and_sync(text.as_bytes())?;
             Ok(draft)
         };
-        write().map_err(|cause| write_step_error("write", &self.draft_path, &cause))
+        write().map_err(|cause| config_write_error("write", &self.draft_path, &cause))
     }
 
     /// Installs the draft and keeps a backup of the replaced file.
@@ -86,12 +86,12 @@ impl ConfigFile {
                 fs::copy(&self.path, &kept).and_then(|_| fs::rename(&kept, &self.backup_path));
             copied.map_err(|cause| {
                 let _ = fs::remove_file(&kept);
-                write_step_error("keep a copy of", &self.path, &cause)
+                config_write_error("keep a copy of", &self.path, &cause)
             })?;
         }
         rename_or_overwrite(draft.path(), &self.path).map_err(|cause| {
             self.restore_backup();
-            write_step_error("replace", &self.path, &cause)
+            config_write_error("replace", &self.path, &cause)
         })
     }
 
@@ -113,7 +113,7 @@ impl ConfigFile {
     }
 }
 
-fn write_step_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
+fn config_write_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
     let path = path.display();
     HaproxyError::Step("write", format!("cannot {action} {path}: {cause}"))
 }

@@ -16,17 +16,17 @@ use super::{
     runtime::{read_service_ports_by_pool, read_worker_identity},
     socket::{AdminSession, SocketError},
     stat::RoutesByProxyName,
-    traffic::{self, ResponseTimeSums},
+    traffic::{self, ResponseTimeTotalsByServer},
 };
 use proxy::{
-    calls::{CallCountsSample, CounterReadContext},
+    calls::{CallCounterReadContext, CallCountsSample},
     plane::PlaneCounters,
     traffic::Traffic,
 };
 
 /// Timeout for a regular reading of HAProxy's counters. The reading just before a reload uses the
 /// shorter `PRE_RELOAD_READ_TIMEOUT`, because it delays the reload.
-const COUNTER_READ_TIMEOUT: Duration = Duration::from_secs(2);
+const STATS_COUNTER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PRE_RELOAD_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
 /// for one pool, and 12 ms to list all of the default 1,536, used or not.
@@ -39,14 +39,14 @@ const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 
 /// Reads traffic and call counters from HAProxy's admin socket.
 #[derive(Debug, Default)]
-pub(super) struct HaproxyCounters {
+pub(super) struct HaproxyCounterReader {
     socket: PathBuf,
     has_pools: bool,
     call_tracker: Mutex<CallDeltaTracker>,
-    sums: Mutex<ResponseTimeSums>,
+    sums: Mutex<ResponseTimeTotalsByServer>,
 }
 
-impl PlaneCounters for HaproxyCounters {
+impl PlaneCounters for HaproxyCounterReader {
     fn add_traffic<'a>(
         &'a self,
         routes: &'a Routes,
@@ -61,31 +61,31 @@ impl PlaneCounters for HaproxyCounters {
 
     fn take_call_counts<'a>(
         &'a self,
-        reading: CounterReadContext<'a>,
+        reading: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move {
             let tracker = &mut *self.call_tracker.lock().await;
             match timeout(
-                COUNTER_READ_TIMEOUT,
-                self.read_calls(tracker, reading.routes),
+                STATS_COUNTER_READ_TIMEOUT,
+                self.read_call_counters(tracker, reading.routes),
             )
             .await
             {
-                Ok(Ok(())) => Ok(tracker.take_new_calls()),
+                Ok(Ok(())) => Ok(tracker.take_unreported_call_counts()),
                 Ok(Err(error)) if error.is_not_listening() && !self.has_pools => Err(format!(
                     "HAProxy does not run, or its configuration has no admin socket: stats socket {}",
                     self.socket.display()
                 )),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(_) => Err(format!(
-                    "HAProxy has not answered within {COUNTER_READ_TIMEOUT:?}"
+                    "HAProxy has not answered within {STATS_COUNTER_READ_TIMEOUT:?}"
                 )),
             }
         })
     }
 }
 
-impl HaproxyCounters {
+impl HaproxyCounterReader {
     pub(super) fn new(config: &HaproxyConfig) -> Self {
         Self {
             socket: config.admin_socket(),
@@ -101,7 +101,7 @@ impl HaproxyCounters {
             let tracker = &mut *self.call_tracker.lock().await;
             if tracker.has_previous_reading() {
                 // Ignore the error: if it persists, the next regular reading reports it.
-                let _ = self.read_calls(tracker, routes).await;
+                let _ = self.read_call_counters(tracker, routes).await;
             }
         };
         let _ = timeout(PRE_RELOAD_READ_TIMEOUT, collecting).await;
@@ -130,7 +130,7 @@ impl HaproxyCounters {
 
     /// Reads HAProxy's call counters into the given tracker. Cancel safe, as the tracker is changed
     /// only after the last response.
-    async fn read_calls(
+    async fn read_call_counters(
         &self,
         tracker: &mut CallDeltaTracker,
         routes: &Routes,
@@ -169,11 +169,11 @@ mod tests {
     #[tokio::test]
     async fn missing_admin_socket_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let counters = HaproxyCounters {
+        let counters = HaproxyCounterReader {
             socket: dir.path().join("haproxy_stats.sock"),
-            ..HaproxyCounters::default()
+            ..HaproxyCounterReader::default()
         };
-        let reading = CounterReadContext {
+        let reading = CallCounterReadContext {
             routes: &Routes::default(),
             has_host_network: false,
         };

@@ -96,25 +96,25 @@ impl HaproxyError {
             "haproxy",
             "HAProxy does not serve all services as configured",
         );
-        let problem = problem.because(self);
+        let problem = problem.with_cause(self);
         match self {
             Self::Spawn(name, _) => with_missing_binary_remedy(problem, name),
             Self::UnsupportedVersion(..) => problem
-                .fix("install a newer HAProxy, or use classic mode")
+                .with_remedy("install a newer HAProxy, or use classic mode")
                 .with_command("SIDECAR_HAPROXY_MODE=classic"),
             Self::Address(ip, _) => problem
-                .fix("add the address to a network interface")
+                .with_remedy("add the address to a network interface")
                 .with_command(bind_address::missing_bind_address_problem(*ip).command),
             Self::Locked(_) | Self::Unmanaged(..) | Self::Files(..) | Self::StartFilesOutdated(_) => problem
-                .fix("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
-            Self::PortsUnavailable(_) => problem.fix("stop that program, or use other ServicePorts"),
-            Self::PoolsExhausted(_) => problem.fix("raise SIDECAR_HAPROXY_POOLS"),
-            Self::RestartBackoff => problem.fix("read haproxy.log in SIDECAR_HAPROXY_DIR"),
-            Self::Step(..) | Self::Command(_) | Self::Reload(_) => problem.fix(
+                .with_remedy("set SIDECAR_HAPROXY_DIR to a writable directory that only this agent uses"),
+            Self::PortsUnavailable(_) => problem.with_remedy("stop that program, or use other ServicePorts"),
+            Self::PoolsExhausted(_) => problem.with_remedy("raise SIDECAR_HAPROXY_POOLS"),
+            Self::RestartBackoff => problem.with_remedy("read haproxy.log in SIDECAR_HAPROXY_DIR"),
+            Self::Step(..) | Self::Command(_) | Self::Reload(_) => problem.with_remedy(
                 "correct the template, command or limit named in the error; a new limit of open files applies only after HAProxy restarts",
             ),
             _ => problem
-                .fix("wait: the agent retries automatically, and replaces a HAProxy that hangs"),
+                .with_remedy("wait: the agent retries automatically, and replaces a HAProxy that hangs"),
         }
     }
 
@@ -137,10 +137,10 @@ impl HaproxyError {
 pub fn with_missing_binary_remedy(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
-            .fix("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")
+            .with_remedy("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")
             .with_command("sudo apt-get install haproxy"),
         _ => problem
-            .fix("correct the path, or use the system's HAProxy")
+            .with_remedy("correct the path, or use the system's HAProxy")
             .with_command("SIDECAR_HAPROXY_BINARY=haproxy"),
     }
 }

@@ -66,12 +66,12 @@ pub(super) struct OmittedInstance {
     /// ID of the instance.
     pub(super) id: String,
     /// Reason for the omission.
-    pub(super) reason: OmissionReason,
+    pub(super) reason: TemplateOmissionReason,
 }
 
 /// Reason why templates do not see an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum OmissionReason {
+pub(super) enum TemplateOmissionReason {
     /// The instance and its service have different ServicePorts.
     PortsDiffer {
         /// ServicePorts of the instance.
@@ -87,7 +87,7 @@ pub(super) enum OmissionReason {
     SameService(String),
 }
 
-impl fmt::Display for OmissionReason {
+impl fmt::Display for TemplateOmissionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PortsDiffer { has, service_has } => write!(
@@ -107,7 +107,7 @@ impl fmt::Display for OmissionReason {
 
 /// The addresses and weight that an instance has in the routes.
 #[derive(Debug, Default)]
-struct InstanceRouting {
+struct InstanceAddressesAndWeight {
     /// The first address for each ServicePort.
     addresses: BTreeMap<u16, SocketAddr>,
     /// The instance's weight in the first route that sends it requests; `None` if it is only a
@@ -116,7 +116,7 @@ struct InstanceRouting {
 }
 
 /// Routed instances by host and ID.
-type RoutedInstances<'a> = BTreeMap<(&'a str, &'a str), InstanceRouting>;
+type RoutingByHostAndInstanceId<'a> = BTreeMap<(&'a str, &'a str), InstanceAddressesAndWeight>;
 
 impl TemplateCatalog {
     /// Builds the catalog for templates from a catalog snapshot and the routes that were computed
@@ -134,9 +134,12 @@ impl TemplateCatalog {
             ..Self::default()
         };
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
-        let silent = snapshot.silent_instances();
-        let silent_but_routed =
-            silent.filter(|record| !routing_for_instance(&routed, record).addresses.is_empty());
+        let silent = snapshot.instances_of_silent_hosts();
+        let silent_but_routed = silent.filter(|record| {
+            !addresses_and_weight_of(&routed, record)
+                .addresses
+                .is_empty()
+        });
         for service in snapshot.services().chain(silent_but_routed) {
             if service.is_alive() && service.public_ports().next().is_some() {
                 names.entry(&service.name).or_default().push(service);
@@ -146,9 +149,12 @@ impl TemplateCatalog {
             let harmless = sanitize_config_token(name);
             if catalog.services.contains_key(&harmless) {
                 for record in records {
-                    catalog.record_omission(record, OmissionReason::SameService(harmless.clone()));
+                    catalog.record_omitted_instance(
+                        record,
+                        TemplateOmissionReason::SameService(harmless.clone()),
+                    );
                 }
-            } else if let Some(service) = catalog.build_service(&records, &routed) {
+            } else if let Some(service) = catalog.build_template_service(&records, &routed) {
                 catalog.services.insert(harmless, service);
             }
         }
@@ -156,37 +162,37 @@ impl TemplateCatalog {
         catalog
     }
 
-    fn build_service(
+    fn build_template_service(
         &mut self,
         records: &[&Arc<Service>],
-        routed: &RoutedInstances<'_>,
+        routed: &RoutingByHostAndInstanceId<'_>,
     ) -> Option<TemplateService> {
         // The oldest instance with a route defines the service's ports. If none has a route, the
         // oldest instance does.
         let seniority = |record: &Arc<Service>| {
             let key = (record.hostname.clone(), record.id.clone());
-            let is_unrouted = routing_for_instance(routed, record).addresses.is_empty();
+            let is_unrouted = addresses_and_weight_of(routed, record).addresses.is_empty();
             (is_unrouted, record.created, key)
         };
         let reference = records.iter().min_by_key(|record| seniority(record))?;
-        let wanted = routing_for_instance(routed, reference).addresses.keys();
+        let wanted = addresses_and_weight_of(routed, reference).addresses.keys();
         let wanted: Vec<u16> = wanted.copied().collect();
         let mut fitting = Vec::new();
         for record in records {
-            let routed = routing_for_instance(routed, record);
+            let routed = addresses_and_weight_of(routed, record);
             if record.parsed_proxy_mode().is_none() {
-                self.record_omission(
+                self.record_omitted_instance(
                     record,
-                    OmissionReason::UnknownMode(record.proxy_mode.clone()),
+                    TemplateOmissionReason::UnknownMode(record.proxy_mode.clone()),
                 );
                 continue;
             }
             if !routed.addresses.keys().eq(&wanted) {
-                let reason = OmissionReason::PortsDiffer {
+                let reason = TemplateOmissionReason::PortsDiffer {
                     has: routed.addresses.keys().copied().collect(),
                     service_has: wanted.clone(),
                 };
-                self.record_omission(record, reason);
+                self.record_omitted_instance(record, reason);
                 continue;
             }
             fitting.push((record, routed));
@@ -206,7 +212,7 @@ impl TemplateCatalog {
             };
             let name = format!("{}-{}", instance.record.hostname, instance.record.id);
             if names.contains(&name) {
-                self.record_omission(record, OmissionReason::SameName(name));
+                self.record_omitted_instance(record, TemplateOmissionReason::SameName(name));
                 continue;
             }
             names.insert(name);
@@ -221,7 +227,7 @@ impl TemplateCatalog {
         })
     }
 
-    fn record_omission(&mut self, record: &Service, reason: OmissionReason) {
+    fn record_omitted_instance(&mut self, record: &Service, reason: TemplateOmissionReason) {
         self.omitted.push(OmittedInstance {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
@@ -231,12 +237,12 @@ impl TemplateCatalog {
     }
 }
 
-fn index_routed_instances(routes: &Routes) -> RoutedInstances<'_> {
-    let mut routed = RoutedInstances::new();
+fn index_routed_instances(routes: &Routes) -> RoutingByHostAndInstanceId<'_> {
+    let mut routed = RoutingByHostAndInstanceId::new();
     for (port, route) in &routes.by_port {
         for (number, endpoint) in route.instances().enumerate() {
             let instance = (endpoint.hostname.as_str(), endpoint.id.as_str());
-            let instance: &mut InstanceRouting = routed.entry(instance).or_default();
+            let instance: &mut InstanceAddressesAndWeight = routed.entry(instance).or_default();
             let addresses = &mut instance.addresses;
             addresses.entry(*port).or_insert(endpoint.address);
             if number < route.endpoints.len() {
@@ -247,11 +253,11 @@ fn index_routed_instances(routes: &Routes) -> RoutedInstances<'_> {
     routed
 }
 
-fn routing_for_instance<'r>(
-    routed: &'r RoutedInstances<'r>,
+fn addresses_and_weight_of<'r>(
+    routed: &'r RoutingByHostAndInstanceId<'r>,
     record: &'r Service,
-) -> &'r InstanceRouting {
-    static UNROUTED_INSTANCE: InstanceRouting = InstanceRouting {
+) -> &'r InstanceAddressesAndWeight {
+    static UNROUTED_INSTANCE: InstanceAddressesAndWeight = InstanceAddressesAndWeight {
         addresses: BTreeMap::new(),
         weight: None,
     };
@@ -268,7 +274,7 @@ fn sanitized_record(record: &Service) -> Service {
     record.hostname = sanitize_server_name(&record.hostname);
     record.id = sanitize_server_name(&record.id);
     if let Some(ports) = &mut record.ports {
-        ports.retain(|port| !port.is_private());
+        ports.retain(|port| !port.has_host_only_address());
     }
     for port in record.ports.iter_mut().flatten() {
         port.kind = sanitize_server_name(&port.kind);

@@ -47,7 +47,7 @@ use std::{
 pub use self::{
     error::with_missing_binary_remedy,
     plane::HaproxyPlane,
-    settings::{HaproxyConfig, HaproxyMode, HaproxyPoolCounts},
+    settings::{HaproxyConfig, HaproxyMode, PreallocatedBackendCounts},
 };
 use proxy::is_own_listener;
 pub use proxy::plane::status::haproxy::{HaproxyConfigState, HaproxyStatus};
@@ -59,7 +59,7 @@ use routes::{Endpoint, Routes};
 ///   HAProxy would connect to itself until it ran out of connections.
 ///
 /// A route that is left without instances is removed too.
-fn servable_routes(routes: &Routes, bind: IpAddr) -> Routes {
+fn routes_haproxy_can_serve(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {
         let is_other =
@@ -68,7 +68,7 @@ fn servable_routes(routes: &Routes, bind: IpAddr) -> Routes {
             continue;
         }
         usable.by_port.remove(port);
-        let route = route.filtered(is_other);
+        let route = route.with_matching_endpoints(is_other);
         if !route.needs_builtin_proxy() && !route.has_no_endpoints() {
             usable.by_port.insert(*port, Arc::new(route));
         }
@@ -118,15 +118,15 @@ mod tests {
         ]);
         let left = routes(&[(80, &["10.0.0.1:80"]), (82, &["192.168.168.168:80"])]);
         let bind = "192.168.168.168".parse().expect("an address");
-        assert_eq!(servable_routes(&own, bind), left);
-        assert_eq!(servable_routes(&left, bind), left);
+        assert_eq!(routes_haproxy_can_serve(&own, bind), left);
+        assert_eq!(routes_haproxy_can_serve(&left, bind), left);
         // Once the self-referencing endpoint is removed, the reserve takes over.
         let mut own = routes(&[(80, &["192.168.168.168:80", "10.0.0.1:80"])]);
         let mut route = (*own.by_port[&80]).clone();
         route.reserve = route.endpoints.split_off(1);
         own.by_port.insert(80, route.into());
         assert_eq!(
-            servable_routes(&own, bind),
+            routes_haproxy_can_serve(&own, bind),
             routes(&[(80, &["10.0.0.1:80"])])
         );
     }

@@ -2,28 +2,28 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use problem::Reporter;
-use routes::RoutingView;
+use problem::ProblemReporter;
+use routes::CatalogWithRoutes;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     HaproxyConfig, HaproxyConfigState, HaproxyMode, HaproxyStatus,
     classic_mode::ClassicMode,
-    counters::HaproxyCounters,
+    counters::HaproxyCounterReader,
     error::HaproxyError,
     process::HaproxyProcess,
-    reconciliation::{HaproxyContext, ReconcileScope},
-    runtime::{RuntimeMode, ports_needed_by_containers},
+    reconciliation::{HaproxyProcessAndStatus, ReconcileScope},
+    runtime::{RuntimeMode, ports_reserved_for_containers},
     signals, syslog,
 };
 use proxy::plane::{
-    CheckSchedule, NextCheckTime, Plane, PlaneCounters, PlaneReport, PlaneRunner,
+    DataPlane, DataPlaneRunner, DriftRepairSchedule, NextCheckTime, PlaneCounters, PlaneReport,
     PlaneSpecificStatus, ServedRoutes,
 };
 use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
-const SYSLOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const SYSLOG_RECEIVER_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum backoff before a failed step of classic mode is retried. It is long because each attempt
 /// runs external commands.
 const CLASSIC_MODE_RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -35,16 +35,16 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The HAProxy data plane.
 #[derive(Debug)]
 pub struct HaproxyPlane {
-    haproxy: HaproxyContext,
-    mode: ModeController,
-    view: Option<Arc<RoutingView>>,
+    haproxy: HaproxyProcessAndStatus,
+    mode: ClassicOrRuntimeMode,
+    view: Option<Arc<CatalogWithRoutes>>,
     syslog_due: Instant,
-    _missing_capability: Reporter,
+    _missing_capability: ProblemReporter,
     _tasks: JoinSet<()>,
 }
 
 #[derive(Debug)]
-enum ModeController {
+enum ClassicOrRuntimeMode {
     Classic(Box<ClassicMode>),
     Runtime(Box<RuntimeMode>),
 }
@@ -56,7 +56,7 @@ impl HaproxyPlane {
         config: HaproxyConfig,
         bind: IpAddr,
         reserved: Vec<u16>,
-        planes: &PlaneRunner,
+        planes: &DataPlaneRunner,
     ) -> Self {
         let process = HaproxyProcess::new(config);
         let config = &process.config;
@@ -66,7 +66,7 @@ impl HaproxyPlane {
             process.orphans.clone().run(planes.shutdown.clone()),
         );
         let (name, mode) = match config.mode {
-            HaproxyMode::Classic => ("classic", ModeController::Classic(Box::default())),
+            HaproxyMode::Classic => ("classic", ClassicOrRuntimeMode::Classic(Box::default())),
             HaproxyMode::Runtime => {
                 let mode = RuntimeMode::new(config, bind, reserved);
                 sys::task::spawn_in_join_set(
@@ -75,18 +75,18 @@ impl HaproxyPlane {
                         .clone()
                         .close_ports_containers_need(bind, planes.views_rx.clone()),
                 );
-                ("runtime", ModeController::Runtime(Box::new(mode)))
+                ("runtime", ClassicOrRuntimeMode::Runtime(Box::new(mode)))
             }
         };
         let status = HaproxyStatus {
             mode: name,
             ..HaproxyStatus::default()
         };
-        let mut missing_capability = Reporter::default();
-        missing_capability.set(signals::missing_kill_capability_warning(config));
-        let counters = Arc::new(HaproxyCounters::new(config));
+        let mut missing_capability = ProblemReporter::default();
+        missing_capability.replace_problems(signals::missing_kill_capability_warning(config));
+        let counters = Arc::new(HaproxyCounterReader::new(config));
         Self {
-            haproxy: HaproxyContext {
+            haproxy: HaproxyProcessAndStatus {
                 process,
                 bind,
                 has_syslog: true,
@@ -105,7 +105,7 @@ impl HaproxyPlane {
     async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheckTime {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
-            self.syslog_due = Instant::now() + SYSLOG_CHECK_INTERVAL;
+            self.syslog_due = Instant::now() + SYSLOG_RECEIVER_PROBE_INTERVAL;
             let search = sys::task::spawn_blocking(syslog::is_syslog_listening);
             let has_syslog = search.await.unwrap_or(true);
             if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
@@ -113,8 +113,8 @@ impl HaproxyPlane {
             }
         }
         let outcome = match &mut self.mode {
-            ModeController::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
-            ModeController::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
+            ClassicOrRuntimeMode::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
+            ClassicOrRuntimeMode::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
         };
         let status = &mut haproxy.status;
         status.state = match &outcome {
@@ -131,17 +131,17 @@ impl HaproxyPlane {
     }
 }
 
-impl Plane for HaproxyPlane {
+impl DataPlane for HaproxyPlane {
     const NAME: &'static str = "haproxy";
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
-        let is_same = |old: Arc<RoutingView>| match self.mode {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+        let is_same = |old: Arc<CatalogWithRoutes>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates can also read the catalog's records, so in classic mode any catalog change
             // may alter the configuration.
-            ModeController::Classic(_) => old.catalog.changes == view.catalog.changes,
-            ModeController::Runtime(_) => {
-                ports_needed_by_containers(&old) == ports_needed_by_containers(view)
+            ClassicOrRuntimeMode::Classic(_) => old.catalog.changes == view.catalog.changes,
+            ClassicOrRuntimeMode::Runtime(_) => {
+                ports_reserved_for_containers(&old) == ports_reserved_for_containers(view)
             }
         };
         if self.view.replace(view.clone()).is_some_and(is_same) {
@@ -150,7 +150,7 @@ impl Plane for HaproxyPlane {
         self.reconcile(ReconcileScope::Change).await
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
         self.reconcile(ReconcileScope::Whole).await
     }
 
@@ -163,11 +163,11 @@ impl Plane for HaproxyPlane {
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {
-            ModeController::Runtime(mut mode) => mode.shut_down(process, leaving),
-            ModeController::Classic(_) if is_last_chance => {
+            ClassicOrRuntimeMode::Runtime(mut mode) => mode.stop_managing_haproxy(process, leaving),
+            ClassicOrRuntimeMode::Classic(_) if is_last_chance => {
                 process.pids().into_iter().for_each(signals::soft_stop);
             }
-            ModeController::Classic(_) => {}
+            ClassicOrRuntimeMode::Classic(_) => {}
         }
         let deadline = Instant::now() + CONNECTION_DRAIN_TIMEOUT;
         while is_last_chance && !process.pids().is_empty() && Instant::now() < deadline {
@@ -187,9 +187,9 @@ impl Plane for HaproxyPlane {
         Some(self.haproxy.counters.clone())
     }
 
-    fn check_schedule(&self) -> CheckSchedule {
-        let mut schedule = CheckSchedule::default();
-        if let ModeController::Classic(_) = self.mode {
+    fn check_schedule(&self) -> DriftRepairSchedule {
+        let mut schedule = DriftRepairSchedule::default();
+        if let ClassicOrRuntimeMode::Classic(_) = self.mode {
             schedule.retries = Backoff::new(schedule.interval, CLASSIC_MODE_RETRY_BACKOFF_MAX);
             // In classic mode HAProxy keeps serving after the agent has exited. So stop applying
             // route updates once the agent starts to leave the cluster, as they would remove this

@@ -56,7 +56,7 @@ impl HaproxyProcess {
                 // If the agent is PID 1 of a container, it inherits every HAProxy daemon and has to
                 // reap it. The daemon's PID is also the ID of the process group that contains its
                 // workers.
-                self.orphans.watch(*pid);
+                self.orphans.reap_group_orphans_on_exit(*pid);
             }
             is_ours
         });
@@ -204,7 +204,7 @@ mod tests {
         fn process(&self) -> HaproxyProcess {
             HaproxyProcess::new(HaproxyConfig {
                 config_file: "/etc/a.cfg".into(),
-                ..test_script::classic_config(self.dir.path())
+                ..test_script::classic_mode_test_config(self.dir.path())
             })
         }
 

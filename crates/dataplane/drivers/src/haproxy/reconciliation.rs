@@ -3,18 +3,18 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use super::{HaproxyStatus, counters::HaproxyCounters, process::HaproxyProcess};
+use super::{HaproxyStatus, counters::HaproxyCounterReader, process::HaproxyProcess};
 use proxy::plane::ServedRoutes;
 
 /// The HAProxy process handle, status and counters, which both classic and runtime mode use.
 #[derive(Debug)]
-pub(super) struct HaproxyContext {
+pub(super) struct HaproxyProcessAndStatus {
     pub(super) process: HaproxyProcess,
     pub(super) bind: IpAddr,
     pub(super) has_syslog: bool,
     pub(super) status: HaproxyStatus,
     pub(super) served: ServedRoutes,
-    pub(super) counters: Arc<HaproxyCounters>,
+    pub(super) counters: Arc<HaproxyCounterReader>,
 }
 
 /// Whether to apply only a change to HAProxy, or to check its whole state.

@@ -35,18 +35,18 @@ pub(super) fn missing_kill_capability_warning(config: &HaproxyConfig) -> Option<
     let changes_user = config.reload_command.is_none() && !["", "root"].contains(&&*config.user);
     (changes_user && system::is_root_without_cap_kill()).then(|| {
         Problem::warning("haproxy", "HAProxy cannot stop its own workers")
-            .because("it lacks the capability KILL, so sidecar stops the old ones after each reload")
-            .fix("add KILL to cap_add of this container, or CAP_KILL to CapabilityBoundingSet of this service")
+            .with_cause("it lacks the capability KILL, so sidecar stops the old ones after each reload")
+            .with_remedy("add KILL to cap_add of this container, or CAP_KILL to CapabilityBoundingSet of this service")
     })
 }
 
 /// The running workers that HAProxy itself cannot signal. Usually there are none.
 #[derive(Debug)]
-pub(super) struct UnsignallableWorkers(Vec<Worker>);
+pub(super) struct UnsignallableWorkers(Vec<NonRootHaproxyWorker>);
 
 #[derive(Debug)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
-struct Worker {
+struct NonRootHaproxyWorker {
     pid: Pid,
     user: u32,
 }
@@ -80,7 +80,7 @@ mod system {
         thread::{CapabilitySet, capabilities, set_thread_res_uid},
     };
 
-    use super::Worker;
+    use super::NonRootHaproxyWorker;
 
     pub(super) fn is_root_without_cap_kill() -> bool {
         geteuid().is_root()
@@ -88,7 +88,7 @@ mod system {
     }
 
     /// Returns the processes among `pids` and their children that do not run as root.
-    pub(super) fn non_root_workers(pids: &[Pid]) -> Vec<Worker> {
+    pub(super) fn non_root_workers(pids: &[Pid]) -> Vec<NonRootHaproxyWorker> {
         let worker = |number: u32| {
             let status = fs::read_to_string(format!("/proc/{number}/status")).ok()?;
             let first_number = |name: &str| {
@@ -99,12 +99,13 @@ mod system {
             let pid = Pid::from_raw(number.cast_signed())?;
             let is_child =
                 Pid::from_raw(parent.cast_signed()).is_some_and(|pid| pids.contains(&pid));
-            ((is_child || pids.contains(&pid)) && user != 0).then_some(Worker { pid, user })
+            ((is_child || pids.contains(&pid)) && user != 0)
+                .then_some(NonRootHaproxyWorker { pid, user })
         };
         net::port_owner::process_ids().filter_map(worker).collect()
     }
 
-    pub(super) fn soft_stop_as_worker_user(worker: &Worker) -> io::Result<()> {
+    pub(super) fn soft_stop_as_worker_user(worker: &NonRootHaproxyWorker) -> io::Result<()> {
         let (pid, user) = (worker.pid, Uid::from_raw(worker.user));
         // In the kernel, each thread has its own user IDs. Changing the real UID suffices, and
         // grants no access to files.
@@ -124,17 +125,17 @@ mod system {
 /// Stubs for systems other than Linux, which have no capabilities such as `CAP_KILL`.
 #[cfg(not(target_os = "linux"))]
 mod system {
-    use super::{Pid, Worker, io};
+    use super::{NonRootHaproxyWorker, Pid, io};
 
     pub(super) fn is_root_without_cap_kill() -> bool {
         false
     }
 
-    pub(super) fn non_root_workers(_: &[Pid]) -> Vec<Worker> {
+    pub(super) fn non_root_workers(_: &[Pid]) -> Vec<NonRootHaproxyWorker> {
         Vec::new()
     }
 
-    pub(super) fn soft_stop_as_worker_user(_: &Worker) -> io::Result<()> {
+    pub(super) fn soft_stop_as_worker_user(_: &NonRootHaproxyWorker) -> io::Result<()> {
         Ok(())
     }
 }

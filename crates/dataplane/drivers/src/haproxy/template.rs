@@ -12,10 +12,10 @@ use std::{
 };
 
 use catalog::Timestamp;
-use gotemplate::{Functions, ParameterType, Record, Template, Value};
+use gotemplate::{Functions, ParameterType, PlainStruct, Template, Value};
 use problem::shell_quote;
 
-use super::{capacity::ConnectionCapacity, instances::TemplateCatalog};
+use super::{capacity::MaxconnAndThreadLimits, instances::TemplateCatalog};
 use catalog::template_context::{GO_TYPE_NAME, TemplateInstance, timestamp_to_value};
 
 /// Default template.
@@ -35,7 +35,7 @@ pub(super) struct TemplateSettings<'a> {
     /// Result of the template function `statsSocket`.
     pub(super) stats_socket: &'a Path,
     /// Results of the template functions `maxConnections` and `maxThreads`.
-    pub(super) capacity: ConnectionCapacity,
+    pub(super) capacity: MaxconnAndThreadLimits,
     /// Result of the template function `hasKeepAliveTimes`.
     pub(super) has_keepalive_times: bool,
     /// Result of the template function `hasSyslog`.
@@ -66,7 +66,7 @@ fn template_data(catalog: &TemplateCatalog, settings: &TemplateSettings<'_>) -> 
         let records = records.map(|record| Value::object(TemplateInstance::new(record)));
         (name.as_str(), Value::list(records))
     });
-    Value::object(Record::new(
+    Value::object(PlainStruct::new(
         "struct { Services map[string][]*service.Service; User string; Group string }",
         [
             ("Services", Value::map(services, Value::list([]))),
@@ -158,7 +158,10 @@ fn template_functions<'a>(
             },
         )
         .with_function("sanitizeName", &[ParameterType::String], |arguments| {
-            Ok(sanitize_name(arguments[0].as_str().unwrap_or_default()).into())
+            Ok(
+                replace_invalid_chars_with_hyphens(arguments[0].as_str().unwrap_or_default())
+                    .into(),
+            )
         })
 }
 
@@ -217,7 +220,7 @@ fn is_valid_hostname(text: &str) -> bool {
 }
 
 /// Replaces all characters except lower case letters, digits and hyphens with a hyphen.
-pub(super) fn sanitize_name(name: &str) -> String {
+pub(super) fn replace_invalid_chars_with_hyphens(name: &str) -> String {
     let is_kept = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     name.replace(|c| !is_kept(c), "-")
 }

@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPoolCounts};
-use proxy::plane::PlaneRunner;
+use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, PreallocatedBackendCounts};
+use proxy::plane::DataPlaneRunner;
 
 /// Creates an executable script `haproxy` with this `text` in `dir`, and returns its path.
 ///
@@ -26,7 +26,7 @@ pub(super) fn write_fake_haproxy(dir: &Path, text: &str) -> PathBuf {
 }
 
 /// Settings of classic mode with commands that always succeed.
-pub(super) fn classic_config(dir: &Path) -> HaproxyConfig {
+pub(super) fn classic_mode_test_config(dir: &Path) -> HaproxyConfig {
     HaproxyConfig {
         mode: HaproxyMode::Classic,
         template_file: None,
@@ -41,22 +41,22 @@ pub(super) fn classic_config(dir: &Path) -> HaproxyConfig {
         hold_down: Duration::ZERO,
         dir: dir.to_owned(),
         ports: Vec::new(),
-        pools: HaproxyPoolCounts { http: 1, tcp: 1 },
+        pools: PreallocatedBackendCounts { http: 1, tcp: 1 },
     }
 }
 
-pub(super) fn runtime_config(dir: &Path, binary: &str) -> HaproxyConfig {
+pub(super) fn runtime_mode_test_config(dir: &Path, binary: &str) -> HaproxyConfig {
     HaproxyConfig {
         mode: HaproxyMode::Runtime,
         binary: binary.to_owned(),
-        ..classic_config(dir)
+        ..classic_mode_test_config(dir)
     }
 }
 
 pub(super) fn plane_for_test(config: &HaproxyConfig) -> HaproxyPlane {
     let (_, views_rx) =
-        tokio::sync::watch::channel(Arc::new(routes::RoutingView::empty("here", "lab")));
-    let planes = PlaneRunner::new(views_rx, tokio_util::sync::CancellationToken::new());
+        tokio::sync::watch::channel(Arc::new(routes::CatalogWithRoutes::empty("here", "lab")));
+    let planes = DataPlaneRunner::new(views_rx, tokio_util::sync::CancellationToken::new());
     let bind = [192, 168, 168, 168].into();
     HaproxyPlane::new(config.clone(), bind, Vec::new(), &planes)
 }

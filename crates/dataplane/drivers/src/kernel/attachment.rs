@@ -34,8 +34,8 @@ use tracing::{debug, info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Settings, eligibility, masquerade,
-    tables::{MAP_CAPACITIES, SOCKETS_MAP},
+    KernelPlaneSettings, eligibility, masquerade,
+    tables::{MAP_CAPACITIES, REDIRECTED_SOCKETS_MAP_NAME},
 };
 
 /// The compiled BPF programs, built from `program.c` by `crates/dataplane/proxy/build-bpf`.
@@ -79,7 +79,10 @@ pub(super) struct BpfAttachment {
 impl BpfAttachment {
     /// Attaches the programs, unless an earlier agent already has. `sockets` is the socket map to
     /// reuse from an attachment that was removed externally.
-    pub(super) fn new(settings: &Settings, sockets: Option<&MapData>) -> Result<Self, KernelError> {
+    pub(super) fn new(
+        settings: &KernelPlaneSettings,
+        sockets: Option<&MapData>,
+    ) -> Result<Self, KernelError> {
         let path = target_cgroup(settings)?;
         let group = File::open(&path)?;
         let id = group.metadata()?.ino();
@@ -95,20 +98,22 @@ impl BpfAttachment {
         let directory = pin_base_directory(settings.gossip_port)?.join(version);
         if !has_all_pinned_objects(&directory) {
             let earlier = pin_directories_of_all_versions(&directory)
-                .find_map(|other| MapData::from_pin(other.join(SOCKETS_MAP)).ok());
+                .find_map(|other| MapData::from_pin(other.join(REDIRECTED_SOCKETS_MAP_NAME)).ok());
             // Remove any leftovers from an interrupted start.
             remove_directory(&directory)?;
             fs::create_dir_all(&directory).map_err(KernelError::from_bpffs_error)?;
             if let Some(sockets) = sockets.or(earlier.as_ref()) {
-                sockets.pin(directory.join(SOCKETS_MAP))?;
+                sockets.pin(directory.join(REDIRECTED_SOCKETS_MAP_NAME))?;
             }
-            attach(&directory, &group, settings.bind).inspect_err(|_| {
+            load_and_attach_to_cgroup(&directory, &group, settings.bind).inspect_err(|_| {
                 // Ignore a cleanup failure, since the loader's error is more useful.
                 let _ = remove_directory(&directory);
             })?;
         }
         Ok(Self {
-            sockets: Arc::new(MapData::from_pin(directory.join(SOCKETS_MAP))?),
+            sockets: Arc::new(MapData::from_pin(
+                directory.join(REDIRECTED_SOCKETS_MAP_NAME),
+            )?),
             directory,
             group: (path, id),
         })
@@ -139,7 +144,7 @@ impl BpfAttachment {
 ///
 /// # Errors
 /// The first missing requirement.
-pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
+pub fn check_can_attach_bpf_programs(settings: &KernelPlaneSettings) -> Result<(), KernelError> {
     target_cgroup(settings)?;
     // If the BPF file system is not mounted, the agent will mount it, so there is nothing to check.
     if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC) {
@@ -149,8 +154,8 @@ pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
 }
 
 /// Detaches the programs of all versions, and logs a failure.
-pub fn detach(gossip_port: u16) {
-    if let Err(problem) = try_detach(gossip_port) {
+pub fn detach_bpf_programs_or_log(gossip_port: u16) {
+    if let Err(problem) = try_detach_bpf_programs(gossip_port) {
         warn!(
             cause = problem.cause,
             remedy = problem.command,
@@ -164,7 +169,7 @@ pub fn detach(gossip_port: u16) {
 ///
 /// # Errors
 /// If they stay attached.
-pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
+pub fn try_detach_bpf_programs(gossip_port: u16) -> Result<(), Problem> {
     let directory = pin_base_directory(gossip_port).ok();
     let Some(directory) = directory.filter(|directory| directory.exists()) else {
         return Ok(());
@@ -172,10 +177,10 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
     remove_directory(&directory).map_err(|error| {
         let path = directory.display();
         Problem::failed("kernel", "cannot detach the kernel's BPF programs")
-            .because(format!(
+            .with_cause(format!(
                 "{path}: {error}; they send clients to outdated endpoints"
             ))
-            .fix("remove them on the host")
+            .with_remedy("remove them on the host")
             .with_command(format!("sudo rm -r {path}"))
     })?;
     masquerade::remove(gossip_port);
@@ -209,8 +214,8 @@ pub fn leftover_programs_warning(gossip_port: u16) -> Option<Problem> {
     );
     Some(
         problem
-            .because(cause)
-            .fix("remove both on the host")
+            .with_cause(cause)
+            .with_remedy("remove both on the host")
             .with_command(command),
     )
 }
@@ -235,7 +240,11 @@ fn pin_directories_of_all_versions(directory: &Path) -> impl Iterator<Item = Pat
     entries.map(|entry| entry.path())
 }
 
-fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
+fn load_and_attach_to_cgroup(
+    directory: &Path,
+    group: &File,
+    bind: IpAddr,
+) -> Result<(), KernelError> {
     for (name, program) in load_programs(bind, Some(directory))?.programs_mut() {
         // Despite its name, `Single` only means that no flags are passed. A BPF link is always
         // attached alongside the cgroup's other programs.
@@ -324,7 +333,7 @@ fn has_filesystem_type(path: &Path, wanted: u32) -> bool {
 }
 
 /// Validates the settings, and returns the cgroup to attach the programs to.
-fn target_cgroup(settings: &Settings) -> Result<PathBuf, KernelError> {
+fn target_cgroup(settings: &KernelPlaneSettings) -> Result<PathBuf, KernelError> {
     if let Some(reason) = eligibility::unusable_bind_reason(settings.bind) {
         return Err(KernelError::Bind(reason));
     }

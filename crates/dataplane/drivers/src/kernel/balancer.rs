@@ -12,11 +12,11 @@ use catalog::{Protocol, ProxyMode, Snapshot};
 use tracing::debug;
 
 use super::{
-    KernelEndpoint, KernelPort, Settings,
+    KernelEndpoint, KernelPlaneSettings, KernelPort,
     attachment::BpfAttachment,
     calls::CallCounters,
     closing,
-    eligibility::{self, IneligibleReason},
+    eligibility::{self, KernelRouteIneligibility},
     masquerade::MasqueradeTable,
     removed_endpoints::RemovedEndpoints,
     round_robin::RoundRobinCycle,
@@ -27,12 +27,12 @@ use net::{
     linux::{rtnetlink, sock_diag},
 };
 use proxy::bpf::KernelError;
-use routes::{PortKey, Route, Routes, RoutingView};
+use routes::{CatalogWithRoutes, PortKey, Route, Routes};
 
 /// The attached BPF programs, and the routes written to their maps.
 #[derive(Debug)]
 pub(super) struct KernelBalancer {
-    settings: Settings,
+    settings: KernelPlaneSettings,
     pub(super) attachment: BpfAttachment,
     pub(super) maps: BpfMaps,
     pub(super) calls: Arc<CallCounters>,
@@ -42,16 +42,16 @@ pub(super) struct KernelBalancer {
     local_addresses: BTreeSet<IpAddr>,
     /// All routes of the last update.
     routes: Arc<Routes>,
-    services: BTreeMap<PortKey, KernelService>,
+    services: BTreeMap<PortKey, KernelBalancedRoute>,
     /// Routes in tcp mode that the kernel does not serve, with the reasons.
-    ineligible: BTreeMap<PortKey, IneligibleReason>,
+    ineligible: BTreeMap<PortKey, KernelRouteIneligibility>,
     /// Ports that the next update re-evaluates and rewrites, even if their routes are unchanged.
     pending: BTreeSet<PortKey>,
 }
 
 /// A route that the kernel serves.
 #[derive(Debug)]
-struct KernelService {
+struct KernelBalancedRoute {
     route: Arc<Route>,
     schedule: RoundRobinCycle,
     /// Whether only clients in the host's network namespace are redirected, and not containers.
@@ -67,9 +67,9 @@ impl KernelBalancer {
     ///
     /// Returns the first requirement of the kernel data plane that is not met.
     pub(super) fn new(
-        settings: Settings,
+        settings: KernelPlaneSettings,
         sockets: Option<&MapData>,
-        view: &RoutingView,
+        view: &CatalogWithRoutes,
     ) -> Result<Self, KernelError> {
         let attachment = BpfAttachment::new(&settings, sockets)?;
         let tables = BpfMaps::open(&attachment.directory)?;
@@ -115,13 +115,16 @@ impl KernelBalancer {
             for port in ports {
                 let service =
                     self.build_service_if_eligible(port, &without_acceptor, &snapshot.hostname);
-                self.replace_service(port, service);
+                self.replace_port_route(port, service);
             }
         }
         if !self.pending.is_empty() {
             self.update_masquerade_rules();
         }
-        let (mut changes, mut outcome) = (0, self.maps.remove_expired_slots(Instant::now()));
+        let (mut changes, mut outcome) = (
+            0,
+            self.maps.remove_expired_round_robin_slots(Instant::now()),
+        );
         for port in std::mem::take(&mut self.pending) {
             let service = self.services.get(&port);
             let order = service.map_or(&[][..], |service| &service.schedule.order);
@@ -144,7 +147,7 @@ impl KernelBalancer {
         }
         let ineligible = self.ineligible.iter();
         let without_acceptor =
-            ineligible.filter(|(_, reason)| **reason == IneligibleReason::NoAcceptor);
+            ineligible.filter(|(_, reason)| **reason == KernelRouteIneligibility::NoAcceptor);
         self.pending.extend(without_acceptor.map(|(port, _)| *port));
         self.removed_endpoints
             .forget_old_dead_endpoints(Instant::now());
@@ -207,7 +210,7 @@ impl KernelBalancer {
                 }),
             );
         }
-        sock_diag::addresses_without_acceptor(protocol, new).unwrap_or_else(|error| {
+        sock_diag::addresses_no_process_listens_on(protocol, new).unwrap_or_else(|error| {
             debug!(%error, "cannot list sockets; assuming that all endpoints accept connections");
             BTreeSet::new()
         })
@@ -220,7 +223,7 @@ impl KernelBalancer {
         port: PortKey,
         without_acceptor: &BTreeSet<SocketAddr>,
         hostname: &str,
-    ) -> Option<KernelService> {
+    ) -> Option<KernelBalancedRoute> {
         self.ineligible.remove(&port);
         let route = self.tcp_mode_route(port)?.clone();
         let (bind, reserved) = (self.settings.bind, &self.settings.reserved_ports);
@@ -244,7 +247,7 @@ impl KernelBalancer {
                 endpoint.hostname == hostname && is_reached_via_bridge(ip)
             }
         });
-        Some(KernelService {
+        Some(KernelBalancedRoute {
             route,
             schedule,
             is_host_only,
@@ -252,14 +255,14 @@ impl KernelBalancer {
     }
 
     /// Replaces the service of a port, and records the endpoints that leave it.
-    fn replace_service(&mut self, port: PortKey, service: Option<KernelService>) {
+    fn replace_port_route(&mut self, port: PortKey, service: Option<KernelBalancedRoute>) {
         if let Some(before) = self.services.remove(&port) {
             let endpoints = before.route.endpoints.iter();
             for endpoint in endpoints.filter(|endpoint| before.schedule.contains(endpoint.address))
             {
                 let instance = (endpoint.hostname.clone(), endpoint.id.clone());
                 self.removed_endpoints
-                    .add((port, endpoint.address), instance);
+                    .track_removed_endpoint((port, endpoint.address), instance);
             }
         }
         if let Some(service) = service {
@@ -276,7 +279,7 @@ impl KernelBalancer {
     fn update_masquerade_rules(&mut self) {
         let services = self.services.values();
         let serving = services.flat_map(|service| service.schedule.addresses());
-        let endpoints = serving.chain(self.removed_endpoints.addresses_keeping_connections());
+        let endpoints = serving.chain(self.removed_endpoints.removed_but_kept_open_addresses());
         let remote = endpoints.filter(|address| !self.local_addresses.contains(&address.ip()));
         self.masquerade.update(remote);
     }

@@ -17,13 +17,13 @@ use futures_util::future::BoxFuture;
 use routes::{PortKey, Routes};
 
 use super::tables::{
-    BpfMap, CALLS_MAP, ENDPOINTS_MAP, EndpointKey, OVERFLOW_CALLS_MAP, decode_endpoint,
-    decode_service_key, open,
+    BpfMap, CALL_COUNTS_MAP_NAME, ENDPOINTS_MAP, EndpointKey, OVERFLOW_CALL_COUNTS_MAP_NAME,
+    decode_endpoint, decode_service_key, open,
 };
 use proxy::{
     calls::{
-        CallCountsSample, CallSource, CounterDeltas, CounterReadContext, InstanceCallCounts,
-        InstanceIdentifier, SourceCallCounts, UndetectableErrors,
+        CallCounterReadContext, CallCountsFromClient, CallCountsSample, CallSource, CounterDeltas,
+        InstanceCallCounts, InstanceIdentifier, UndetectableErrorKinds,
     },
     plane::PlaneCounters,
 };
@@ -58,8 +58,8 @@ impl CallCounters {
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut reader = CallMapReader {
             maps: [
-                Box::new(open(directory.join(CALLS_MAP))?),
-                Box::new(open(directory.join(OVERFLOW_CALLS_MAP))?),
+                Box::new(open(directory.join(CALL_COUNTS_MAP_NAME))?),
+                Box::new(open(directory.join(OVERFLOW_CALL_COUNTS_MAP_NAME))?),
             ],
             endpoints: Box::new(open(directory.join(ENDPOINTS_MAP))?),
             endpoint_totals: CounterDeltas::default(),
@@ -75,7 +75,7 @@ impl PlaneCounters for CallCounters {
     /// Reads the maps on a blocking thread, as each entry takes two system calls.
     fn take_call_counts<'a>(
         &'a self,
-        reading: CounterReadContext<'a>,
+        reading: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
@@ -114,13 +114,13 @@ impl CallMapReader {
                 let mut both = [&self.routes, &earlier_routes].into_iter();
                 let route = both.find_map(|routes| routes.for_protocol(protocol).get(&port));
                 calls.extend(route.filter(|_| increase > 0 || open > 0).map(|route| {
-                    SourceCallCounts {
+                    CallCountsFromClient {
                         service: route.service.clone(),
                         source,
                         total: increase,
                         open,
-                        unseen: UndetectableErrors::ALL_KERNEL_PLANE_ERRORS,
-                        ..SourceCallCounts::default()
+                        unseen: UndetectableErrorKinds::ANY_ERROR_IN_KERNEL_PLANE,
+                        ..CallCountsFromClient::default()
                     }
                 }));
             }

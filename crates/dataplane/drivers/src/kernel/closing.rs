@@ -57,7 +57,10 @@ fn is_socket_destroy_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
 }
 
 /// Closes the connections to these endpoints. Blocks for some milliseconds.
-pub(super) fn close_connections(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
+pub(super) fn close_connections_to_dead_endpoints(
+    dead: &BTreeSet<ServiceEndpoint>,
+    sockets: &MapData,
+) {
     let mut closed = 0;
     let outcome = run_in_each_network_namespace(|| {
         let mut to_close = Vec::new();

@@ -15,20 +15,21 @@ use tokio::task::{JoinHandle, JoinSet};
 use tracing::{info, warn};
 
 use super::{
-    KernelStatus, KernelSyncState, RedirectMechanism, Settings, attachment::detach,
-    balancer::KernelBalancer, closing, host_probe::unreachable_hosts,
+    KernelPlaneSettings, KernelRedirectMechanism, KernelStatus, KernelSyncState,
+    attachment::detach_bpf_programs_or_log, balancer::KernelBalancer, closing,
+    host_probe::unreachable_hosts,
 };
 use proxy::{
     bpf::KernelError,
     plane::{
-        CheckSchedule, NextCheckTime, Plane, PlaneCounters, PlaneReport, PlaneSpecificStatus,
-        ServedRoutes,
+        DataPlane, DriftRepairSchedule, NextCheckTime, PlaneCounters, PlaneReport,
+        PlaneSpecificStatus, ServedRoutes,
     },
 };
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 /// Interval between counter reads.
-const COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
+const BPF_COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before loading the BPF programs again after the kernel has rejected them. If attaching
 /// failed for any other reason, it is retried at every periodic check, because those reasons are
 /// cheap to test.
@@ -37,8 +38,8 @@ const BPF_LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The kernel data plane.
 #[derive(Debug)]
 pub struct KernelPlane {
-    settings: Settings,
-    view: Option<Arc<RoutingView>>,
+    settings: KernelPlaneSettings,
+    view: Option<Arc<CatalogWithRoutes>>,
     /// The attached BPF programs with their routes; `None` while no programs are attached.
     balancer: Option<KernelBalancer>,
     /// The BPF socket map, kept after another process has detached the programs. The programs reuse
@@ -55,7 +56,7 @@ pub struct KernelPlane {
 
 impl KernelPlane {
     /// Creates the data plane. No BPF program is attached until the first route update.
-    pub fn new(settings: Settings) -> Self {
+    pub fn new(settings: KernelPlaneSettings) -> Self {
         Self {
             settings,
             view: None,
@@ -70,9 +71,9 @@ impl KernelPlane {
         }
     }
 
-    async fn attach(&mut self, view: &Arc<RoutingView>) {
+    async fn attach_bpf_programs(&mut self, view: &Arc<CatalogWithRoutes>) {
         let (settings, sockets) = (self.settings.clone(), self.sockets.clone());
-        let first = RoutingView::clone(view);
+        let first = CatalogWithRoutes::clone(view);
         let attached = sys::task::spawn_blocking(move || {
             KernelBalancer::new(settings, sockets.as_deref(), &first)
         });
@@ -84,9 +85,9 @@ impl KernelPlane {
             }
         }
         info!("the kernel connects the programs of this host directly to instances");
-        self.status.mechanism = RedirectMechanism::Sockets;
+        self.status.mechanism = KernelRedirectMechanism::Sockets;
         self.status.cannot_close = !closing::can_destroy_sockets();
-        self.update(view);
+        self.update_bpf_maps(view);
         if let Some(balancer) = &self.balancer {
             balancer.attachment.detach_other_program_versions();
         }
@@ -99,11 +100,11 @@ impl KernelPlane {
         }
         if self.status.state != KernelSyncState::Unusable {
             // Detach the programs of an earlier agent, which would keep using their last endpoints.
-            detach(self.settings.gossip_port);
+            detach_bpf_programs_or_log(self.settings.gossip_port);
         }
         self.problem = Some(error.problem());
         self.status = KernelStatus {
-            mechanism: RedirectMechanism::None,
+            mechanism: KernelRedirectMechanism::None,
             state: KernelSyncState::Unusable,
             last_error: Some(error.to_string()),
             services: 0,
@@ -116,7 +117,7 @@ impl KernelPlane {
     }
 
     /// Updates the BPF maps from the view, if programs are attached.
-    fn update(&mut self, view: &RoutingView) {
+    fn update_bpf_maps(&mut self, view: &CatalogWithRoutes) {
         let (Some(balancer), status) = (&mut self.balancer, &mut self.status) else {
             return;
         };
@@ -149,25 +150,25 @@ impl KernelPlane {
             if !dead.is_empty() && !status.cannot_close {
                 let sockets = balancer.attachment.sockets.clone();
                 self.closing = Some(sys::task::spawn_blocking(move || {
-                    closing::close_connections(&dead, &sockets);
+                    closing::close_connections_to_dead_endpoints(&dead, &sockets);
                 }));
             }
         }
     }
 }
 
-impl Plane for KernelPlane {
+impl DataPlane for KernelPlane {
     const NAME: &'static str = "kernel";
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
         match self.view.replace(view.clone()) {
-            None => self.attach(view).await,
-            Some(_) => self.update(view),
+            None => self.attach_bpf_programs(view).await,
+            Some(_) => self.update_bpf_maps(view),
         }
         None
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
         let (view, now) = (self.view.clone()?, Instant::now());
         let is_lost =
             |balancer: &mut KernelBalancer| !balancer.attachment.are_programs_still_attached();
@@ -179,12 +180,12 @@ impl Plane for KernelPlane {
             self.status.repairs += 1;
         }
         if self.balancer.is_none() && self.attach_due <= now {
-            self.attach(&view).await;
+            self.attach_bpf_programs(&view).await;
         }
         let balancer = self.balancer.as_mut()?;
         balancer.refresh_host_network_state();
         if self.count_due <= now {
-            self.count_due = now + COUNTER_READ_INTERVAL;
+            self.count_due = now + BPF_COUNTER_READ_INTERVAL;
             self.status.ports = Arc::new(balancer.port_statuses(Protocol::Tcp));
             self.status.udp_ports = Arc::new(balancer.port_statuses(Protocol::Udp));
         }
@@ -195,13 +196,13 @@ impl Plane for KernelPlane {
             let test = unreachable_hosts(hosts, self.settings.gossip_port);
             sys::task::spawn_in_join_set(&mut self.host_probe, test);
         }
-        self.update(&view);
+        self.update_bpf_maps(&view);
         None
     }
 
     async fn shut_down(self, leaving: bool) {
         if leaving {
-            detach(self.settings.gossip_port);
+            detach_bpf_programs_or_log(self.settings.gossip_port);
         }
     }
 
@@ -232,10 +233,10 @@ impl Plane for KernelPlane {
     /// Returns a schedule that stops applying route updates once this host starts to leave the
     /// cluster. Those updates remove the host's instances, and applying them would needlessly close
     /// open connections.
-    fn check_schedule(&self) -> CheckSchedule {
-        CheckSchedule {
+    fn check_schedule(&self) -> DriftRepairSchedule {
+        DriftRepairSchedule {
             runs_while_leaving: false,
-            ..CheckSchedule::default()
+            ..DriftRepairSchedule::default()
         }
     }
 }

@@ -10,7 +10,7 @@ use routes::Route;
 
 /// Reason why the kernel does not serve a route in tcp mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(super) enum IneligibleReason {
+pub(super) enum KernelRouteIneligibility {
     /// An endpoint's address family differs from the bind address's, and a socket cannot switch
     /// families.
     #[error("an endpoint has another address family than the bind address")]
@@ -66,18 +66,18 @@ pub(super) fn endpoint_weights_if_eligible(
     reserved: &[u16],
     without_acceptor: &BTreeSet<SocketAddr>,
     route: &Route,
-) -> Result<BTreeMap<SocketAddr, u8>, IneligibleReason> {
+) -> Result<BTreeMap<SocketAddr, u8>, KernelRouteIneligibility> {
     if reserved.contains(&port) {
-        return Err(IneligibleReason::Reserved);
+        return Err(KernelRouteIneligibility::Reserved);
     }
     if route.is_private {
-        return Err(IneligibleReason::Private);
+        return Err(KernelRouteIneligibility::Private);
     }
     if route.balancing.is_some() {
-        return Err(IneligibleReason::BalancingLabel);
+        return Err(KernelRouteIneligibility::BalancingLabel);
     }
     if !route.silent.is_empty() {
-        return Err(IneligibleReason::UnresponsiveHost);
+        return Err(KernelRouteIneligibility::UnresponsiveHost);
     }
     let mut weights = BTreeMap::<_, u8>::new();
     for endpoint in &route.endpoints {
@@ -86,22 +86,22 @@ pub(super) fn endpoint_weights_if_eligible(
             continue;
         }
         if address.ip() == bind {
-            return Err(IneligibleReason::ChainedService);
+            return Err(KernelRouteIneligibility::ChainedService);
         }
         if address.is_ipv4() != bind.is_ipv4() {
-            return Err(IneligibleReason::AddressFamilyMismatch);
+            return Err(KernelRouteIneligibility::AddressFamilyMismatch);
         }
         if is_loopback_or_link_local(address.ip()) {
-            return Err(IneligibleReason::NonRoutableAddress);
+            return Err(KernelRouteIneligibility::NonRoutableAddress);
         }
         if without_acceptor.contains(&address) {
-            return Err(IneligibleReason::NoAcceptor);
+            return Err(KernelRouteIneligibility::NoAcceptor);
         }
         let weight = weights.entry(address).or_default();
         *weight = endpoint.weight.max(*weight);
     }
     if weights.is_empty() {
-        return Err(IneligibleReason::ChainedService);
+        return Err(KernelRouteIneligibility::ChainedService);
     }
     Ok(weights)
 }
@@ -128,7 +128,7 @@ mod tests {
         route
     }
 
-    fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, IneligibleReason> {
+    fn decide(bind: &str, addresses: &[(&str, u8)]) -> Result<usize, KernelRouteIneligibility> {
         let without_acceptor = BTreeSet::from(["10.0.0.9:80".parse().unwrap()]);
         let bind = bind.parse().unwrap();
         Ok(endpoint_weights_if_eligible(
@@ -154,19 +154,31 @@ mod tests {
         ];
         assert_eq!(decide(v4, &twice), Ok(1));
         for (address, left) in [
-            ("[fd00::1]:80", IneligibleReason::AddressFamilyMismatch),
-            ("127.0.0.1:80", IneligibleReason::NonRoutableAddress),
-            ("169.254.1.1:80", IneligibleReason::NonRoutableAddress),
-            ("192.168.168.168:10001", IneligibleReason::ChainedService),
-            ("192.168.168.168:10000", IneligibleReason::ChainedService),
-            ("10.0.0.9:80", IneligibleReason::NoAcceptor),
+            (
+                "[fd00::1]:80",
+                KernelRouteIneligibility::AddressFamilyMismatch,
+            ),
+            ("127.0.0.1:80", KernelRouteIneligibility::NonRoutableAddress),
+            (
+                "169.254.1.1:80",
+                KernelRouteIneligibility::NonRoutableAddress,
+            ),
+            (
+                "192.168.168.168:10001",
+                KernelRouteIneligibility::ChainedService,
+            ),
+            (
+                "192.168.168.168:10000",
+                KernelRouteIneligibility::ChainedService,
+            ),
+            ("10.0.0.9:80", KernelRouteIneligibility::NoAcceptor),
         ] {
             assert_eq!(decide(v4, &[(address, 1)]), Err(left), "{address}");
         }
         let none = BTreeSet::new();
         let fine = route(&[("10.0.0.1:80", 1)]);
         let own = endpoint_weights_if_eligible(v4.parse().unwrap(), 7777, &[7777], &none, &fine);
-        assert_eq!(own, Err(IneligibleReason::Reserved));
+        assert_eq!(own, Err(KernelRouteIneligibility::Reserved));
     }
 
     #[test]

@@ -23,9 +23,9 @@ use net::linux::nft::{
         META_FAMILY, META_INPUT_INTERFACE_KIND, NFT_PAYLOAD_NETWORK_HEADER,
         NFT_PAYLOAD_TRANSPORT_HEADER,
     },
-    managed_table::ManagedTable,
+    managed_table::ReconciledNftTable,
     socket::NftConnection,
-    table::{TableSpec, encode_socket_address, read_rules, remove_table},
+    table::{TableNameAndBindIp, encode_socket_address, read_rules, remove_table},
 };
 use proxy::nft::table_names::table_name;
 
@@ -42,7 +42,7 @@ const CONTAINER_INTERFACE_KINDS: [&[u8; 16]; 2] = [
 /// The nf_tables table that masquerades connections to remote endpoints.
 #[derive(Debug)]
 pub(super) struct MasqueradeTable {
-    table: ManagedTable,
+    table: ReconciledNftTable,
     bind: IpAddr,
 }
 
@@ -50,7 +50,11 @@ impl MasqueradeTable {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         let table = masquerade_table_name(gossip_port);
         Self {
-            table: ManagedTable::new(TableSpec { table, bind }, ENDPOINT_SET_NAME, write_rules),
+            table: ReconciledNftTable::new(
+                TableNameAndBindIp { table, bind },
+                ENDPOINT_SET_NAME,
+                write_rules,
+            ),
             bind,
         }
     }
@@ -63,14 +67,14 @@ impl MasqueradeTable {
         }
         let elements = endpoints.map(|endpoint| (encode_socket_address(endpoint), Vec::new()));
         let updated = self.table.set_elements(Some(elements.collect()));
-        if let Err(error) = updated.and_then(|()| self.table.restore_if_changed()) {
+        if let Err(error) = updated.and_then(|()| self.table.rebuild_if_changed_externally()) {
             debug!(%error, "cannot translate the source of connections from other networks");
         }
     }
 }
 
 /// Writes the rules of the table.
-fn write_rules(ruleset: &TableSpec, batch: &mut Batch) {
+fn write_rules(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
     ruleset.add_chain(batch, CHAIN_NAME, "nat", 4, 90);
     ruleset.add_set(
         batch,
@@ -88,7 +92,7 @@ fn write_rules(ruleset: &TableSpec, batch: &mut Batch) {
                 .match_equal(&[ruleset.address_family()]);
             rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
                 .load_payload_into(
-                    ruleset.register_after_address(),
+                    ruleset.first_register_after_ip(),
                     NFT_PAYLOAD_TRANSPORT_HEADER,
                     2,
                     2,

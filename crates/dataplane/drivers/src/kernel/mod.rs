@@ -49,17 +49,18 @@ use std::{net::IpAddr, path::PathBuf};
 #[cfg(target_os = "linux")]
 pub use self::{
     attachment::{
-        can_detach_programs, check_requirements, detach, leftover_programs_warning, try_detach,
+        can_detach_programs, check_can_attach_bpf_programs, detach_bpf_programs_or_log,
+        leftover_programs_warning, try_detach_bpf_programs,
     },
     driver::KernelPlane,
 };
 pub use proxy::plane::status::kernel::{
-    KernelEndpoint, KernelPort, KernelStatus, KernelSyncState, RedirectMechanism,
+    KernelEndpoint, KernelPort, KernelRedirectMechanism, KernelStatus, KernelSyncState,
 };
 
 /// Settings of the kernel data plane, fixed at startup.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct KernelPlaneSettings {
     /// The bind address: the IP address at which clients on this host reach services.
     pub bind: IpAddr,
     /// The agent's gossip port. It also serves as an ID that tells apart several agents in one

@@ -69,7 +69,11 @@ impl RemovedEndpoints {
 
     /// Starts tracking an endpoint that has left its route. Its connections stay open until
     /// [`Self::mark_dead_endpoints`] finds that `instance` is gone.
-    pub(super) fn add(&mut self, endpoint: ServiceEndpoint, instance: InstanceKey) {
+    pub(super) fn track_removed_endpoint(
+        &mut self,
+        endpoint: ServiceEndpoint,
+        instance: InstanceKey,
+    ) {
         self.lingering.insert(endpoint, instance);
     }
 
@@ -87,7 +91,7 @@ impl RemovedEndpoints {
                 .possible_catalog_addresses(endpoint.1)
                 .find_map(|at| holders.get(&at))
             {
-                Some(instance) => self.add(endpoint, instance.clone()),
+                Some(instance) => self.track_removed_endpoint(endpoint, instance.clone()),
                 None => self.mark_dead(endpoint, now),
             }
         }
@@ -145,7 +149,7 @@ impl RemovedEndpoints {
     }
 
     /// Addresses of the endpoints that have left their route, but whose connections may stay open.
-    pub(super) fn addresses_keeping_connections(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(super) fn removed_but_kept_open_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
@@ -191,7 +195,7 @@ fn should_keep_connections(
     (hostname, id): &InstanceKey,
     address: SocketAddr,
 ) -> bool {
-    let service = snapshot.service(hostname, id);
+    let service = snapshot.instance_by_host_and_id(hostname, id);
     !host_has_agent(snapshot, hostname)
         || service.is_some_and(|service| {
             is_alive_or_draining(service)

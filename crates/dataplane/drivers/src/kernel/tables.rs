@@ -26,10 +26,10 @@ use routes::PortKey;
 const SERVICES_MAP: &str = "services";
 const ROUND_ROBIN_SLOTS_MAP: &str = "turns";
 pub(super) const ENDPOINTS_MAP: &str = "endpoints";
-pub(super) const SOCKETS_MAP: &str = "sockets";
-pub(super) const CALLS_MAP: &str = "calls";
-pub(super) const OVERFLOW_CALLS_MAP: &str = "overflow_calls";
-const OPEN_CALLS_MAP: &str = "open_calls";
+pub(super) const REDIRECTED_SOCKETS_MAP_NAME: &str = "sockets";
+pub(super) const CALL_COUNTS_MAP_NAME: &str = "calls";
+pub(super) const OVERFLOW_CALL_COUNTS_MAP_NAME: &str = "overflow_calls";
+const SOCKET_CALL_KEY_MAP_NAME: &str = "open_calls";
 
 /// Capacities of the BPF maps, in entries. The kernel allocates 16 bytes per entry up front, and
 /// the rest of an entry when it is used.
@@ -43,22 +43,22 @@ pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
     (SERVICES_MAP, Some(SERVICES_MAP_CAPACITY)),
     (ROUND_ROBIN_SLOTS_MAP, Some(ROUND_ROBIN_SLOTS_MAP_CAPACITY)),
     (ENDPOINTS_MAP, Some(ENDPOINTS_MAP_CAPACITY)),
-    (SOCKETS_MAP, None),
-    (CALLS_MAP, Some(CALLS_MAP_CAPACITY)),
-    (OVERFLOW_CALLS_MAP, Some(SERVICES_MAP_CAPACITY)),
-    (OPEN_CALLS_MAP, None),
+    (REDIRECTED_SOCKETS_MAP_NAME, None),
+    (CALL_COUNTS_MAP_NAME, Some(CALLS_MAP_CAPACITY)),
+    (OVERFLOW_CALL_COUNTS_MAP_NAME, Some(SERVICES_MAP_CAPACITY)),
+    (SOCKET_CALL_KEY_MAP_NAME, None),
 ];
 
 /// How long the round-robin slots of a replaced generation are kept.
-const REPLACED_SLOTS_TTL: Duration = Duration::from_secs(1);
+const OLD_ROUND_ROBIN_SLOTS_TTL: Duration = Duration::from_secs(1);
 /// Map update flags: insert or overwrite, and insert only.
 const BPF_ANY: u64 = 0;
 const BPF_NOEXIST: u64 = 1;
 
 /// `struct service_key` in `program.c`.
-type ServiceKey = [u8; 4];
+type EncodedServiceMapKey = [u8; 4];
 /// `struct service` in `program.c`.
-type ServiceValue = [u8; 24];
+type EncodedServiceMapValue = [u8; 24];
 /// Offset of `is_host_only` in `struct service`.
 const IS_HOST_ONLY_FIELD_OFFSET: usize = 16;
 /// `struct turn` in `program.c`: the key of one round-robin slot.
@@ -104,10 +104,10 @@ pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, 
 /// The BPF maps of one attachment, with a copy of the services written to them.
 #[derive(Debug)]
 pub(super) struct BpfMaps {
-    services: Box<dyn BpfMap<ServiceKey, ServiceValue>>,
+    services: Box<dyn BpfMap<EncodedServiceMapKey, EncodedServiceMapValue>>,
     slots: Box<dyn BpfMap<RoundRobinSlotKey, EndpointKey>>,
     endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
-    written: BTreeMap<PortKey, ServiceInMaps>,
+    written: BTreeMap<PortKey, WrittenServiceMapEntry>,
     /// The highest generation number given to a service's round-robin slots so far.
     generation: u64,
     /// Replaced generations that await removal: time of replacement, generation, and number of
@@ -116,7 +116,7 @@ pub(super) struct BpfMaps {
 }
 
 #[derive(Debug)]
-struct ServiceInMaps {
+struct WrittenServiceMapEntry {
     generation: u64,
     order: Vec<SocketAddr>,
     is_host_only: bool,
@@ -143,11 +143,14 @@ impl BpfMaps {
         for key in self.services.keys()? {
             let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
             let slot_endpoints = (0..count).map_while(|number| {
-                let endpoint = self.slots.get(&slot_key(generation, number)).ok()?;
+                let endpoint = self
+                    .slots
+                    .get(&round_robin_slot_key(generation, number))
+                    .ok()?;
                 Some(decode_endpoint(&endpoint).1)
             });
             let order = slot_endpoints.collect();
-            let service = ServiceInMaps {
+            let service = WrittenServiceMapEntry {
                 generation,
                 order,
                 is_host_only,
@@ -157,7 +160,8 @@ impl BpfMaps {
             current.insert(generation);
         }
         let keys = self.slots.keys()?;
-        let is_orphan = |key: &&RoundRobinSlotKey| !current.contains(&slot_generation(key));
+        let is_orphan =
+            |key: &&RoundRobinSlotKey| !current.contains(&generation_from_round_robin_key(key));
         for key in keys.iter().filter(is_orphan) {
             self.slots.remove(key)?;
         }
@@ -191,7 +195,7 @@ impl BpfMaps {
         is_host_only: bool,
     ) -> Result<bool, MapError> {
         let written = self.written.get(&port);
-        let is_same = |written: &ServiceInMaps| {
+        let is_same = |written: &WrittenServiceMapEntry| {
             written.order == order && written.is_host_only == is_host_only
         };
         if written.map_or(order.is_empty(), is_same) {
@@ -212,7 +216,7 @@ impl BpfMaps {
             return Err(error);
         }
         let order = order.to_vec();
-        let service = ServiceInMaps {
+        let service = WrittenServiceMapEntry {
             generation,
             order,
             is_host_only,
@@ -244,7 +248,7 @@ impl BpfMaps {
         for (number, address) in order.iter().enumerate() {
             let endpoint = endpoint_key(port, *address);
             self.slots
-                .insert(slot_key(generation, number), endpoint, BPF_ANY)?;
+                .insert(round_robin_slot_key(generation, number), endpoint, BPF_ANY)?;
         }
         let service = encode_service(generation, order.len(), is_host_only);
         self.services.insert(service_key(port), service, BPF_ANY)
@@ -266,7 +270,7 @@ impl BpfMaps {
     fn clean_up_replaced_service(
         &mut self,
         port: PortKey,
-        before: ServiceInMaps,
+        before: WrittenServiceMapEntry,
     ) -> Result<(), MapError> {
         self.retired
             .push_back((Instant::now(), before.generation, before.order.len()));
@@ -290,15 +294,19 @@ impl BpfMaps {
 
     fn remove_round_robin_slots(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
         for number in 0..count {
-            ignore_missing_entry(self.slots.remove(&slot_key(generation, number)))?;
+            ignore_missing_entry(self.slots.remove(&round_robin_slot_key(generation, number)))?;
         }
         Ok(())
     }
 
-    /// Removes the slots of generations that were replaced at least [`REPLACED_SLOTS_TTL`] ago.
-    pub(super) fn remove_expired_slots(&mut self, now: Instant) -> Result<(), MapError> {
+    /// Removes the slots of generations that were replaced at least [`OLD_ROUND_ROBIN_SLOTS_TTL`]
+    /// ago.
+    pub(super) fn remove_expired_round_robin_slots(
+        &mut self,
+        now: Instant,
+    ) -> Result<(), MapError> {
         while let Some(&(since, generation, count)) = self.retired.front()
-            && now.saturating_duration_since(since) >= REPLACED_SLOTS_TTL
+            && now.saturating_duration_since(since) >= OLD_ROUND_ROBIN_SLOTS_TTL
         {
             self.retired.pop_front();
             self.remove_round_robin_slots(generation, count)?;
@@ -333,7 +341,7 @@ fn syscall_error_kind(error: &MapError) -> Option<io::ErrorKind> {
     }
 }
 
-fn service_key((protocol, port): PortKey) -> ServiceKey {
+fn service_key((protocol, port): PortKey) -> EncodedServiceMapKey {
     let protocol: u16 = match protocol {
         Protocol::Tcp => 6,
         Protocol::Udp => 17,
@@ -342,7 +350,7 @@ fn service_key((protocol, port): PortKey) -> ServiceKey {
     [port[0], port[1], protocol[0], protocol[1]]
 }
 
-pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
+pub(super) fn decode_service_key(key: EncodedServiceMapKey) -> PortKey {
     let protocol = match u16::from_ne_bytes([key[2], key[3]]) {
         17 => Protocol::Udp,
         _ => Protocol::Tcp,
@@ -350,7 +358,11 @@ pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
     (protocol, u16::from_ne_bytes([key[0], key[1]]))
 }
 
-fn encode_service(generation: u64, slot_count: usize, is_host_only: bool) -> ServiceValue {
+fn encode_service(
+    generation: u64,
+    slot_count: usize,
+    is_host_only: bool,
+) -> EncodedServiceMapValue {
     let slot_count = u32::try_from(slot_count).unwrap_or(u32::MAX);
     // Start each generation at a different slot. Otherwise a service that changes often would send
     // most connections to its first endpoint.
@@ -364,7 +376,7 @@ fn encode_service(generation: u64, slot_count: usize, is_host_only: bool) -> Ser
 }
 
 /// Inverse of [`encode_service`].
-fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
+fn decode_service(value: &EncodedServiceMapValue) -> (u64, usize, bool) {
     let (mut generation, mut slot_count) = ([0; 8], [0; 4]);
     generation.copy_from_slice(&value[..8]);
     slot_count.copy_from_slice(&value[8..12]);
@@ -376,7 +388,7 @@ fn decode_service(value: &ServiceValue) -> (u64, usize, bool) {
     )
 }
 
-fn slot_key(generation: u64, number: usize) -> RoundRobinSlotKey {
+fn round_robin_slot_key(generation: u64, number: usize) -> RoundRobinSlotKey {
     let number = u32::try_from(number).unwrap_or(u32::MAX);
     let mut key = [0; 16];
     key[..8].copy_from_slice(&generation.to_ne_bytes());
@@ -384,7 +396,7 @@ fn slot_key(generation: u64, number: usize) -> RoundRobinSlotKey {
     key
 }
 
-fn slot_generation(key: &RoundRobinSlotKey) -> u64 {
+fn generation_from_round_robin_key(key: &RoundRobinSlotKey) -> u64 {
     key.first_chunk().copied().map_or(0, u64::from_ne_bytes)
 }
 
@@ -474,7 +486,7 @@ pub(super) mod tests {
         assert!(!tables.set_service(web, &[], false).unwrap());
         // The previous generation's slot occupies the map until it expires.
         tables
-            .remove_expired_slots(Instant::now() + REPLACED_SLOTS_TTL)
+            .remove_expired_round_robin_slots(Instant::now() + OLD_ROUND_ROBIN_SLOTS_TTL)
             .unwrap();
         assert!(tables.set_service(web, &[at(2), at(3)], false).unwrap());
         assert_eq!(tables.services.keys().unwrap().len(), 2);
@@ -495,6 +507,9 @@ pub(super) mod tests {
         assert_eq!(value[..8], [7, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(value[8..16], [3, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(decode_service(&value), (7, 3, true));
-        assert_eq!(slot_generation(&slot_key(7, 3)), 7);
+        assert_eq!(
+            generation_from_round_robin_key(&round_robin_slot_key(7, 3)),
+            7
+        );
     }
 }

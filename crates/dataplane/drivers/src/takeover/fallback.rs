@@ -7,14 +7,14 @@
 use std::{sync::Arc, time::Duration};
 
 use catalog::LocalHost;
-use routes::{InterceptionMode, PortMap, PortPlacement, Route, Routes, RoutingView};
+use routes::{CatalogWithRoutes, InterceptionMode, PortMap, PortProxyPlacement, Route, Routes};
 use tokio::{sync::watch, time::timeout};
 
-use super::PORT_HANDOVER_OVERLAP;
-use crate::kinds::BuiltinProxyPorts;
+use super::OLD_AND_NEW_PLANE_OVERLAP_TIME;
+use crate::kinds::BuiltinProxyPortScope;
 use proxy::{
     builtin::BuiltinPlane,
-    plane::{NextCheckTime, Plane, PlaneCounters, PlaneReport, PlaneRunner, PreviousProxy},
+    plane::{DataPlane, DataPlaneRunner, NextCheckTime, PlaneCounters, PlaneReport, PreviousProxy},
 };
 
 /// Maximum time that a route update is withheld from HAProxy or Envoy while the built-in proxy
@@ -31,14 +31,14 @@ fn to_non_listening_route(
     retained_mode: Option<InterceptionMode>,
     host: &LocalHost,
 ) -> Arc<Route> {
-    let redirected = PortPlacement::builtin_proxy(InterceptionMode::Redirected);
+    let redirected = PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected);
     let placement = match (retained_mode, route.placement.preferred_interception()) {
         (Some(InterceptionMode::Steered), Some(InterceptionMode::Steered)) => route.placement,
         (Some(_), Some(InterceptionMode::Steered)) if host.can_redirect_ports => {
             redirected.with_bpf_steering()
         }
         (Some(_), _) if host.can_redirect_ports => redirected,
-        _ => PortPlacement::External,
+        _ => PortProxyPlacement::External,
     };
     Arc::new(Route {
         placement,
@@ -51,13 +51,13 @@ fn to_non_listening_route(
 #[derive(Debug)]
 pub struct FallbackPlane<P> {
     proxy: P,
-    ports: BuiltinProxyPorts,
+    ports: BuiltinProxyPortScope,
     #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     gossip_port: u16,
     predecessor_rx: watch::Receiver<PreviousProxy>,
     is_started: bool,
     /// The newest routes and catalog state; `None` before the first update.
-    view: Option<Arc<RoutingView>>,
+    view: Option<Arc<CatalogWithRoutes>>,
     /// The TCP routes of the last update before conversion, used to find the ports that changed.
     last_input_routes: PortMap<Route>,
     /// The TCP routes of the last update, as converted and sent to the built-in proxy.
@@ -66,11 +66,11 @@ pub struct FallbackPlane<P> {
     is_outdated: bool,
 }
 
-impl<P: Plane> FallbackPlane<P> {
+impl<P: DataPlane> FallbackPlane<P> {
     /// Wraps `proxy`, without starting it yet.
     pub fn new(
         proxy: P,
-        ports: BuiltinProxyPorts,
+        ports: BuiltinProxyPortScope,
         gossip_port: u16,
         predecessor_rx: watch::Receiver<PreviousProxy>,
     ) -> Self {
@@ -92,7 +92,7 @@ impl<P: Plane> FallbackPlane<P> {
     async fn send_routes(&mut self) -> NextCheckTime {
         let view = self.view.clone()?;
         let predecessor = self.predecessor_rx.borrow_and_update().clone();
-        let mut routes = self.ports.select_routes(&view.routes);
+        let mut routes = self.ports.filter_to_served_routes(&view.routes);
         self.is_started |= predecessor != PreviousProxy::Absent || !routes.is_empty();
         if !self.is_started {
             return None;
@@ -119,7 +119,9 @@ impl<P: Plane> FallbackPlane<P> {
         }
         self.last_input_routes = view.routes.by_port.clone();
         routes.by_port = self.last_sent_routes.clone();
-        self.proxy.apply(&RoutingView::from_routes(routes)).await
+        self.proxy
+            .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(routes))
+            .await
     }
 
     fn routes_version(&self) -> u64 {
@@ -127,10 +129,10 @@ impl<P: Plane> FallbackPlane<P> {
     }
 }
 
-impl<P: Plane> Plane for FallbackPlane<P> {
+impl<P: DataPlane> DataPlane for FallbackPlane<P> {
     const NAME: &'static str = P::NAME;
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
         if self.routes_version() == view.routes.number {
             return None;
         }
@@ -138,12 +140,12 @@ impl<P: Plane> Plane for FallbackPlane<P> {
         self.send_routes().await
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
         if self.is_outdated {
             self.send_routes().await;
         }
         if self.is_started {
-            return self.proxy.check_and_repair().await;
+            return self.proxy.repair_route_drift().await;
         }
         // Remove redirect rules left by an earlier proxy: they would blackhole the other data
         // plane's clients.
@@ -165,7 +167,7 @@ impl<P: Plane> Plane for FallbackPlane<P> {
     fn report(&self) -> PlaneReport {
         let mut report = self.proxy.report();
         let has_projects = self.view.iter().any(|view| !view.routes.named.is_empty());
-        if self.ports == BuiltinProxyPorts::None && !has_projects {
+        if self.ports == BuiltinProxyPortScope::None && !has_projects {
             report.served = None;
         } else if !self.is_started {
             report.served.get_or_insert_default().routes = self.routes_version();
@@ -188,9 +190,9 @@ impl<P: Plane> Plane for FallbackPlane<P> {
 /// it. An update that moves a port to the built-in proxy is held back until that proxy has applied
 /// it. The proxy can serve the port without binding it, so the port is never left unserved.
 pub fn hold_routes_until_builtin_applies(
-    planes: &PlaneRunner,
-) -> (PlaneRunner, impl Future<Output = Option<()>> + use<>) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
+    planes: &DataPlaneRunner,
+) -> (DataPlaneRunner, impl Future<Output = Option<()>> + use<>) {
+    let (views_tx, views_rx) = watch::channel(Arc::new(CatalogWithRoutes::empty("", "")));
     let mut source = planes.clone();
     source.views_rx.mark_changed();
     let forward = async move {
@@ -210,18 +212,18 @@ pub fn hold_routes_until_builtin_applies(
                 drop(
                     timeout(
                         BUILTIN_PORT_TAKEOVER_TIMEOUT,
-                        source.reports.wait_for_all(is_served),
+                        source.reports.wait_until_all_reports_match(is_served),
                     )
                     .await,
                 );
             }
             if takes_port {
-                tokio::time::sleep(PORT_HANDOVER_OVERLAP).await;
+                tokio::time::sleep(OLD_AND_NEW_PLANE_OVERLAP_TIME).await;
             }
             views_tx.send_replace(view);
         }
     };
-    let planes = PlaneRunner {
+    let planes = DataPlaneRunner {
         views_rx,
         ..planes.clone()
     };
@@ -258,16 +260,16 @@ mod tests {
     fn lent_port_leaves_its_number_to_the_other_proxy() {
         use InterceptionMode::{Direct, Redirected, Steered};
         let (direct, redirected) = (
-            PortPlacement::default(),
-            PortPlacement::builtin_proxy(Redirected),
+            PortProxyPlacement::default(),
+            PortProxyPlacement::builtin_proxy(Redirected),
         );
         let steered = direct.with_bpf_steering();
         for (placement, retained_mode, can_redirect, expected) in [
             (steered, Some(Steered), false, steered),
             (steered, Some(Direct), true, redirected.with_bpf_steering()),
             (direct, Some(Steered), true, redirected),
-            (steered, Some(Direct), false, PortPlacement::External),
-            (steered, None, true, PortPlacement::External),
+            (steered, Some(Direct), false, PortProxyPlacement::External),
+            (steered, None, true, PortProxyPlacement::External),
         ] {
             let route = Route {
                 placement,
@@ -288,13 +290,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn other_proxy_loses_a_port_after_its_redirection() {
         let (direct, redirected) = (
-            PortPlacement::default(),
-            PortPlacement::builtin_proxy(InterceptionMode::Redirected),
+            PortProxyPlacement::default(),
+            PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected),
         );
-        let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "lab")));
-        let planes = PlaneRunner::new(views_rx, CancellationToken::new());
+        let (views_tx, views_rx) =
+            watch::channel(Arc::new(CatalogWithRoutes::empty("here", "lab")));
+        let planes = DataPlaneRunner::new(views_rx, CancellationToken::new());
         let serve = |routes| {
-            let mut report = PlaneReport::from_detail(PlaneSpecificStatus::Builtin(Arc::default()));
+            let mut report =
+                PlaneReport::from_plane_status(PlaneSpecificStatus::Builtin(Arc::default()));
             report.served = Some(ServedRoutes {
                 routes,
                 ..ServedRoutes::default()
@@ -320,7 +324,7 @@ mod tests {
                 placement,
                 ..Route::default()
             };
-            views_tx.send_replace(RoutingView::from_routes(Routes {
+            views_tx.send_replace(CatalogWithRoutes::from_routes_without_catalog(Routes {
                 by_port: [(port, Arc::new(route))].into(),
                 number,
                 ..Routes::default()
@@ -349,7 +353,7 @@ mod tests {
             proxy.status(),
             FallbackPlane::new(
                 proxy,
-                BuiltinProxyPorts::Fallback,
+                BuiltinProxyPortScope::Fallback,
                 0,
                 watch::channel(PreviousProxy::Absent).1,
             ),
@@ -362,14 +366,18 @@ mod tests {
             ..Routes::default()
         };
         fallback
-            .apply(&RoutingView::from_routes(routes.clone()))
+            .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(
+                routes.clone(),
+            ))
             .await;
-        fallback.check_and_repair().await;
+        fallback.repair_route_drift().await;
         assert_eq!(served(&fallback), 6);
         assert_eq!(**status_rx.borrow(), BuiltinProxyStatus::default());
         routes.udp.insert(25_514, Arc::default());
         routes.number = 7;
-        fallback.apply(&RoutingView::from_routes(routes)).await;
+        fallback
+            .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(routes))
+            .await;
         assert_eq!(served(&fallback), 7);
         let listen = status_rx.borrow().udp[&25_514].listen.clone();
         assert_eq!(listen, proxy::builtin::ListenState::Listening);
@@ -382,7 +390,7 @@ mod tests {
         let proxy = BuiltinPlane::new(&BuiltinProxyOptions::default(), address.ip(), None);
         let predecessor_rx = watch::channel(PreviousProxy::Absent).1;
         let mut fallback =
-            FallbackPlane::new(proxy, BuiltinProxyPorts::Fallback, 0, predecessor_rx);
+            FallbackPlane::new(proxy, BuiltinProxyPortScope::Fallback, 0, predecessor_rx);
         let route = |placement| Route {
             mode: catalog::ProxyMode::Http,
             placement,
@@ -390,13 +398,13 @@ mod tests {
         };
         let steps = [
             (
-                Some(route(PortPlacement::builtin_proxy(
+                Some(route(PortProxyPlacement::builtin_proxy(
                     InterceptionMode::Direct,
                 ))),
                 false,
             ),
             (None, false),
-            (Some(route(PortPlacement::default())), true),
+            (Some(route(PortProxyPlacement::default())), true),
         ];
         for (number, (route, is_free)) in (1..).zip(steps) {
             let by_port = route.map(|route| (address.port(), Arc::new(route)));
@@ -405,7 +413,9 @@ mod tests {
                 number,
                 ..Routes::default()
             };
-            fallback.apply(&RoutingView::from_routes(routes)).await;
+            fallback
+                .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(routes))
+                .await;
             assert_eq!(
                 std::net::TcpListener::bind(address).is_ok(),
                 is_free,

@@ -37,7 +37,7 @@ mod legacy_rules;
 use std::{net::IpAddr, time::Duration};
 
 use catalog::Protocol;
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use routes::wait_for_routing;
 use tokio::{
     sync::watch,
@@ -50,9 +50,9 @@ pub use self::fallback::{FallbackPlane, hold_routes_until_builtin_applies};
 pub use self::legacy_rules::LegacyNatTable;
 use crate::{
     haproxy::HaproxyConfig,
-    kinds::{BuiltinProxyPorts, DataPlaneKind},
+    kinds::{BuiltinProxyPortScope, DataPlaneKind},
 };
-use proxy::plane::{PlaneReport, PlaneRunner, PreviousProxy};
+use proxy::plane::{DataPlaneRunner, PlaneReport, PreviousProxy};
 
 /// How long to wait for the data plane to serve the first routes. Afterwards the agent counts as
 /// ready anyway; the data plane has logged its error by then.
@@ -60,18 +60,18 @@ const FIRST_ROUTES_SERVED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the old and the new data plane both serve a port during a handover. The old one accepts
 /// its last clients meanwhile. The new one gets time to start listeners that it has already
 /// reported as ready.
-const PORT_HANDOVER_OVERLAP: Duration = Duration::from_millis(250);
+const OLD_AND_NEW_PLANE_OVERLAP_TIME: Duration = Duration::from_millis(250);
 /// Interval of the attempts to detach BPF programs.
 const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Moves the service ports from an earlier agent's data planes to this agent's data planes at
 /// startup.
 #[derive(Debug)]
-pub struct DataPlaneTakeover {
+pub struct StartupPortTakeover {
     /// The combination of data planes that this agent is configured to run.
     pub kind: DataPlaneKind,
     /// Handle for receiving route updates and reading the data planes' status reports.
-    pub planes: PlaneRunner,
+    pub planes: DataPlaneRunner,
     /// The bind address, at which clients reach services; `None` if no data plane is configured.
     pub bind: Option<IpAddr>,
     /// The agent's gossip port. It also serves as an ID that tells apart several agents in one
@@ -86,13 +86,13 @@ pub struct DataPlaneTakeover {
     pub ready: CancellationToken,
 }
 
-impl DataPlaneTakeover {
+impl StartupPortTakeover {
     /// Runs the takeover steps in the module documentation. `predecessor` finds the built-in proxy
     /// of an earlier agent.
     pub async fn run(mut self, predecessor: impl Future<Output = PreviousProxy>) -> Option<()> {
         wait_for_routing(&mut self.planes.views_rx).await?;
         let view = self.planes.views_rx.borrow().clone();
-        let is_builtin_alone = self.kind.builtin_ports() == BuiltinProxyPorts::All;
+        let is_builtin_alone = self.kind.builtin_proxy_port_scope() == BuiltinProxyPortScope::All;
         if !is_builtin_alone {
             self.predecessor_tx.send_replace(predecessor.await);
             // Ignore a failure to detach for now. The proxy process may still have the privilege
@@ -116,7 +116,7 @@ impl DataPlaneTakeover {
         // Continue even if a data plane is not ready in time, since the rest of the agent works.
         let _ = timeout(
             FIRST_ROUTES_SERVED_TIMEOUT,
-            reports.wait_for_all(is_settled),
+            reports.wait_until_all_reports_match(is_settled),
         )
         .await;
         if !must_stop_haproxy_first {
@@ -136,9 +136,9 @@ impl DataPlaneTakeover {
     /// Detaches BPF programs that an earlier agent left behind and that this agent does not use.
     /// Retries on failure, and reports a problem until it succeeds.
     async fn detach_bpf_with_retries(&self) {
-        let mut reporter = Reporter::default();
+        let mut reporter = ProblemReporter::default();
         while let Err(problem) = self.detach_bpf_programs() {
-            reporter.set([problem]);
+            reporter.replace_problems([problem]);
             sleep(BPF_DETACH_RETRY_INTERVAL).await;
         }
     }
@@ -164,7 +164,7 @@ impl DataPlaneTakeover {
                 reports_rx.changed().await.ok()?;
                 continue;
             }
-            sleep(PORT_HANDOVER_OVERLAP).await;
+            sleep(OLD_AND_NEW_PLANE_OVERLAP_TIME).await;
             kept_ports.retain(|port, _| !is_served(port));
             self.predecessor_tx
                 .send_replace(PreviousProxy::Running(kept_ports.clone()));
@@ -175,7 +175,7 @@ impl DataPlaneTakeover {
     fn detach_bpf_programs(&self) -> Result<(), Problem> {
         #[cfg(target_os = "linux")]
         if self.kind != DataPlaneKind::Kernel || !crate::kernel::can_detach_programs() {
-            crate::kernel::try_detach(self.gossip_port)?;
+            crate::kernel::try_detach_bpf_programs(self.gossip_port)?;
             crate::kernel::leftover_programs_warning(self.gossip_port).map_or(Ok(()), Err)?;
         }
         Ok(())

@@ -9,11 +9,11 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use proxy::{
     builtin::BuiltinPlane,
-    calls::{CallCountsSample, CounterReadContext, Histogram},
-    plane::{Plane as _, PlaneCounters},
+    calls::{CallCounterReadContext, CallCountsSample, Histogram},
+    plane::{DataPlane as _, PlaneCounters},
 };
 use sys::lock;
 use tokio::{sync::mpsc, time::timeout};
@@ -27,22 +27,22 @@ const QUEUED_LATE_REPLIES_MAX: usize = 8;
 #[derive(Debug)]
 pub(super) struct WorkerCallCounters {
     /// Sends a request for counts to the worker; the value is
-    /// [`CounterReadContext::has_host_network`].
+    /// [`CallCounterReadContext::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallCountsSample>>,
-    hang: Arc<Mutex<Reporter>>,
+    hang: Arc<Mutex<ProblemReporter>>,
 }
 
 /// Delivers a worker's replies to [`WorkerCallCounters`].
 #[derive(Debug)]
 pub(super) struct CallSampleSender {
     replies_tx: mpsc::Sender<CallCountsSample>,
-    hang: Arc<Mutex<Reporter>>,
+    hang: Arc<Mutex<ProblemReporter>>,
 }
 
 impl CallSampleSender {
-    pub(super) fn deliver(&self, sample: CallCountsSample) {
-        lock(&self.hang).set([]);
+    pub(super) fn send_call_counts_sample(&self, sample: CallCountsSample) {
+        lock(&self.hang).replace_problems([]);
         let _ = self.replies_tx.try_send(sample);
     }
 }
@@ -50,7 +50,7 @@ impl CallSampleSender {
 /// Adds the remedy for a worker that does not respond.
 pub(super) fn with_hung_worker_remedy(problem: Problem) -> Problem {
     problem
-        .fix("kill the proxy process so that the agent starts a new one (open connections are closed)")
+        .with_remedy("kill the proxy process so that the agent starts a new one (open connections are closed)")
         .with_command("sudo pkill -KILL -f '^sidecar proxy-worker'")
 }
 
@@ -73,7 +73,7 @@ impl WorkerCallCounters {
 impl PlaneCounters for WorkerCallCounters {
     fn take_call_counts<'a>(
         &'a self,
-        reading: CounterReadContext<'a>,
+        reading: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move {
             let mut replies_rx = self.replies_rx.lock().await;
@@ -81,17 +81,17 @@ impl PlaneCounters for WorkerCallCounters {
             while let Ok(reply) = replies_rx.try_recv() {
                 late.add(reply);
             }
-            let mut sample = without_gauges(late);
+            let mut sample = without_open_and_waiting_counts(late);
             // If the channel is full, an earlier request is still pending, and its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
             let reply = timeout(CALL_COUNTS_REPLY_TIMEOUT, replies_rx.recv()).await;
             let hang = reply.is_err().then(|| {
                 let problem = Problem::failed(BuiltinPlane::NAME, "the proxy process hangs");
-                with_hung_worker_remedy(problem.because(format!(
+                with_hung_worker_remedy(problem.with_cause(format!(
                     "it has not answered within {CALL_COUNTS_REPLY_TIMEOUT:?}"
                 )))
             });
-            lock(&self.hang).set(hang);
+            lock(&self.hang).replace_problems(hang);
             match reply {
                 Ok(Some(reply)) => sample.add(reply),
                 _ if sample.calls.is_empty() => {
@@ -105,7 +105,7 @@ impl PlaneCounters for WorkerCallCounters {
 }
 
 /// Clears the gauges of a late reply, which were valid only when it was sent.
-fn without_gauges(mut sample: CallCountsSample) -> CallCountsSample {
+fn without_open_and_waiting_counts(mut sample: CallCountsSample) -> CallCountsSample {
     for calls in &mut sample.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());
     }
@@ -117,21 +117,21 @@ fn without_gauges(mut sample: CallCountsSample) -> CallCountsSample {
 
 #[cfg(test)]
 mod tests {
-    use proxy::calls::SourceCallCounts;
+    use proxy::calls::CallCountsFromClient;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
         let (counters, mut requests_rx, replies) = WorkerCallCounters::new();
-        let reading = CounterReadContext {
+        let reading = CallCounterReadContext {
             routes: &routes::Routes::default(),
             has_host_network: true,
         };
-        let calls = |total, open| SourceCallCounts {
+        let calls = |total, open| CallCountsFromClient {
             total,
             open,
-            ..SourceCallCounts::default()
+            ..CallCountsFromClient::default()
         };
         counters.take_call_counts(reading).await.unwrap_err();
         let mut reply = async |calls| {
@@ -140,7 +140,7 @@ mod tests {
                 calls: vec![calls],
                 ..CallCountsSample::default()
             };
-            replies.deliver(sample);
+            replies.send_call_counts_sample(sample);
         };
         reply(calls(5, 2)).await;
         let (taken, ()) = tokio::join!(counters.take_call_counts(reading), reply(calls(1, 2)));

@@ -24,18 +24,18 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
-    OWN_EXECUTABLE, Settings, TOKIO_THREADS_ENV_VAR, build_id,
+    OWN_EXECUTABLE, TOKIO_THREADS_ENV_VAR, WorkerSettings, build_id,
     calls::{CallSampleSender, WorkerCallCounters, with_hung_worker_remedy},
     gossip_port,
-    messages::{FromWorker, RoutesChange, ToWorker, WorkerHello, read, write},
+    messages::{FromWorker, RoutesDiff, ToWorker, WorkerHello, read, write},
     socket::{self, SocketError},
 };
 use proxy::{
     builtin::{BuiltinPlane, BuiltinProxyStatus, ListenState},
     plane::PreviousProxy,
-    plane::{NextCheckTime, Plane, PlaneCounters, PlaneReport},
+    plane::{DataPlane, NextCheckTime, PlaneCounters, PlaneReport},
 };
-use routes::{Routes, RoutingView};
+use routes::{CatalogWithRoutes, Routes};
 use sys::process::exits_with_parent;
 use sys::{backoff::Backoff, log::repeated_failure::FailureStreak};
 
@@ -68,18 +68,18 @@ enum WorkerConnectError {
 }
 
 impl WorkerConnectError {
-    fn problem(&self) -> Problem {
+    fn to_problem_report(&self) -> Problem {
         let problem = Problem::failed(
             WorkerPlane::NAME,
             "the built-in proxy does not accept routes",
         );
-        let problem = problem.because(self);
+        let problem = problem.with_cause(self);
         match self {
             Self::Timeout => with_hung_worker_remedy(problem),
             Self::Socket(_) => {
-                problem.fix("run one agent for each gossip port, always as the same user")
+                problem.with_remedy("run one agent for each gossip port, always as the same user")
             }
-            _ => problem.fix(
+            _ => problem.with_remedy(
                 "if the error names a resource limit, raise it; the agent retries automatically",
             ),
         }
@@ -93,13 +93,13 @@ impl WorkerConnectError {
 /// agent's own process instead.
 #[derive(Debug)]
 pub struct WorkerPlane {
-    settings: Settings,
+    settings: WorkerSettings,
     /// Writes one of the worker's log lines to the agent's log.
     write_log: fn(&str),
     /// Cancelled when the agent shuts down. It interrupts any wait for an unresponsive worker.
     shutdown: CancellationToken,
-    state: ProxyState,
-    view: Option<Arc<RoutingView>>,
+    state: WorkerConnectionState,
+    view: Option<Arc<CatalogWithRoutes>>,
     has_connected: bool,
     restarts: Backoff,
     exits: FailureStreak,
@@ -109,7 +109,7 @@ pub struct WorkerPlane {
 
 /// State of the built-in proxy, as the agent knows it.
 #[derive(Debug)]
-enum ProxyState {
+enum WorkerConnectionState {
     /// No worker is connected. Holds the error of the last attempt, if it failed.
     Down(Option<WorkerConnectError>),
     /// A worker is connected.
@@ -133,10 +133,10 @@ struct WorkerConnection {
     request: Option<ToWorker>,
 }
 
-impl Plane for WorkerPlane {
+impl DataPlane for WorkerPlane {
     const NAME: &'static str = BuiltinPlane::NAME;
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
         self.view = Some(view.clone());
         let shutdown = self.shutdown.clone();
         shutdown
@@ -144,9 +144,9 @@ impl Plane for WorkerPlane {
             .await?
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
-        if let ProxyState::InAgent(proxy, _) = &mut self.state {
-            return proxy.check_and_repair().await;
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
+        if let WorkerConnectionState::InAgent(proxy, _) = &mut self.state {
+            return proxy.repair_route_drift().await;
         }
         let shutdown = self.shutdown.clone();
         shutdown
@@ -156,24 +156,24 @@ impl Plane for WorkerPlane {
 
     async fn shut_down(self, leaving: bool) {
         match self.state {
-            ProxyState::InAgent(proxy, _) => proxy.shut_down(leaving).await,
-            ProxyState::Up(mut connection) if leaving => {
+            WorkerConnectionState::InAgent(proxy, _) => proxy.shut_down(leaving).await,
+            WorkerConnectionState::Up(mut connection) if leaving => {
                 let limit = self.settings.options.limits.drain_deadline + WORKER_EXIT_GRACE_PERIOD;
                 let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
                 if is_stopping && timeout(limit, connection.receiver).await.is_err() {
                     warn!("the proxy process has not exited in time");
                 }
             }
-            ProxyState::Up(_) | ProxyState::Down(_) => {}
+            WorkerConnectionState::Up(_) | WorkerConnectionState::Down(_) => {}
         }
     }
 
     fn report(&self) -> PlaneReport {
         match &self.state {
-            ProxyState::Up(connection) => connection.status_rx.borrow().report(),
-            ProxyState::InAgent(proxy, _) => proxy.report(),
-            ProxyState::Down(error) => PlaneReport {
-                error: error.as_ref().map(WorkerConnectError::problem),
+            WorkerConnectionState::Up(connection) => connection.status_rx.borrow().report(),
+            WorkerConnectionState::InAgent(proxy, _) => proxy.report(),
+            WorkerConnectionState::Down(error) => PlaneReport {
+                error: error.as_ref().map(WorkerConnectError::to_problem_report),
                 ..Arc::<BuiltinProxyStatus>::default().report()
             },
         }
@@ -185,9 +185,9 @@ impl Plane for WorkerPlane {
 
     async fn wait_for_event(&mut self) -> NextCheckTime {
         match &mut self.state {
-            ProxyState::Down(_) => std::future::pending().await,
-            ProxyState::InAgent(proxy, _) => proxy.wait_for_event().await,
-            ProxyState::Up(connection) => {
+            WorkerConnectionState::Down(_) => std::future::pending().await,
+            WorkerConnectionState::InAgent(proxy, _) => proxy.wait_for_event().await,
+            WorkerConnectionState::Up(connection) => {
                 tokio::select! {
                     changed = connection.status_rx.changed() => {
                         if changed.is_ok() {
@@ -214,12 +214,12 @@ impl Plane for WorkerPlane {
 impl WorkerPlane {
     /// Creates the data plane. It finds or starts a worker at its first route update or periodic
     /// check.
-    pub fn new(settings: Settings, write_log: fn(&str), shutdown: CancellationToken) -> Self {
+    pub fn new(settings: WorkerSettings, write_log: fn(&str), shutdown: CancellationToken) -> Self {
         Self {
             settings,
             write_log,
             shutdown,
-            state: ProxyState::Down(None),
+            state: WorkerConnectionState::Down(None),
             view: None,
             has_connected: false,
             restarts: Backoff::new(WORKER_RESTART_DELAY_MIN, WORKER_RESTART_DELAY_MAX),
@@ -230,14 +230,17 @@ impl WorkerPlane {
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
     async fn connect_and_send_routes(&mut self) -> NextCheckTime {
-        if matches!(self.state, ProxyState::Down(_)) && self.restarts.next_attempt_time().is_none()
+        if matches!(self.state, WorkerConnectionState::Down(_))
+            && self.restarts.next_attempt_time().is_none()
         {
             self.state = self.connect().await;
         }
         match &mut self.state {
-            ProxyState::Down(_) => self.restarts.next_attempt_time(),
-            ProxyState::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
-            ProxyState::Up(WorkerConnection {
+            WorkerConnectionState::Down(_) => self.restarts.next_attempt_time(),
+            WorkerConnectionState::InAgent(proxy, _) => {
+                proxy.apply_routing_view(self.view.as_ref()?).await
+            }
+            WorkerConnectionState::Up(WorkerConnection {
                 to, sent, request, ..
             }) => {
                 if let Some(request) = request.take()
@@ -249,7 +252,7 @@ impl WorkerPlane {
                 if sent.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, routes)) {
                     return None;
                 }
-                let change = RoutesChange::between(sent.as_deref(), routes);
+                let change = RoutesDiff::between(sent.as_deref(), routes);
                 *sent = Some(routes.clone());
                 let written = write(to, &ToWorker::Routes(change.into())).await;
                 match written {
@@ -260,7 +263,7 @@ impl WorkerPlane {
         }
     }
 
-    async fn connect(&mut self) -> ProxyState {
+    async fn connect(&mut self) -> WorkerConnectionState {
         let settings = &self.settings;
         match connect_to_or_start_worker(settings).await {
             Ok(stream) => {
@@ -275,7 +278,7 @@ impl WorkerPlane {
                     status_tx,
                     replies,
                 ));
-                ProxyState::Up(WorkerConnection {
+                WorkerConnectionState::Up(WorkerConnection {
                     to,
                     sent: None,
                     status_rx,
@@ -295,12 +298,12 @@ impl WorkerPlane {
                     proxy.tunnel_acceptor(),
                     drop,
                 ));
-                ProxyState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
+                WorkerConnectionState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
             }
             Err(error) => {
                 // Start the backoff before the next attempt.
                 self.restarts.schedule_next_attempt();
-                ProxyState::Down(Some(error))
+                WorkerConnectionState::Down(Some(error))
             }
         }
     }
@@ -309,7 +312,7 @@ impl WorkerPlane {
         if self.exits.record_failure(Instant::now()) {
             warn!(%error, "the proxy process has exited; starting another");
         }
-        self.state = ProxyState::Down(None);
+        self.state = WorkerConnectionState::Down(None);
         Some(self.restarts.schedule_next_attempt())
     }
 }
@@ -385,7 +388,9 @@ async fn apply_next_status_change(
 }
 
 /// Connects to a worker with these settings: the running one, or a new one.
-async fn connect_to_or_start_worker(settings: &Settings) -> Result<UnixStream, WorkerConnectError> {
+async fn connect_to_or_start_worker(
+    settings: &WorkerSettings,
+) -> Result<UnixStream, WorkerConnectError> {
     let name = socket::control_socket_name(settings.gossip_port);
     match socket::connect(&name) {
         Ok(stream) => {
@@ -430,7 +435,7 @@ async fn connect_to_or_start_worker(settings: &Settings) -> Result<UnixStream, W
     Ok(stream)
 }
 
-pub(super) fn worker_hello(settings: &Settings) -> WorkerHello {
+pub(super) fn worker_hello(settings: &WorkerSettings) -> WorkerHello {
     WorkerHello {
         build: build_id(),
         // Serialisation cannot fail, because the settings contain only plain values.
@@ -458,7 +463,7 @@ enum WorkerStartMode {
 
 /// Starts a worker and returns once it serves.
 async fn start_worker(
-    settings: &Settings,
+    settings: &WorkerSettings,
     stdin: OwnedFd,
     role: WorkerStartMode,
 ) -> Result<(), WorkerConnectError> {
@@ -522,7 +527,7 @@ async fn receive_worker_messages(
                 status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
             }
             Ok(FromWorker::Log(line)) => write_log(&line),
-            Ok(FromWorker::Calls(calls)) => replies.deliver(calls),
+            Ok(FromWorker::Calls(calls)) => replies.send_call_counts_sample(calls),
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,
         }

@@ -20,7 +20,7 @@ use std::{
 
 use catalog::{Timestamp, TunnelAuthConfig};
 use net::{connections, port_owner::process_ids};
-use routes::{Routes, RoutingView};
+use routes::{CatalogWithRoutes, Routes};
 use rustix::process::{Pid, Signal, kill_process};
 use sys::{log::repeated_failure::FailureStreak, task::run_blocking_work};
 use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
@@ -51,7 +51,7 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
         let stream = socket::connect(&revocation_socket_name(gossip_port)).ok();
         if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
             while let Ok(trust) = read(&mut stream).await {
-                acceptor.apply_revocations(&trust);
+                acceptor.close_tunnels_of_revoked_peers(&trust);
             }
         }
         sleep(RETRY_AND_EXPIRY_POLL_INTERVAL).await;
@@ -66,11 +66,11 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
 /// inherited from the previous worker.
 pub(super) fn revoke_peers_in_old_workers(
     gossip_port: u16,
-    mut views_rx: watch::Receiver<Arc<RoutingView>>,
+    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     end: CancellationToken,
 ) -> impl Future<Output = ()> {
     let inherited = views_rx.borrow().routes.clone();
-    let mut admitted = PreviouslyAdmittedPeers::from_inherited_trust(&inherited.tunnels.trust);
+    let mut admitted = InheritedTunnelPeerTrust::from_inherited_trust(&inherited.tunnels.trust);
     let peer_ports = peer_tunnel_ports(&inherited, gossip_port);
     drop(inherited);
     async move {
@@ -86,7 +86,7 @@ pub(super) fn revoke_peers_in_old_workers(
             if let Some(excluded) =
                 admitted.remove_revoked_peers(&tunnels.trust, SystemTime::now().into())
             {
-                let search = OldWorkerScan {
+                let search = WorkerScanForRevokedTunnels {
                     gossip_port,
                     peer_ports: match excluded {
                         RevokedPeerKind::Host => peer_ports.clone(),
@@ -97,7 +97,7 @@ pub(super) fn revoke_peers_in_old_workers(
                     can_notify: listener.is_some()
                         || started.elapsed() < PREDECESSOR_SOCKET_RELEASE_WAIT,
                 };
-                run_blocking_work(move || search.stop_unnotifiable_workers()).await;
+                run_blocking_work(move || search.stop_workers_unable_to_revoke_peers()).await;
             }
             let accepting = async {
                 Some(socket::accept_from_own_user_or_root(listener.as_ref()?, &mut failure).await)
@@ -118,7 +118,7 @@ pub(super) fn revoke_peers_in_old_workers(
 /// exits or the current worker is itself replaced.
 async fn send_peer_revocations(
     mut stream: UnixStream,
-    mut views_rx: watch::Receiver<Arc<RoutingView>>,
+    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     end: CancellationToken,
 ) {
     let (mut sent, mut byte) = (TunnelAuthConfig::default(), [0]);
@@ -173,9 +173,9 @@ enum RevokedPeerKind {
 /// The tunnel peers that earlier workers may have admitted: all hosts that were not expelled, and
 /// the guests (invited non-member machines) whose invitation was valid at the handover. No I/O.
 #[derive(Debug)]
-struct PreviouslyAdmittedPeers(TunnelAuthConfig);
+struct InheritedTunnelPeerTrust(TunnelAuthConfig);
 
-impl PreviouslyAdmittedPeers {
+impl InheritedTunnelPeerTrust {
     fn from_inherited_trust(inherited: &TunnelAuthConfig) -> Self {
         Self(inherited.clone())
     }
@@ -216,7 +216,7 @@ impl PreviouslyAdmittedPeers {
 /// Parameters for finding replaced workers that may have a tunnel to an excluded peer, but cannot
 /// be notified of the exclusion.
 #[derive(Debug)]
-struct OldWorkerScan {
+struct WorkerScanForRevokedTunnels {
     gossip_port: u16,
     /// Ports on which other hosts accept tunnels. A connection to one of them counts as an outgoing
     /// tunnel.
@@ -225,17 +225,17 @@ struct OldWorkerScan {
     can_notify: bool,
 }
 
-impl OldWorkerScan {
+impl WorkerScanForRevokedTunnels {
     /// Stops the earlier workers that have tunnels but cannot be notified of the exclusion. Blocks,
     /// as it scans all processes.
-    fn stop_unnotifiable_workers(&self) {
+    fn stop_workers_unable_to_revoke_peers(&self) {
         let is_tunnel = |(local, remote): &(u16, u16)| {
             *local == self.gossip_port || self.peer_ports.contains(remote)
         };
         let untold = |process: &u32| {
             *process != std::process::id()
                 && fs::read(format!("/proc/{process}/cmdline"))
-                    .is_ok_and(|command| self.cannot_receive_revocations(&command))
+                    .is_ok_and(|command| self.is_worker_without_revocation_support(&command))
         };
         for process in process_ids().filter(untold) {
             if !connections::connection_ports_of_process(process)
@@ -263,7 +263,7 @@ impl OldWorkerScan {
 
     /// Whether a NUL-separated command line belongs to one of this agent's workers that cannot be
     /// notified of exclusions.
-    fn cannot_receive_revocations(&self, command: &[u8]) -> bool {
+    fn is_worker_without_revocation_support(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;
         };
@@ -277,7 +277,7 @@ impl OldWorkerScan {
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Fingerprint, GuestAccess, GuestScope, TunnelKey};
+    use catalog::{Fingerprint, GuestScope, GuestTunnelAuthorization, TunnelKey};
 
     use super::*;
 
@@ -288,7 +288,7 @@ mod tests {
     /// The invitation of each guest ends at the second of its number.
     fn trust(expelled: &[u8], guests: &[u8]) -> TunnelAuthConfig {
         let guest = |number: &u8| {
-            let access = GuestAccess {
+            let access = GuestTunnelAuthorization {
                 key: TunnelKey([0; 32]),
                 until: at((*number).into()),
                 only: GuestScope::default(),
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn only_peers_of_earlier_workers_count_and_each_once() {
-        let mut admitted = PreviouslyAdmittedPeers::from_inherited_trust(&trust(&[1], &[20, 30]));
+        let mut admitted = InheritedTunnelPeerTrust::from_inherited_trust(&trust(&[1], &[20, 30]));
         for (expelled, guests, now, expected) in [
             (&[1][..], &[10, 20, 30][..], 0, None),
             (&[1], &[10, 20, 30], 15, None),
@@ -324,7 +324,7 @@ mod tests {
     #[test]
     fn worker_without_a_predecessor_assumes_the_worst() {
         let none = TunnelAuthConfig::default();
-        let mut admitted = PreviouslyAdmittedPeers::from_inherited_trust(&none);
+        let mut admitted = InheritedTunnelPeerTrust::from_inherited_trust(&none);
         assert_eq!(admitted.remove_revoked_peers(&none, at(0)), None);
         let first = trust(&[1], &[20]);
         assert_eq!(
@@ -340,13 +340,13 @@ mod tests {
     #[test]
     fn workers_are_recognised_by_their_settings() {
         let is_untold = |settings: &str, can_tell| {
-            let search = OldWorkerScan {
+            let search = WorkerScanForRevokedTunnels {
                 gossip_port: 7946,
                 peer_ports: BTreeSet::new(),
                 can_notify: can_tell,
             };
             let command = format!("sidecar\0proxy-worker\0--settings\0{settings}\0--succeed\0");
-            search.cannot_receive_revocations(command.as_bytes())
+            search.is_worker_without_revocation_support(command.as_bytes())
         };
         let current = r#"{"gossip_port":7946,"follows_exclusions":true}"#;
         assert!(is_untold(r#"{"gossip_port":7946}"#, true));

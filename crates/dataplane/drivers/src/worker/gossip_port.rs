@@ -27,7 +27,7 @@ use std::{
 
 use catalog::TunnelKey;
 use proxy::builtin::TunnelAcceptor;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use serde::Deserialize as _;
 use sys::{backoff::Backoff, log::repeated_failure::FailureStreak};
 use tokio::{
@@ -49,8 +49,8 @@ const LISTENER_HOLD_TIME_WITHOUT_AGENT: Duration = Duration::from_secs(120);
 const WORKER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum and maximum delay before retrying one of these operations: connecting to the worker,
 /// opening the worker's socket, or accepting a connection.
-const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
+const WORKER_SOCKET_RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const WORKER_SOCKET_RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GossipPortMessage {
@@ -73,7 +73,7 @@ fn tunnel_socket_name(gossip_port: u16) -> String {
 
 /// The agent's side of the gossip port that it shares with the worker.
 #[derive(Debug)]
-pub struct SharedGossipPort {
+pub struct WorkerGossipPortSharing {
     port: u16,
     worker: Option<UnixStream>,
     /// Whether this host expects tunnels.
@@ -87,7 +87,7 @@ pub struct SharedGossipPort {
     retries: Backoff,
 }
 
-impl SharedGossipPort {
+impl WorkerGossipPortSharing {
     /// Takes the port back from a running worker. Returns the listener, if the worker had it.
     pub async fn reclaim_from_worker(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
         let connection = match StdTcpListener::bind(address).map(drop) {
@@ -105,7 +105,10 @@ impl SharedGossipPort {
             is_shared: false,
             keys: Vec::new(),
             sent_keys: Vec::new(),
-            retries: Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX),
+            retries: Backoff::new(
+                WORKER_SOCKET_RETRY_BACKOFF_MIN,
+                WORKER_SOCKET_RETRY_BACKOFF_MAX,
+            ),
         };
         (port, listener)
     }
@@ -116,13 +119,16 @@ impl SharedGossipPort {
         mut self,
         listener: StdTcpListener,
         mut tunnels_rx: mpsc::Receiver<TcpStream>,
-        mut views_rx: watch::Receiver<Arc<RoutingView>>,
+        mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     ) {
         // A tunnel that waits for a worker, with its deadline.
         let mut waiting: Option<(TcpStream, Instant)> = None;
         loop {
             let tunnel = waiting.as_ref().map(|(tunnel, _)| tunnel);
-            let retry = self.sync_worker_state(&listener, tunnel).await.err();
+            let retry = self
+                .sync_listener_and_keys_to_worker(&listener, tunnel)
+                .await
+                .err();
             if retry.is_none() {
                 waiting = None;
             } else if tunnels_rx.is_closed() {
@@ -154,7 +160,7 @@ impl SharedGossipPort {
                     }
                 }
                 // The worker sends nothing more, so this returns only on disconnect.
-                Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
+                Some(_) = async { Some(receive_byte_and_descriptor(self.worker.as_ref()?).await) } => self.worker = None,
                 () = sys::task::sleep_until_or_forever(retry) => {}
             }
         }
@@ -166,7 +172,7 @@ impl SharedGossipPort {
     ///
     /// # Errors
     /// If the worker cannot be reached. The error is the time at which to retry.
-    async fn sync_worker_state(
+    async fn sync_listener_and_keys_to_worker(
         &mut self,
         listener: &StdTcpListener,
         tunnel: Option<&TcpStream>,
@@ -249,7 +255,7 @@ fn write_keys_to_pipe(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
 
 /// Returns whether a worker is the likely reason why the gossip port cannot be bound for TCP. That
 /// is the case if a worker is running and the port is free for UDP.
-pub fn is_held_by_worker(address: SocketAddr) -> bool {
+pub fn is_gossip_port_bound_by_worker(address: SocketAddr) -> bool {
     std::net::UdpSocket::bind(address).is_ok() && socket::is_worker_running(address.port())
 }
 
@@ -260,7 +266,11 @@ async fn connect_to_worker(port: u16) -> io::Result<(UnixStream, Option<StdTcpLi
     )?;
     let mut listener = None;
     loop {
-        let (byte, descriptor) = timeout(WORKER_RESPONSE_TIMEOUT, receive(&worker)).await??;
+        let (byte, descriptor) = timeout(
+            WORKER_RESPONSE_TIMEOUT,
+            receive_byte_and_descriptor(&worker),
+        )
+        .await??;
         if byte == GossipPortMessage::NoListener as u8 {
             return Ok((worker, listener));
         }
@@ -275,7 +285,10 @@ pub(super) async fn receive_tunnels_and_keys(
     acceptor: TunnelAcceptor,
     set_keys: impl Fn(Vec<TunnelKey>),
 ) {
-    let mut retries = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
+    let mut retries = Backoff::new(
+        WORKER_SOCKET_RETRY_BACKOFF_MIN,
+        WORKER_SOCKET_RETRY_BACKOFF_MAX,
+    );
     // Retry, as the previous worker holds the socket for a moment after the handover.
     let agent_listener = loop {
         match socket::listen(&tunnel_socket_name(port)).and_then(socket::into_tokio_listener) {
@@ -314,7 +327,7 @@ async fn serve_agent_connection(
     *listener = None;
     send(agent, GossipPortMessage::NoListener, None).await?;
     loop {
-        match receive(agent).await? {
+        match receive_byte_and_descriptor(agent).await? {
             (byte, Some(tunnel)) if byte == GossipPortMessage::Tunnel as u8 => {
                 // `accept` may wait, which applies backpressure: further tunnels queue up in the
                 // Unix socket, and in the agent once that socket is full.
@@ -355,7 +368,7 @@ async fn accept_tunnels_without_agent(
         loop {
             match own.accept().await {
                 Ok((tunnel, _)) => acceptor.accept(tunnel).await,
-                Err(_) => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
+                Err(_) => tokio::time::sleep(WORKER_SOCKET_RETRY_BACKOFF_MIN).await,
             }
         }
     };
@@ -378,7 +391,7 @@ async fn send(
 }
 
 /// Receives one message byte and its descriptor, if any. Cancel safe.
-async fn receive(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+async fn receive_byte_and_descriptor(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
     let receiving = from.async_io(Interest::READABLE, || {
         let mut byte = [0];
         let (_, descriptors) = receive_descriptors(from.as_fd(), &mut byte)?;

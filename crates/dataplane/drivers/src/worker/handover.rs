@@ -37,7 +37,7 @@ const LEGACY_WORKER_STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// State that a new worker takes over.
 #[derive(Debug)]
-pub(super) struct InheritedState {
+pub(super) struct ReceivedWorkerHandover {
     pub(super) control: OwnedFd,
     pub(super) state: HandoverState,
     pub(super) listeners: ListeningSockets,
@@ -56,7 +56,9 @@ struct HandoverResponse {
 ///
 /// # Errors
 /// If the worker does not respond, or not as expected.
-pub(super) fn request_handover_state(mut stream: &UnixStream) -> io::Result<InheritedState> {
+pub(super) fn request_handover_state(
+    mut stream: &UnixStream,
+) -> io::Result<ReceivedWorkerHandover> {
     stream.set_nonblocking(false)?;
     stream.write_all(&encode_frame(&ToWorker::HandOver)?)?;
     let state = loop {
@@ -88,7 +90,7 @@ pub(super) fn request_handover_state(mut stream: &UnixStream) -> io::Result<Inhe
     let udp = udp.zip(sockets.by_ref().map(Into::into)).collect();
     let redirected_udp = state.redirected_udp_ports.iter().copied();
     let redirected_udp = redirected_udp.zip(sockets.map(Into::into)).collect();
-    Ok(InheritedState {
+    Ok(ReceivedWorkerHandover {
         control,
         listeners: ListeningSockets {
             tcp,
@@ -132,14 +134,14 @@ pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
 
 /// Returns whether a request routed by `inherited` could reach an instance that is no longer in
 /// `current`.
-pub(super) fn are_inherited_routes_outdated(inherited: &Routes, current: &Routes) -> bool {
+pub(super) fn has_inherited_route_lost_instance(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| {
         has_route_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref))
     }) || !inherited
         .retained_instances
         .is_subset(&current.retained_instances)
-        || has_data_home_moved(inherited, current)
+        || has_stateful_service_changed_home(inherited, current)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
             service
@@ -151,7 +153,7 @@ pub(super) fn are_inherited_routes_outdated(inherited: &Routes, current: &Routes
 
 /// Returns whether a stateful service's home (the host that holds its data) has changed, so that a
 /// connection routed by `inherited` could reach an outdated copy of the data.
-pub(super) fn has_data_home_moved(inherited: &Routes, current: &Routes) -> bool {
+pub(super) fn has_stateful_service_changed_home(inherited: &Routes, current: &Routes) -> bool {
     !inherited.homes.is_subset(&current.homes)
 }
 
@@ -177,7 +179,7 @@ pub(super) fn wait_until_routes_outdated(mut stream: &UnixStream) -> bool {
 
 /// Tells the previous worker that a stateful service's data has moved to another host. Call it
 /// after [`report_routes_outdated`].
-pub(super) fn report_data_home_moved(mut stream: &UnixStream) {
+pub(super) fn report_service_home_moved(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited, or be of an earlier release that has
     // stopped reading.
     let _ = stream.write_all(&[2]);
@@ -185,7 +187,7 @@ pub(super) fn report_data_home_moved(mut stream: &UnixStream) {
 
 /// Blocks until the new worker reports that a stateful service's data has moved to another host.
 /// Also returns if the new worker exits, since no report can arrive after that.
-pub(super) fn wait_until_data_home_moves(mut stream: &UnixStream) {
+pub(super) fn wait_for_service_home_move_report(mut stream: &UnixStream) {
     let _ = stream.read_exact(&mut [0]);
 }
 
@@ -242,7 +244,7 @@ mod tests {
     }
 
     /// Takes over from a proxy that sends these messages and sockets.
-    fn take_over(messages: &[Value], listeners: &ListeningSockets) -> InheritedState {
+    fn take_over(messages: &[Value], listeners: &ListeningSockets) -> ReceivedWorkerHandover {
         let (old, new) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| hand_over(&old, messages, listeners));

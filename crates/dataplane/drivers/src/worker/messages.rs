@@ -24,7 +24,8 @@ use proxy::{
     calls::CallCountsSample,
 };
 use routes::{
-    PortKey, PortMap, PortPlacement, ProjectRoutesByService, Route, Routes, ScrapeTargets, Tunnels,
+    PortKey, PortMap, PortProxyPlacement, ProjectRoutesByService, Route, Routes, ScrapeTargets,
+    TunnelProxyConfig,
 };
 
 /// Maximum length of a frame, in bytes. It is enough for routes for all 65,535 ports with a dozen
@@ -35,7 +36,7 @@ pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToWorker {
     /// Apply this update to the routes.
-    Routes(Box<RoutesChange>),
+    Routes(Box<RoutesDiff>),
     /// Close all listeners, finish open requests and exit.
     Stop,
     /// Send the listening sockets to the sender of this message.
@@ -56,7 +57,7 @@ pub(super) enum FromWorker {
     /// Identifies the worker. It is the first message on each connection.
     Hello(WorkerHello),
     /// The changes to the proxy's status since the last such message.
-    Status(StatusChange),
+    Status(ProxyStatusDiff),
     /// One log line, with its line end.
     Log(String),
     /// The old worker's state for its successor. After this message it sends its control socket and
@@ -79,7 +80,7 @@ pub(super) struct WorkerHello {
 }
 
 /// [`Routes::vacant`] as a list, since JSON keys must be strings.
-type PortsWithoutRoute = Vec<(PortKey, PortPlacement)>;
+type PortsWithoutRoute = Vec<(PortKey, PortProxyPlacement)>;
 
 fn list_ports_without_route(routes: &Routes) -> PortsWithoutRoute {
     Vec::from_iter(BTreeMap::clone(&routes.vacant))
@@ -104,7 +105,7 @@ pub(super) struct HandoverState {
     /// The private TCP and UDP routes, including their tunnel information. For the sake of older
     /// workers, `routes` and `udp_routes` hold copies of these routes without that information.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
-    pub(super) tunnels: Arc<Tunnels>,
+    pub(super) tunnels: Arc<TunnelProxyConfig>,
     pub(super) named: Arc<ProjectRoutesByService>,
     pub(super) scrapes: Arc<ScrapeTargets>,
     pub(super) lasting: Arc<BTreeSet<u64>>,
@@ -117,7 +118,7 @@ impl HandoverState {
             // Skip the ports that HAProxy or Envoy serves. Their remaining connections stay with
             // this worker.
             let wanted = routes.iter().filter(|(_, route)| {
-                route.placement != PortPlacement::External && is_wanted(route)
+                route.placement != PortProxyPlacement::External && is_wanted(route)
             });
             wanted.map(|(port, route)| (*port, route.clone())).collect()
         };
@@ -158,7 +159,7 @@ impl HandoverState {
 /// An incremental route update for the worker. `set` and `remove` apply to the TCP routes.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct RoutesChange {
+pub(super) struct RoutesDiff {
     /// Whether this update is complete, so that it replaces all existing routes.
     pub(super) all: bool,
     pub(super) set: BTreeMap<u16, Arc<Route>>,
@@ -167,7 +168,7 @@ pub(super) struct RoutesChange {
     pub(super) host: Option<IpAddr>,
     pub(super) number: u64,
     /// The new tunnel settings; `None` if unchanged.
-    pub(super) tunnels: Option<Arc<Tunnels>>,
+    pub(super) tunnels: Option<Arc<TunnelProxyConfig>>,
     /// The new list of ports that have no healthy instance; `None` if the list is unchanged.
     pub(super) vacant: Option<PortsWithoutRoute>,
     /// Services of Compose projects that are new or have changed. The field `unnamed` lists the
@@ -190,7 +191,7 @@ pub(super) struct RoutesChange {
 /// An incremental status update from the worker. `set` and `remove` apply to the TCP ports.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct StatusChange {
+pub(super) struct ProxyStatusDiff {
     pub(super) set: BTreeMap<u16, Arc<PortStatus>>,
     pub(super) remove: BTreeSet<u16>,
     pub(super) udp: PortMapDiff<PortStatus>,
@@ -198,7 +199,7 @@ pub(super) struct StatusChange {
     pub(super) plane: BuiltinProxyStatus,
 }
 
-impl RoutesChange {
+impl RoutesDiff {
     /// Returns the difference from `old` to `new`; all routes if `old` is unknown.
     pub(super) fn between(old: Option<&Routes>, new: &Routes) -> Self {
         let empty = Routes::default();
@@ -287,7 +288,7 @@ impl RoutesChange {
     }
 }
 
-impl StatusChange {
+impl ProxyStatusDiff {
     pub(super) fn between(old: &BuiltinProxyStatus, new: &BuiltinProxyStatus) -> Self {
         let PortMapDiff { set, remove } = PortMapDiff::between(&old.ports, &new.ports);
         Self {
@@ -436,7 +437,7 @@ mod tests {
             id: "id".to_owned(),
             address: SocketAddr::from(([10, 0, 0, host], port)),
             weight: 100 + host,
-            residence: (host == 1).then_some(catalog::AddressOwnership::Unknown),
+            residence: (host == 1).then_some(catalog::ContainerIpOwnershipEvidence::Unknown),
             tunnel: (host == 2).then_some(routes::TunneledPort {
                 address: ([172, 17, 0, 2], port).into(),
                 tag: u64::MAX,
@@ -445,7 +446,7 @@ mod tests {
         let route = proptest::collection::vec(endpoint, 1..4).prop_map(|endpoints| Route {
             service: "web".to_owned(),
             mode: catalog::ProxyMode::Ws,
-            placement: PortPlacement::builtin_proxy(routes::InterceptionMode::Direct),
+            placement: PortProxyPlacement::builtin_proxy(routes::InterceptionMode::Direct),
             is_private: endpoints.iter().any(|endpoint| endpoint.tunnel.is_some()),
             endpoints,
             ..Route::default()
@@ -459,12 +460,12 @@ mod tests {
             host,
             vacant: Arc::new(
                 host.iter()
-                    .map(|_| ((catalog::Protocol::Udp, 9), PortPlacement::default()))
+                    .map(|_| ((catalog::Protocol::Udp, 9), PortProxyPlacement::default()))
                     .collect(),
             ),
-            tunnels: Arc::new(Tunnels {
+            tunnels: Arc::new(TunnelProxyConfig {
                 is_expected: host.is_some(),
-                ..Tunnels::default()
+                ..TunnelProxyConfig::default()
             }),
             scrapes: Arc::new(
                 host.iter()
@@ -490,9 +491,9 @@ mod tests {
     proptest! {
         #[test]
         fn applying_a_difference_yields_the_new_routes(old in routes(), new in routes()) {
-            let change = RoutesChange::between(Some(&old), &new);
+            let change = RoutesDiff::between(Some(&old), &new);
             prop_assert!(change.set.iter().all(|(port, route)| old.by_port.get(port) != Some(route)));
-            for change in [change, RoutesChange::between(None, &new)] {
+            for change in [change, RoutesDiff::between(None, &new)] {
                 let mut routes = old.clone();
                 round_trip(&change).apply(&mut routes);
                 prop_assert_eq!(&routes, &new);

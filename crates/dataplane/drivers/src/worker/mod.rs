@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     driver::{WorkerPlane, find_or_stop_previous_worker},
-    gossip_port::{SharedGossipPort, is_held_by_worker},
+    gossip_port::{WorkerGossipPortSharing, is_gossip_port_bound_by_worker},
     logs::LogQueue,
     serve::run,
 };
@@ -56,7 +56,7 @@ const TOKIO_THREADS_ENV_VAR: &str = "TOKIO_WORKER_THREADS";
 
 /// Settings of a worker, fixed at its start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct WorkerSettings {
     /// Bind address of all listeners.
     pub bind: IpAddr,
     /// Gossip port of the agent, which identifies the agent in its network namespace.
@@ -89,8 +89,8 @@ pub struct Settings {
     pub options: BuiltinProxyOptions,
 }
 
-impl Settings {
-    fn level(&self) -> tracing::Level {
+impl WorkerSettings {
+    fn parsed_log_level(&self) -> tracing::Level {
         self.log_level.parse().unwrap_or(tracing::Level::INFO)
     }
 }

@@ -8,13 +8,13 @@ use serde_json::Value;
 use sys::release_fixtures;
 
 use super::{
-    Settings,
+    WorkerSettings,
     driver::worker_hello,
     messages::{FromWorker, ToWorker},
 };
 
 /// The recorded worker protocol messages of one released version.
-pub(super) struct RecordedRelease {
+pub(super) struct ReleaseProtocolFixture {
     pub(super) name: String,
     /// Messages that this release's worker sent to the next agent. The last one hands over the
     /// ports.
@@ -27,19 +27,19 @@ pub(super) struct RecordedRelease {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum FixtureLine {
+enum RecordedProtocolLine {
     FromProxy(Value),
     Sockets(usize),
     ToProxy(Value),
 }
 
-pub(super) fn recorded_releases() -> Vec<RecordedRelease> {
+pub(super) fn recorded_releases() -> Vec<ReleaseProtocolFixture> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/vectors/worker");
     let files = std::fs::read_dir(directory).unwrap();
     let files = files.map(|file| file.unwrap().path());
     let files = files.filter(|path| path.extension().is_some_and(|kind| kind == "jsonl"));
     let versions = files.map(|path| {
-        let mut version = RecordedRelease {
+        let mut version = ReleaseProtocolFixture {
             name: path.file_stem().unwrap().to_string_lossy().into_owned(),
             from_proxy: Vec::new(),
             sockets: 0,
@@ -47,9 +47,9 @@ pub(super) fn recorded_releases() -> Vec<RecordedRelease> {
         };
         for line in std::fs::read_to_string(&path).unwrap().lines() {
             match sys::json::decode(line).unwrap() {
-                FixtureLine::FromProxy(message) => version.from_proxy.push(message),
-                FixtureLine::Sockets(count) => version.sockets = count,
-                FixtureLine::ToProxy(message) => version.to_proxy.push(message),
+                RecordedProtocolLine::FromProxy(message) => version.from_proxy.push(message),
+                RecordedProtocolLine::Sockets(count) => version.sockets = count,
+                RecordedProtocolLine::ToProxy(message) => version.to_proxy.push(message),
             }
         }
         version
@@ -63,7 +63,7 @@ fn has_same_json_type(recorded: &Value, ours: &Value) -> bool {
 
 #[test]
 fn messages_keep_every_field_that_released_versions_require() {
-    let settings = Settings {
+    let settings = WorkerSettings {
         bind: [192, 168, 168, 168].into(),
         gossip_port: 7946,
         log_level: "INFO".to_owned(),
@@ -98,9 +98,9 @@ fn messages_keep_every_field_that_released_versions_require() {
 /// they cover projects, tunnels and sticky routes.
 #[test]
 fn recorded_cluster_messages_round_trip() {
-    release_fixtures::assert_messages_round_trip::<FromWorker>(release_fixtures::fixture_lines(
-        "proxy.jsonl",
-    ));
+    release_fixtures::assert_messages_round_trip::<FromWorker>(
+        release_fixtures::distinct_lines_across_releases("proxy.jsonl"),
+    );
 }
 
 #[test]

@@ -29,11 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
 use super::{
-    Settings, TOKIO_THREADS_ENV_VAR,
+    TOKIO_THREADS_ENV_VAR, WorkerSettings,
     driver::worker_hello,
     exclusions, gossip_port, handover,
     logs::LogQueue,
-    messages::{FromWorker, HandoverState, StatusChange, ToWorker, WorkerHello, read, write},
+    messages::{FromWorker, HandoverState, ProxyStatusDiff, ToWorker, WorkerHello, read, write},
     socket,
 };
 use crate::kernel;
@@ -43,9 +43,9 @@ use proxy::{
         TunnelAcceptor,
     },
     calls::CallCountsSample,
-    plane::PlaneRunner,
+    plane::DataPlaneRunner,
 };
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::log::repeated_failure::FailureStreak;
 
 /// After a panic of the data plane, how long the worker waits before exiting, so that the agent
@@ -61,7 +61,7 @@ const EXIT_DELAY_AFTER_PANIC: Duration = Duration::from_millis(100);
 /// # Errors
 /// If the worker cannot start.
 pub fn run(
-    settings: &Settings,
+    settings: &WorkerSettings,
     takes_over: bool,
     start_logging: fn(Level, LogFormat, LogQueue),
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
@@ -91,7 +91,11 @@ pub fn run(
         )
     };
     let logs = LogQueue::default();
-    start_logging(settings.level(), settings.log_format, logs.clone());
+    start_logging(
+        settings.parsed_log_level(),
+        settings.log_format,
+        logs.clone(),
+    );
     let serve = async || {
         let worker = Worker::start(settings, state, inherited, logs);
         let informer = previous
@@ -135,7 +139,7 @@ fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
 }
 
 struct Worker {
-    session: AgentSession,
+    session: AgentControlSession,
     /// Cancelling this token stops the data plane. For a handover, the data plane then returns its
     /// listeners through `listeners_rx`. It does not return them if the worker is shutting down.
     end: CancellationToken,
@@ -153,11 +157,11 @@ struct Worker {
 
 /// The state with which the worker serves one agent's control connection.
 #[derive(Clone)]
-struct AgentSession {
+struct AgentControlSession {
     hello: WorkerHello,
     gossip_port: u16,
     logs: LogQueue,
-    views_tx: watch::Sender<Arc<RoutingView>>,
+    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     meters: CallMeterRegistry,
     /// Stops the worker.
@@ -166,12 +170,14 @@ struct AgentSession {
 
 impl Worker {
     fn start(
-        settings: &Settings,
+        settings: &WorkerSettings,
         state: HandoverState,
         mut inherited: ListeningSockets,
         logs: LogQueue,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes(state.into_routes()));
+        let (views_tx, views_rx) = watch::channel(CatalogWithRoutes::from_routes_without_catalog(
+            state.into_routes(),
+        ));
         let (successor_tx, listeners_rx) = oneshot::channel();
         let stop = CancellationToken::new();
         // Close the inherited sockets that are not bound to the current bind address.
@@ -198,7 +204,7 @@ impl Worker {
             stop: stop.clone(),
         };
         let plane = BuiltinPlane::new(&settings.options, settings.bind, Some(handover));
-        let mut planes = PlaneRunner::new(views_rx, stop.child_token());
+        let mut planes = DataPlaneRunner::new(views_rx, stop.child_token());
         planes.leaving = stop.clone();
         planes.reports_problems = false;
         let keys_tx = views_tx.clone();
@@ -220,7 +226,7 @@ impl Worker {
         );
         sys::task::spawn(enforcing);
         Self {
-            session: AgentSession {
+            session: AgentControlSession {
                 hello: worker_hello(settings),
                 gossip_port: settings.gossip_port,
                 logs,
@@ -230,7 +236,7 @@ impl Worker {
                 stop,
             },
             acceptor: plane.tunnel_acceptor(),
-            plane: sys::task::spawn(planes.drive(plane)),
+            plane: sys::task::spawn(planes.start_control_loop(plane)),
             end: planes.shutdown,
             listeners_rx,
             successor_serving: relieved,
@@ -253,15 +259,17 @@ impl Worker {
             // The data plane publishes its first status once it has applied the inherited routes.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
             handover::report_serving_all_ports(&previous);
-            let outdated = views_rx
-                .wait_for(|view| handover::are_inherited_routes_outdated(&inherited, &view.routes));
+            let outdated = views_rx.wait_for(|view| {
+                handover::has_inherited_route_lost_instance(&inherited, &view.routes)
+            });
             drop(end.run_until_cancelled(outdated).await);
             handover::report_routes_outdated(&previous);
             if inherited.homes.is_empty() {
                 return;
             }
-            let has_moved =
-                |view: &Arc<RoutingView>| handover::has_data_home_moved(&inherited, &view.routes);
+            let has_moved = |view: &Arc<CatalogWithRoutes>| {
+                handover::has_stateful_service_changed_home(&inherited, &view.routes)
+            };
             tokio::select! {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
                 // This worker has itself been replaced, and its successor has reported that a
@@ -269,7 +277,7 @@ impl Worker {
                 () = home_moved.cancelled() => {}
                 _ = handover::wait_for_previous_worker_exit(&previous) => return,
             }
-            handover::report_data_home_moved(&previous);
+            handover::report_service_home_moved(&previous);
         }
     }
 
@@ -328,7 +336,7 @@ impl Worker {
             if handover::wait_until_routes_outdated(&stream) {
                 self.outdated.cancel();
             }
-            handover::wait_until_data_home_moves(&stream);
+            handover::wait_for_service_home_move_report(&stream);
             self.home_moved.cancel();
         });
         Ok(self.plane.await?)
@@ -355,7 +363,7 @@ fn stop_on_signals(shutdown: CancellationToken) -> io::Result<impl Future<Output
     })
 }
 
-impl AgentSession {
+impl AgentControlSession {
     /// Serves an agent until it disconnects. Returns the stream if a new worker requests the
     /// handover on it.
     async fn serve(self, stream: UnixStream) -> Option<UnixStream> {
@@ -408,7 +416,7 @@ impl AgentSession {
                     });
                 }
                 Ok(ToWorker::Stop) => {
-                    kernel::detach(self.gossip_port);
+                    kernel::detach_bpf_programs_or_log(self.gossip_port);
                     self.stop.cancel();
                 }
                 Ok(ToWorker::TakeCalls { has_host_network }) => {
@@ -417,10 +425,12 @@ impl AgentSession {
                     }
                 }
                 Ok(ToWorker::KeepPrograms) => keeps_programs = true,
-                Ok(ToWorker::DetachPrograms) => kernel::detach(self.gossip_port),
+                Ok(ToWorker::DetachPrograms) => {
+                    kernel::detach_bpf_programs_or_log(self.gossip_port);
+                }
                 Ok(ToWorker::HandOver) => {
                     if !keeps_programs {
-                        kernel::detach(self.gossip_port);
+                        kernel::detach_bpf_programs_or_log(self.gossip_port);
                     }
                     return true;
                 }
@@ -452,7 +462,7 @@ impl AgentSession {
                 Some(calls) = calls_rx.recv() => FromWorker::Calls(calls),
                 Ok(()) = status_rx.changed() => {
                     let newest = status_rx.borrow_and_update().clone();
-                    let change = StatusChange::between(&last_sent, &newest);
+                    let change = ProxyStatusDiff::between(&last_sent, &newest);
                     last_sent = newest;
                     FromWorker::Status(change)
                 }

@@ -73,8 +73,8 @@ impl KernelError {
             "kernel (BPF) load balancing is unavailable; using the built-in proxy",
         );
         problem
-            .because(self)
-            .fix(self.remedy())
+            .with_cause(self)
+            .with_remedy(self.remedy())
             .with_command(match self {
                 Self::NoControlGroups => "sudo mount -t cgroup2 none /sys/fs/cgroup/unified",
                 Self::NoBpfFileSystem(_) => "sudo mount -t bpf bpf /sys/fs/bpf",

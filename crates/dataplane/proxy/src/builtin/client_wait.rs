@@ -46,7 +46,7 @@ const UNRESPONSIVE_HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Whether a client that has reached no instance can expect one by waiting. Set only for the ports
 /// of stand-ins (containers that represent a project's service on this host).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum InstanceAvailability {
+pub(super) enum ExpectedInstanceAvailability {
     /// No instance is expected, so the client fails immediately.
     #[default]
     None,
@@ -79,7 +79,7 @@ pub(super) enum RetryDecision {
 
 /// Tracks how long one connection or request has waited for a host or an instance.
 #[derive(Debug)]
-pub(super) struct ClientWaitTracker {
+pub(super) struct InstanceWaitTracker {
     /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
     /// Whether [`UNRESPONSIVE_HOST_WAIT_MAX`] starts over after the client has waited for a new
@@ -88,7 +88,7 @@ pub(super) struct ClientWaitTracker {
     has_waited_for_instance: bool,
 }
 
-impl ClientWaitTracker {
+impl InstanceWaitTracker {
     pub(super) fn for_request() -> Self {
         Self {
             host_wait_start: None,
@@ -141,7 +141,7 @@ impl ClientWaitTracker {
         }
         let outage_start = upstream
             .reachability
-            .record_outage(upstream.last_sign_of_life(), now);
+            .record_unanswered_connect(upstream.last_sign_of_life(), now);
         let wait_start = *self.host_wait_start.get_or_insert(now);
         // Measure the limit from the start of the outage if that is earlier than this client's
         // wait. During a long outage, new clients then fail at once instead of each waiting in
@@ -156,10 +156,10 @@ impl ClientWaitTracker {
 
 impl RetryDecision {
     /// Performs the wait that this decision calls for, watching the port's
-    /// [`InstanceAvailability`]. Returns whether the client should start its attempts over.
+    /// [`ExpectedInstanceAvailability`]. Returns whether the client should start its attempts over.
     pub(super) async fn wait_until_retry_is_due(
         self,
-        availability_tx: &watch::Sender<InstanceAvailability>,
+        availability_tx: &watch::Sender<ExpectedInstanceAvailability>,
     ) -> bool {
         match self {
             Self::RetryAfterDelay => {
@@ -169,17 +169,17 @@ impl RetryDecision {
             Self::WaitForInstance => {
                 wait_for_availability_change(
                     availability_tx,
-                    InstanceAvailability::Routed,
+                    ExpectedInstanceAvailability::Routed,
                     ROUTE_UPDATE_WAIT_AFTER_REFUSAL,
                 )
                 .await;
                 wait_for_availability_change(
                     availability_tx,
-                    InstanceAvailability::Expected,
+                    ExpectedInstanceAvailability::Expected,
                     NEW_INSTANCE_WAIT_MAX,
                 )
                 .await;
-                *availability_tx.borrow() == InstanceAvailability::Routed
+                *availability_tx.borrow() == ExpectedInstanceAvailability::Routed
             }
             Self::GiveUp => false,
         }
@@ -187,8 +187,8 @@ impl RetryDecision {
 }
 
 async fn wait_for_availability_change(
-    availability_tx: &watch::Sender<InstanceAvailability>,
-    current: InstanceAvailability,
+    availability_tx: &watch::Sender<ExpectedInstanceAvailability>,
+    current: ExpectedInstanceAvailability,
     limit: Duration,
 ) {
     let mut availability_rx = availability_tx.subscribe();
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn client_waits_only_for_a_host_without_a_substitute() {
         for (count, expected) in [(1, RetryAfterDelay), (2, GiveUp)] {
-            let (selected, mut wait) = (one_of(count), ClientWaitTracker::for_request());
+            let (selected, mut wait) = (one_of(count), InstanceWaitTracker::for_request());
             assert_eq!(
                 wait.decide_retry(UnresponsiveHost(&selected), Instant::now()),
                 expected
@@ -232,7 +232,7 @@ mod tests {
         let (selected, start) = (one_of(1), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         let decide = |second| {
-            ClientWaitTracker::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
+            InstanceWaitTracker::for_request().decide_retry(UnresponsiveHost(&selected), at(second))
         };
         assert_eq!(
             [1, 20, 21, 70].map(decide),
@@ -247,7 +247,7 @@ mod tests {
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
         let (mut wait, end) = (
-            ClientWaitTracker::for_request(),
+            InstanceWaitTracker::for_request(),
             start + UNRESPONSIVE_HOST_WAIT_MAX,
         );
         assert_eq!(
@@ -261,8 +261,8 @@ mod tests {
     #[test]
     fn client_waits_for_an_instance_once() {
         for mut wait in [
-            ClientWaitTracker::for_connection(),
-            ClientWaitTracker::for_request(),
+            InstanceWaitTracker::for_connection(),
+            InstanceWaitTracker::for_request(),
         ] {
             assert_eq!(
                 wait.decide_retry(NoEndpoint, Instant::now()),
@@ -275,8 +275,8 @@ mod tests {
     #[test]
     fn only_a_connection_waits_anew_for_the_host_of_the_next_instance() {
         for (mut wait, expected) in [
-            (ClientWaitTracker::for_connection(), RetryAfterDelay),
-            (ClientWaitTracker::for_request(), GiveUp),
+            (InstanceWaitTracker::for_connection(), RetryAfterDelay),
+            (InstanceWaitTracker::for_request(), GiveUp),
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
             let end = start + UNRESPONSIVE_HOST_WAIT_MAX;
@@ -291,7 +291,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_follows_the_outlook_within_its_limits() {
-        use InstanceAvailability::{Expected, None, Routed};
+        use ExpectedInstanceAvailability::{Expected, None, Routed};
         // The outlook at the start, after 0.5 s and after 5 s; whether the client retries, and
         // after how many milliseconds.
         for (decision, outlooks, expected) in [

@@ -25,7 +25,7 @@ use crate::lock;
 /// How long an HTTP request in flight may continue after its instance has changed its address. New
 /// requests already go to the new address. Without this delay, requests would fail when a DNS name
 /// with rotating addresses first returns another one.
-const OLD_ADDRESS_REQUEST_GRACE: Duration = Duration::from_secs(15);
+const REQUEST_GRACE_AFTER_ADDRESS_CHANGE: Duration = Duration::from_secs(15);
 
 /// The signals that close open connections to a failed instance, to an instance's former address,
 /// or to a host that no longer has the service's data.
@@ -40,12 +40,12 @@ pub(super) struct ConnectionCloseSignals {
 
 /// Future that completes when a connection has to close. It never completes for a service that has
 /// neither `OnUnhealthy=close` nor a data home.
-pub(super) struct CloseSignal<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>);
+pub(super) struct ConnectionCloseFuture<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>);
 
 impl ConnectionCloseSignals {
     /// Creates close signals for new instances and data homes. Must be called before the first
     /// connection to them.
-    pub(super) fn create_missing_signals(&self, routes: &Routes) {
+    pub(super) fn create_missing_close_signals(&self, routes: &Routes) {
         let mut signals = lock(&self.signals);
         for token in routes.retained_instances.iter().chain(&*routes.homes) {
             signals.entry(*token).or_default();
@@ -54,7 +54,7 @@ impl ConnectionCloseSignals {
 
     /// Closes the connections that these routes no longer allow. The routes must already be
     /// applied, so that reconnecting clients reach another instance.
-    pub(super) fn close_outdated_connections(&self, routes: &Routes) {
+    pub(super) fn close_connections_routes_disallow(&self, routes: &Routes) {
         self.former_tx.send_if_modified(|former| {
             std::mem::replace(former, routes.former_addresses.clone()) != *former
         });
@@ -66,7 +66,7 @@ impl ConnectionCloseSignals {
         }
         // Keep the connections of an instance that is still in the routes. Such an instance has not
         // failed: its signal was removed only because it no longer has the `OnUnhealthy` label.
-        let routed = routes.routed_instance_tokens();
+        let routed = routes.routed_instance_hashes();
         for (_, signal) in ended.iter().filter(|(token, _)| !routed.contains(token)) {
             signal.cancel();
         }
@@ -75,7 +75,7 @@ impl ConnectionCloseSignals {
     /// Closes all tracked connections, except those to the home hosts in `homes`. A replaced proxy
     /// worker calls this, because it gets no further route updates.
     pub(super) fn close_all_except_to_homes(&self, homes: Arc<BTreeSet<u64>>) {
-        self.close_outdated_connections(&Routes {
+        self.close_connections_routes_disallow(&Routes {
             homes,
             ..Routes::default()
         });
@@ -93,8 +93,8 @@ impl ConnectionCloseSignals {
     pub(super) fn abort_signal_for_request<'a>(
         &'a self,
         upstream: &'a Upstream,
-    ) -> CloseSignal<'a> {
-        self.close_signal_with_grace_period(upstream, OLD_ADDRESS_REQUEST_GRACE)
+    ) -> ConnectionCloseFuture<'a> {
+        self.close_signal_with_grace_period(upstream, REQUEST_GRACE_AFTER_ADDRESS_CHANGE)
     }
 
     /// Returns the close signal for `upstream`. `grace` is the time for which a former address may
@@ -103,12 +103,12 @@ impl ConnectionCloseSignals {
         &'a self,
         upstream: &'a Upstream,
         grace: Duration,
-    ) -> CloseSignal<'a> {
-        let Some(token) = upstream.close_signal_key() else {
-            return CloseSignal(None);
+    ) -> ConnectionCloseFuture<'a> {
+        let Some(token) = upstream.connection_close_signal_key() else {
+            return ConnectionCloseFuture(None);
         };
         let signal = lock(&self.signals).get(&token).cloned();
-        CloseSignal(Some(Box::pin(async move {
+        ConnectionCloseFuture(Some(Box::pin(async move {
             // If there is no signal, the instance has failed since it was selected: close at once.
             if let Some(signal) = signal {
                 signal
@@ -133,7 +133,7 @@ impl ConnectionCloseSignals {
     }
 }
 
-impl Future for CloseSignal<'_> {
+impl Future for ConnectionCloseFuture<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

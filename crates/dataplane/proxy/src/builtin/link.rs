@@ -27,20 +27,20 @@ pub(super) enum ProxyStream {
 
 /// Borrowed connection. One task may read and write at the same time.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Socket<'a> {
+pub(super) enum BorrowedProxyStream<'a> {
     Tcp(&'a TcpStream),
     Tunnel(&'a TlsChannel),
 }
 
 impl ProxyStream {
-    pub(super) fn socket(&self) -> Socket<'_> {
+    pub(super) fn socket(&self) -> BorrowedProxyStream<'_> {
         match self {
-            Self::Tcp(stream) => Socket::Tcp(stream),
-            Self::Tunnel(stream) => Socket::Tunnel(stream.channel()),
+            Self::Tcp(stream) => BorrowedProxyStream::Tcp(stream),
+            Self::Tunnel(stream) => BorrowedProxyStream::Tunnel(stream.channel()),
         }
     }
 
-    /// See [`Socket::tcp`].
+    /// See [`BorrowedProxyStream::tcp`].
     pub(super) fn tcp(&self) -> &TcpStream {
         self.socket().tcp()
     }
@@ -77,7 +77,7 @@ impl ProxyStream {
     }
 }
 
-impl<'a> Socket<'a> {
+impl<'a> BorrowedProxyStream<'a> {
     /// Returns the underlying TCP connection, for socket options and addresses.
     pub(super) fn tcp(self) -> &'a TcpStream {
         match self {

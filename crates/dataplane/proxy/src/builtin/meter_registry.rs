@@ -19,16 +19,16 @@ use futures_util::future::BoxFuture;
 
 use super::{
     metrics::{
-        call_meter::{CallMeter, MeteredInstance},
-        refusals::RefusedConnections,
+        call_meter::{CallMeter, InstanceWithCallMeter},
+        refusals::StandInRefusalCounter,
     },
     served_port::ServedPort,
     upstream::Upstream,
 };
 use crate::{
     calls::{
-        CallCountsSample, CallSource, CallUnit, CounterReadContext, InstanceCallCounts,
-        InstanceIdentifier, SourceCallCounts, UndetectableErrors,
+        CallCountUnit, CallCounterReadContext, CallCountsFromClient, CallCountsSample, CallSource,
+        InstanceCallCounts, InstanceIdentifier, UndetectableErrorKinds,
     },
     lock,
     plane::PlaneCounters,
@@ -36,7 +36,7 @@ use crate::{
 
 /// Maximum number of per-source meters. Calls from further sources are counted as calls from this
 /// host, in one extra meter per port.
-const SOURCE_METERS_MAX: usize = 4096;
+const PER_CLIENT_CALL_METERS_MAX: usize = 4096;
 /// If two connections from one IP address are at least this far apart, the second gets a new meter,
 /// since it may come from another container. Docker takes longer than this to reassign a
 /// container's address.
@@ -49,48 +49,48 @@ const RETIRED_CLOSED_METERS_MAX: usize = 8192;
 
 /// All call counters of one proxy, by source and by instance. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct CallMeterRegistry(Arc<MeterRegistryState>);
+pub struct CallMeterRegistry(Arc<CallMeterTables>);
 
 #[derive(Debug, Default)]
-struct MeterRegistryState {
-    sources: Mutex<SourceMeterTable>,
+struct CallMeterTables {
+    sources: Mutex<PerClientCallMeterTable>,
     /// Meters of the instances that have had a call. Each endpoint and each call in progress holds
     /// a reference to its meter.
     instances: Mutex<Vec<(InstanceIdentifier, Arc<CallMeter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
-    refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
+    refusals: Mutex<Vec<Weak<Mutex<StandInRefusalCounter>>>>,
     /// Whether any container uses the host network. Only then does the proxy look up the cgroup of
     /// a local client, which costs a system call per connection.
     has_host_network: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct SourceMeterTable {
+struct PerClientCallMeterTable {
     /// Meters in use, keyed by port and client. A port is identified by its memory address, which
     /// the entry's `Weak` keeps from being reused.
-    current: HashMap<(usize, CallSourceKey), SourceMeterEntry>,
+    current: HashMap<(usize, CallingClientKey), PerClientCallMeterEntry>,
     /// Meters that were replaced in `current` but still have open connections. The counts of
     /// replaced meters without open connections are in `ended`.
-    lingering: Vec<SourceMeterEntry>,
-    ended: Vec<SourceCallCounts>,
+    lingering: Vec<PerClientCallMeterEntry>,
+    ended: Vec<CallCountsFromClient>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum CallSourceKey {
+enum CallingClientKey {
     Host,
     Address(IpAddr),
     ControlGroup(u64),
 }
 
 #[derive(Debug)]
-struct SourceMeterEntry {
+struct PerClientCallMeterEntry {
     /// The source's counters. Each open connection holds a reference to them.
     meter: Arc<CallMeter>,
-    client: CallSourceKey,
+    client: CallingClientKey,
     port: Weak<ServedPort>,
     /// Name of the port's service, kept for use after the port is closed.
     service: String,
-    unit: CallUnit,
+    unit: CallCountUnit,
     /// Time of the last new connection.
     connected: SystemTime,
 }
@@ -105,16 +105,16 @@ impl CallMeterRegistry {
     ) -> Arc<CallMeter> {
         let ip = client.ip().to_canonical();
         let client = if ip != port.address.ip() && !ip.is_loopback() {
-            CallSourceKey::Address(ip)
+            CallingClientKey::Address(ip)
         } else if self.0.has_host_network.load(Relaxed) {
             let mut to = port.address;
             if to.ip().is_unspecified() {
                 to.set_ip(ip);
             }
             net::connections::socket_cgroup_id(protocol, client, to)
-                .map_or(CallSourceKey::Host, CallSourceKey::ControlGroup)
+                .map_or(CallingClientKey::Host, CallingClientKey::ControlGroup)
         } else {
-            CallSourceKey::Host
+            CallingClientKey::Host
         };
         lock(&self.0.sources).meter_for_connection(port, protocol, client, SystemTime::now())
     }
@@ -122,7 +122,7 @@ impl CallMeterRegistry {
     /// Returns the meter of the instance at an endpoint.
     pub(super) fn instance_meter(&self, upstream: &Upstream) -> Option<Arc<CallMeter>> {
         let mut holder = lock(&upstream.instance);
-        let MeteredInstance { name, meter } = holder.as_mut()?;
+        let InstanceWithCallMeter { name, meter } = holder.as_mut()?;
         let meter = meter.get_or_insert_with(|| {
             let meter = Arc::<CallMeter>::default();
             lock(&self.0.instances).push((name.clone(), meter.clone()));
@@ -136,8 +136,8 @@ impl CallMeterRegistry {
     #[cfg(target_os = "linux")]
     pub(super) fn register_refusal_counter(
         &self,
-        refusals: RefusedConnections,
-    ) -> Arc<Mutex<RefusedConnections>> {
+        refusals: StandInRefusalCounter,
+    ) -> Arc<Mutex<StandInRefusalCounter>> {
         let refusals = Arc::new(Mutex::new(refusals));
         let mut all = lock(&self.0.refusals);
         all.retain(|other| other.strong_count() > 0);
@@ -145,8 +145,8 @@ impl CallMeterRegistry {
         refusals
     }
 
-    /// Returns the calls since the last reading, and resets the meters. See [`CounterReadContext`]
-    /// for `has_host_network`.
+    /// Returns the calls since the last reading, and resets the meters. See
+    /// [`CallCounterReadContext`] for `has_host_network`.
     pub fn take_call_sample(&self, has_host_network: bool) -> CallCountsSample {
         self.0.has_host_network.store(has_host_network, Relaxed);
         let mut calls = lock(&self.0.sources).take_call_counts();
@@ -160,7 +160,7 @@ impl CallMeterRegistry {
         meters.retain(|(name, meter)| {
             let is_used = Arc::strong_count(meter) > 1;
             let calls = meter.take_call_counts();
-            if calls != SourceCallCounts::default() {
+            if calls != CallCountsFromClient::default() {
                 instances.push(InstanceCallCounts {
                     name: name.clone(),
                     total: calls.total,
@@ -180,37 +180,44 @@ impl CallMeterRegistry {
 impl PlaneCounters for CallMeterRegistry {
     fn take_call_counts<'a>(
         &'a self,
-        reading: CounterReadContext<'a>,
+        reading: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>> {
         Box::pin(async move { Ok(self.take_call_sample(reading.has_host_network)) })
     }
 }
 
-impl SourceMeterTable {
+impl PerClientCallMeterTable {
     fn meter_for_connection(
         &mut self,
         port: &Arc<ServedPort>,
         protocol: Protocol,
-        client: CallSourceKey,
+        client: CallingClientKey,
         now: SystemTime,
     ) -> Arc<CallMeter> {
         let mut key = (Arc::as_ptr(port).addr(), client);
         match self.current.get(&key) {
-            Some(entry) if entry.client_ip_may_be_reassigned(now) => self.retire_meter(key),
-            None if self.current.len() >= SOURCE_METERS_MAX => key.1 = CallSourceKey::Host,
+            Some(entry) if entry.client_ip_may_be_reassigned(now) => {
+                self.stop_reusing_client_meter(key);
+            }
+            None if self.current.len() >= PER_CLIENT_CALL_METERS_MAX => {
+                key.1 = CallingClientKey::Host;
+            }
             _ => {}
         }
-        let entry = self.current.entry(key).or_insert_with(|| SourceMeterEntry {
-            meter: Arc::default(),
-            client: key.1,
-            port: Arc::downgrade(port),
-            service: port.service_name(),
-            unit: match (protocol, port.mode()) {
-                (Protocol::Udp, _) | (_, ProxyMode::Tcp) => CallUnit::Connections,
-                _ => CallUnit::Requests,
-            },
-            connected: now,
-        });
+        let entry = self
+            .current
+            .entry(key)
+            .or_insert_with(|| PerClientCallMeterEntry {
+                meter: Arc::default(),
+                client: key.1,
+                port: Arc::downgrade(port),
+                service: port.service_name(),
+                unit: match (protocol, port.mode()) {
+                    (Protocol::Udp, _) | (_, ProxyMode::Tcp) => CallCountUnit::Connections,
+                    _ => CallCountUnit::Requests,
+                },
+                connected: now,
+            });
         entry.connected = now;
         entry.meter.clone()
     }
@@ -218,7 +225,7 @@ impl SourceMeterTable {
     /// Removes a source's meter from `current`, so that the source's next connection gets a new
     /// meter. The old meter keeps the time of its last connection. The agent uses that time to find
     /// the container that had the source address.
-    fn retire_meter(&mut self, key: (usize, CallSourceKey)) {
+    fn stop_reusing_client_meter(&mut self, key: (usize, CallingClientKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
         };
@@ -231,7 +238,7 @@ impl SourceMeterTable {
         }
     }
 
-    fn take_call_counts(&mut self) -> Vec<SourceCallCounts> {
+    fn take_call_counts(&mut self) -> Vec<CallCountsFromClient> {
         let mut all = std::mem::take(&mut self.ended);
         self.lingering
             .retain_mut(|entry| entry.drain_call_counts_into(&mut all));
@@ -241,26 +248,26 @@ impl SourceMeterTable {
     }
 }
 
-impl SourceMeterEntry {
+impl PerClientCallMeterEntry {
     fn open_connections(&self) -> u64 {
         Arc::strong_count(&self.meter) as u64 - 1
     }
 
     fn client_ip_may_be_reassigned(&self, now: SystemTime) -> bool {
         let gap = now.duration_since(self.connected).unwrap_or_default();
-        matches!(self.client, CallSourceKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
+        matches!(self.client, CallingClientKey::Address(_)) && gap >= IP_REASSIGNMENT_TIME_MIN
     }
 
     /// Moves this source's call counts to `all`. Returns whether the source still has open
     /// connections, which may add more calls.
-    fn drain_call_counts_into(&mut self, all: &mut Vec<SourceCallCounts>) -> bool {
+    fn drain_call_counts_into(&mut self, all: &mut Vec<CallCountsFromClient>) -> bool {
         let calls = self.take_call_counts();
         let is_open = calls.open > 0;
         all.push(calls);
         is_open
     }
 
-    fn take_call_counts(&mut self) -> SourceCallCounts {
+    fn take_call_counts(&mut self) -> CallCountsFromClient {
         // Read the number of open connections before the counters: a connection that closes in
         // between may still add to the counters.
         let open = self.open_connections();
@@ -268,18 +275,18 @@ impl SourceMeterEntry {
             self.service = port.service_name();
         }
         let connected = self.connected;
-        SourceCallCounts {
+        CallCountsFromClient {
             service: self.service.clone(),
             source: match self.client {
-                CallSourceKey::Host => CallSource::Host,
-                CallSourceKey::Address(ip) => CallSource::Address { ip, connected },
-                CallSourceKey::ControlGroup(id) => CallSource::ControlGroup(id),
+                CallingClientKey::Host => CallSource::Host,
+                CallingClientKey::Address(ip) => CallSource::Address { ip, connected },
+                CallingClientKey::ControlGroup(id) => CallSource::ControlGroup(id),
             },
             unit: self.unit,
             open,
             unseen: match self.unit {
-                CallUnit::Connections => UndetectableErrors::BUILTIN_IN_CONNECTION_ERRORS,
-                CallUnit::Requests => UndetectableErrors::NONE,
+                CallCountUnit::Connections => UndetectableErrorKinds::BUILTIN_IN_CONNECTION_ERRORS,
+                CallCountUnit::Requests => UndetectableErrorKinds::NONE,
             },
             ..self.meter.take_call_counts()
         }
@@ -302,7 +309,7 @@ mod tests {
         port.apply_route(&route("old", ProxyMode::default(), &[]));
         let meter = meters.meter_for_connection(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
-            let figures = |calls: SourceCallCounts| (calls.service, calls.total, calls.open);
+            let figures = |calls: CallCountsFromClient| (calls.service, calls.total, calls.open);
             Vec::from_iter(
                 meters
                     .take_call_sample(false)
@@ -332,20 +339,20 @@ mod tests {
                 .count_call();
         }
         let calls = meters.take_call_sample(false).calls;
-        assert_eq!(calls.len(), SOURCE_METERS_MAX + 1);
+        assert_eq!(calls.len(), PER_CLIENT_CALL_METERS_MAX + 1);
         assert_eq!(calls.iter().map(|calls| calls.total).sum::<u64>(), 10_000);
     }
 
     #[test]
     fn connections_of_one_address_keep_their_times_after_a_pause() {
         let port = Arc::new(ServedPort::new(([192, 168, 168, 168], 80).into()));
-        let (mut meters, ip) = (SourceMeterTable::default(), [172, 17, 0, 2].into());
+        let (mut meters, ip) = (PerClientCallMeterTable::default(), [172, 17, 0, 2].into());
         let at = |millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
         let mut call = |millis| {
             let meter = meters.meter_for_connection(
                 &port,
                 Protocol::Tcp,
-                CallSourceKey::Address(ip),
+                CallingClientKey::Address(ip),
                 at(millis),
             );
             meter.count_call();

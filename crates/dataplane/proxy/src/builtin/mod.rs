@@ -68,6 +68,6 @@ pub use self::{
     tunnel_server::TunnelAcceptor,
 };
 pub use crate::plane::status::builtin::{
-    BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, ListenError, ListenState,
-    PortStatus, RequestStatus, StandInStatus, StandInsStatus, TunnelStatus,
+    BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
+    ListenError, ListenState, PortStatus, StandInStatus, StandInsStatus, TunnelStatus,
 };

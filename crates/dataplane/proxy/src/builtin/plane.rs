@@ -1,5 +1,5 @@
-//! Implements [`Plane`] for the built-in proxy: applies routes, publishes the status, and hands the
-//! listening sockets over to the next proxy process.
+//! Implements [`DataPlane`] for the built-in proxy: applies routes, publishes the status, and hands
+//! the listening sockets over to the next proxy process.
 
 use std::{
     net::IpAddr,
@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::{PortKey, Routes, RoutingView};
+use routes::{CatalogWithRoutes, PortKey, Routes};
 use sys::{backoff::Backoff, process::descriptors};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     lock,
-    plane::{CheckSchedule, NextCheckTime, Plane, PlaneCounters, PlaneReport},
+    plane::{DataPlane, DriftRepairSchedule, NextCheckTime, PlaneCounters, PlaneReport},
 };
 
 /// When the proxy runs inside the agent's process, it may use only one in this many of the
@@ -84,34 +84,36 @@ pub struct BuiltinPlane {
     status_tx: watch::Sender<Arc<BuiltinProxyStatus>>,
 }
 
-impl Plane for BuiltinPlane {
+impl DataPlane for BuiltinPlane {
     const NAME: &'static str = "proxy";
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.update(&tunnels.namespaces);
-        if !self.shared.tunnels.uses_same_settings(tunnels) {
+        if !self.shared.tunnels.is_same_settings_arc(tunnels) {
             // Update the tunnel targets before the TLS keys: a peer whose handshake is waiting for
             // the keys requests its target immediately afterwards.
-            self.shared.tunnel_targets.apply_settings(tunnels);
-            self.shared.tunnels.apply_settings(tunnels);
+            self.shared
+                .tunnel_targets
+                .replace_targets_from_settings(tunnels);
+            self.shared.tunnels.apply_keys_and_trust_settings(tunnels);
         }
         self.shared
             .close_signals
-            .create_missing_signals(&view.routes);
+            .create_missing_close_signals(&view.routes);
         self.stand_ins.apply_routes(&view.routes);
         let changed = self.ports.apply_routes(&before, &view.routes).await;
         self.shared
             .close_signals
-            .close_outdated_connections(&view.routes);
+            .close_connections_routes_disallow(&view.routes);
         self.update_client_capacity();
         self.publish_status_of_ports(&changed);
         self.next_bind_retry()
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
         let now = Instant::now();
         self.ports.retry_expire_and_repair_ports(now).await;
         self.stand_ins.reopen_socket_if_needed();
@@ -122,10 +124,10 @@ impl Plane for BuiltinPlane {
         if self.shared.capacity.is_nearly_full() {
             self.shared
                 .sessions
-                .evict_idle(udp::NEAR_CAPACITY_IDLE_TIMEOUT, now);
+                .evict_idle(udp::NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT, now);
         }
         self.shared.tunnels.close_expired_connections(now);
-        self.shared.log_resolved_warnings(now);
+        self.shared.log_accept_and_capacity_recovery(now);
         self.publish_status();
         self.next_bind_retry()
     }
@@ -154,10 +156,10 @@ impl Plane for BuiltinPlane {
         None
     }
 
-    fn check_schedule(&self) -> CheckSchedule {
-        CheckSchedule {
+    fn check_schedule(&self) -> DriftRepairSchedule {
+        DriftRepairSchedule {
             interval: self.shared.limits.status_interval,
-            ..CheckSchedule::default()
+            ..DriftRepairSchedule::default()
         }
     }
 }
@@ -228,7 +230,7 @@ impl BuiltinPlane {
 
     /// Returns the time for another attempt to open ports, if one has failed.
     fn next_bind_retry(&mut self) -> NextCheckTime {
-        if !self.ports.has_failed_port() {
+        if !self.ports.has_port_that_failed_to_open() {
             self.retries.reset();
             return None;
         }
@@ -307,7 +309,7 @@ impl BuiltinPlane {
             tunnels: self
                 .shared
                 .tunnels
-                .status(self.shared.tunnel_targets.addresses_with_traffic()),
+                .status(self.shared.tunnel_targets.local_tcp_targets_with_traffic()),
             accept_failures: self.shared.accept_failures.load(Relaxed),
             access_lines_dropped: self
                 .shared

@@ -22,15 +22,15 @@ use super::{
     dial_in_namespace::ContainerNamespaces,
     limits::{
         BuiltinProxyOptions, ProxyLimits,
-        client_capacity::ClientCapacity,
+        client_capacity::ClientConnectionLimiter,
         ephemeral_ports::EphemeralPortCache,
-        udp_sessions::{SessionBudget, SessionSlot},
+        udp_sessions::{UdpSessionLimiter, UdpSessionPermit},
     },
     meter_registry::CallMeterRegistry,
     metrics::port_counters::GaugeGuard,
     served_port::ServedPort,
-    tunnel::Tunnels,
-    tunnel_targets::TunnelTargets,
+    tunnel::TunnelManager,
+    tunnel_targets::TunnelUpstreamsByTag,
 };
 use crate::{client_acl::ClientAcl, lock};
 
@@ -42,12 +42,12 @@ pub(super) const DESCRIPTOR_SHORTAGE_BACKOFF: Duration = Duration::from_millis(5
 pub(super) struct ProxyState {
     pub(super) limits: ProxyLimits,
     pub(super) client_acl: ClientAcl,
-    pub(super) capacity: ClientCapacity,
+    pub(super) capacity: ClientConnectionLimiter,
     pub(super) local_ports: EphemeralPortCache,
-    pub(super) sessions: Arc<SessionBudget>,
+    pub(super) sessions: Arc<UdpSessionLimiter>,
     pub(super) connections: TaskTracker,
-    pub(super) tunnels: Arc<Tunnels>,
-    pub(super) tunnel_targets: TunnelTargets,
+    pub(super) tunnels: Arc<TunnelManager>,
+    pub(super) tunnel_targets: TunnelUpstreamsByTag,
     pub(super) namespaces: ContainerNamespaces,
     pub(super) meters: CallMeterRegistry,
     pub(super) close_signals: ConnectionCloseSignals,
@@ -92,12 +92,12 @@ impl ProxyState {
             retiring: CancelFlag::default(),
             closing: CancelFlag::default(),
             access_log: options.access_log.as_ref().and_then(open),
-            capacity: ClientCapacity::new(descriptors, limits.connections_max),
+            capacity: ClientConnectionLimiter::new(descriptors, limits.connections_max),
             local_ports: EphemeralPortCache::new(),
-            sessions: Arc::new(SessionBudget::new()),
+            sessions: Arc::new(UdpSessionLimiter::new()),
             connections: TaskTracker::new(),
-            tunnels: Arc::new(Tunnels::new(options, descriptors)),
-            tunnel_targets: TunnelTargets::default(),
+            tunnels: Arc::new(TunnelManager::new(options, descriptors)),
+            tunnel_targets: TunnelUpstreamsByTag::default(),
             namespaces: ContainerNamespaces::new(),
             meters: CallMeterRegistry::default(),
             close_signals: ConnectionCloseSignals::default(),
@@ -139,17 +139,17 @@ impl ProxyState {
     /// Returns whether a client's connection should close after the current response: because
     /// another plane serves the port, or because other clients wait for a permit.
     pub(super) fn should_close_after_response(&self, port: &ServedPort) -> bool {
-        self.retiring.is_cancelled() || port.is_closed() || self.has_waiting_clients()
+        self.retiring.is_cancelled() || port.is_closed() || self.has_clients_waiting_for_permit()
     }
 
     /// Returns whether any client waits for a permit because the proxy is full.
-    pub(super) fn has_waiting_clients(&self) -> bool {
+    pub(super) fn has_clients_waiting_for_permit(&self) -> bool {
         self.permit_waiters.load(Relaxed) > 0
     }
 
     /// Admits a UDP session for the service port or instance at `address`: see
-    /// [`SessionBudget::admit`].
-    pub(super) fn admit_udp_session(&self, address: SocketAddr) -> Option<SessionSlot> {
+    /// [`UdpSessionLimiter::admit`].
+    pub(super) fn admit_udp_session(&self, address: SocketAddr) -> Option<UdpSessionPermit> {
         let now = Instant::now();
         let ports = self.local_ports.range(now);
         self.sessions.admit(address, &self.capacity, &ports, now)
@@ -164,7 +164,7 @@ impl ProxyState {
 
     /// Logs that an earlier problem is over: either accepting connections works again, or clients
     /// no longer have to wait for capacity.
-    pub(super) fn log_resolved_warnings(&self, now: Instant) {
+    pub(super) fn log_accept_and_capacity_recovery(&self, now: Instant) {
         if let Some(failures) = lock(&self.accept_failure_log).take_count_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");
         }

@@ -25,7 +25,7 @@ pub(super) const IDLE_TIME_TO_RESET_KEEPALIVE: Duration = Duration::from_secs(2)
 
 /// If a retryable request has no response after this time, the proxy starts to monitor the
 /// endpoint's host: see [`enable_fast_host_loss_detection`].
-pub(super) const HOST_LOSS_DETECTION_DELAY: Duration = Duration::from_millis(300);
+pub(super) const HOST_LOSS_MONITORING_START_DELAY: Duration = Duration::from_millis(300);
 /// `TCP_USER_TIMEOUT` while an endpoint's host is monitored: after this time without an ACK, the
 /// request goes to another endpoint.
 const HOST_LOSS_TCP_USER_TIMEOUT: Duration = Duration::from_millis(500);

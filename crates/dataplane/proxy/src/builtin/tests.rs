@@ -28,12 +28,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use routes::{Route, Routes, RoutingView};
+use routes::{CatalogWithRoutes, Route, Routes};
 
 use super::{proxy_state::ProxyState, served_port::ServedPort, *};
 use crate::{
     is_own_listener,
-    plane::PlaneRunner,
+    plane::DataPlaneRunner,
     test_data::{STEP_TIMEOUT, assert_contains, eventually, route, within_timeout},
 };
 
@@ -83,7 +83,7 @@ struct Rig {
     /// Bind address and ServicePort.
     address: SocketAddr,
     mode: ProxyMode,
-    views_tx: watch::Sender<Arc<RoutingView>>,
+    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     shutdown: CancellationToken,
     plane: JoinHandle<()>,
@@ -105,11 +105,15 @@ impl Rig {
         options: &BuiltinProxyOptions,
         handover: Option<ListenerHandover>,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes(Routes::default()));
+        let (views_tx, views_rx) = watch::channel(CatalogWithRoutes::from_routes_without_catalog(
+            Routes::default(),
+        ));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
         let acceptor = plane.tunnel_acceptor();
-        let plane = tokio::spawn(PlaneRunner::new(views_rx, shutdown.clone()).drive(plane));
+        let plane = tokio::spawn(
+            DataPlaneRunner::new(views_rx, shutdown.clone()).start_control_loop(plane),
+        );
         Self {
             address,
             mode: ProxyMode::Tcp,
@@ -139,7 +143,8 @@ impl Rig {
         change(&mut routes);
         routes.number += 1;
         let number = routes.number;
-        self.views_tx.send_replace(RoutingView::from_routes(routes));
+        self.views_tx
+            .send_replace(CatalogWithRoutes::from_routes_without_catalog(routes));
         let is_served =
             |status: &Arc<BuiltinProxyStatus>| status.report().served.unwrap().routes == number;
         succeed("the routes", self.status_rx.wait_for(is_served)).await;
@@ -570,7 +575,9 @@ async fn drain_ends_at_its_deadline() {
 #[tokio::test]
 async fn routes_outlive_their_sender() {
     let mut rig = Rig::tcp(quick(), &[echo("A").await]).await;
-    rig.views_tx = watch::Sender::new(RoutingView::from_routes(Routes::default()));
+    rig.views_tx = watch::Sender::new(CatalogWithRoutes::from_routes_without_catalog(
+        Routes::default(),
+    ));
     assert_eq!(rig.exchange("hello").await, "helloA");
     rig.stop().await;
 }

@@ -1,6 +1,6 @@
 //! The endpoints that peers can reach through tunnels to this host: ports of local instances and,
 //! for guests (invited non-member machines), of remote instances.
-//! [`super::tunnel::Tunnels::may_use_target`] decides who may use which.
+//! [`super::tunnel::TunnelManager::may_peer_open_stream_to_target`] decides who may use which.
 
 use std::{
     collections::HashMap,
@@ -16,16 +16,16 @@ use crate::lock;
 
 /// Tunnel targets, keyed by the tag with which a peer requests each.
 #[derive(Debug, Default)]
-pub(super) struct TunnelTargets(Mutex<HashMap<u64, (Protocol, Arc<Upstream>)>>);
+pub(super) struct TunnelUpstreamsByTag(Mutex<HashMap<u64, (Protocol, Arc<Upstream>)>>);
 
-impl TunnelTargets {
+impl TunnelUpstreamsByTag {
     pub(super) fn get(&self, tag: u64) -> Option<(Protocol, Arc<Upstream>)> {
         lock(&self.0).get(&tag).cloned()
     }
 
     /// Returns the addresses of the local TCP targets whose streams have carried data. The order is
     /// stable until the targets change.
-    pub(super) fn addresses_with_traffic(&self) -> Vec<SocketAddr> {
+    pub(super) fn local_tcp_targets_with_traffic(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
         let called = targets.values().filter(|(protocol, upstream)| {
             let has_data =
@@ -39,7 +39,7 @@ impl TunnelTargets {
 
     /// Replaces the targets with those in `settings`, and retires the ones that are gone or
     /// changed.
-    pub(super) fn apply_settings(&self, settings: &routes::Tunnels) {
+    pub(super) fn replace_targets_from_settings(&self, settings: &routes::TunnelProxyConfig) {
         let own = settings.targets.iter();
         let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));
         let onward = settings.guest_targets.iter().filter_map(|(tag, target)| {

@@ -23,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::interfaces::unspecified_source_for;
+use net::interfaces::wildcard_bind_address_for;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket};
@@ -32,19 +32,19 @@ use tokio_util::sync::CancellationToken;
 use self::socket_options::{allow_fragments, enlarge_socket_buffers};
 use super::{
     balance::SelectedEndpoint,
-    limits::udp_sessions::SessionSlot,
+    limits::udp_sessions::UdpSessionPermit,
     metrics::call_meter::CallMeter,
     nonblocking::is_would_block,
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
-        connection::{OpenConnectionGuard, check_private_route_access},
-        copy::byte_counters,
+        connection::{OpenConnectionCountGuard, check_private_route_access},
+        copy::byte_counters_for_both_directions,
     },
     tunnel,
 };
 use crate::{
-    client_acl::{ClientAddress, DatagramArrival},
+    client_acl::{ClientAddress, DatagramIngressInfo},
     lock,
     lost_host_signs::is_host_unreachable,
 };
@@ -56,9 +56,9 @@ const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// (such as a DNS query), and those whose port has been handed over to the next proxy.
 pub(super) const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
-pub(super) const NEAR_CAPACITY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a port's relay removes the sessions that have ended.
-const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const ENDED_SESSION_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const SOCKET_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
@@ -127,7 +127,7 @@ impl ServiceSocket {
             batch: 0,
         };
         let mut stopped = std::pin::pin!(stop.cancelled());
-        let mut checks = tokio::time::interval(SESSION_CHECK_INTERVAL);
+        let mut checks = tokio::time::interval(ENDED_SESSION_PRUNE_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -270,7 +270,7 @@ impl UdpRelay {
             self.sessions.insert(client, session);
         } else {
             self.port.counts.unserved.fetch_add(1, Relaxed);
-            meter.count_error();
+            meter.count_failed_call();
         }
     }
 
@@ -284,7 +284,7 @@ impl UdpRelay {
         meter: &Arc<CallMeter>,
         datagram: &[u8],
     ) -> Option<Arc<UdpSession>> {
-        let target = SessionTarget {
+        let target = UdpEndpointWithResendQueue {
             association: Arc::new(SessionEndpointLink::open(
                 client,
                 &self.port,
@@ -302,13 +302,13 @@ impl UdpRelay {
             slot: self.shared.admit_udp_session(self.port.address)?,
             has_sent_one_datagram: AtomicBool::new(true),
         });
-        if !session.passes_access_check(&self.port, &self.shared) {
+        if !session.may_client_use_selected_endpoint(&self.port, &self.shared) {
             return None;
         }
         self.port.counts.total.fetch_add(1, Relaxed);
         session.forward(datagram, self.batch, &self.port);
         let replies = ReplyRelay {
-            guard: OpenConnectionGuard::new(self.port.clone(), meter.clone(), None),
+            guard: OpenConnectionCountGuard::new(self.port.clone(), meter.clone(), None),
             session: session.clone(),
             socket: Arc::downgrade(&self.socket),
             shared: self.shared.clone(),
@@ -323,7 +323,7 @@ fn datagram_sender(meta: &RecvMeta) -> ClientAddress {
     let arrival = meta.interface_index.zip(meta.dst_ip);
     ClientAddress {
         address: meta.addr,
-        arrival: arrival.map(|(interface, destination)| DatagramArrival {
+        arrival: arrival.map(|(interface, destination)| DatagramIngressInfo {
             interface,
             destination,
         }),
@@ -340,15 +340,15 @@ struct UdpSession {
     /// clients.
     is_admitted: bool,
     /// The session's current endpoint; `None` after the session has ended.
-    target: Mutex<Option<SessionTarget>>,
-    slot: SessionSlot,
+    target: Mutex<Option<UdpEndpointWithResendQueue>>,
+    slot: UdpSessionPermit,
     /// Whether the client has sent only one datagram.
     has_sent_one_datagram: AtomicBool,
 }
 
 /// The current endpoint of a session, with the datagrams to resend if it refuses them.
 #[derive(Debug)]
-struct SessionTarget {
+struct UdpEndpointWithResendQueue {
     association: Arc<SessionEndpointLink>,
     /// Datagrams to resend after a refusal: those of the latest batch and any that followed the
     /// refusal, at most [`RESENT_DATAGRAMS_MAX`].
@@ -365,7 +365,7 @@ impl UdpSession {
 
     /// Returns whether the client may use the endpoint that was just selected. The route may have
     /// turned private since its datagram arrived.
-    fn passes_access_check(&self, port: &ServedPort, shared: &ProxyState) -> bool {
+    fn may_client_use_selected_endpoint(&self, port: &ServedPort, shared: &ProxyState) -> bool {
         self.is_admitted
             || !port.gate.is_private()
             || check_private_route_access(self.origin, port, shared)
@@ -413,7 +413,7 @@ impl UdpSession {
         ) else {
             return false;
         };
-        if !self.passes_access_check(port, shared) {
+        if !self.may_client_use_selected_endpoint(port, shared) {
             return false;
         }
         for datagram in &target.latest {
@@ -499,7 +499,7 @@ impl SessionEndpointLink {
             DatagramTransport::Tunnel(session) => session.send(datagram),
         };
         if is_sent {
-            byte_counters(&port.counts, self.endpoint.upstream())
+            byte_counters_for_both_directions(&port.counts, self.endpoint.upstream())
                 .0
                 .add(datagram.len());
         }
@@ -513,7 +513,7 @@ pub(super) fn send_to_instance(
     instance: Destination,
     datagram: &[u8],
 ) -> io::Result<usize> {
-    net::address_ownership::verify_ownership(instance.address_ownership, socket)?;
+    net::address_ownership::verify_container_owns_address(instance.address_ownership, socket)?;
     // Send directly: `try_send` fails until tokio has seen that the socket is writable.
     SockRef::from(socket).send(datagram)
 }
@@ -561,7 +561,7 @@ pub(super) fn connect_udp_socket(
 ) -> io::Result<UdpSocket> {
     let instance = destination.address;
     let bind =
-        |instance: SocketAddr| std::net::UdpSocket::bind(unspecified_source_for(instance.ip()));
+        |instance: SocketAddr| std::net::UdpSocket::bind(wildcard_bind_address_for(instance.ip()));
     let namespace = shared.namespaces.get(instance.ip());
     let (socket, instance) = net::namespace::socket_in_namespace(instance, namespace, bind)
         .inspect_err(|error| {
@@ -569,7 +569,11 @@ pub(super) fn connect_udp_socket(
                 shared.sessions.evict_share_of_sessions();
             }
         })?;
-    net::address_ownership::bind_to_bridge(destination.address_ownership, &socket, instance);
+    net::address_ownership::bind_socket_to_container_bridge(
+        destination.address_ownership,
+        &socket,
+        instance,
+    );
     socket.connect(instance)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
@@ -591,7 +595,7 @@ fn record_unreachable_endpoint(
 
 /// Relays the replies of one session.
 struct ReplyRelay {
-    guard: OpenConnectionGuard,
+    guard: OpenConnectionCountGuard,
     session: Arc<UdpSession>,
     /// The ServicePort's socket, on which replies are sent. Weak, so that sessions do not keep it
     /// open.
@@ -620,7 +624,7 @@ impl ReplyRelay {
             // Otherwise wake up periodically.
             let delay = match has_relay && tried.is_empty() {
                 true => left,
-                false => left.min(SESSION_CHECK_INTERVAL),
+                false => left.min(ENDED_SESSION_PRUNE_INTERVAL),
             };
             let outcome = tokio::select! {
                 passed = self.relay_one_reply(&association) => passed,
@@ -652,13 +656,13 @@ impl ReplyRelay {
                     }
                     has_reply = false;
                     if !self.session.fail_over(port, &self.shared, &mut tried) {
-                        self.guard.meter.count_error();
+                        self.guard.meter.count_failed_call();
                         if let Some(instance) = self
                             .shared
                             .meters
                             .instance_meter(association.endpoint.upstream())
                         {
-                            instance.count_error();
+                            instance.count_failed_call();
                         }
                         break;
                     }
@@ -673,7 +677,7 @@ impl ReplyRelay {
 
     fn idle_timeout(&self) -> Duration {
         if self.shared.closing.is_cancelled() {
-            NEAR_CAPACITY_IDLE_TIMEOUT
+            NEAR_CLIENT_LIMIT_UDP_IDLE_TIMEOUT
         } else if self.session.has_sent_one_datagram.load(Relaxed) || self.guard.port.is_closed() {
             SINGLE_DATAGRAM_IDLE_TIMEOUT
         } else {
@@ -689,8 +693,10 @@ impl ReplyRelay {
             // A reply that cannot be sent is dropped, as anywhere else on a UDP path.
             let socket = self.socket.upgrade();
             if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
-                let (_, to_client) =
-                    byte_counters(&self.guard.port.counts, association.endpoint.upstream());
+                let (_, to_client) = byte_counters_for_both_directions(
+                    &self.guard.port.counts,
+                    association.endpoint.upstream(),
+                );
                 to_client.add(reply.len());
             }
         };

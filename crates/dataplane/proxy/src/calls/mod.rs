@@ -20,13 +20,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::histogram::AtomicHistogram;
-pub use self::{histogram::Histogram, undetectable_errors::UndetectableErrors};
+pub use self::{histogram::Histogram, undetectable_errors::UndetectableErrorKinds};
 
 /// The calls that a data plane has counted since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallCountsSample {
     /// All calls, by service and source.
-    pub calls: Vec<SourceCallCounts>,
+    pub calls: Vec<CallCountsFromClient>,
     /// The calls in `calls`, grouped by the instance that handled them. Calls that reached no
     /// instance are omitted.
     pub instances: Vec<InstanceCallCounts>,
@@ -34,13 +34,13 @@ pub struct CallCountsSample {
 
 /// Calls from one source to one service since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceCallCounts {
+pub struct CallCountsFromClient {
     /// Name of the called service.
     pub service: String,
     /// Origin of the calls.
     pub source: CallSource,
     /// Whether the calls are requests or connections.
-    pub unit: CallUnit,
+    pub unit: CallCountUnit,
     /// Number of calls.
     pub total: u64,
     /// Number of calls that failed, each counted once. Includes calls that began before the last
@@ -55,11 +55,11 @@ pub struct SourceCallCounts {
     /// far.
     pub waiting: Histogram,
     /// Errors that the data plane cannot see.
-    pub unseen: UndetectableErrors,
+    pub unseen: UndetectableErrorKinds,
 }
 
 /// Calls that one instance has handled since the last reading. The counters mean the same as in
-/// [`SourceCallCounts`].
+/// [`CallCountsFromClient`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceCallCounts {
     pub name: InstanceIdentifier,
@@ -156,7 +156,7 @@ pub enum CallSource {
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Unit")]
-pub enum CallUnit {
+pub enum CallCountUnit {
     /// TCP connections and UDP sessions.
     #[default]
     Connections,
@@ -166,7 +166,7 @@ pub enum CallUnit {
 
 /// Inputs that a data plane needs to read its call counters.
 #[derive(Debug, Clone, Copy)]
-pub struct CounterReadContext<'a> {
+pub struct CallCounterReadContext<'a> {
     /// Current routes.
     pub routes: &'a Routes,
     /// Whether any containers use the host network. Only their cgroups distinguish them from other

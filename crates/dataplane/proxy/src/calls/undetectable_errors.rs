@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Bit set of the kinds of errors that a data plane cannot detect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UndetectableErrors(u32);
+pub struct UndetectableErrorKinds(u32);
 
 /// Description of each bit, by bit index. Each completes the sentence "Errors of this service do
 /// not include …".
@@ -22,18 +22,18 @@ const ERROR_KIND_DESCRIPTIONS: [&str; 10] = [
     "clients that give up and gRPC statuses, since Envoy does not answer at /clusters",
 ];
 
-impl UndetectableErrors {
+impl UndetectableErrorKinds {
     /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
     /// The kinds of errors that older agents do not count. This value is assumed for any agent that
     /// does not report its undetectable errors.
     pub const UNCOUNTED_BY_OLDER_AGENT: Self = Self(1 << 0);
     /// The kernel data plane detects no errors at all.
-    pub const ALL_KERNEL_PLANE_ERRORS: Self = Self(1 << 1);
+    pub const ANY_ERROR_IN_KERNEL_PLANE: Self = Self(1 << 1);
     pub const REFUSED_CONNECTIONS: Self = Self(1 << 2);
     pub const BUILTIN_IN_CONNECTION_ERRORS: Self = Self(1 << 3);
     pub const HAPROXY_IN_CONNECTION_ERRORS: Self = Self(1 << 4);
-    pub const HAPROXY_GRPC_STATUSES: Self = Self(1 << 5);
+    pub const HAPROXY_GRPC_ERROR_STATUSES: Self = Self(1 << 5);
     pub const HAPROXY_CLIENT_ABORTS: Self = Self(1 << 6);
     pub const ENVOY_ESTABLISHED_CONNECTION_ERRORS: Self = Self(1 << 7);
     pub const ENVOY_GRPC_ABORTS: Self = Self(1 << 8);

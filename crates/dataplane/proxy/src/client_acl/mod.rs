@@ -8,7 +8,7 @@
 //! work immediately.
 //!
 //! The module [`rules`] makes the decision, and [`route_cache`] briefly caches the kernel's routes
-//! and interfaces. A [`PortAccessState`] holds the state of one port.
+//! and interfaces. A [`PortAccessControlState`] holds the state of one port.
 //!
 //! If the kernel query fails, the client is refused.
 
@@ -26,8 +26,8 @@ use sys::{lock, log::repeated_failure::FailureStreak};
 use self::route_cache::{HostKernel, RouteCache};
 pub use self::{
     extra_clients::{AllowedClient, AllowedClientError},
-    port_gate::PortAccessState,
-    rules::{ClientAddress, DatagramArrival},
+    port_gate::PortAccessControlState,
+    rules::{ClientAddress, DatagramIngressInfo},
 };
 
 /// The environment variable that lists additional allowed clients.

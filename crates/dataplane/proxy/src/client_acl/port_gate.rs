@@ -18,19 +18,23 @@ const REMEMBERED_REFUSED_CLIENTS_MAX: usize = 8;
 
 /// State of the access control at one port.
 #[derive(Debug, Default)]
-pub struct PortAccessState {
+pub struct PortAccessControlState {
     is_private: AtomicBool,
     refused: AtomicU64,
     /// The most recently refused clients, oldest first and without duplicates.
     refused_clients: Mutex<Vec<IpAddr>>,
 }
 
-impl PortAccessState {
+impl PortAccessControlState {
     /// Sets whether the port's route is private, and calls `replace_endpoints` to install the
     /// route's endpoints. The port counts as private for as long as an endpoint of a private route
     /// can be selected. Callers must therefore check [`Self::is_private`] after selecting an
     /// endpoint, not before.
-    pub fn apply_route(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
+    pub fn set_privacy_and_replace_endpoints(
+        &self,
+        is_private: bool,
+        replace_endpoints: impl FnOnce(),
+    ) {
         self.is_private.fetch_or(is_private, Release);
         replace_endpoints();
         self.is_private.store(is_private, Release);
@@ -69,7 +73,7 @@ mod tests {
 
     #[test]
     fn gate_remembers_the_latest_clients_once_each() {
-        let gate = PortAccessState::default();
+        let gate = PortAccessControlState::default();
         let client = |last| IpAddr::from([10, 0, 0, last]);
         assert!(gate.record_refusal(client(1)));
         for last in (1..=9).chain([5, 5]) {
@@ -81,10 +85,10 @@ mod tests {
 
     #[test]
     fn gate_is_private_while_private_endpoints_come_and_go() {
-        let gate = PortAccessState::default();
-        gate.apply_route(false, || assert!(!gate.is_private()));
-        gate.apply_route(true, || assert!(gate.is_private()));
-        gate.apply_route(false, || assert!(gate.is_private()));
+        let gate = PortAccessControlState::default();
+        gate.set_privacy_and_replace_endpoints(false, || assert!(!gate.is_private()));
+        gate.set_privacy_and_replace_endpoints(true, || assert!(gate.is_private()));
+        gate.set_privacy_and_replace_endpoints(false, || assert!(gate.is_private()));
         assert!(!gate.is_private());
     }
 }

@@ -18,7 +18,7 @@ pub(super) const ROUTE_CACHE_TTL: Duration = Duration::from_secs(2);
 pub(super) const CACHED_NEXT_HOPS_MAX: usize = 4096;
 
 /// Source of routes and interfaces, so that tests can replace the kernel.
-pub(super) trait RoutingSource {
+pub(super) trait RouteAndInterfaceSource {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop>;
 
     fn interfaces(&mut self) -> io::Result<Vec<Interface>>;
@@ -28,7 +28,7 @@ pub(super) trait RoutingSource {
 #[derive(Debug)]
 pub(super) struct HostKernel;
 
-impl RoutingSource for HostKernel {
+impl RouteAndInterfaceSource for HostKernel {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
         interfaces::next_hop_to(address)
     }
@@ -46,7 +46,7 @@ impl RoutingSource for HostKernel {
 
 /// The properties of an interface that determine whether its clients are admitted.
 #[derive(Debug)]
-pub(super) struct ClientInterface {
+pub(super) struct InterfaceAclProperties {
     pub(super) name: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) leads_to_containers: bool,
@@ -61,10 +61,10 @@ pub(super) struct RouteCache<K> {
     /// Next hops, keyed by address with port 0. The key includes the scope of a link-local address.
     next_hops: HashMap<SocketAddr, NextHop>,
     /// Interfaces by index.
-    interfaces: HashMap<u32, ClientInterface>,
+    interfaces: HashMap<u32, InterfaceAclProperties>,
 }
 
-impl<K: RoutingSource> RouteCache<K> {
+impl<K: RouteAndInterfaceSource> RouteCache<K> {
     pub(super) fn new(kernel: K) -> Self {
         Self {
             kernel,
@@ -103,9 +103,9 @@ impl<K: RoutingSource> RouteCache<K> {
         &mut self,
         index: u32,
         host: Option<IpAddr>,
-    ) -> io::Result<Option<&ClientInterface>> {
+    ) -> io::Result<Option<&InterfaceAclProperties>> {
         if !self.interfaces.contains_key(&index) {
-            self.interfaces = client_interfaces(&self.kernel.interfaces()?, host);
+            self.interfaces = classify_interfaces_by_index(&self.kernel.interfaces()?, host);
         }
         Ok(self.interfaces.get(&index))
     }
@@ -114,7 +114,10 @@ impl<K: RoutingSource> RouteCache<K> {
 /// Returns the interfaces by index. A bridge with nothing attached is left out, because only its
 /// attached interfaces show whether it is a container bridge. Leaving it out makes the cache query
 /// the kernel again when a client arrives on that bridge.
-fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, ClientInterface> {
+fn classify_interfaces_by_index(
+    all: &[Interface],
+    host: Option<IpAddr>,
+) -> HashMap<u32, InterfaceAclProperties> {
     let is_decided = |interface: &&Interface| {
         interface.kind != "bridge"
             || interfaces::member_interfaces(interface, all)
@@ -122,10 +125,10 @@ fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, Cl
                 .is_some()
     };
     let entry = |interface: &Interface| {
-        let client_interface = ClientInterface {
+        let client_interface = InterfaceAclProperties {
             name: interface.name.clone(),
             addresses: interface.addresses.clone(),
-            leads_to_containers: interfaces::leads_to_containers(interface, all, host),
+            leads_to_containers: interfaces::leads_only_to_local_containers(interface, all, host),
         };
         (interface.index, client_interface)
     };

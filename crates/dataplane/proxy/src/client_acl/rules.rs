@@ -13,7 +13,7 @@ use net::interfaces::{LOOPBACK_INDEX, NextHop};
 
 use super::{
     AllowedClient,
-    route_cache::{RouteCache, RoutingSource},
+    route_cache::{RouteAndInterfaceSource, RouteCache},
 };
 
 /// Source address of a connection or datagram, with the arrival details needed to detect spoofing.
@@ -23,12 +23,12 @@ pub struct ClientAddress {
     pub address: SocketAddr,
     /// The interface and destination address of a datagram, if the system reports them. `None` for
     /// TCP.
-    pub arrival: Option<DatagramArrival>,
+    pub arrival: Option<DatagramIngressInfo>,
 }
 
 /// The interface and destination address at which a datagram reached this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DatagramArrival {
+pub struct DatagramIngressInfo {
     /// Index of the network interface on which the datagram arrived.
     pub interface: u32,
     /// Destination address.
@@ -59,9 +59,9 @@ pub(super) fn is_client_allowed(
     client: ClientAddress,
     allowed: &[AllowedClient],
     host: Option<IpAddr>,
-    topology: &mut RouteCache<impl RoutingSource>,
+    topology: &mut RouteCache<impl RouteAndInterfaceSource>,
 ) -> io::Result<bool> {
-    let mut rules = AccessCheck {
+    let mut rules = ClientAclEvaluator {
         client,
         allowed,
         host,
@@ -73,14 +73,14 @@ pub(super) fn is_client_allowed(
     }
 }
 
-struct AccessCheck<'a, K> {
+struct ClientAclEvaluator<'a, K> {
     client: ClientAddress,
     allowed: &'a [AllowedClient],
     host: Option<IpAddr>,
     topology: &'a mut RouteCache<K>,
 }
 
-impl<K: RoutingSource> AccessCheck<'_, K> {
+impl<K: RouteAndInterfaceSource> ClientAclEvaluator<'_, K> {
     fn admits_address(&mut self) -> io::Result<bool> {
         if self.is_in_allowed_network() {
             return Ok(true);
@@ -99,7 +99,7 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
 
     /// Returns whether the sender of a datagram is admitted. Checks the arrival interface before
     /// the source address, so that a flood from many sources causes few kernel queries.
-    fn admits_datagram(&mut self, arrival: DatagramArrival) -> io::Result<bool> {
+    fn admits_datagram(&mut self, arrival: DatagramIngressInfo) -> io::Result<bool> {
         let index = arrival.interface;
         if index == LOOPBACK_INDEX || self.is_allowed_interface(index)? {
             return Ok(true);

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use net::interfaces::{Interface, LOOPBACK_INDEX, NextHop};
 
 use super::{
-    route_cache::{CACHED_NEXT_HOPS_MAX, ROUTE_CACHE_TTL, RoutingSource},
+    route_cache::{CACHED_NEXT_HOPS_MAX, ROUTE_CACHE_TTL, RouteAndInterfaceSource},
     *,
 };
 
@@ -37,7 +37,7 @@ impl FakeKernel {
     }
 }
 
-impl RoutingSource for FakeKernel {
+impl RouteAndInterfaceSource for FakeKernel {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
         self.ask()?;
         let ip = address.ip().to_canonical();
@@ -105,7 +105,7 @@ fn connection(source: &str) -> ClientAddress {
 }
 
 fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
-    let arrival = DatagramArrival {
+    let arrival = DatagramIngressInfo {
         interface,
         destination: ip(destination),
     };

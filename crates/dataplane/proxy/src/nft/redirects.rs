@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::{
-    steering_guard::{self, SteeringGuard},
+    steering_guard::{self, SteeredPortFirewall},
     table_names::{rule_comment_with_pid, table_name},
 };
 use net::linux::nft::{
@@ -38,10 +38,10 @@ use net::linux::nft::{
     expressions::{
         NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAG_ACK, TCP_FLAGS_OFFSET,
     },
-    managed_table::ManagedTable,
+    managed_table::ReconciledNftTable,
     socket::{NftConnection, NftError},
     table::{
-        self, PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, decode_socket_address,
+        self, PROTOCOL_AND_PORT_TYPE, SetElements, TableNameAndBindIp, decode_socket_address,
         encode_protocol_and_port, encode_socket_address,
     },
 };
@@ -59,13 +59,13 @@ const NO_CONNTRACK_MESSAGE: &str =
 /// For each ServicePort, the port number of its socket.
 type RedirectTargets = BTreeMap<PortKey, u16>;
 
-/// Manages the nftables redirect table of one proxy, and its [`SteeringGuard`] table.
+/// Manages the nftables redirect table of one proxy, and its [`SteeredPortFirewall`] table.
 #[derive(Debug)]
 pub(crate) struct Redirects {
     bind: IpAddr,
     name: String,
-    table: ManagedTable,
-    guard: SteeringGuard,
+    table: ReconciledNftTable,
+    guard: SteeredPortFirewall,
     targets: Arc<RedirectTargets>,
     /// Whether the nftables table has to exist.
     is_wanted: bool,
@@ -91,8 +91,12 @@ impl Redirects {
         Self {
             bind,
             name,
-            table: ManagedTable::new(TableSpec { table, bind }, PORT_MAP_NAME, add_redirect_rules),
-            guard: SteeringGuard::new(bind, gossip_port),
+            table: ReconciledNftTable::new(
+                TableNameAndBindIp { table, bind },
+                PORT_MAP_NAME,
+                add_redirect_rules,
+            ),
+            guard: SteeredPortFirewall::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
             last_udp: redirected_udp_targets(&inherited).collect(),
@@ -109,7 +113,7 @@ impl Redirects {
 
     /// Replaces the redirected ports with those in `targets`. If `is_required` is false, the
     /// nftables table is created only if other programs use NAT too. The `steered` ports are passed
-    /// to the [`SteeringGuard`].
+    /// to the [`SteeredPortFirewall`].
     pub(crate) fn set_targets(
         &mut self,
         targets: RedirectTargets,
@@ -160,7 +164,7 @@ impl Redirects {
     }
 
     fn restore_table_if_changed(&mut self) {
-        let rebuilt = self.table.restore_if_changed();
+        let rebuilt = self.table.rebuild_if_changed_externally();
         if matches!(rebuilt, Ok(true)) {
             // Clean up conntrack: UDP flows that began while the table was missing have no NAT
             // entry, or a wrong one.
@@ -170,7 +174,7 @@ impl Redirects {
         let is_translating = targets.any(|((_, port), target)| port != target);
         self.last_error = match rebuilt {
             Err(error) => Some(error.to_string()),
-            Ok(_) if is_translating && conntrack::is_loopback_untracked(self.bind) => {
+            Ok(_) if is_translating && conntrack::local_traffic_bypasses_conntrack(self.bind) => {
                 Some(NO_CONNTRACK_MESSAGE.to_owned())
             }
             Ok(_) => None,
@@ -275,7 +279,11 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         return false;
     }
     let table = format!("{}_test", table_name(gossip_port));
-    let mut table = ManagedTable::new(TableSpec { table, bind }, PORT_MAP_NAME, add_redirect_rules);
+    let mut table = ReconciledNftTable::new(
+        TableNameAndBindIp { table, bind },
+        PORT_MAP_NAME,
+        add_redirect_rules,
+    );
     let tried = table
         .set_elements(Some(SetElements::new()))
         .and_then(|()| table.set_elements(None));
@@ -289,7 +297,10 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
 pub fn remove_abandoned_tables(gossip_port: u16) {
     for (name, chain_type) in [
         (redirect_table_name(gossip_port), "nat"),
-        (steering_guard::guard_table_name(gossip_port), "filter"),
+        (
+            steering_guard::unsteered_reject_table_name(gossip_port),
+            "filter",
+        ),
     ] {
         if tables_with_chain_type(chain_type).contains(&name)
             && let Err(error) = table::remove_table(&name)
@@ -381,7 +392,7 @@ fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
     Ok(targets.collect())
 }
 
-fn add_redirect_rules(ruleset: &TableSpec, batch: &mut Batch) {
+fn add_redirect_rules(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
     let comment = rule_comment_with_pid();
     ruleset.add_set(
         batch,
@@ -406,7 +417,7 @@ fn add_redirect_rules(ruleset: &TableSpec, batch: &mut Batch) {
                     .map_lookup(PORT_MAP_NAME)
                     .dnat(
                         ruleset.address_family(),
-                        Some(ruleset.register_after_address()),
+                        Some(ruleset.first_register_after_ip()),
                     );
             });
         }

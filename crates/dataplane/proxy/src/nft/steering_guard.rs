@@ -28,8 +28,8 @@ use net::linux::nft::{
         ExpressionWriter, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAG_SYN,
         TCP_FLAGS_OFFSET,
     },
-    managed_table::ManagedTable,
-    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableSpec, encode_protocol_and_port},
+    managed_table::ReconciledNftTable,
+    table::{PROTOCOL_AND_PORT_TYPE, SetElements, TableNameAndBindIp, encode_protocol_and_port},
 };
 use net::linux::sock_diag::listener_inodes_by_address;
 
@@ -41,9 +41,9 @@ const LISTENER_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The nftables table that guards the steered ports of one proxy.
 #[derive(Debug)]
-pub(super) struct SteeringGuard {
+pub(super) struct SteeredPortFirewall {
     /// The guard table; `None` if the kernel has rejected it. Steering works without it.
-    table: Option<ManagedTable>,
+    table: Option<ReconciledNftTable>,
     steered: BTreeSet<u16>,
     /// Steered ports on which another process has listened. They stay guarded, since that process
     /// may just be restarting.
@@ -51,14 +51,14 @@ pub(super) struct SteeringGuard {
     next_search: Instant,
 }
 
-impl SteeringGuard {
+impl SteeredPortFirewall {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
-        let table = guard_table_name(gossip_port);
+        let table = unsteered_reject_table_name(gossip_port);
         Self {
-            table: Some(ManagedTable::new(
-                TableSpec { table, bind },
+            table: Some(ReconciledNftTable::new(
+                TableNameAndBindIp { table, bind },
                 PORT_SET_NAME,
-                add_guard_rules,
+                add_rules_rejecting_unsteered_clients,
             )),
             steered: BTreeSet::new(),
             contested: BTreeSet::new(),
@@ -76,7 +76,7 @@ impl SteeringGuard {
     /// Finds the steered ports on which another process now listens, and adds them to the guard
     /// table. Also repairs the table if another process has changed it.
     pub(super) fn update_and_repair_table(&mut self) {
-        self.find_ports_with_other_listeners();
+        self.detect_competing_port_listeners();
         let Some(table) = &mut self.table else {
             return;
         };
@@ -85,12 +85,12 @@ impl SteeringGuard {
         if let Err(error) = table.set_elements((!elements.is_empty()).then_some(elements)) {
             debug!(%error, "cannot guard the steered ports");
             self.table = None;
-        } else if let Err(error) = table.restore_if_changed() {
+        } else if let Err(error) = table.rebuild_if_changed_externally() {
             debug!(%error, "cannot check the guard of the steered ports");
         }
     }
 
-    fn find_ports_with_other_listeners(&mut self) {
+    fn detect_competing_port_listeners(&mut self) {
         if self.steered.is_empty() || Instant::now() < self.next_search {
             return;
         }
@@ -113,11 +113,11 @@ impl SteeringGuard {
     }
 }
 
-pub(super) fn guard_table_name(gossip_port: u16) -> String {
+pub(super) fn unsteered_reject_table_name(gossip_port: u16) -> String {
     format!("{}_guard", table_name(gossip_port))
 }
 
-fn add_guard_rules(ruleset: &TableSpec, batch: &mut Batch) {
+fn add_rules_rejecting_unsteered_clients(ruleset: &TableNameAndBindIp, batch: &mut Batch) {
     ruleset.add_set(batch, PORT_SET_NAME, PROTOCOL_AND_PORT_TYPE, None);
     let comment = rule_comment_with_pid();
     let match_new_connection = |rule: &mut ExpressionWriter<'_, '_>| {

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use routes::Routes;
 
 use crate::{
-    calls::{CallCountsSample, CounterReadContext},
+    calls::{CallCounterReadContext, CallCountsSample},
     traffic::Traffic,
 };
 
@@ -27,6 +27,6 @@ pub trait PlaneCounters: Debug + Send + Sync {
     /// Only one task may call this, since each call is returned only once.
     fn take_call_counts<'a>(
         &'a self,
-        context: CounterReadContext<'a>,
+        context: CallCounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallCountsSample, String>>;
 }

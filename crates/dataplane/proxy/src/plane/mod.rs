@@ -1,8 +1,8 @@
 //! The trait that all data planes implement, and the control loop that drives each of them.
 //!
-//! A data plane implements [`Plane`], and the agent passes it to [`PlaneRunner::drive`]. The
-//! readiness check, route confirmations, the API and the web UI read only its [`PlaneReport`], so
-//! they work with any kind of data plane.
+//! A data plane implements [`DataPlane`], and the agent passes it to
+//! [`DataPlaneRunner::start_control_loop`]. The readiness check, route confirmations, the API and
+//! the web UI read only its [`PlaneReport`], so they work with any kind of data plane.
 //!
 //! Several data planes can share the ports of a host, such as the kernel data plane and the
 //! built-in proxy. Each receives every routing update (`View`) and picks the routes that it serves.
@@ -18,8 +18,8 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
-use problem::Reporter;
-use routes::RoutingView;
+use problem::ProblemReporter;
+use routes::CatalogWithRoutes;
 use sys::backoff::Backoff;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -38,18 +38,21 @@ pub type NextCheckTime = Option<Instant>;
 /// A data plane: something that carries service traffic, such as the built-in proxy or HAProxy. Its
 /// control loop calls one method at a time, lets it complete, and then publishes the plane's
 /// report.
-pub trait Plane: Send + 'static {
+pub trait DataPlane: Send + 'static {
     /// Name of the data plane. It is the key of the plane's report, and appears in its problem
     /// messages.
     const NAME: &'static str;
 
     /// Applies the newest routing update, whose routes may be unchanged. Until the first call, the
     /// routes of the previous agent stay in force.
-    fn apply(&mut self, view: &Arc<RoutingView>) -> impl Future<Output = NextCheckTime> + Send;
+    fn apply_routing_view(
+        &mut self,
+        view: &Arc<CatalogWithRoutes>,
+    ) -> impl Future<Output = NextCheckTime> + Send;
 
     /// Compares the data plane with the last applied routes, repairs differences, and retries
-    /// failed steps. May be called before the first `apply`.
-    fn check_and_repair(&mut self) -> impl Future<Output = NextCheckTime> + Send;
+    /// failed steps. May be called before the first `apply_routing_view`.
+    fn repair_route_drift(&mut self) -> impl Future<Output = NextCheckTime> + Send;
 
     /// Stops controlling the data plane. If `leaving` is set, this host is leaving the cluster.
     /// Otherwise the next agent will take the data plane over.
@@ -71,14 +74,14 @@ pub trait Plane: Send + 'static {
     }
 
     /// Returns how often the control loop checks this data plane.
-    fn check_schedule(&self) -> CheckSchedule {
-        CheckSchedule::default()
+    fn check_schedule(&self) -> DriftRepairSchedule {
+        DriftRepairSchedule::default()
     }
 }
 
 /// Schedule on which the control loop checks and repairs one data plane.
 #[derive(Debug)]
-pub struct CheckSchedule {
+pub struct DriftRepairSchedule {
     /// Interval between checks; 1 s.
     pub interval: Duration,
     /// Backoff between checks while the report has a problem; from 200 ms to 1 s.
@@ -88,7 +91,7 @@ pub struct CheckSchedule {
     pub runs_while_leaving: bool,
 }
 
-impl Default for CheckSchedule {
+impl Default for DriftRepairSchedule {
     fn default() -> Self {
         let interval = Duration::from_secs(1);
         Self {
@@ -101,10 +104,10 @@ impl Default for CheckSchedule {
 
 /// Runs the control loops of one process's data planes, and holds the channels that they share.
 #[derive(Debug, Clone)]
-pub struct PlaneRunner {
+pub struct DataPlaneRunner {
     /// Receives the newest routing update. If the sender is dropped, the last update stays in
     /// force.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Newest report of each data plane.
     pub reports: PlaneReports,
     /// Cancelled when the data planes of earlier agents have released the ports. No routing update
@@ -119,10 +122,13 @@ pub struct PlaneRunner {
     pub reports_problems: bool,
 }
 
-impl PlaneRunner {
+impl DataPlaneRunner {
     /// Creates a runner that applies routes at once, without waiting for an earlier agent to
     /// release the ports.
-    pub fn new(views_rx: watch::Receiver<Arc<RoutingView>>, shutdown: CancellationToken) -> Self {
+    pub fn new(
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        shutdown: CancellationToken,
+    ) -> Self {
         let vacated = CancellationToken::new();
         vacated.cancel();
         Self {
@@ -137,15 +143,18 @@ impl PlaneRunner {
 
     /// Publishes the first report of `plane`. Returns the future that runs the plane's control loop
     /// until shutdown.
-    pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
+    pub fn start_control_loop<P: DataPlane>(
+        &self,
+        plane: P,
+    ) -> impl Future<Output = ()> + Send + use<P> {
         self.reports.set_counters(P::NAME, plane.counters());
         self.reports.publish(P::NAME, plane.report());
         self.clone().run(plane)
     }
 
-    async fn run(mut self, mut plane: impl Plane) {
+    async fn run(mut self, mut plane: impl DataPlane) {
         let mut schedule = plane.check_schedule();
-        let mut reporter = Reporter::default();
+        let mut reporter = ProblemReporter::default();
         // Time of the next check.
         let mut due = Instant::now();
         // Mark the current routing update as unseen, so that this data plane applies it.
@@ -165,7 +174,7 @@ impl PlaneRunner {
                 Some(view) = next_view => {
                     // Apply nothing until this agent has started routing. Until then, the routes of
                     // the previous agent stay in force.
-                    if view.is_routing { plane.apply(&view).await } else { None }
+                    if view.is_routing { plane.apply_routing_view(&view).await } else { None }
                 }
                 requested = plane.wait_for_event() => requested,
                 () = tokio::time::sleep_until(due) => None,
@@ -181,7 +190,7 @@ impl PlaneRunner {
             // Check outside the `select!`, so that a constant stream of routing updates cannot
             // postpone the check.
             if due <= Instant::now() {
-                let requested = plane.check_and_repair().await;
+                let requested = plane.repair_route_drift().await;
                 let has_failed = self.publish_report(&plane, &mut reporter);
                 due = if has_failed {
                     schedule.retries.schedule_next_attempt()
@@ -202,11 +211,11 @@ impl PlaneRunner {
 
     /// Publishes the plane's report and its problems. Returns whether the plane's last operation
     /// failed.
-    fn publish_report<P: Plane>(&self, plane: &P, reporter: &mut Reporter) -> bool {
+    fn publish_report<P: DataPlane>(&self, plane: &P, reporter: &mut ProblemReporter) -> bool {
         let report = plane.report();
         let has_failed = report.error.is_some();
         if self.reports_problems {
-            reporter.set(report.error.iter().cloned().chain(report.detail.problems()));
+            reporter.replace_problems(report.error.iter().cloned().chain(report.detail.problems()));
         }
         // Register the counters again with every report, since the plane may have replaced them,
         // for example after its worker process restarted.

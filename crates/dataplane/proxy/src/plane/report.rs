@@ -22,7 +22,7 @@ use super::{
     },
 };
 use crate::{
-    calls::{CallCountsSample, CounterReadContext},
+    calls::{CallCounterReadContext, CallCountsSample},
     lock,
     traffic::Traffic,
 };
@@ -66,7 +66,7 @@ impl BuiltinProxyStatus {
 
 impl PlaneReport {
     /// Creates a report without routes and without a problem.
-    pub fn from_detail(detail: PlaneSpecificStatus) -> Self {
+    pub fn from_plane_status(detail: PlaneSpecificStatus) -> Self {
         Self {
             served: None,
             error: None,
@@ -135,7 +135,7 @@ impl PlaneReports {
     }
 
     /// Waits until the condition holds for the name and report of each data plane.
-    pub async fn wait_for_all(&self, holds: impl Fn(&str, &PlaneReport) -> bool) {
+    pub async fn wait_until_all_reports_match(&self, holds: impl Fn(&str, &PlaneReport) -> bool) {
         let holds_for_all = |reports: &BTreeMap<&'static str, PlaneReport>| {
             reports.iter().all(|(name, report)| holds(name, report))
         };
@@ -217,7 +217,7 @@ impl PlaneReports {
     /// error message if the counters of a data plane could not be read.
     pub async fn take_call_counts(
         &self,
-        context: CounterReadContext<'_>,
+        context: CallCounterReadContext<'_>,
     ) -> (CallCountsSample, Option<String>) {
         let (counters, mut calls, mut last_error) =
             (self.counters(), CallCountsSample::default(), None);

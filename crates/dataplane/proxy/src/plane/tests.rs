@@ -31,16 +31,16 @@ impl Recorder {
     }
 }
 
-impl Plane for Recorder {
+impl DataPlane for Recorder {
     const NAME: &'static str = "recorder";
 
-    async fn apply(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
         self.record(&format!("apply {}", view.routes.number));
         tokio::time::sleep(Duration::from_millis(600)).await;
         None
     }
 
-    async fn check_and_repair(&mut self) -> NextCheckTime {
+    async fn repair_route_drift(&mut self) -> NextCheckTime {
         self.record("check");
         None
     }
@@ -59,31 +59,32 @@ impl Plane for Recorder {
         }
     }
 
-    fn check_schedule(&self) -> CheckSchedule {
-        CheckSchedule {
+    fn check_schedule(&self) -> DriftRepairSchedule {
+        DriftRepairSchedule {
             runs_while_leaving: false,
-            ..CheckSchedule::default()
+            ..DriftRepairSchedule::default()
         }
     }
 }
 
 struct Rig {
-    planes: PlaneRunner,
-    views_tx: watch::Sender<Arc<RoutingView>>,
+    planes: DataPlaneRunner,
+    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     calls_rx: mpsc::UnboundedReceiver<String>,
     fails: Arc<AtomicBool>,
 }
 
 impl Rig {
     fn start() -> Self {
-        let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "lab")));
+        let (views_tx, views_rx) =
+            watch::channel(Arc::new(CatalogWithRoutes::empty("here", "lab")));
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
-        let planes = PlaneRunner {
+        let planes = DataPlaneRunner {
             ports_released: CancellationToken::new(),
-            ..PlaneRunner::new(views_rx, CancellationToken::new())
+            ..DataPlaneRunner::new(views_rx, CancellationToken::new())
         };
         let fails = Arc::<AtomicBool>::default();
-        tokio::spawn(planes.drive(Recorder {
+        tokio::spawn(planes.start_control_loop(Recorder {
             calls_tx,
             started: Instant::now(),
             fails: fails.clone(),
@@ -97,10 +98,11 @@ impl Rig {
     }
 
     fn route(&self, number: u64) {
-        self.views_tx.send_replace(RoutingView::from_routes(Routes {
-            number,
-            ..Routes::default()
-        }));
+        self.views_tx
+            .send_replace(CatalogWithRoutes::from_routes_without_catalog(Routes {
+                number,
+                ..Routes::default()
+            }));
     }
 
     async fn expect(&mut self, calls: &[&str]) {

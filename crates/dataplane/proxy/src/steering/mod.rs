@@ -2,8 +2,8 @@
 //! to a socket that is bound to a different port. So processes and containers on this host can
 //! always listen on that port number, and no packet needs NAT.
 //!
-//! The program is attached for as long as the [`Steering`] lives, and ends with its process.
-//! Nothing is pinned.
+//! The program is attached for as long as the [`SteeringBpfProgram`] lives, and ends with its
+//! process. Nothing is pinned.
 //!
 //! All sockets share one port number, which the kernel chooses. Each still has its own listen
 //! queue, so a busy service delays no other.
@@ -31,7 +31,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
-use self::pasta_markers::PastaMarkers;
+use self::pasta_markers::PastaPortMarkerSockets;
 use crate::bpf::{KernelError, ip_to_ipv6_bytes, raise_memlock_limit};
 
 /// The compiled BPF steering program, which `build-bpf` builds from `program.c`.
@@ -43,7 +43,7 @@ const PORTS_PER_BITMAP_WORD: u16 = 64;
 ///
 /// The address must be dedicated to services. On an address that other processes of this host use,
 /// a service port 22 would take the connections of sshd.
-pub fn can_steer(bind: IpAddr) -> bool {
+pub fn can_steer_connections_for(bind: IpAddr) -> bool {
     let is_for_services = !bind.is_loopback() && is_on_loopback(bind);
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let may_load = effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN);
@@ -51,7 +51,7 @@ pub fn can_steer(bind: IpAddr) -> bool {
 }
 
 /// The attached BPF steering program, with its maps.
-pub(crate) struct Steering {
+pub(crate) struct SteeringBpfProgram {
     /// The loaded BPF object. Dropping it detaches the program.
     _program: Ebpf,
     listeners: SockMap<MapData>,
@@ -61,10 +61,10 @@ pub(crate) struct Steering {
     address: SocketAddr,
     /// A bound socket that keeps `address` reserved while there is no listener.
     _reservation: Socket,
-    markers: PastaMarkers,
+    markers: PastaPortMarkerSockets,
 }
 
-impl fmt::Debug for Steering {
+impl fmt::Debug for SteeringBpfProgram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Steering")
             .field("address", &self.address)
@@ -72,7 +72,7 @@ impl fmt::Debug for Steering {
     }
 }
 
-impl Steering {
+impl SteeringBpfProgram {
     /// Attaches the BPF program to this network namespace. It steers no port yet.
     pub(crate) fn attach(bind: IpAddr) -> Result<Self, KernelError> {
         // Load the program on a separate thread, which has its own heap. The loader parses all
@@ -110,7 +110,7 @@ impl Steering {
             refused_ports: BTreeSet::new(),
             address: reservation.local_addr()?.as_socket().ok_or_else(missing)?,
             _reservation: reservation,
-            markers: PastaMarkers::default(),
+            markers: PastaPortMarkerSockets::default(),
         })
     }
 

@@ -20,13 +20,13 @@ const PASTA_BINARY_PATHS: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"]
 
 /// Steered ports, each with its marker if it has one.
 #[derive(Debug, Default)]
-pub(super) struct PastaMarkers {
+pub(super) struct PastaPortMarkerSockets {
     by_port: BTreeMap<u16, Option<Socket>>,
     /// Whether some markers are missing for lack of file descriptors.
     lacks_descriptors: bool,
 }
 
-impl PastaMarkers {
+impl PastaPortMarkerSockets {
     pub(super) fn add_port(&mut self, port: u16) {
         self.by_port.entry(port).or_default();
     }

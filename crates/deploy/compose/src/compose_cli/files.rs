@@ -222,10 +222,12 @@ impl ComposeFiles {
         let path = target.path.display();
         let what = format!("Compose reads {DEFAULT_OVERRIDE_NAME} by default, and not {path}");
         let problem = Problem::warning("compose", what)
-            .because(format!(
+            .with_cause(format!(
                 "{DEFAULT_OVERRIDE_NAME} was written for the project {other}"
             ))
-            .fix("if you renamed the project, delete both files and run this command again");
+            .with_remedy(
+                "if you renamed the project, delete both files and run this command again",
+            );
         Some(problem)
     }
 
@@ -249,7 +251,7 @@ impl ComposeFiles {
 }
 
 /// The temporary name under which a process writes the new override file.
-pub(crate) fn temporary_override_name(process: &str) -> String {
+pub(crate) fn temporary_override_file_name(process: &str) -> String {
     format!(".{NON_DEFAULT_OVERRIDE_NAME_PREFIX}-{process}.yaml")
 }
 
@@ -258,8 +260,12 @@ impl OverrideFile {
     /// variable values, so the temporary file gets the same owner and mode as the project's env
     /// file. If variables were forwarded from the user's shell, the temporary file is readable only
     /// by its owner.
-    pub fn write_draft(&self, text: &str, files: &ComposeFiles) -> Result<DraftFile, Error> {
-        let name = temporary_override_name(&std::process::id().to_string());
+    pub fn write_temporary_copy(
+        &self,
+        text: &str,
+        files: &ComposeFiles,
+    ) -> Result<DraftFile, Error> {
+        let name = temporary_override_file_name(&std::process::id().to_string());
         let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
             let mode = if files.has_forwarded_variables {

@@ -102,11 +102,9 @@ impl ComposeCli {
             .join(".");
         let what = format!("this command needs Compose {version} or later");
         let problem = Problem::failed("compose", what);
-        Err(Error::from(
-            problem
-                .because(cause)
-                .fix("install Docker's package docker-compose-plugin"),
-        ))
+        Err(Error::from(problem.with_cause(cause).with_remedy(
+            "install Docker's package docker-compose-plugin",
+        )))
     }
 
     /// Reads the project, with the services of all profiles.

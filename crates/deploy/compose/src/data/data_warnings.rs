@@ -2,7 +2,7 @@
 //! For example, after `docker compose down`, Docker no longer knows when a service last ran.
 
 use problem::Problem;
-use routes::DATA_PROBLEM_COMPONENT;
+use routes::DATA_AT_RISK_PROBLEM_COMPONENT;
 use sys::text::format_list;
 
 use super::{
@@ -10,13 +10,13 @@ use super::{
     homes::has_handed_over_data,
     local::{
         current_mount_records, empty_mount_if_none_has_data, find_empty_data_mount,
-        has_files_in_data_mounts, holds_unrelated_files, is_subject_to_data_checks,
+        has_files_in_data_mounts, is_subject_to_data_checks, is_temp_dir_or_other_services_data,
     },
     remote::find_data_on_other_hosts,
 };
 use crate::{
     plan::Plan,
-    project::{FileState, MountRecord, ServiceMount, contents::has_log_directory_name},
+    project::{DataMountRecord, MountFilesKind, ServiceMount, contents::has_log_directory_name},
     rules::FailedCheck,
 };
 
@@ -34,8 +34,8 @@ pub fn find_data_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
                 .or_else(|| abandoned_logs_warning(plan, name))
                 .or_else(|| changed_mount_warning(plan, name))
         } else {
-            missing_data_warning(plan, name)
-                .or_else(|| unverified_copy_warning(plan, name))
+            earlier_data_not_found_warning(plan, name)
+                .or_else(|| unverified_data_copy_warning(plan, name))
                 .or_else(|| abandoned_logs_warning(plan, name))
                 .or_else(|| changed_mount_warning(plan, name))
         };
@@ -50,22 +50,22 @@ fn deleted_volume_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mut records = plan.container_saved_by_down(name)?.records.iter();
     let record = records.find(|record| {
         record.source.is_anonymous()
-            && plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing
+            && plan.project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Missing
     })?;
     let problem = Problem::warning(
-        DATA_PROBLEM_COMPONENT,
+        DATA_AT_RISK_PROBLEM_COMPONENT,
         format!("{name} starts without data in {}", record.path),
     );
     Some(
         problem
-            .because("its anonymous volume was deleted after `sidecar down`")
-            .fix("restore a backup if you need that data"),
+            .with_cause("its anonymous volume was deleted after `sidecar down`")
+            .with_remedy("restore a backup if you need that data"),
     )
 }
 
 fn abandoned_logs_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let scan = &plan.project.scan;
-    let directory_of = |record: &MountRecord| {
+    let directory_of = |record: &DataMountRecord| {
         if scan.log_directories.contains(&record.source) {
             return scan
                 .contents_of(Some(&record.source))
@@ -80,8 +80,8 @@ fn abandoned_logs_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         .iter()
         .find_map(directory_of)?;
     let what = format!("{name} leaves its logs behind in {directory}");
-    let problem = Problem::warning(DATA_PROBLEM_COMPONENT, what);
-    Some(problem.fix("to keep all logs together, mount the same directory in every deploy"))
+    let problem = Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what);
+    Some(problem.with_remedy("to keep all logs together, mount the same directory in every deploy"))
 }
 
 /// Warns when a service with data scales beyond one replica. Replicas may share uploads but not
@@ -91,20 +91,20 @@ fn second_replica_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let is_single = plan.containers_of(name).count() == 1;
     let mount = service
         .data_mounts()
-        .find(|mount| plan.project.mount_contents(mount).files == FileState::Data)?;
+        .find(|mount| plan.project.mount_contents(mount).files == MountFilesKind::Data)?;
     (is_single && service.replicas() > 1).then(|| {
         Problem::warning(
-            DATA_PROBLEM_COMPONENT,
+            DATA_AT_RISK_PROBLEM_COMPONENT,
             format!(
                 "all replicas of {name} may write to {}",
                 mount.display_name_with_path()
             ),
         )
-        .fix(format!("if {name} is a database, run only one replica"))
+        .with_remedy(format!("if {name} is a database, run only one replica"))
     })
 }
 
-fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn earlier_data_not_found_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mount = empty_mount_if_none_has_data(plan, name)
         .filter(|_| find_data_on_other_hosts(plan, name).is_none())?;
     let scan = &plan.project.scan;
@@ -117,7 +117,7 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     // directories are scanned only if that host takes part in `sidecar up`.
     let has_unchecked_host = match &plan.stage {
         Some(stage) => !stage.covers_all_hosts,
-        None => plan.cluster.other_hosts_inventories().next().is_some(),
+        None => plan.cluster.other_hosts_data_inventories().next().is_some(),
     };
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
         (Some((container, record)), _) if plan.is_first_run() => format!(
@@ -137,15 +137,15 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         ),
     };
     let what = format!("{name} starts without data in {}", mount.display_name());
-    let problem = Problem::warning(DATA_PROBLEM_COMPONENT, what);
-    Some(problem.because(cause).fix(format!(
+    let problem = Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what);
+    Some(problem.with_cause(cause).with_remedy(format!(
         "ignore this for a new service or a staging copy; if {name} should have its earlier data, \
          stop it and copy the data to {}",
         plan.cluster.hostname
     )))
 }
 
-fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn unverified_data_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let from = find_data_on_other_hosts(plan, name)
         .filter(|from| !from.service.is_running && has_files_in_data_mounts(plan, name))?;
     let host = format_list(&from.hosts);
@@ -159,11 +159,11 @@ fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         "the data that was copied for {name} to {} may be incomplete",
         plan.cluster.hostname
     );
-    let problem = Problem::warning(DATA_PROBLEM_COMPONENT, what);
+    let problem = Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what);
     Some(
         problem
-            .because(cause)
-            .fix(format!("if {host} has newer data, copy it again")),
+            .with_cause(cause)
+            .with_remedy(format!("if {host} has newer data, copy it again")),
     )
 }
 
@@ -176,21 +176,21 @@ fn files_without_service_warning(plan: &Plan<'_>, name: &str) -> Option<Problem>
     }
     let mut mounts = plan.project.services[name].data_mounts();
     let mount = mounts.find(|mount| {
-        plan.project.mount_contents(mount).files == FileState::Unwritten
+        plan.project.mount_contents(mount).files == MountFilesKind::Unwritten
             && !mount.is_source
-            && !holds_unrelated_files(plan, name, mount)
+            && !is_temp_dir_or_other_services_data(plan, name, mount)
     })?;
     let own = &plan.cluster.hostname;
     let problem = Problem::warning(
-        DATA_PROBLEM_COMPONENT,
+        DATA_AT_RISK_PROBLEM_COMPONENT,
         format!(
             "{name} will not run on {own}, but {} has files on that host",
             mount.display_name()
         ),
     );
-    Some(problem.fix(format!(
+    Some(problem.with_remedy(format!(
         "if these files are data rather than configuration, {}",
-        plan.fix_wording().how_to_add_service(name, own)
+        plan.fix_advice_wording().how_to_add_service(name, own)
     )))
 }
 
@@ -206,7 +206,7 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let is_new =
         |mount: &&ServiceMount| !records.iter().any(|record| mount.has_target(&record.path));
     records.iter().find_map(|record| {
-        let MountRecord { source, path, .. } = record;
+        let DataMountRecord { source, path, .. } = record;
         if let Some(mount) = service.data_mount_with_source(source).filter(is_new)
             && !service.has_data_mount_at(path)
         {
@@ -214,12 +214,14 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
                 "{name} now mounts {source} at {} instead of {path}",
                 mount.target
             );
-            return Some(Problem::warning(DATA_PROBLEM_COMPONENT, what).fix(format!(
-                "make sure that {name} looks for its data at the new path"
-            )));
+            return Some(
+                Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what).with_remedy(format!(
+                    "make sure that {name} looks for its data at the new path"
+                )),
+            );
         }
-        let is_left_empty = project.scan.contents_of(Some(source)).files == FileState::None
-            && project.next_mount_source(name, record).as_ref() != Some(source);
+        let is_left_empty = project.scan.contents_of(Some(source)).files == MountFilesKind::None
+            && project.next_container_mount_source(name, record).as_ref() != Some(source);
         let what = format!(
             "{name} gets a different volume at {path}, and whatever the old container saves on \
              exit stays in {source}"
@@ -229,7 +231,7 @@ fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && source.is_anonymous()
             && !service.may_save_data_on_exit(name))
         .then(|| {
-            Problem::warning(DATA_PROBLEM_COMPONENT, what).fix(format!(
+            Problem::warning(DATA_AT_RISK_PROBLEM_COMPONENT, what).with_remedy(format!(
                 "if {name} needs those files, stop it and copy them into the new volume"
             ))
         })

@@ -1,4 +1,4 @@
-//! Builds the error message for each [`DataHazard`].
+//! Builds the error message for each [`DataLossOrSplitRisk`].
 //!
 //! If two mount sources have files, only the user knows which is current, because plain Compose may
 //! have written to either. So each suggested fix covers both cases, and never replaces files
@@ -8,17 +8,17 @@ use problem::{Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    hazards::{DataCopyDefect, DataHazard},
+    hazards::{DataLossOrSplitRisk, InvalidDataCopyReason},
     homes::{
         has_handed_over_data, has_healthy_remote_instance, has_outdated_data_copy, is_former_home,
     },
-    local::{current_mount_records, is_detached_volume, was_mount_source_used},
-    remote::RemoteData,
+    local::{current_mount_records, is_orphaned_anonymous_volume, was_mount_source_used},
+    remote::ServiceDataOnOtherHosts,
 };
 use crate::{
     plan::Plan,
-    project::{MountRecord, MountSource, ServiceMount},
-    rules::{CheckCode, FailedCheck, FixWording},
+    project::{DataMountRecord, MountSource, ServiceMount},
+    rules::{FailedCheck, FixAdviceWording, PreflightCheckCode},
 };
 
 const PROBLEM_CATEGORY: &str = "compose";
@@ -26,10 +26,10 @@ const PROBLEM_CATEGORY: &str = "compose";
 pub(crate) fn hazard_to_failed_check(
     plan: &Plan<'_>,
     name: &str,
-    hazard: DataHazard<'_>,
+    hazard: DataLossOrSplitRisk<'_>,
 ) -> FailedCheck {
     let mut check = match hazard {
-        DataHazard::MovedWithoutData {
+        DataLossOrSplitRisk::MovedWithoutData {
             from,
             mount,
             defect,
@@ -48,17 +48,17 @@ pub(crate) fn hazard_to_failed_check(
                 unusable_data_copy_error(plan, name, &from, &source, defect, &how_to_move)
             }
         }
-        DataHazard::ChangedMountSource { from, to, defect } => {
+        DataLossOrSplitRisk::ChangedMountSource { from, to, defect } => {
             changed_mount_source_error(plan, name, &from, to, defect)
         }
-        DataHazard::ChangedDataPath { display_name, path } => {
+        DataLossOrSplitRisk::ChangedDataPath { display_name, path } => {
             changed_data_path_error(plan, name, &display_name, &path)
         }
-        DataHazard::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
-        DataHazard::SecondWriter { container, record } => {
+        DataLossOrSplitRisk::DataLeftBehind(source) => data_left_behind_error(plan, name, &source),
+        DataLossOrSplitRisk::SecondWriter { container, record } => {
             second_writer_error(plan, name, container, record)
         }
-        DataHazard::LostHome(mount) => data_missing_on_home_error(plan, name, mount),
+        DataLossOrSplitRisk::LostHome(mount) => data_missing_on_home_error(plan, name, mount),
     };
     check.problem.subject = name.to_owned();
     check
@@ -67,7 +67,7 @@ pub(crate) fn hazard_to_failed_check(
 /// Returns a hint on how to mark the service's data as disposable. That setting disables all data
 /// checks, so the hint is added only to errors that a harmless cache often triggers.
 fn disposable_data_hint(plan: &Plan<'_>, name: &str) -> String {
-    let setting = plan.fix_wording().how_to_mark_disposable(name);
+    let setting = plan.fix_advice_wording().how_to_mark_disposable(name);
     format!("; if {name} only keeps a cache, {setting}")
 }
 
@@ -76,12 +76,12 @@ fn disposable_data_hint(plan: &Plan<'_>, name: &str) -> String {
 fn data_move_instructions(
     plan: &Plan<'_>,
     name: &str,
-    from: &RemoteData,
+    from: &ServiceDataOnOtherHosts,
     mount: Option<&ServiceMount>,
 ) -> String {
-    let force = plan.fix_wording().force_flag();
+    let force = plan.fix_advice_wording().force_flag();
     let (from, to) = (format_list(&from.hosts), &plan.cluster.hostname);
-    let steps = plan.fix_wording().how_to_move_data(name, &from, to);
+    let steps = plan.fix_advice_wording().how_to_move_data(name, &from, to);
     match mount.filter(|mount| !mount.is_anonymous()) {
         Some(mount) if plan.project.has_volume_driver(mount) => format!(
             "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and use \
@@ -96,12 +96,12 @@ fn data_move_instructions(
 
 /// Describes the defect as a phrase, such as "is empty or missing", to follow the name of the
 /// volume or bind mount in a message.
-fn describe_copy_defect(defect: DataCopyDefect) -> &'static str {
+fn describe_copy_defect(defect: InvalidDataCopyReason) -> &'static str {
     match defect {
-        DataCopyDefect::Empty => "is empty or missing",
-        DataCopyDefect::Running => "may be outdated, because the original is still in use",
-        DataCopyDefect::Used => "was used before, and may hold different data",
-        DataCopyDefect::Older => {
+        InvalidDataCopyReason::Empty => "is empty or missing",
+        InvalidDataCopyReason::Running => "may be outdated, because the original is still in use",
+        InvalidDataCopyReason::Used => "was used before, and may hold different data",
+        InvalidDataCopyReason::Older => {
             "may be outdated, because it was copied before the service stopped"
         }
     }
@@ -109,7 +109,10 @@ fn describe_copy_defect(defect: DataCopyDefect) -> &'static str {
 
 /// Returns the command that makes this host the service's home (the host that holds its data).
 fn set_home_command(plan: &Plan<'_>, name: &str) -> String {
-    let (service, own) = (plan.project.qualified_name(name), &plan.cluster.hostname);
+    let (service, own) = (
+        plan.project.cluster_wide_service_name(name),
+        &plan.cluster.hostname,
+    );
     let flag = if is_former_home(plan, name) {
         ""
     } else {
@@ -132,33 +135,33 @@ fn outdated_former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> Fail
         PROBLEM_CATEGORY,
         format!(
             "{} now has its data on {host} ({why})",
-            plan.project.qualified_name(name)
+            plan.project.cluster_wide_service_name(name)
         ),
     )
-    .because(format!(
+    .with_cause(format!(
         "{name} would get no traffic on {own}, where {source} holds an old copy"
     ))
-    .fix(format!(
+    .with_remedy(format!(
         "{}, which keeps the volume; only if {own} has the newer data, switch clients to it by \
          running this on {own}",
-        plan.fix_wording().how_to_remove_service(name, own)
+        plan.fix_advice_wording().how_to_remove_service(name, own)
     ))
     .with_command(set_home_command(plan, name));
-    FailedCheck::new(CheckCode::OutdatedCopy, [name, host], problem)
+    FailedCheck::new(PreflightCheckCode::OutdatedCopy, [name, host], problem)
 }
 
 fn duplicate_data_error(
     plan: &Plan<'_>,
     name: &str,
-    from: &RemoteData,
+    from: &ServiceDataOnOtherHosts,
     source: &str,
     how_to_move: &str,
 ) -> FailedCheck {
-    let force = plan.fix_wording().force_flag();
-    let (own, advice) = (&plan.cluster.hostname, plan.fix_wording());
+    let force = plan.fix_advice_wording().force_flag();
+    let (own, advice) = (&plan.cluster.hostname, plan.fix_advice_wording());
     let (qualified, instances) = (
-        plan.project.qualified_name(name),
-        plan.remote_instances_with_other_data(name),
+        plan.project.cluster_wide_service_name(name),
+        plan.remote_instances_with_own_data_copy(name),
     );
     let mut living = from.hosts.clone();
     living.retain(|host| {
@@ -179,7 +182,7 @@ fn duplicate_data_error(
             assumed_rename_note(name, &from.service.service)
         )
     };
-    let problem = Problem::failed(PROBLEM_CATEGORY, what).because(format!(
+    let problem = Problem::failed(PROBLEM_CATEGORY, what).with_cause(format!(
         "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
     let (remove, hint) = (
@@ -187,25 +190,25 @@ fn duplicate_data_error(
         disposable_data_hint(plan, name),
     );
     let problem = if !instances.is_empty() && !has_healthy_remote_instance(plan, name) {
-        problem.fix(format!(
+        problem.with_remedy(format!(
             "get {name} working again on {}; if its data is lost, use {force} to switch to \
              {own}, and restore a backup",
             format_list(&from.hosts)
         ))
     } else if !instances.is_empty() && !current_mount_records(plan, name).is_empty() {
         problem
-            .fix(format!(
+            .with_remedy(format!(
                 "{remove}{hint}; only if {own} has the current data, switch clients to it by \
                  running this on {own}"
             ))
             .with_command(set_home_command(plan, name))
-    } else if advice == FixWording::Deploy {
-        problem.fix(format!("{remove}; {how_to_move}{hint}"))
+    } else if advice == FixAdviceWording::Deploy {
+        problem.with_remedy(format!("{remove}; {how_to_move}{hint}"))
     } else {
-        problem.fix(format!("{how_to_move}{hint}"))
+        problem.with_remedy(format!("{how_to_move}{hint}"))
     };
     FailedCheck::new(
-        CheckCode::SecondCopy,
+        PreflightCheckCode::SecondCopy,
         [&qualified].into_iter().chain(&from.hosts),
         problem,
     )
@@ -214,21 +217,21 @@ fn duplicate_data_error(
 fn unusable_data_copy_error(
     plan: &Plan<'_>,
     name: &str,
-    from: &RemoteData,
+    from: &ServiceDataOnOtherHosts,
     source: &str,
-    defect: DataCopyDefect,
+    defect: InvalidDataCopyReason,
     how_to_move: &str,
 ) -> FailedCheck {
-    let force = plan.fix_wording().force_flag();
+    let force = plan.fix_advice_wording().force_flag();
     let (host, own) = (format_list(&from.hosts), &plan.cluster.hostname);
     let hint = disposable_data_hint(plan, name);
     let (code, remedy) = match defect {
-        DataCopyDefect::Empty => (
-            CheckCode::EmptyCopy,
+        InvalidDataCopyReason::Empty => (
+            PreflightCheckCode::EmptyCopy,
             format!("{how_to_move}; to start empty and restore a backup, use {force}{hint}"),
         ),
         _ => (
-            CheckCode::OutdatedCopy,
+            PreflightCheckCode::OutdatedCopy,
             format!(
                 "if {own} has the current data, use {force}, which keeps all volumes; otherwise \
                  back up the files on {own}, replace them with a new copy from {host}, and then \
@@ -236,18 +239,18 @@ fn unusable_data_copy_error(
             ),
         ),
     };
-    let is_undecided = defect == DataCopyDefect::Used && plan.home_elsewhere(name).is_none();
+    let is_undecided = defect == InvalidDataCopyReason::Used && plan.home_elsewhere(name).is_none();
     let has = if is_undecided { "also has" } else { "has its" };
     let what = format!(
         "{name} {has} data on {host}{}",
         assumed_rename_note(name, &from.service.service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
-        .because(format!(
+        .with_cause(format!(
             "on {own}, {source} {}",
             describe_copy_defect(defect)
         ))
-        .fix(remedy);
+        .with_remedy(remedy);
     FailedCheck::new(code, [name, &host], problem)
 }
 
@@ -261,12 +264,12 @@ fn assumed_rename_note(name: &str, earlier: &str) -> String {
 fn changed_mount_source_error(
     plan: &Plan<'_>,
     name: &str,
-    from: &MountRecord,
+    from: &DataMountRecord,
     to: Option<MountSource>,
-    defect: DataCopyDefect,
+    defect: InvalidDataCopyReason,
 ) -> FailedCheck {
-    let force = plan.fix_wording().force_flag();
-    let MountRecord {
+    let force = plan.fix_advice_wording().force_flag();
+    let DataMountRecord {
         service,
         path,
         source,
@@ -278,11 +281,13 @@ fn changed_mount_source_error(
         assumed_rename_note(name, service)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what);
-    let problem = if is_detached_volume(plan, from) && defect == DataCopyDefect::Empty {
-        explain_detached_volume(plan, problem, from, to.as_ref())
+    let problem = if is_orphaned_anonymous_volume(plan, from)
+        && defect == InvalidDataCopyReason::Empty
+    {
+        add_orphaned_volume_recovery_hint(plan, problem, from, to.as_ref())
     } else if let Some(to) = &to {
         let (copy, otherwise) = match defect {
-            DataCopyDefect::Empty => (format!("copy the data into {to}"), "to start empty"),
+            InvalidDataCopyReason::Empty => (format!("copy the data into {to}"), "to start empty"),
             _ => (
                 format!("replace the files in {to} with a new copy (back them up first)"),
                 "if those files are already current",
@@ -294,55 +299,55 @@ fn changed_mount_source_error(
             MountSource::Path(_) => disposable_data_hint(plan, name),
             _ => String::new(),
         };
-        let end = if was_mount_source_used(plan, to) || defect == DataCopyDefect::Older {
+        let end = if was_mount_source_used(plan, to) || defect == InvalidDataCopyReason::Older {
             format!(", then use {force}")
         } else {
             String::new()
         };
         problem
-            .because(format!(
+            .with_cause(format!(
                 "at {path}, the Compose file now mounts {to}, which {}",
                 describe_copy_defect(defect)
             ))
-            .fix(format!(
+            .with_remedy(format!(
                 "change the mount back, or stop {service} and {copy}{end}; {otherwise}, \
                  use {force}{hint}"
             ))
     } else {
         problem
-            .because(format!("the Compose file no longer mounts it at {path}"))
-            .fix(format!(
+            .with_cause(format!("the Compose file no longer mounts it at {path}"))
+            .with_remedy(format!(
                 "mount {source} at {path} again; if {name} no longer uses that path, use {force}"
             ))
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
     FailedCheck::new(
-        CheckCode::Relocation,
+        PreflightCheckCode::Relocation,
         [name, &source.to_string(), &new],
         problem,
     )
 }
 
 /// Explains how to recover an anonymous volume whose container is gone.
-fn explain_detached_volume(
+fn add_orphaned_volume_recovery_hint(
     plan: &Plan<'_>,
     problem: Problem,
-    from: &MountRecord,
+    from: &DataMountRecord,
     to: Option<&MountSource>,
 ) -> Problem {
-    let force = plan.fix_wording().force_flag();
+    let force = plan.fix_advice_wording().force_flag();
     let path = &from.path;
-    let problem = problem.because(format!(
+    let problem = problem.with_cause(format!(
         "the container that had it at {path} was removed after `sidecar down`"
     ));
     let Some(to) = to else {
-        return problem.fix(format!(
+        return problem.with_remedy(format!(
             "to keep the data, mount a named volume at {path}, and the next run shows how to fill \
              it; to start empty, use {force}"
         ));
     };
     problem
-        .fix(format!(
+        .with_remedy(format!(
             "to start empty, use {force}; to keep the data, run this on {}",
             plan.cluster.hostname
         ))
@@ -359,27 +364,31 @@ fn changed_data_path_error(
     display_name: &str,
     path: &str,
 ) -> FailedCheck {
-    let force = plan.fix_wording().force_flag();
+    let force = plan.fix_advice_wording().force_flag();
     let what = format!(
         "{name} would no longer find its data on {}",
         plan.cluster.hostname
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
-        .because(format!(
+        .with_cause(format!(
             "the data is in {path}, but {display_name} now points to a different path"
         ))
-        .fix(format!(
+        .with_remedy(format!(
             "change {display_name} back; or stop {name}, move the files to the new path, and use \
              {force}"
         ));
-    FailedCheck::new(CheckCode::Relocation, [name, path, display_name], problem)
+    FailedCheck::new(
+        PreflightCheckCode::Relocation,
+        [name, path, display_name],
+        problem,
+    )
 }
 
 fn data_left_behind_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
-    let force = plan.fix_wording().force_flag();
+    let force = plan.fix_advice_wording().force_flag();
     let own = &plan.cluster.hostname;
     let (add, hint) = (
-        plan.fix_wording().how_to_add_service(name, own),
+        plan.fix_advice_wording().how_to_add_service(name, own),
         disposable_data_hint(plan, name),
     );
     let problem = Problem::failed(
@@ -388,70 +397,70 @@ fn data_left_behind_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCh
     );
     let cause = format!("clients would lose access to the data in {source}");
     let problem = match plan.home_elsewhere(name) {
-        None => problem.because(cause).fix(format!(
+        None => problem.with_cause(cause).with_remedy(format!(
             "{add}; if another host has the current data, use {force}, which keeps all \
              volumes{hint}"
         )),
         Some(home) if has_handed_over_data(plan, name, plan.newest_container(name)) => problem
-            .because(format!(
+            .with_cause(format!(
                 "{name} has moved to {}, and its old data is in {source}",
                 home.host
             ))
-            .fix(format!(
+            .with_remedy(format!(
                 "save what you still need from that volume, and then use {force}"
             )),
         Some(home) => problem
-            .because(format!(
+            .with_cause(format!(
                 "sidecar routes {name} to {} ({}), so {cause}",
                 home.host,
                 home.reason.explanation()
             ))
-            .fix(format!(
+            .with_remedy(format!(
                 "if {} has the current data, use {force}; otherwise {add}, but first switch \
                  clients back by running this on {own}",
                 home.host
             ))
             .with_command(set_home_command(plan, name)),
     };
-    FailedCheck::new(CheckCode::AbandonedData, [name], problem)
+    FailedCheck::new(PreflightCheckCode::AbandonedData, [name], problem)
 }
 
 fn second_writer_error(
     plan: &Plan<'_>,
     name: &str,
     container: &str,
-    MountRecord { source, path, .. }: &MountRecord,
+    DataMountRecord { source, path, .. }: &DataMountRecord,
 ) -> FailedCheck {
     let word = shell_quote(container);
     let what = format!("{name} would share {source} with the container {container}");
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
-        .because(format!(
+        .with_cause(format!(
             "{container} is not in the Compose file but is still running, and two writers could \
              corrupt the data in {path}"
         ))
-        .fix(format!(
+        .with_remedy(format!(
             "remove that container on {}, which keeps the data",
             plan.cluster.hostname
         ))
         .with_command(format!("docker stop {word} && docker rm {word}"));
-    FailedCheck::new(CheckCode::SecondWriter, [name, container], problem)
+    FailedCheck::new(PreflightCheckCode::SecondWriter, [name, container], problem)
 }
 
 fn data_missing_on_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
-    let force = plan.fix_wording().force_flag();
+    let force = plan.fix_advice_wording().force_flag();
     let own = &plan.cluster.hostname;
     let what = format!(
         "{} had its data on {own}, but that data is gone",
-        plan.project.qualified_name(name)
+        plan.project.cluster_wide_service_name(name)
     );
     let problem = Problem::failed(PROBLEM_CATEGORY, what)
-        .because(format!(
+        .with_cause(format!(
             "{} {}",
             mount.display_name_with_path(),
-            describe_copy_defect(DataCopyDefect::Empty)
+            describe_copy_defect(InvalidDataCopyReason::Empty)
         ))
-        .fix(format!(
+        .with_remedy(format!(
             "copy the data back to {own}; to start empty and restore a backup, use {force}"
         ));
-    FailedCheck::new(CheckCode::EmptyCopy, [name, own], problem)
+    FailedCheck::new(PreflightCheckCode::EmptyCopy, [name, own], problem)
 }

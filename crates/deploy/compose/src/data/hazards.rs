@@ -18,27 +18,27 @@ use docker::is_for_logs_or_sockets;
 use super::{
     homes::{has_handed_over_data, is_former_home},
     local::{
-        current_mount_records, empty_mount_if_none_has_data, holds_unrelated_files,
-        is_detached_volume, is_subject_to_data_checks, was_mount_source_used,
+        current_mount_records, empty_mount_if_none_has_data, is_orphaned_anonymous_volume,
+        is_subject_to_data_checks, is_temp_dir_or_other_services_data, was_mount_source_used,
     },
-    remote::{RemoteData, find_data_on_other_hosts},
+    remote::{ServiceDataOnOtherHosts, find_data_on_other_hosts},
 };
 use crate::{
     plan::Plan,
     project::{
-        ComposeService, FileState, LocalContainer, MountContents, MountRecord, MountRole,
-        MountSource, ServiceMount, contents::has_log_directory_name,
+        ComposeService, DataMountRecord, LocalContainer, MountFilesKind, MountRole, MountSource,
+        ScannedMountSummary, ServiceMount, contents::has_log_directory_name,
     },
-    rules::DataState,
+    rules::ServiceDataPresence,
 };
 
 /// Slack for comparing timestamps: Docker reports volume times in whole seconds, and host clocks
 /// differ slightly.
-const TIMESTAMP_TOLERANCE: Duration = Duration::from_secs(2);
+const DATA_TIMESTAMP_SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// Why a mount source does not count as an up-to-date copy of the original data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DataCopyDefect {
+pub(crate) enum InvalidDataCopyReason {
     Empty,
     /// The original container is still running and may write more data.
     Running,
@@ -51,19 +51,19 @@ pub(crate) enum DataCopyDefect {
 
 /// A way in which the plan could lose a service's data, or split it into diverging copies.
 #[derive(Debug)]
-pub(crate) enum DataHazard<'a> {
+pub(crate) enum DataLossOrSplitRisk<'a> {
     /// The service moves to this host without its data. `mount` is the mount that lacks the data,
     /// or `None` for a volume that the image declares.
     MovedWithoutData {
-        from: RemoteData,
+        from: ServiceDataOnOtherHosts,
         mount: Option<&'a ServiceMount>,
-        defect: DataCopyDefect,
+        defect: InvalidDataCopyReason,
     },
     /// The service switches to another mount source on this host.
     ChangedMountSource {
-        from: MountRecord,
+        from: DataMountRecord,
         to: Option<MountSource>,
-        defect: DataCopyDefect,
+        defect: InvalidDataCopyReason,
     },
     /// The mounts are unchanged, but the variable or symlink named by `display_name` no longer
     /// points to the data at `path`.
@@ -73,7 +73,7 @@ pub(crate) enum DataHazard<'a> {
     /// The service would write to a mount source that another running container still uses.
     SecondWriter {
         container: &'a str,
-        record: &'a MountRecord,
+        record: &'a DataMountRecord,
     },
     /// This host is the service's home, but has neither its data nor a record of having run it, as
     /// after a reinstall.
@@ -82,7 +82,7 @@ pub(crate) enum DataHazard<'a> {
 
 /// The run state of the container that wrote the original data.
 #[derive(Debug, Clone, Copy)]
-struct DataOriginRunState {
+struct SourceContainerRunState {
     is_running: bool,
     last_run: Option<Timestamp>,
 }
@@ -90,44 +90,44 @@ struct DataOriginRunState {
 /// Checks whether `copy` is up to date: it must be non-empty, unused, and made after the original
 /// container last ran.
 fn find_data_copy_defect(
-    original: DataOriginRunState,
-    copy: MountContents,
+    original: SourceContainerRunState,
+    copy: ScannedMountSummary,
     was_used: bool,
-) -> Option<DataCopyDefect> {
+) -> Option<InvalidDataCopyReason> {
     let is_older = copy
         .filled_at
         .zip(original.last_run)
-        .is_some_and(|(made, last_run)| made.plus(TIMESTAMP_TOLERANCE) < last_run);
+        .is_some_and(|(made, last_run)| made.plus(DATA_TIMESTAMP_SKEW_MAX) < last_run);
     if !copy.has_files() {
-        Some(DataCopyDefect::Empty)
+        Some(InvalidDataCopyReason::Empty)
     } else if was_used {
-        Some(DataCopyDefect::Used)
+        Some(InvalidDataCopyReason::Used)
     } else if original.is_running {
-        Some(DataCopyDefect::Running)
+        Some(InvalidDataCopyReason::Running)
     } else {
-        is_older.then_some(DataCopyDefect::Older)
+        is_older.then_some(InvalidDataCopyReason::Older)
     }
 }
 
 /// Reports whether this host has the data that a service's clients use.
-pub fn local_data_state(plan: &Plan<'_>, name: &str) -> DataState {
+pub fn local_data_state(plan: &Plan<'_>, name: &str) -> ServiceDataPresence {
     let (service, container) = (
         &plan.project.services[name],
         plan.newest_non_stand_in_container(name),
     );
     if plan.unfinished_copies.contains(&name) && service.is_stateful() {
-        DataState::Declared
+        ServiceDataPresence::Declared
     } else if !is_subject_to_data_checks(plan, name) || service.is_hidden_from_discovery() {
         // A hidden service (one that is not announced to the cluster) has only local clients.
-        DataState::None
+        ServiceDataPresence::None
     } else if has_handed_over_data(plan, name, container) {
-        DataState::HandedOver
+        ServiceDataPresence::HandedOver
     } else if describe_data_left_behind(plan, name, container).is_some() {
-        DataState::Here
+        ServiceDataPresence::Here
     } else if service.is_stateful() {
-        DataState::Declared
+        ServiceDataPresence::Declared
     } else {
-        DataState::None
+        ServiceDataPresence::None
     }
 }
 
@@ -137,7 +137,7 @@ pub(crate) fn find_hazards<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> Vec<DataHazard<'a>> {
+) -> Vec<DataLossOrSplitRisk<'a>> {
     let container = containers
         .iter()
         .find(|container| container.service == name && !container.is_stand_in);
@@ -147,7 +147,8 @@ pub(crate) fn find_hazards<'a>(
     }
     if !plan.local.contains(name) {
         hazards.extend(
-            describe_data_left_behind(plan, name, container).map(DataHazard::DataLeftBehind),
+            describe_data_left_behind(plan, name, container)
+                .map(DataLossOrSplitRisk::DataLeftBehind),
         );
     } else if !plan.cluster.is_guest {
         // A guest skips the remaining checks, since no client in the cluster uses a guest's
@@ -163,7 +164,7 @@ pub(crate) fn find_hazards<'a>(
                 hazards.extend(
                     unexpectedly_empty_home_mount(plan, name)
                         .filter(|_| container.is_none())
-                        .map(DataHazard::LostHome),
+                        .map(DataLossOrSplitRisk::LostHome),
                 );
             }
         }
@@ -177,10 +178,10 @@ pub(crate) fn find_hazards<'a>(
 fn moved_without_data_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
-    from: RemoteData,
-) -> Option<DataHazard<'a>> {
+    from: ServiceDataOnOtherHosts,
+) -> Option<DataLossOrSplitRisk<'a>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let original = DataOriginRunState {
+    let original = SourceContainerRunState {
         is_running: from.service.is_running,
         last_run: from.service.last_run,
     };
@@ -193,7 +194,7 @@ fn moved_without_data_hazard<'a>(
                 .is_some_and(|source| was_mount_source_used(plan, source));
         find_data_copy_defect(original, project.mount_contents(mount), was_used)
     };
-    // Among the mounts that hold a valid copy, find the highest `FileState`. The result tells
+    // Among the mounts that hold a valid copy, find the highest `MountFilesKind`. The result tells
     // whether real data was copied to this host, or only files that the service never modified.
     let copies = service
         .data_mounts()
@@ -206,17 +207,17 @@ fn moved_without_data_hazard<'a>(
     // configuration or were empty on the old host too.
     let is_excused = |mount: &ServiceMount| match project.mount_contents(mount).files {
         _ if mount.role == MountRole::Logs => copied.is_some(),
-        FileState::Missing => mount.is_anonymous() && copied == Some(FileState::Data),
-        FileState::None => copied == Some(FileState::Data),
-        FileState::Unwritten => copied.is_some(),
-        FileState::Data => false,
+        MountFilesKind::Missing => mount.is_anonymous() && copied == Some(MountFilesKind::Data),
+        MountFilesKind::None => copied == Some(MountFilesKind::Data),
+        MountFilesKind::Unwritten => copied.is_some(),
+        MountFilesKind::Data => false,
     };
     let lacking = service.data_mounts().filter(|mount| !is_excused(mount));
     let lacking = lacking.filter_map(|mount| Some((mount, defect_of(mount)?)));
-    if let Some((mount, defect)) =
-        lacking.min_by_key(|(mount, _)| project.mount_contents(mount).files == FileState::Unwritten)
+    if let Some((mount, defect)) = lacking
+        .min_by_key(|(mount, _)| project.mount_contents(mount).files == MountFilesKind::Unwritten)
     {
-        return Some(DataHazard::MovedWithoutData {
+        return Some(DataLossOrSplitRisk::MovedWithoutData {
             from,
             mount: Some(mount),
             defect,
@@ -228,39 +229,41 @@ fn moved_without_data_hazard<'a>(
         .iter()
         .any(|path| !service.has_data_mount_at(path));
     let needed = if has_image_volume {
-        FileState::Data
+        MountFilesKind::Data
     } else {
-        FileState::Unwritten
+        MountFilesKind::Unwritten
     };
-    (copied < Some(needed)).then_some(DataHazard::MovedWithoutData {
+    (copied < Some(needed)).then_some(DataLossOrSplitRisk::MovedWithoutData {
         from,
         mount: None,
-        defect: DataCopyDefect::Empty,
+        defect: InvalidDataCopyReason::Empty,
     })
 }
 
 fn changed_mount_source_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
-    from: MountRecord,
-) -> Option<DataHazard<'a>> {
+    from: DataMountRecord,
+) -> Option<DataLossOrSplitRisk<'a>> {
     let scan = &plan.project.scan;
-    let mut to = plan.project.next_mount_source(name, &from);
-    to.take_if(|to| *to == from.source && is_detached_volume(plan, &from));
+    let mut to = plan.project.next_container_mount_source(name, &from);
+    to.take_if(|to| *to == from.source && is_orphaned_anonymous_volume(plan, &from));
     let copy = scan.contents_of(to.as_ref());
     let container = plan.current_or_removed_container(&from.service);
     let is_running = container.is_some_and(|container| container.is_running);
     let is_at_stake = match scan.contents_of(Some(&from.source)).files {
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
         _ if scan.log_directories.contains(&from.source) => false,
-        FileState::Missing => false,
-        FileState::None => is_running && plan.project.services[name].may_save_data_on_exit(name),
+        MountFilesKind::Missing => false,
+        MountFilesKind::None => {
+            is_running && plan.project.services[name].may_save_data_on_exit(name)
+        }
         // Files that the service never modified count as configuration rather than data. Each
         // release may replace or drop them.
-        FileState::Unwritten => to.is_some() && !copy.has_files(),
-        FileState::Data => true,
+        MountFilesKind::Unwritten => to.is_some() && !copy.has_files(),
+        MountFilesKind::Data => true,
     };
-    let original = DataOriginRunState {
+    let original = SourceContainerRunState {
         is_running,
         last_run: container.and_then(|container| container.last_run),
     };
@@ -270,13 +273,13 @@ fn changed_mount_source_hazard<'a>(
         to.as_ref()
             .is_some_and(|source| was_mount_source_used(plan, source)),
     )?;
-    is_at_stake.then_some(DataHazard::ChangedMountSource { from, to, defect })
+    is_at_stake.then_some(DataLossOrSplitRisk::ChangedMountSource { from, to, defect })
 }
 
 fn changed_data_path_hazard<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
-) -> Option<DataHazard<'a>> {
+) -> Option<DataLossOrSplitRisk<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.contents_of(Some(&record.source)).files;
@@ -285,7 +288,7 @@ fn changed_data_path_hazard<'a>(
         let relinked = mount_with_changed_symlink(plan, container, record);
         if let Some(mount) = relinked.filter(|mount| !has_log_directory_name(mount.source.as_ref()))
         {
-            return Some(DataHazard::ChangedDataPath {
+            return Some(DataLossOrSplitRisk::ChangedDataPath {
                 display_name: mount.display_name(),
                 path: record.path.clone(),
             });
@@ -295,10 +298,11 @@ fn changed_data_path_hazard<'a>(
                 .environment
                 .get(variable)
                 .and_then(|value| value.as_str());
-            let is_changed =
-                next.is_some_and(|next| changed_data_path(service, record, path, next).is_some());
-            if is_changed && files == FileState::Data {
-                return Some(DataHazard::ChangedDataPath {
+            let is_changed = next.is_some_and(|next| {
+                locate_changed_data_path(service, record, path, next).is_some()
+            });
+            if is_changed && files == MountFilesKind::Data {
+                return Some(DataLossOrSplitRisk::ChangedDataPath {
                     display_name: variable.clone(),
                     path: path.clone(),
                 });
@@ -319,9 +323,9 @@ pub(crate) enum ChangedDataPathTarget {
 /// Compares the `old` and `new` values of a path variable such as `PGDATA`, and returns where `new`
 /// points. Returns `None` if both values point to the same files, or if `old` is outside the mount
 /// of `record`. Takes into account that the mount may have moved to another path in the container.
-pub(crate) fn changed_data_path(
+pub(crate) fn locate_changed_data_path(
     service: &ComposeService,
-    record: &MountRecord,
+    record: &DataMountRecord,
     old: &str,
     new: &str,
 ) -> Option<ChangedDataPathTarget> {
@@ -343,12 +347,12 @@ pub(crate) fn changed_data_path(
 pub(super) fn mount_with_changed_symlink<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
-    record: &MountRecord,
+    record: &DataMountRecord,
 ) -> Option<&'a ServiceMount> {
     // Docker creates a missing bind source when it starts a container. So if the source is missing
     // now, a symlink in its path must have changed.
     let is_missing =
-        plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing;
+        plan.project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
     mounts
         .find(|mount| mount.is_symlink_to(&record.source))
@@ -379,11 +383,11 @@ fn describe_data_left_behind(
     let is_in_use = |mount: &&ServiceMount| {
         let contents = project.mount_contents(mount);
         container.is_some()
-            || (was_taken_down && contents.files != FileState::Missing)
+            || (was_taken_down && contents.files != MountFilesKind::Missing)
             || (was_chosen && contents.has_files())
             || (had_plain_compose
-                && contents.files == FileState::Data
-                && !holds_unrelated_files(plan, name, mount))
+                && contents.files == MountFilesKind::Data
+                && !is_temp_dir_or_other_services_data(plan, name, mount))
     };
     if let Some(mount) = service
         .data_mounts()
@@ -394,7 +398,7 @@ fn describe_data_left_behind(
     }
     // Also look for data in the mount sources that were recorded earlier, since the Compose file
     // may have switched to another source or renamed the service.
-    let is_left = |record: &MountRecord| {
+    let is_left = |record: &DataMountRecord| {
         let is_called = if record.service == name {
             was_chosen
         } else {
@@ -402,7 +406,7 @@ fn describe_data_left_behind(
                 .is_none_or(|home| *home == plan.cluster.hostname)
         };
         (is_called || had_plain_compose)
-            && project.scan.contents_of(Some(&record.source)).files == FileState::Data
+            && project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
     };
     match current_mount_records(plan, name).into_iter().find(is_left) {
         Some(record) => Some(format!("{} at {}", record.source, record.path)),
@@ -419,7 +423,7 @@ fn second_writer_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> Option<DataHazard<'a>> {
+) -> Option<DataLossOrSplitRisk<'a>> {
     let project = plan.project;
     let running = containers.iter().filter(|container| container.is_running);
     let writers = running.flat_map(|container| {
@@ -447,9 +451,9 @@ fn second_writer_hazard<'a>(
     let mut others = orphans.chain(foreign_mounts.filter(|(_, record)| record.service == name));
     let (container, record) = others.find(|(_, record)| {
         is_new(&record.source)
-            && project.scan.contents_of(Some(&record.source)).files == FileState::Data
+            && project.scan.contents_of(Some(&record.source)).files == MountFilesKind::Data
     })?;
-    Some(DataHazard::SecondWriter { container, record })
+    Some(DataLossOrSplitRisk::SecondWriter { container, record })
 }
 
 /// Returns the empty mount if this host is the service's home (the host recorded as holding its

@@ -9,7 +9,7 @@
 use catalog::HomeReason;
 
 use super::{local::has_files_in_data_mounts, remote::find_data_on_other_hosts};
-use crate::{plan::Plan, project::LocalContainer, rules::CheckCode};
+use crate::{plan::Plan, project::LocalContainer, rules::PreflightCheckCode};
 
 /// Whether this host is a former home of the service.
 pub(crate) fn is_former_home(plan: &Plan<'_>, name: &str) -> bool {
@@ -55,9 +55,11 @@ pub(crate) fn has_healthy_remote_instance(plan: &Plan<'_>, name: &str) -> bool {
         .homes
         .as_ref()
         .map_or(&[][..], |homes| &homes.silent);
-    plan.remote_instances_with_other_data(name)
+    plan.remote_instances_with_own_data_copy(name)
         .into_iter()
-        .any(|copy| !copy.is_gone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname))
+        .any(|copy| {
+            !copy.is_tombstone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname)
+        })
 }
 
 /// Records *forced copies*: stateful services that the user forced to run here while another host
@@ -101,7 +103,7 @@ fn reason_to_become_home(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
             .placement
             .overridden
             .iter()
-            .any(|id| id.has_code_and_subject(CheckCode::EmptyCopy, name));
+            .any(|id| id.has_code_and_subject(PreflightCheckCode::EmptyCopy, name));
     Some(match is_copied && !is_lost {
         true => HomeReason::Move,
         false => HomeReason::Restore,

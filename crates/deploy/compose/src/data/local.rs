@@ -3,7 +3,7 @@
 use crate::{
     plan::Plan,
     project::{
-        FileState, MountRecord, MountRole, MountSource, Project, ServiceMount,
+        DataMountRecord, MountFilesKind, MountRole, MountSource, Project, ServiceMount,
         servers::RemovedService, storage::upsert_record,
     },
 };
@@ -15,10 +15,10 @@ const FORMER_MOUNT_RECORDS_MAX: usize = 32;
 impl Project {
     /// Returns the mount source that the service's next container will have at the container path
     /// of `record`. Returns `None` if that container will start with no files at that path.
-    pub(crate) fn next_mount_source(
+    pub(crate) fn next_container_mount_source(
         &self,
         name: &str,
-        record: &MountRecord,
+        record: &DataMountRecord,
     ) -> Option<MountSource> {
         let service = self.services.get(name)?;
         let named = service
@@ -49,12 +49,13 @@ impl Project {
 
 /// Returns records of the mount sources (volumes or directories) that hold a service's data now,
 /// including those recorded under an earlier name of the service.
-pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
+pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<DataMountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
-    let own =
-        present.filter(|record| record.service == name || is_renamed_from(plan, name, record));
-    let matters = |record: &&MountRecord| {
-        !is_detached_volume(plan, record)
+    let own = present.filter(|record| {
+        record.service == name || looks_like_rename_of_removed_service(plan, name, record)
+    });
+    let matters = |record: &&DataMountRecord| {
+        !is_orphaned_anonymous_volume(plan, record)
             || plan
                 .project
                 .scan
@@ -69,12 +70,16 @@ pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
 
 /// Whether the record is for an anonymous volume whose container was removed, so that Compose will
 /// not mount it again.
-pub(crate) fn is_detached_volume(plan: &Plan<'_>, record: &MountRecord) -> bool {
+pub(crate) fn is_orphaned_anonymous_volume(plan: &Plan<'_>, record: &DataMountRecord) -> bool {
     record.source.is_anonymous() && plan.container_saved_by_down(&record.service).is_some()
 }
 
 /// Whether the new service `name` looks like a rename of the removed service in `record`.
-fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
+fn looks_like_rename_of_removed_service(
+    plan: &Plan<'_>,
+    name: &str,
+    record: &DataMountRecord,
+) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
@@ -100,7 +105,7 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
 /// Guesses which leftover volume held the service's data. After `docker compose down`, nothing
 /// links a volume to its service. So if the service's named volume is empty, and a volume that no
 /// service mounts has data, that volume is assumed to be the service's.
-fn guess_former_data_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
+fn guess_former_data_volume(plan: &Plan<'_>, name: &str) -> Option<DataMountRecord> {
     if !plan.is_first_run() || !plan.containers.is_empty() {
         return None;
     }
@@ -109,7 +114,7 @@ fn guess_former_data_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> 
     let new = mounts
         .find(|mount| mount.is_named_volume() && !project.mount_contents(mount).has_files())?;
     let (spare, _) = scan.contents.iter().find(|(source, contents)| {
-        contents.shows_use && contents.files == FileState::Data && !project.is_mounted(source)
+        contents.shows_use && contents.files == MountFilesKind::Data && !project.is_mounted(source)
     })?;
     Some(new.to_mount_record(name, spare, scan.at?))
 }
@@ -117,7 +122,7 @@ fn guess_former_data_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> 
 /// Whether a container has already run with this mount source. If so, that container may have
 /// written the files in it, so they do not prove that data was copied there.
 pub(super) fn was_mount_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
-    let is_there = |record: &MountRecord| record.source == *source;
+    let is_there = |record: &DataMountRecord| record.source == *source;
     // A container that never ran does not count: some users run `docker compose create` before
     // copying data.
     let is_prepared = plan
@@ -126,7 +131,7 @@ pub(super) fn was_mount_source_used(plan: &Plan<'_>, source: &MountSource) -> bo
         .any(|container| container.last_run.is_none() && container.records.iter().any(is_there));
     // The previous run may have recorded a mount source that no container has used yet. That is the
     // case if the service's container is older than the record and does not mount the source.
-    let is_pending = |record: &MountRecord| {
+    let is_pending = |record: &DataMountRecord| {
         let earlier = plan
             .newest_container(&record.service)
             .map_or(&[][..], |container| &container.records);
@@ -141,13 +146,17 @@ pub(super) fn was_mount_source_used(plan: &Plan<'_>, source: &MountSource) -> bo
 }
 
 /// Whether the deploy switches a local service's existing data to a different volume or directory.
-pub fn changes_data_source(plan: &Plan<'_>, name: &str) -> bool {
+pub fn moves_data_to_other_mount_source(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
         && current_mount_records(plan, name).iter().any(|record| {
             let source = Some(&record.source);
-            plan.project.scan.contents_of(source).files == FileState::Data
+            plan.project.scan.contents_of(source).files == MountFilesKind::Data
                 && !plan.project.scan.log_directories.contains(&record.source)
-                && plan.project.next_mount_source(name, record).as_ref() != source
+                && plan
+                    .project
+                    .next_container_mount_source(name, record)
+                    .as_ref()
+                    != source
         })
 }
 
@@ -185,7 +194,7 @@ fn was_empty_at_sidecar_down(plan: &Plan<'_>, name: &str, mount: &ServiceMount) 
         let contents = plan.project.scan.contents_of(Some(&record.source));
         match record.source {
             MountSource::Path(_) => saved.empty_binds.contains(&record.source),
-            _ => contents.files == FileState::None && contents.filled_at <= saved.last_run,
+            _ => contents.files == MountFilesKind::None && contents.filled_at <= saved.last_run,
         }
     })
 }
@@ -197,7 +206,8 @@ pub(crate) fn empty_mount_if_none_has_data<'a>(
     name: &str,
 ) -> Option<&'a ServiceMount> {
     let mut mounts = plan.project.services[name].data_mounts();
-    let has_data = mounts.any(|mount| plan.project.mount_contents(mount).files == FileState::Data);
+    let has_data =
+        mounts.any(|mount| plan.project.mount_contents(mount).files == MountFilesKind::Data);
     find_empty_data_mount(plan, name).filter(|_| !has_data)
 }
 
@@ -220,7 +230,7 @@ pub fn record_mounts_in_placement(plan: &mut Plan<'_>) {
             && !project
                 .services
                 .keys()
-                .any(|name| is_renamed_from(plan, name, record));
+                .any(|name| looks_like_rename_of_removed_service(plan, name, record));
         record.is_former |= !is_waiting;
     }
     for name in plan
@@ -261,12 +271,16 @@ pub fn is_subject_to_data_checks(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Whether a mount's files are not the service's own data. That is the case for a temporary
 /// directory of the host, and for files that an inactive service shares with an active one.
-pub(super) fn holds_unrelated_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
+pub(super) fn is_temp_dir_or_other_services_data(
+    plan: &Plan<'_>,
+    name: &str,
+    mount: &ServiceMount,
+) -> bool {
     let active = plan
         .service_names()
         .filter(|other| plan.is_part_of_running_project(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
     mount.is_temporary_directory()
         || (!plan.is_part_of_running_project(name)
-            && mounts.any(|theirs| plan.project.share_local_files(mount, theirs)))
+            && mounts.any(|theirs| plan.project.mounts_share_host_local_files(mount, theirs)))
 }

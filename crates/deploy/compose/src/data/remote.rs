@@ -10,7 +10,7 @@ use crate::plan::Plan;
 
 /// The data that a service's clients use, when it is on another host.
 #[derive(Debug)]
-pub(crate) struct RemoteData {
+pub(crate) struct ServiceDataOnOtherHosts {
     /// The hosts with the data. There is more than one only if the user forced the service to run
     /// on several hosts.
     pub(super) hosts: BTreeSet<String>,
@@ -21,14 +21,17 @@ pub(crate) struct RemoteData {
 
 /// Finds a local service's data on other hosts. Returns `None` if the data is on this host, or
 /// there is none.
-pub(crate) fn find_data_on_other_hosts(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
+pub(crate) fn find_data_on_other_hosts(
+    plan: &Plan<'_>,
+    name: &str,
+) -> Option<ServiceDataOnOtherHosts> {
     // Clients always use this host's data if the service is hidden from the cluster, or if the user
     // forced it to run here as well as on another host.
     if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden_from_discovery()
     {
         return None;
     }
-    let copies = plan.remote_instances_with_other_data(name);
+    let copies = plan.remote_instances_with_own_data_copy(name);
     let mut hosts = BTreeSet::from_iter(copies.iter().map(|copy| copy.hostname.clone()));
     let has_instance = !hosts.is_empty();
     if !has_instance {
@@ -39,7 +42,7 @@ pub(crate) fn find_data_on_other_hosts(plan: &Plan<'_>, name: &str) -> Option<Re
         .and_then(|inventory| plan.find_data_entry_in_inventory(name, inventory))
         .unwrap_or_default();
     service.is_running |= has_instance;
-    Some(RemoteData { hosts, service })
+    Some(ServiceDataOnOtherHosts { hosts, service })
 }
 
 /// Returns the other host that has the service's data, for a service with no instance in the
@@ -65,7 +68,7 @@ fn data_host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a 
     let outdates = |home: &String| {
         home != own || (is_named && empty_mount_if_none_has_data(plan, name).is_none())
     };
-    let traced = plan.cluster.other_hosts_inventories().find(|other| {
+    let traced = plan.cluster.other_hosts_data_inventories().find(|other| {
         plan.find_data_entry_in_inventory(name, other)
             .is_some_and(|trace| {
                 plan.recorded_home_hostname(&trace.service)

@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     changes::DeployChanges,
-    release::{DeployStep, Release, Replacement, ReplacementStrategy},
+    release::{DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement},
 };
 use crate::{
     project::LocalContainer,
-    rules::{DependencyGraph, PendingWork, ServiceAction, UndeclaredCallOrdering},
+    rules::{
+        DependencyGraph, PendingServiceAction, ServiceDeployAction, UndeclaredCallDeployOrder,
+    },
 };
 
 /// Maximum number of services replaced in parallel, unless `--parallel` is given.
@@ -28,7 +30,7 @@ type StepsByService<'a> = BTreeMap<&'a str, Vec<DeployStep<'a>>>;
 
 /// Puts the steps in order, and adds steps that wait for the started services to become healthy.
 pub(super) fn order_steps<'a>(
-    release: &Release<'a>,
+    release: &ProjectReleaseOnHost<'a>,
     changes: &DeployChanges,
     mut pending: StepsByService<'a>,
 ) -> Vec<DeployStep<'a>> {
@@ -37,15 +39,19 @@ pub(super) fn order_steps<'a>(
     let graph = &DependencyGraph::new(
         &Vec::from_iter(project.service_names()),
         |name, other| project.services[name].depends_on.contains_key(other),
-        |name, other| release.is_local(name) && project.mentions_hostname_of(name, other),
-        UndeclaredCallOrdering::Advisory,
+        |name, other| {
+            release.is_real_service_container(name) && project.mentions_hostname_of(name, other)
+        },
+        UndeclaredCallDeployOrder::Advisory,
     );
-    let mut urgent =
-        graph.priority_services(&pending_work(&pending), |work| release.is_job(work.service));
+    let mut urgent = graph.services_to_deploy_first(&next_action_per_service(&pending), |work| {
+        release.is_job(work.service)
+    });
     // Start stand-ins early: they replace nothing, and jobs need them to resolve the services that
     // they call.
     let is_stand_in_start = |name: &&&str| {
-        matches!(pending[*name][..], [DeployStep::Start(_)]) && !release.is_local(name)
+        matches!(pending[*name][..], [DeployStep::Start(_)])
+            && !release.is_real_service_container(name)
     };
     urgent.extend(pending.keys().filter(is_stand_in_start));
     let (mut steps, mut unchecked) = (Vec::new(), Vec::new());
@@ -57,7 +63,8 @@ pub(super) fn order_steps<'a>(
                 DeployStep::Check(services) => unchecked.extend(services),
                 DeployStep::Start(_) => {
                     add_start_step(release, changes, &mut steps, name);
-                    unchecked.extend(Some(name).filter(|name| release.is_local(name)));
+                    unchecked
+                        .extend(Some(name).filter(|name| release.is_real_service_container(name)));
                 }
                 DeployStep::Replace(mut together) => {
                     for other in equals {
@@ -75,18 +82,18 @@ pub(super) fn order_steps<'a>(
                         has_start_step(&steps, other)
                             && together
                                 .iter()
-                                .any(|one| graph.calls(one.services[0], other))
+                                .any(|one| graph.requires_or_mentions(one.services[0], other))
                     };
                     let mut to_check: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     for backup in together
                         .iter()
-                        .flat_map(|one| failover_services(release, changes, one))
+                        .flat_map(|one| likely_traffic_takeover_services(release, changes, one))
                     {
                         // During `sidecar up`, an earlier stage may have started the backup
                         // (failover) service.
                         let is_up = has_start_step(&steps, backup)
                             || release
-                                .initial_containers(backup)
+                                .containers_before_deploy(backup)
                                 .any(LocalContainer::is_up);
                         let is_starting = is_up && is_down_or_unfinished(release, changes, backup);
                         if is_starting
@@ -112,18 +119,21 @@ pub(super) fn order_steps<'a>(
 
 /// Whether the replacement `new` can run in parallel with `others`.
 fn can_run_in_parallel(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     changes: &DeployChanges,
     graph: &DependencyGraph<'_>,
-    others: &[Replacement<'_>],
-    new: &Replacement<'_>,
+    others: &[ServiceReplacement<'_>],
+    new: &ServiceReplacement<'_>,
 ) -> bool {
     let all = || others.iter().chain([new]);
-    let are_related =
-        |one: &str, other: &str| one == other || graph.calls(one, other) || graph.calls(other, one);
+    let are_related = |one: &str, other: &str| {
+        one == other
+            || graph.requires_or_mentions(one, other)
+            || graph.requires_or_mentions(other, one)
+    };
     let mut services = others.iter().flat_map(|other| &other.services);
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
-    let backups = failover_services(release, changes, new);
+    let backups = likely_traffic_takeover_services(release, changes, new);
     let stops_backup = others.iter().any(|other| {
         other.strategy != ReplacementStrategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
@@ -134,7 +144,7 @@ fn can_run_in_parallel(
         one.strategy != ReplacementStrategy::StartFirst
             && changes.has_address_caching_callers(one.services[0])
     });
-    let second_copy = |one: &Replacement<'_>| match one.strategy {
+    let second_copy = |one: &ServiceReplacement<'_>| match one.strategy {
         ReplacementStrategy::StartFirst | ReplacementStrategy::ViaTemporary => {
             changes.memory.used.get(one.services[0]).copied()
         }
@@ -158,12 +168,12 @@ fn can_run_in_parallel(
 /// Guesses which services take over the traffic while `replacement` runs, as a service `green` does
 /// for `blue` in a blue-green setup. If the user passes `--parallel` with a value above 1, the
 /// guess is not used.
-fn failover_services<'a>(
-    release: &Release<'a>,
+fn likely_traffic_takeover_services<'a>(
+    release: &ProjectReleaseOnHost<'a>,
     changes: &DeployChanges,
-    replacement: &Replacement<'_>,
+    replacement: &ServiceReplacement<'_>,
 ) -> Vec<&'a str> {
-    let Replacement { services, strategy } = replacement;
+    let ServiceReplacement { services, strategy } = replacement;
     if *strategy == ReplacementStrategy::StartFirst
         || changes
             .options
@@ -175,7 +185,7 @@ fn failover_services<'a>(
     // Assume that a service in the host's network is a server, since sidecar cannot see which ports
     // it listens on.
     let is_server = |name: &str| {
-        release.is_local(name)
+        release.is_real_service_container(name)
             && !release.is_job(name)
             && (release.service(name).network_mode == "host"
                 || release.declares_or_listens_on_port(name, changes))
@@ -192,17 +202,23 @@ fn failover_services<'a>(
 }
 
 /// Whether a service has worked before, but is now down or has an unfinished deploy.
-fn is_down_or_unfinished(release: &Release<'_>, changes: &DeployChanges, name: &str) -> bool {
+fn is_down_or_unfinished(
+    release: &ProjectReleaseOnHost<'_>,
+    changes: &DeployChanges,
+    name: &str,
+) -> bool {
     changes.record.ports.contains_key(name)
         && (changes.record.unfinished.contains_key(name)
-            || !release.initial_containers(name).any(LocalContainer::is_up))
+            || !release
+                .containers_before_deploy(name)
+                .any(LocalContainer::is_up))
 }
 
 /// Adds a service to the last `Start` step if possible, so that one Compose run starts several
 /// services. A service that depends on another service being healthy gets its own step, because
 /// within one run Compose would wait for that without a timeout.
 fn add_start_step<'a>(
-    release: &Release<'a>,
+    release: &ProjectReleaseOnHost<'a>,
     changes: &DeployChanges,
     steps: &mut Vec<DeployStep<'a>>,
     name: &'a str,
@@ -211,7 +227,9 @@ fn add_start_step<'a>(
     // Start a service on its own if its IP address matters. Containers that start together may get
     // each other's addresses.
     let has_known_address = |name: &str| {
-        release.initial_containers(name).any(LocalContainer::is_up)
+        release
+            .containers_before_deploy(name)
+            .any(LocalContainer::is_up)
             || changes.has_address_caching_callers(name)
     };
     match steps.last_mut() {
@@ -232,15 +250,15 @@ fn has_start_step(steps: &[DeployStep<'_>], name: &str) -> bool {
         .any(|step| matches!(step, DeployStep::Start(services) if services.contains(&name)))
 }
 
-fn pending_work<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
+fn next_action_per_service<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingServiceAction<'a>> {
     let work = pending.iter().map(|(service, steps)| {
         let (action, companions) = match &steps[..] {
-            [DeployStep::Start(_)] => (ServiceAction::Start, &[][..]),
-            [DeployStep::Job(_)] => (ServiceAction::Run, &[][..]),
-            [DeployStep::Replace(own)] => (ServiceAction::Replace, &own[0].services[..]),
-            _ => (ServiceAction::Check, &[][..]),
+            [DeployStep::Start(_)] => (ServiceDeployAction::Start, &[][..]),
+            [DeployStep::Job(_)] => (ServiceDeployAction::Run, &[][..]),
+            [DeployStep::Replace(own)] => (ServiceDeployAction::Replace, &own[0].services[..]),
+            _ => (ServiceDeployAction::Check, &[][..]),
         };
-        PendingWork {
+        PendingServiceAction {
             service,
             action,
             companions,
@@ -251,7 +269,7 @@ fn pending_work<'a>(pending: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
 
 /// Returns the services whose steps can run next.
 fn services_ready_for_next_step<'a>(
-    release: &Release<'a>,
+    release: &ProjectReleaseOnHost<'a>,
     changes: &DeployChanges,
     graph: &DependencyGraph<'_>,
     pending: &StepsByService<'a>,
@@ -260,25 +278,25 @@ fn services_ready_for_next_step<'a>(
     let names = Vec::from_iter(pending.keys().copied());
     let mut recovering = names.clone();
     recovering.retain(|name| is_down_or_unfinished(release, changes, name));
-    let preference = |work: &PendingWork<'_>| {
+    let preference = |work: &PendingServiceAction<'_>| {
         let name = work.service;
         let awaits_backup = recovering.iter().any(|other| match &pending[name][..] {
             [DeployStep::Replace(own)] => {
-                failover_services(release, changes, &own[0]).contains(other)
+                likely_traffic_takeover_services(release, changes, &own[0]).contains(other)
             }
             _ => false,
         });
-        let is_callee = |other: &&str| *other != name && graph.calls(name, other);
+        let is_callee = |other: &&str| *other != name && graph.requires_or_mentions(name, other);
         [
             names.iter().any(is_callee),
             awaits_backup,
-            work.action != ServiceAction::Start,
+            work.action != ServiceDeployAction::Start,
             // Replace the project's entry point (a service with a fixed host port) last. Assume
             // that it calls all other services, since sidecar cannot read its config file to see
             // which ones it really calls.
-            release.service(name).has_fixed_port(),
+            release.service(name).host_ports_allow_only_one_replica(),
         ]
     };
-    let next = graph.indices_of_next_work(&pending_work(pending), urgent, preference);
+    let next = graph.indices_of_next_work(&next_action_per_service(pending), urgent, preference);
     next.into_iter().map(|position| names[position]).collect()
 }

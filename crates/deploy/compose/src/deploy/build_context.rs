@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::engine::DockerEngine;
 use crate::{
-    compose_cli::files::temporary_override_name,
+    compose_cli::files::temporary_override_file_name,
     files::{
         ProjectDirectory, STATE_DIRECTORY, ScratchDirectory, prefix_error_with_path, relative_path,
     },
@@ -94,17 +94,19 @@ pub(super) fn write_build_overrides(
         .map_err(prefix_error_with_path(&file))?;
     let is_ignored = fs::read_to_string(root.join(".dockerignore"))
         .is_ok_and(|text| text.contains(STATE_DIRECTORY));
-    let warning =
-        (is_unprotected && !is_ignored).then(|| {
-            Problem::warning(
+    let warning = (is_unprotected && !is_ignored).then(|| {
+        Problem::warning(
             "variables",
             "the build can copy the stored variables into the image",
         )
-        .because(
+        .with_cause(
             "the legacy builder and `additional_contexts` read only the project's .dockerignore",
         )
-        .fix(format!("add {STATE_DIRECTORY} and {} to it", temporary_override_name("*")))
-        });
+        .with_remedy(format!(
+            "add {STATE_DIRECTORY} and {} to it",
+            temporary_override_file_name("*")
+        ))
+    });
     Ok(Some(BuildOverrides {
         file,
         warning,
@@ -153,7 +155,7 @@ fn copy_dockerfile(
     patterns.extend(
         format!(
             "\n**/{STATE_DIRECTORY}\n**/{}\n{override_file}\n",
-            temporary_override_name("*")
+            temporary_override_file_name("*")
         )
         .bytes(),
     );

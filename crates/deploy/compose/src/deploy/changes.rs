@@ -7,8 +7,8 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{record::ReleaseRecord, snapshots::Snapshot};
-use crate::options::{DeployOptions, Stage};
+use super::{record::StateForNextDeploy, snapshots::ContainerSnapshot};
+use crate::options::{DeployOptions, DeployStage};
 
 /// How the existing containers differ from the release, and the resources available for replacing
 /// them.
@@ -19,13 +19,13 @@ pub struct DeployChanges {
     pub options: DeployOptions,
     /// The part of the deploy that `sidecar up` asked this host to run, or `None` to deploy the
     /// whole release.
-    pub stage: Option<Stage>,
+    pub stage: Option<DeployStage>,
     pub(crate) creates_network: bool,
-    pub(crate) record: ReleaseRecord,
+    pub(crate) record: StateForNextDeploy,
     /// The services that an earlier run left unfinished and that this run has resumed so far.
     pub(crate) resumed: BTreeSet<String>,
     /// The snapshots of old containers that an earlier run left for a rollback.
-    pub(crate) snapshots: Vec<Snapshot>,
+    pub(crate) snapshots: Vec<ContainerSnapshot>,
     /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
     /// The highest acceptable error rate for each service whose traffic is monitored after its
@@ -37,7 +37,7 @@ pub struct DeployChanges {
     /// The services for which the note about a long `healthcheck` interval was already printed.
     pub(crate) slow_checks: BTreeSet<String>,
     pub(crate) memory: MemoryUsage,
-    pub(crate) shared_networks: Vec<SharedNetwork>,
+    pub(crate) shared_networks: Vec<NetworkSharedWithDirectCallers>,
 }
 
 /// Available and used memory on the host, in KiB.
@@ -51,7 +51,7 @@ pub(crate) struct MemoryUsage {
 /// A Docker network that a service shares with *neighbours*: containers that connect to it directly
 /// and may cache its IP address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SharedNetwork {
+pub(crate) struct NetworkSharedWithDirectCallers {
     pub(crate) service: String,
     /// The containers that can call the service without a stand-in. They may resolve its name only
     /// once, as nginx does.
@@ -76,7 +76,7 @@ pub(crate) struct SharedNetwork {
     pub(crate) forwarders_max: usize,
 }
 
-impl SharedNetwork {
+impl NetworkSharedWithDirectCallers {
     pub(crate) fn contains(&self, address: &IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(address))
     }
@@ -91,19 +91,22 @@ impl DeployChanges {
             && self.snapshots.is_empty())
     }
 
-    pub(crate) fn shared_networks_of(&self, service: &str) -> impl Iterator<Item = &SharedNetwork> {
+    pub(crate) fn neighbour_networks_of(
+        &self,
+        service: &str,
+    ) -> impl Iterator<Item = &NetworkSharedWithDirectCallers> {
         self.shared_networks
             .iter()
             .filter(move |network| network.service == service)
     }
 
     pub(crate) fn has_address_caching_callers(&self, service: &str) -> bool {
-        self.shared_networks_of(service).next().is_some()
+        self.neighbour_networks_of(service).next().is_some()
     }
 
     /// Returns the IP addresses of a service that containers calling it directly may have cached.
     pub(crate) fn ips_cached_by_callers(&self, service: &str) -> Vec<IpAddr> {
-        self.shared_networks_of(service)
+        self.neighbour_networks_of(service)
             .flat_map(|network| network.addresses.clone())
             .collect()
     }

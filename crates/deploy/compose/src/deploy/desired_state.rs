@@ -4,10 +4,10 @@ use deploy_state::{DesiredDeployState, DesiredServiceState};
 
 use super::{
     changes::DeployChanges,
-    release::{DeployStep, Release},
+    release::{DeployStep, ProjectReleaseOnHost},
 };
 
-impl Release<'_> {
+impl ProjectReleaseOnHost<'_> {
     /// Returns the desired state, without the revision and the hosts, which the caller adds.
     /// `named` lists the services of a partial deploy.
     pub fn desired_state(
@@ -26,9 +26,9 @@ impl Release<'_> {
             .filter(|name| project.services.contains_key(*name) && !self.is_job(name))
         {
             let own = self
-                .initial_containers(name)
+                .containers_before_deploy(name)
                 .filter(|container| !container.is_stand_in);
-            let replicas = if self.is_local(name) {
+            let replicas = if self.is_real_service_container(name) {
                 self.replica_count(name)
             } else {
                 0

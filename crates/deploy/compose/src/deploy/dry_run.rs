@@ -13,7 +13,7 @@ use problem::{Error, Problem};
 
 use super::{
     changes::DeployChanges, effects::ContainerEngine as _, engine::DockerEngine, images::image_id,
-    release::Release,
+    release::ProjectReleaseOnHost,
 };
 use crate::{
     compose_cli::process::run_capturing_stdout_and_stderr,
@@ -27,7 +27,7 @@ use crate::{
 /// outdated.
 pub(super) async fn predict_changes(
     engine: &DockerEngine,
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     has_provided_images: bool,
 ) -> Result<DeployChanges, Error> {
     let services = Vec::from_iter(
@@ -40,7 +40,7 @@ pub(super) async fn predict_changes(
     if services.is_empty() || are_known_to_be_up_to_date(release, &compared) {
         return Ok(DeployChanges::default());
     }
-    let overrides = override_without_copied_files(release.project);
+    let overrides = override_dropping_copied_secrets(release.project);
     let extra_file = (!overrides.is_empty()).then_some("--file=-");
     let mut line = engine
         .compose_command_plain_output(extra_file.as_slice())
@@ -52,7 +52,7 @@ pub(super) async fn predict_changes(
             "--pull=never",
         ]);
     for name in &services {
-        let count = release.initial_containers(name).count();
+        let count = release.containers_before_deploy(name).count();
         if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
             // Compose cannot simulate a replacement without the image. Simulate scaling to zero
             // instead, which also makes the containers show up as outdated.
@@ -107,7 +107,10 @@ pub(super) async fn predict_changes(
 /// the Compose dry run. The config hashes are enough to tell. An earlier dry run, in the preflight
 /// checks, already compared images, networks and volumes, and the hashes cover everything that can
 /// have changed since.
-fn are_known_to_be_up_to_date(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
+fn are_known_to_be_up_to_date(
+    release: &ProjectReleaseOnHost<'_>,
+    containers: &[&LocalContainer],
+) -> bool {
     let plan = release.plan;
     let Some(outdated) = plan
         .stage
@@ -127,7 +130,7 @@ fn are_known_to_be_up_to_date(release: &Release<'_>, containers: &[&LocalContain
 /// Returns a Compose override that removes the secrets and configs that Compose copies into
 /// containers. The dry run of Compose 2.26 fails on them. Their contents do not affect a service's
 /// config hash.
-fn override_without_copied_files(project: &Project) -> String {
+fn override_dropping_copied_secrets(project: &Project) -> String {
     let mut text = String::new();
     for (section, declared) in [("secrets", &project.secrets), ("configs", &project.configs)] {
         let entries = declared.as_object().into_iter().flatten();
@@ -145,7 +148,7 @@ fn override_without_copied_files(project: &Project) -> String {
 
 async fn is_container_up_to_date(
     engine: &DockerEngine,
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     container: &LocalContainer,
 ) -> bool {
     let (name, service) = (&container.service, release.service(&container.service));
@@ -227,8 +230,8 @@ fn changed_network_error(network: &str) -> Error {
     let what =
         format!("cannot apply the new settings of the network {network}, so nothing was changed");
     let problem = Problem::failed("compose", what)
-        .because("Compose would stop all containers in that network at once to recreate it")
-        .fix(
+        .with_cause("Compose would stop all containers in that network at once to recreate it")
+        .with_remedy(
             "rename the network in the Compose file; or, to accept the downtime, run `sidecar \
              compose` with the changed file on the host, and then the command that it prints",
         );

@@ -8,15 +8,15 @@ use std::{
     time::Duration,
 };
 
-use api_types::{DeployLockResponse, DrainResponse, Instance, WaitResponse};
+use api_types::{DeployLockResponse, DrainResponse, Instance, InstanceWaitResponse};
 use deploy_state::{DeployEvent, ServiceStatus};
-use docker::LastRun;
-use problem::{Error, Exit, ProblemCode};
+use docker::LastContainerRun;
+use problem::{CommandExitCode, Error, ProblemCode};
 
-use super::{record::ReleaseRecord, snapshots::Snapshot};
+use super::{record::StateForNextDeploy, snapshots::ContainerSnapshot};
 use crate::{
     engine::forwarder::ForwarderSpec,
-    files::DeployPhase,
+    files::MountedFileUpdatePhase,
     project::{ComposeService, LocalContainer},
 };
 
@@ -32,7 +32,7 @@ pub trait ContainerEngine {
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listening_sockets(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
-    async fn container_last_run(&self, id: &str) -> LastRun;
+    async fn container_last_run(&self, id: &str) -> LastContainerRun;
     /// Returns the last lines of a container's log, or none if its log driver keeps no log.
     async fn last_log_lines(&self, id: &str) -> Vec<String>;
     /// Runs `docker compose up` for these services, without their dependencies.
@@ -49,17 +49,17 @@ pub trait ContainerEngine {
     async fn remove(&self, id: &str) -> Result<(), Error>;
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
     async fn is_container_image_present(&self, container: &LocalContainer) -> bool;
-    async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
+    async fn take_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error>;
     /// Recreates a container from a snapshot, and returns its ID. `restored_ids` maps the old IDs
     /// of already restored containers to their new IDs. The map is needed because this container
     /// may share a namespace with one of them. This container's old and new ID are added to the
     /// map.
     async fn restore_snapshot(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &ContainerSnapshot,
         restored_ids: &mut BTreeMap<String, String>,
     ) -> Result<String, Error>;
-    async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error>;
+    async fn delete_snapshot(&self, snapshot: &ContainerSnapshot) -> Result<(), Error>;
     /// Starts a placeholder container, which only reserves IP addresses in `network`. Returns it
     /// with those addresses.
     async fn start_ip_placeholder(
@@ -73,10 +73,14 @@ pub trait ContainerEngine {
     /// forwards its connections. It gets the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &ForwarderSpec<'_>)
     -> Result<LocalContainer, Error>;
-    async fn store_release_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
+    async fn store_release_record(&self, record: &StateForNextDeploy) -> Result<(), Error>;
     /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as this
     /// `phase` of the deploy requires.
-    fn update_mounted_files(&self, services: &[&str], phase: DeployPhase) -> Result<(), Error>;
+    fn update_mounted_files(
+        &self,
+        services: &[&str],
+        phase: MountedFileUpdatePhase,
+    ) -> Result<(), Error>;
 }
 
 /// What `docker compose up` does with existing containers.
@@ -109,7 +113,11 @@ pub trait AgentApi {
     ) -> Result<DrainResponse, Error>;
     async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
+    async fn wait_until_routed(
+        &self,
+        id: &str,
+        timeout: Duration,
+    ) -> Result<InstanceWaitResponse, Error>;
     /// Stops routing to the service's local instances for a few seconds. The instances in `except`
     /// keep their traffic. Routing stops only while some other instance can take the traffic.
     async fn pause_routing_to_local_instances(
@@ -191,5 +199,6 @@ impl ActionOutcome<'_> {
 
 /// Whether an error means that the agent is unreachable or busy, as during a restart.
 pub fn is_agent_unavailable(error: &Error) -> bool {
-    error.exit == Exit::Unreachable || error.problem.code == Some(ProblemCode::Unavailable)
+    error.exit == CommandExitCode::Unreachable
+        || error.problem.code == Some(ProblemCode::Unavailable)
 }

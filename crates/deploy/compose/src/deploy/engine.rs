@@ -10,14 +10,14 @@ use std::{
 };
 
 use discovery::docker::compose::SERVICE_LABEL;
-use docker::{DockerClient, LastRun};
+use docker::{DockerClient, LastContainerRun};
 use problem::Error;
 
 use super::{
     effects::{ContainerEngine, RecreatePolicy},
     logs,
-    record::ReleaseRecord,
-    snapshots::{self, Snapshot},
+    record::StateForNextDeploy,
+    snapshots::{self, ContainerSnapshot},
 };
 use crate::{
     compose_cli::process::{CommandLine, run_without_timeout},
@@ -25,7 +25,7 @@ use crate::{
         self, PlacementStore, forwarder::ForwarderSpec, image, placeholder::AddressPlaceholder,
     },
     errors::{DockerErrorContext as _, command_error},
-    files::{DeployPhase, ProjectDirectory},
+    files::{MountedFileUpdatePhase, ProjectDirectory},
     project::{ComposeService, LocalContainer},
 };
 
@@ -105,7 +105,7 @@ impl ContainerEngine for DockerEngine {
         engine::listening_sockets(container)
     }
 
-    async fn container_last_run(&self, id: &str) -> LastRun {
+    async fn container_last_run(&self, id: &str) -> LastContainerRun {
         self.docker.fetch_last_container_run(id).await
     }
 
@@ -170,14 +170,14 @@ impl ContainerEngine for DockerEngine {
         self.docker.inspect_image(&container.image_id).await.is_ok()
     }
 
-    async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
-        let taken = Snapshot::take(&self.docker, container).await;
+    async fn take_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error> {
+        let taken = ContainerSnapshot::take(&self.docker, container).await;
         taken.context(format!("cannot take a snapshot of {}", container.name))
     }
 
     async fn restore_snapshot(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &ContainerSnapshot,
         restored_ids: &mut BTreeMap<String, String>,
     ) -> Result<String, Error> {
         let created = snapshot.create_container(&self.docker, restored_ids).await;
@@ -189,7 +189,7 @@ impl ContainerEngine for DockerEngine {
         Ok(id)
     }
 
-    async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error> {
+    async fn delete_snapshot(&self, snapshot: &ContainerSnapshot) -> Result<(), Error> {
         let removed = self.docker.remove_image(&snapshot.image).await;
         removed.context(format!("cannot remove the image {}", snapshot.image))
     }
@@ -225,7 +225,11 @@ impl ContainerEngine for DockerEngine {
         self.inspect(&id).await
     }
 
-    fn update_mounted_files(&self, services: &[&str], phase: DeployPhase) -> Result<(), Error> {
+    fn update_mounted_files(
+        &self,
+        services: &[&str],
+        phase: MountedFileUpdatePhase,
+    ) -> Result<(), Error> {
         let Some(root) = &self.upload_directory else {
             return Ok(());
         };
@@ -237,7 +241,7 @@ impl ContainerEngine for DockerEngine {
         })
     }
 
-    async fn store_release_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
+    async fn store_release_record(&self, record: &StateForNextDeploy) -> Result<(), Error> {
         let store = PlacementStore::open(&self.docker, &self.project).await?;
         // Without a stored placement there is nowhere to put the record. The command has already
         // warned about that.

@@ -10,8 +10,8 @@ use super::{
     build_context, build_log,
     effects::{ActionOutcome, ContainerEngine as _, DEFAULT_PROGRESS_TASK, ProgressReporter},
     engine::DockerEngine,
-    record::ReleaseRecord,
-    release::Release,
+    record::StateForNextDeploy,
+    release::ProjectReleaseOnHost,
     snapshots,
 };
 use crate::{
@@ -30,7 +30,7 @@ const NO_ATTESTATIONS_ENV_VAR: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 /// Builds and pulls the images of a release. Does neither in a dry run.
 pub async fn build_and_pull(
     engine: &DockerEngine,
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
 
     options: &DeployOptions,
     progress: &dyn ProgressReporter,
@@ -54,7 +54,7 @@ pub async fn build_and_pull(
 
 struct ImagePreparer<'a> {
     engine: &'a DockerEngine,
-    release: &'a Release<'a>,
+    release: &'a ProjectReleaseOnHost<'a>,
     progress: &'a dyn ProgressReporter,
     console: Console,
 }
@@ -81,13 +81,16 @@ impl ImagePreparer<'_> {
         let outcome = self.run_compose(BUILD_ACTION, &arguments, services).await;
         // Record the build even if it failed, since it may have finished some of its images.
         self.console
-            .warn_if_failed(self.record_superseded_images(before).await);
+            .warn_if_failed(self.record_and_prune_superseded_images(before).await);
         outcome.map_err(|error| error.problem.with_code(ProblemCode::BuildFailed).into())
     }
 
     /// Records the images that this build superseded, and removes those superseded by earlier
     /// builds.
-    async fn record_superseded_images(&self, before: BTreeMap<&str, Image>) -> Result<(), Error> {
+    async fn record_and_prune_superseded_images(
+        &self,
+        before: BTreeMap<&str, Image>,
+    ) -> Result<(), Error> {
         let engine = self.engine;
         let mut replaced = Vec::new();
         for (name, old) in before {
@@ -115,7 +118,7 @@ impl ImagePreparer<'_> {
                             "images",
                             format!("the build has replaced the registry's {tag} on this host"),
                         )
-                        .fix("to deploy the registry's image instead, add --no-build")
+                        .with_remedy("to deploy the registry's image instead, add --no-build")
                     }));
                 }
             }
@@ -158,7 +161,7 @@ impl ImagePreparer<'_> {
                 &services,
             )
             .await;
-        outcome.map_err(|error| error.fix(docker_login_hint()))?;
+        outcome.map_err(|error| error.with_remedy(docker_login_hint()))?;
         if !options.no_build {
             return Ok(());
         }
@@ -168,7 +171,8 @@ impl ImagePreparer<'_> {
             if image_id(self.engine, self.release, name).await.is_none() {
                 let warning =
                     Problem::warning("images", format!("cannot pull the image of {name}"));
-                self.console.warn([warning.fix(docker_login_hint())]);
+                self.console
+                    .warn([warning.with_remedy(docker_login_hint())]);
             }
         }
         let tags = load_release_record(self.engine).await?.overwritten_tags;
@@ -191,7 +195,7 @@ impl ImagePreparer<'_> {
                 "{name} keeps the image that was built on this host, because the pull did not replace it"
             );
             self.console
-                .warn([Problem::warning("images", what).fix(docker_login_hint())]);
+                .warn([Problem::warning("images", what).with_remedy(docker_login_hint())]);
         }
         Ok(())
     }
@@ -231,8 +235,9 @@ impl ImagePreparer<'_> {
         if self.release.plan.stage.is_none() && !self.release.project.unset_variables.is_empty() {
             let warning =
                 Problem::warning("variables", "the project uses a variable that is not set");
-            self.console
-                .warn([warning.fix("to see its name, run `docker compose config --quiet`")]);
+            self.console.warn([
+                warning.with_remedy("to see its name, run `docker compose config --quiet`")
+            ]);
         }
         self.progress
             .begin_action(DEFAULT_PROGRESS_TASK, &services.join(", "), action);
@@ -277,7 +282,10 @@ fn docker_login_hint() -> String {
 }
 
 /// The services whose images are built.
-pub fn services_to_build<'a>(release: &Release<'a>, options: &DeployOptions) -> Vec<&'a str> {
+pub fn services_to_build<'a>(
+    release: &ProjectReleaseOnHost<'a>,
+    options: &DeployOptions,
+) -> Vec<&'a str> {
     let services = release.services();
     Vec::from_iter(
         services.filter(|name| !options.no_build && release.service(name).build.is_some()),
@@ -288,7 +296,7 @@ pub fn services_to_build<'a>(release: &Release<'a>, options: &DeployOptions) -> 
 /// the image that another service uses.
 pub async fn services_to_pull<'a>(
     engine: &DockerEngine,
-    release: &Release<'a>,
+    release: &ProjectReleaseOnHost<'a>,
     options: &DeployOptions,
 ) -> Vec<&'a str> {
     let built = services_to_build(release, options);
@@ -325,7 +333,7 @@ pub async fn services_to_pull<'a>(
 /// it.
 pub(super) async fn image_id(
     engine: &DockerEngine,
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     name: &str,
 ) -> Option<String> {
     let image = engine
@@ -335,9 +343,9 @@ pub(super) async fn image_id(
     Some(image.ok()?.id)
 }
 
-async fn load_release_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
+async fn load_release_record(engine: &DockerEngine) -> Result<StateForNextDeploy, Error> {
     let store = PlacementStore::open(&engine.docker, &engine.project).await?;
-    Ok(ReleaseRecord::read(
+    Ok(StateForNextDeploy::read(
         store.stored_placement_body(),
         &snapshots::list_snapshots(&engine.docker, &engine.project).await?,
     ))
@@ -346,7 +354,7 @@ async fn load_release_record(engine: &DockerEngine) -> Result<ReleaseRecord, Err
 /// Removes superseded images. If a container still uses one, its removal is tried again after the
 /// next build. Also drops the records of overwritten tags that no longer point to the locally built
 /// image.
-async fn remove_superseded_images(engine: &DockerEngine, record: &mut ReleaseRecord) {
+async fn remove_superseded_images(engine: &DockerEngine, record: &mut StateForNextDeploy) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {
         if docker

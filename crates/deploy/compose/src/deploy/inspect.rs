@@ -4,16 +4,16 @@ use problem::Error;
 
 use super::{
     changes::DeployChanges, dry_run, effects::ContainerEngine as _, engine::DockerEngine, memory,
-    neighbours, record::ReleaseRecord, release::Release, snapshots,
+    neighbours, record::StateForNextDeploy, release::ProjectReleaseOnHost, snapshots,
 };
 use crate::{
     engine::PlacementStore, errors::DockerErrorContext as _, options::DeployOptions,
     project::LocalContainer,
 };
 
-pub async fn collect_changes(
+pub async fn collect_deploy_changes(
     engine: &DockerEngine,
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     options: &DeployOptions,
 ) -> Result<DeployChanges, Error> {
     let (docker, containers) = (&engine.docker, release.plan.containers);
@@ -28,7 +28,7 @@ pub async fn collect_changes(
         dry_run::predict_changes(engine, release, !options.dry_run),
         stored
     )?;
-    changes.record = ReleaseRecord::read(store.stored_placement_body(), &snapshots);
+    changes.record = StateForNextDeploy::read(store.stored_placement_body(), &snapshots);
     changes.snapshots = snapshots;
     changes.options = options.clone();
     for container in containers {
@@ -42,7 +42,9 @@ pub async fn collect_changes(
     // IP addresses can change even if no container is outdated. A stopped service may start, or a
     // `SidecarDirect` service may get an ingress (a stand-in for its published ports).
     let may_change_address = |name: &str| {
-        let is_down = !release.initial_containers(name).any(LocalContainer::is_up);
+        let is_down = !release
+            .containers_before_deploy(name)
+            .any(LocalContainer::is_up);
         release.allows_calls_without_stand_in(name)
             || changes.record.pending_addresses.contains_key(name)
             || (is_down && changes.record.addresses.contains_key(name))

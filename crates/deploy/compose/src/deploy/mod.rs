@@ -40,6 +40,6 @@ pub use net::linux::project_lock as lock;
 pub use self::{
     changes::DeployChanges,
     engine::DockerEngine,
-    release::{DeployStep, Release, Replacement, ReplacementStrategy},
+    release::{DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement},
     rollout::Rollout,
 };

@@ -11,14 +11,17 @@ use discovery::docker::{compose::SERVICE_LABEL, project::STAND_IN_LABEL};
 use docker::{Container, DockerClient, EngineError, Network};
 use ipnet::{IpNet, Ipv4Net};
 
-use super::{changes::SharedNetwork, record::ReleaseRecord, release::Release};
+use super::{
+    changes::NetworkSharedWithDirectCallers, record::StateForNextDeploy,
+    release::ProjectReleaseOnHost,
+};
 use crate::engine::forwarder;
 
 pub(super) async fn find_shared_networks(
     docker: &DockerClient,
-    release: &Release<'_>,
-    record: &ReleaseRecord,
-) -> Result<Vec<SharedNetwork>, EngineError> {
+    release: &ProjectReleaseOnHost<'_>,
+    record: &StateForNextDeploy,
+) -> Result<Vec<NetworkSharedWithDirectCallers>, EngineError> {
     let mut shared = Vec::new();
     let mut running = docker.clone().list_containers().await?.containers;
     running.retain(Container::is_running);
@@ -54,7 +57,7 @@ pub(super) async fn find_shared_networks(
             let forwarders = others.iter().filter(|other| {
                 forwarder::forwarded_service(other) == Some((&release.project.name, service))
             });
-            shared.push(SharedNetwork {
+            shared.push(NetworkSharedWithDirectCallers {
                 service: service.to_owned(),
                 neighbours,
                 bridge: bridge
@@ -96,15 +99,15 @@ fn additional_forwarders_max(network: &Network, members: &[&Container]) -> usize
 }
 
 pub(crate) fn last_known_ip_addresses(
-    release: &Release<'_>,
-    record: &ReleaseRecord,
+    release: &ProjectReleaseOnHost<'_>,
+    record: &StateForNextDeploy,
     service: &str,
 ) -> Vec<IpAddr> {
     if let Some(pending) = record.pending_addresses.get(service) {
         return pending.clone();
     }
     let running = release
-        .initial_containers(service)
+        .containers_before_deploy(service)
         .filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
@@ -119,11 +122,11 @@ pub(crate) fn last_known_ip_addresses(
 /// service is down now, since a restart after the last deploy could have changed them. In that case
 /// the recorded addresses are no better a guess than the lowest free addresses of the network.
 fn are_last_ip_addresses_certain(
-    release: &Release<'_>,
-    record: &ReleaseRecord,
+    release: &ProjectReleaseOnHost<'_>,
+    record: &StateForNextDeploy,
     service: &str,
 ) -> bool {
-    let mut containers = release.initial_containers(service);
+    let mut containers = release.containers_before_deploy(service);
     release.allows_calls_without_stand_in(service)
         || record.pending_addresses.contains_key(service)
         || containers.any(|container| container.is_up() || container.has_started_once)
@@ -132,11 +135,11 @@ fn are_last_ip_addresses_certain(
 /// Whether the service may have stopped since the last deploy. A container releases its IP address
 /// whenever it stops.
 fn may_have_stopped_since_deploy(
-    release: &Release<'_>,
-    record: &ReleaseRecord,
+    release: &ProjectReleaseOnHost<'_>,
+    record: &StateForNextDeploy,
     service: &str,
 ) -> bool {
-    let mut containers = release.initial_containers(service).peekable();
+    let mut containers = release.containers_before_deploy(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
         // If the service has not got all its old addresses back after an unfinished deploy, count
         // it as down. A caller that restarted meanwhile may have cached the address of a temporary
@@ -155,7 +158,11 @@ fn may_have_stopped_since_deploy(
     }
 }
 
-fn may_cache_service_ip(release: &Release<'_>, container: &Container, service: &str) -> bool {
+fn may_cache_service_ip(
+    release: &ProjectReleaseOnHost<'_>,
+    container: &Container,
+    service: &str,
+) -> bool {
     let label = |name| container.label(name);
     if label(STAND_IN_LABEL).is_some() || forwarder::forwarded_service(container).is_some() {
         return false;
@@ -164,9 +171,9 @@ fn may_cache_service_ip(release: &Release<'_>, container: &Container, service: &
         // Containers in the project may cache the address of a stand-in. The exception is an
         // ingress, a stand-in for a local service's published ports, which is called only on those
         // ports.
-        let is_stand_in = release.owning_service(service).is_none()
+        let is_stand_in = release.service_owning_override_entry(service).is_none()
             && release
-                .initial_containers(service)
+                .containers_before_deploy(service)
                 .all(|old| old.is_stand_in);
         return (is_stand_in || release.allows_calls_without_stand_in(service))
             && label(SERVICE_LABEL) != Some(service);

@@ -30,7 +30,7 @@ pub(crate) struct ReleasePortUsage {
 
 /// The ports that a new container must listen on.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct RequiredPorts {
+pub(crate) struct RequiredListeningPorts {
     all: Ports,
     /// At least one of these ports must be open. Used when the previous release does not show which
     /// port clients need.
@@ -41,7 +41,11 @@ pub(crate) struct RequiredPorts {
 
 impl ReleasePortUsage {
     /// Returns the ports required of the next release, given its declared and exposed ports.
-    pub(crate) fn required_ports(&self, declared: &Ports, exposed: &Ports) -> RequiredPorts {
+    pub(crate) fn required_ports(
+        &self,
+        declared: &Ports,
+        exposed: &Ports,
+    ) -> RequiredListeningPorts {
         let exposed = declared | exposed;
         if self.open.is_empty() {
             let one_of = if declared.is_empty() {
@@ -49,9 +53,9 @@ impl ReleasePortUsage {
             } else {
                 exposed
             };
-            return RequiredPorts {
+            return RequiredListeningPorts {
                 one_of,
-                ..RequiredPorts::default()
+                ..RequiredListeningPorts::default()
             };
         }
         let dropped = &(&self.declared - declared) | &(&self.exposed - &exposed);
@@ -79,7 +83,7 @@ impl ReleasePortUsage {
         } else {
             Ports::new()
         };
-        RequiredPorts {
+        RequiredListeningPorts {
             all,
             one_of,
             any: !kept.is_empty() || !self.called.is_empty(),
@@ -87,7 +91,7 @@ impl ReleasePortUsage {
     }
 }
 
-impl RequiredPorts {
+impl RequiredListeningPorts {
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }

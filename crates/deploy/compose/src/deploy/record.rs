@@ -6,16 +6,16 @@ use std::{
     net::IpAddr,
 };
 
-use discovery::docker::placement::PlacementBody;
+use discovery::docker::placement::ProjectPlacementLabelBody;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{ports::ReleasePortUsage, snapshots::Snapshot};
+use super::{ports::ReleasePortUsage, snapshots::ContainerSnapshot};
 
 /// Per-service state that one deploy leaves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReleaseRecord {
+pub struct StateForNextDeploy {
     /// The ports of each service's last working release. The next release is checked against them,
     /// even if no old container is left.
     pub(crate) ports: BTreeMap<String, ReleasePortUsage>,
@@ -46,17 +46,20 @@ pub struct ReleaseRecord {
     pub(crate) overwritten_tags: BTreeMap<String, String>,
 }
 
-impl ReleaseRecord {
+impl StateForNextDeploy {
     /// Reads the stored record, or rebuilds it from container snapshots. There is no stored record
     /// if version 0.5.0 deployed last, or if the volume that held it was pruned.
-    pub(crate) fn read(body: Option<&PlacementBody>, snapshots: &[Snapshot]) -> Self {
+    pub(crate) fn read(
+        body: Option<&ProjectPlacementLabelBody>,
+        snapshots: &[ContainerSnapshot],
+    ) -> Self {
         if let Some(record) =
             body.and_then(|body| sys::json::decode(&body.releases.to_string()).ok())
         {
             return record;
         }
         let mut record = Self::default();
-        for Snapshot { container, .. } in snapshots {
+        for ContainerSnapshot { container, .. } in snapshots {
             record
                 .unfinished
                 .entry(container.service.clone())
@@ -66,7 +69,7 @@ impl ReleaseRecord {
         record
     }
 
-    pub(super) fn write_to(&self, body: &mut PlacementBody) {
+    pub(super) fn write_to(&self, body: &mut ProjectPlacementLabelBody) {
         body.releases = json!(self);
         body.portless = self
             .ports

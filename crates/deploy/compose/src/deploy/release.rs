@@ -21,7 +21,7 @@ use crate::{
 
 /// The version of a project that this host is to run.
 #[derive(Debug, Clone, Copy)]
-pub struct Release<'a> {
+pub struct ProjectReleaseOnHost<'a> {
     pub plan: &'a Plan<'a>,
     /// The project as Compose reads it with sidecar's override file applied.
     pub project: &'a Project,
@@ -36,7 +36,7 @@ pub enum DeployStep<'a> {
     /// Runs a job to completion.
     Job(&'a str),
     /// Replaces services that do not depend on each other, all at once.
-    Replace(Vec<Replacement<'a>>),
+    Replace(Vec<ServiceReplacement<'a>>),
     /// Stops the containers of a service that was removed from the project. A rollback can still
     /// restore them until the deploy ends.
     Retire(&'a str),
@@ -60,7 +60,7 @@ impl<'a> DeployStep<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replacement<'a> {
+pub struct ServiceReplacement<'a> {
     /// The service, followed by the services that must be replaced together with it.
     pub services: Vec<&'a str>,
     pub strategy: ReplacementStrategy,
@@ -88,7 +88,7 @@ pub fn format_service_names(containers: &[LocalContainer]) -> String {
     format_list(services)
 }
 
-/// Like [`Release::progress_label`], for a step on these containers.
+/// Like [`ProjectReleaseOnHost::progress_label`], for a step on these containers.
 pub(super) fn progress_label_for_containers(containers: &[LocalContainer]) -> String {
     let services = |are_stand_ins| {
         let own = containers
@@ -111,7 +111,7 @@ pub(super) fn format_container_names(containers: &[LocalContainer]) -> String {
     format_list(containers.iter().map(|container| &container.name))
 }
 
-impl<'a> Release<'a> {
+impl<'a> ProjectReleaseOnHost<'a> {
     /// The services that `docker compose up` acts on, including those that are scaled to zero.
     pub fn services(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let (plan, all) = (self.plan, self.project.services.iter());
@@ -134,7 +134,7 @@ impl<'a> Release<'a> {
     }
 
     /// Whether the service itself runs on this host, as opposed to a stand-in or lock container.
-    pub fn is_local(&self, name: &str) -> bool {
+    pub fn is_real_service_container(&self, name: &str) -> bool {
         self.service(name).label(STAND_IN_LABEL).is_none()
     }
 
@@ -144,10 +144,10 @@ impl<'a> Release<'a> {
     }
 
     /// Returns the name of the helper service that acquires a job's lock before the job starts.
-    pub fn job_lock_service(&self, job: &str) -> Option<String> {
+    pub fn job_lock_helper_name(&self, job: &str) -> Option<String> {
         self.plan
             .is_job_needing_lock(job)
-            .then(|| self.plan.lock_service_name(job))
+            .then(|| self.plan.job_lock_helper_name(job))
     }
 
     /// Whether the service's containers are announced to the cluster as instances.
@@ -161,7 +161,8 @@ impl<'a> Release<'a> {
     /// Whether the `SidecarDirect` label lets the project's containers call the service without a
     /// stand-in. Returns `true` if that applies to either the old or the new release.
     pub(super) fn allows_calls_without_stand_in(&self, name: &str) -> bool {
-        self.plan.is_direct(name) || self.plan.container_has_direct_label(name)
+        self.plan.is_local_with_sidecar_direct_label(name)
+            || self.plan.container_has_direct_label(name)
     }
 
     /// Whether the deploy records the service's IP addresses, so that the next deploy knows them
@@ -176,10 +177,10 @@ impl<'a> Release<'a> {
     pub(super) fn is_stateful(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {
             Some(own) => {
-                own.persistence(self.has_anonymous_volume(name)) == DataPersistence::Stateful
+                own.data_persistence(self.has_anonymous_volume(name)) == DataPersistence::Stateful
             }
             None => self
-                .initial_containers(name)
+                .containers_before_deploy(name)
                 .any(|container| container.has_writable_mount),
         }
     }
@@ -198,7 +199,12 @@ impl<'a> Release<'a> {
 
     /// Lists services for a progress line. Stand-ins are counted rather than named.
     pub fn progress_label(&self, services: &[&str]) -> String {
-        let local = Vec::from_iter(services.iter().copied().filter(|name| self.is_local(name)));
+        let local = Vec::from_iter(
+            services
+                .iter()
+                .copied()
+                .filter(|name| self.is_real_service_container(name)),
+        );
         format_progress_label(&local, services.len() - local.len())
     }
 
@@ -215,14 +221,16 @@ impl<'a> Release<'a> {
 
     pub(super) fn stop_first_notice(
         &self,
-        replacement: &Replacement<'_>,
+        replacement: &ServiceReplacement<'_>,
     ) -> Option<StopFirstNotice> {
         let ReplacementStrategy::StopFirst(reason) = replacement.strategy else {
             return None;
         };
         let (name, mut reason) = (replacement.services[0], reason.to_owned());
-        if self.service(name).has_fixed_port() && self.plan.can_have_ingress(name) {
-            let setting = self.plan.fix_wording().ingress_setting_hint();
+        if self.service(name).host_ports_allow_only_one_replica()
+            && self.plan.can_have_ingress(name)
+        {
+            let setting = self.plan.fix_advice_wording().ingress_setting_hint();
             reason += &format!("; {setting} would keep its published ports open");
         }
         Some(StopFirstNotice {
@@ -239,7 +247,7 @@ impl<'a> Release<'a> {
 
     /// Returns the cluster-wide name of a service, even one that was removed from the project.
     pub fn qualified_name(&self, name: &str) -> String {
-        self.plan.project.qualified_name(name)
+        self.plan.project.cluster_wide_service_name(name)
     }
 
     /// Returns how long the open calls to a container of this service may take to finish before it
@@ -280,7 +288,7 @@ impl<'a> Release<'a> {
             container.health == HealthState::Unchecked && container.check_label.is_none();
         let accepts_connections = has_default_check && instance.is_alive();
         let tcp = instance
-            .named_ports()
+            .private_ports_behind_stand_ins()
             .filter(|port| port.kind == Transport::Tcp);
         tcp.filter(|port| port.observed || accepts_connections)
             .map(|port| port.port)
@@ -297,7 +305,7 @@ impl<'a> Release<'a> {
     }
 
     /// The containers of a service at the beginning of the run.
-    pub(super) fn initial_containers<'name>(
+    pub(super) fn containers_before_deploy<'name>(
         &self,
         name: &'name str,
     ) -> impl Iterator<Item = &'a LocalContainer> + Clone + use<'a, 'name> {
@@ -308,7 +316,7 @@ impl<'a> Release<'a> {
     /// the deploy run.
     pub fn catalog_instance(&self, container: &LocalContainer) -> Option<&'a Instance> {
         let mut instances = self.plan.cluster.instances.iter();
-        instances.find(|instance| instance.id == container.id && !instance.is_gone())
+        instances.find(|instance| instance.id == container.id && !instance.is_tombstone())
     }
 
     /// Whether the container was created during this deploy run.
@@ -320,7 +328,7 @@ impl<'a> Release<'a> {
     }
 
     pub(super) fn has_anonymous_volume(&self, name: &str) -> bool {
-        self.initial_containers(name)
+        self.containers_before_deploy(name)
             .any(|container| container.anonymous_volume.is_some())
     }
 }

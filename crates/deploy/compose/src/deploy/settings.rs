@@ -65,7 +65,7 @@ impl ComposeService {
         })
     }
 
-    pub(super) fn has_fixed_port(&self) -> bool {
+    pub(super) fn host_ports_allow_only_one_replica(&self) -> bool {
         self.has_too_few_host_ports_for(2)
     }
 

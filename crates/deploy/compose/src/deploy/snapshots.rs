@@ -30,7 +30,7 @@ const PINNED_IMAGE_REPOSITORY: &str = "sidecar-in-use";
 
 /// A saved container: an image of its files, and its settings.
 #[derive(Debug, Clone, Default)]
-pub struct Snapshot {
+pub struct ContainerSnapshot {
     pub(crate) container: LocalContainer,
     pub(crate) image: String,
     /// The full `docker inspect` output, from which the settings are copied.
@@ -42,14 +42,14 @@ pub struct Snapshot {
 pub(super) async fn list_snapshots(
     docker: &DockerClient,
     project: &str,
-) -> Result<Vec<Snapshot>, Error> {
+) -> Result<Vec<ContainerSnapshot>, Error> {
     let what = "cannot list the Docker images";
     let (pattern, label) = (format!("{SNAPSHOT_REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
     for name in docker.image_names(&filters).await.context(what)? {
         let image = docker.inspect_image(&name).await.context(what)?;
-        snapshots.extend(Snapshot::parse(
+        snapshots.extend(ContainerSnapshot::parse(
             &name,
             image.label(ROLLBACK_SNAPSHOT_LABEL).unwrap_or_default(),
         ));
@@ -107,7 +107,7 @@ pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
     Ok(())
 }
 
-impl Snapshot {
+impl ContainerSnapshot {
     fn parse(image: &str, label: &str) -> serde_json::Result<Self> {
         let container: ContainerInspect = serde_json::from_slice(label.as_bytes())?;
         Ok(Self {
@@ -244,9 +244,11 @@ mod tests {
     fn snapshots_of_released_versions_give_their_container() {
         for (release, labels) in sys::release_fixtures::fixture_files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
-            let snapshot =
-                Snapshot::parse("saved", labels[ROLLBACK_SNAPSHOT_LABEL].as_str().unwrap())
-                    .unwrap();
+            let snapshot = ContainerSnapshot::parse(
+                "saved",
+                labels[ROLLBACK_SNAPSHOT_LABEL].as_str().unwrap(),
+            )
+            .unwrap();
             let (settings, _) = snapshot.create_request(&BTreeMap::new());
             assert_eq!(
                 [

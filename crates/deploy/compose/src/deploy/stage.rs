@@ -1,12 +1,12 @@
 //! Restricts a host's steps to the stage that `sidecar up` requested. Does no I/O.
 
-use super::release::{DeployStep, Release};
-use crate::options::{Stage, StageKind};
+use super::release::{DeployStep, ProjectReleaseOnHost};
+use crate::options::{DeployStage, DeployStageKind};
 
-impl<'a> Release<'a> {
+impl<'a> ProjectReleaseOnHost<'a> {
     /// Returns the local service that an entry of the override file belongs to: the entry itself,
     /// or the service behind an ingress.
-    pub fn owning_service(&self, name: &str) -> Option<&'a str> {
+    pub fn service_owning_override_entry(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
         here.find(|owner| *owner == name || self.plan.ingress_name(owner) == name)
     }
@@ -14,27 +14,29 @@ impl<'a> Release<'a> {
     /// Keeps only those steps of a service that belong to the stage.
     pub(super) fn restrict_to_stage(
         &self,
-        stage: &Stage,
+        stage: &DeployStage,
         name: &'a str,
         steps: &mut Vec<DeployStep<'a>>,
     ) {
-        let Some(owner) = self.owning_service(name) else {
+        let Some(owner) = self.service_owning_override_entry(name) else {
             // Keep a stand-in's steps in every stage: callers need it from the first stage on.
             return;
         };
         let is_subject = |name: &str| stage.subjects.iter().any(|subject| subject == name);
         let has_subject = |step: &DeployStep<'_>| matches!(step, DeployStep::Replace(together) if together[0].services.iter().copied().any(is_subject));
         match stage.kind {
-            StageKind::Remove => {
+            DeployStageKind::Remove => {
                 steps.retain(|step| {
                     matches!(step, DeployStep::Replace(_) | DeployStep::Remove { .. })
                 });
             }
             // Only check health here. If a container exited after the `Start` stage, it must not be
             // started again.
-            StageKind::Check if is_subject(name) => *steps = vec![DeployStep::Check(vec![name])],
-            StageKind::Check => steps.clear(),
-            StageKind::Start | StageKind::Release => {
+            DeployStageKind::Check if is_subject(name) => {
+                *steps = vec![DeployStep::Check(vec![name])];
+            }
+            DeployStageKind::Check => steps.clear(),
+            DeployStageKind::Start | DeployStageKind::Release => {
                 steps.retain(|step| is_subject(owner) || has_subject(step));
             }
         }
@@ -44,15 +46,15 @@ impl<'a> Release<'a> {
     /// free something which a service of this stage needs. The last stage keeps all removals.
     pub(super) fn restrict_orphan_steps_to_stage(
         &self,
-        stage: &Stage,
+        stage: &DeployStage,
         steps: &[DeployStep<'a>],
         first: &mut Vec<DeployStep<'a>>,
         last: &mut Vec<DeployStep<'a>>,
     ) {
-        if stage.kind == StageKind::Remove {
+        if stage.kind == DeployStageKind::Remove {
             return;
         }
-        let starts_local = |step: &DeployStep<'_>| matches!(step, DeployStep::Start(names) if names.iter().any(|name| self.is_local(name)));
+        let starts_local = |step: &DeployStep<'_>| matches!(step, DeployStep::Start(names) if names.iter().any(|name| self.is_real_service_container(name)));
         if !steps.iter().any(starts_local) {
             first.clear();
         }

@@ -13,16 +13,16 @@ use docker::ContainerState;
 use super::{
     batches,
     changes::DeployChanges,
-    release::{DeployStep, Release, Replacement, ReplacementStrategy},
+    release::{DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement},
 };
 use crate::{
-    options::StageKind,
+    options::DeployStageKind,
     project::{
-        FILES_CHECKSUM_LABEL, LocalContainer, mount::DataPersistence, sections::UpdateOrder,
+        LocalContainer, MOUNTED_FILES_CHECKSUM_LABEL, mount::DataPersistence, sections::UpdateOrder,
     },
 };
 
-impl<'a> Release<'a> {
+impl<'a> ProjectReleaseOnHost<'a> {
     /// Plans this host's steps. Also marks as outdated, in `changes`, the containers that must
     /// restart with a dependency.
     pub fn plan_steps(&self, changes: &mut DeployChanges) -> Vec<DeployStep<'a>> {
@@ -70,8 +70,9 @@ impl<'a> Release<'a> {
             self.restrict_to_stage(stage, name, steps);
         }
         let mut steps = batches::order_steps(self, changes, actions);
-        steps
-            .retain(|step| stage.kind != StageKind::Start || !matches!(step, DeployStep::Check(_)));
+        steps.retain(|step| {
+            stage.kind != DeployStageKind::Start || !matches!(step, DeployStep::Check(_))
+        });
         self.restrict_orphan_steps_to_stage(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()
     }
@@ -81,14 +82,14 @@ impl<'a> Release<'a> {
     /// one (see `services_replaced_with`).
     fn mark_dependents_outdated(&self, changes: &mut DeployChanges) {
         let is_changed = |name: &'a str, changes: &DeployChanges| {
-            self.initial_containers(name)
+            self.containers_before_deploy(name)
                 .any(|container| changes.outdated.contains(&container.id))
         };
         loop {
             let before = changes.outdated.len();
             for name in self
                 .services()
-                .filter(|name| self.is_local(name) && !self.is_job(name))
+                .filter(|name| self.is_real_service_container(name) && !self.is_job(name))
             {
                 let mut dependencies = self.service(name).depends_on.iter();
                 let restarts = dependencies
@@ -103,7 +104,7 @@ impl<'a> Release<'a> {
                     if restarts || services.len() > 1 {
                         let containers = services
                             .into_iter()
-                            .flat_map(|name| self.initial_containers(name));
+                            .flat_map(|name| self.containers_before_deploy(name));
                         changes
                             .outdated
                             .extend(containers.map(|container| container.id.clone()));
@@ -126,14 +127,17 @@ impl<'a> Release<'a> {
                 && !changes.outdated.contains(&container.id)
                 && container.last_run >= self.last_data_move_time()
         };
-        let mounts_files = self.is_local(job)
-            && self.service(job).label(FILES_CHECKSUM_LABEL).is_none()
+        let mounts_files = self.is_real_service_container(job)
+            && self
+                .service(job)
+                .label(MOUNTED_FILES_CHECKSUM_LABEL)
+                .is_none()
             && self
                 .service(job)
                 .volumes
                 .iter()
                 .any(|mount| mount.is_bind());
-        mounts_files || !self.initial_containers(job).any(has_succeeded)
+        mounts_files || !self.containers_before_deploy(job).any(has_succeeded)
     }
 
     /// Returns the last time at which any of the project's data moved to another host. Jobs that
@@ -149,7 +153,10 @@ impl<'a> Release<'a> {
     }
 
     fn plan_service_steps(&self, name: &'a str, changes: &DeployChanges) -> Vec<DeployStep<'a>> {
-        let (containers, wanted) = (self.initial_containers(name), self.replica_count(name));
+        let (containers, wanted) = (
+            self.containers_before_deploy(name),
+            self.replica_count(name),
+        );
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
         // Detect a service that has never worked, such as a failed migration that keeps restarting.
         // Its new container is allowed to exit, unlike one that replaces a working container.
@@ -170,7 +177,7 @@ impl<'a> Release<'a> {
         let is_replaced = has_old
             || !changes.record.rollback_container_ids(name).is_empty()
             || changes.record.pending_addresses.contains_key(name);
-        if wanted > 0 && self.is_local(name) && is_replaced {
+        if wanted > 0 && self.is_real_service_container(name) && is_replaced {
             return vec![DeployStep::Replace(vec![
                 self.plan_replacement(name, changes),
             ])];
@@ -186,7 +193,7 @@ impl<'a> Release<'a> {
         if current.len() < wanted {
             steps.push(DeployStep::Start(vec![name]));
         } else if wanted > 0
-            && self.is_local(name)
+            && self.is_real_service_container(name)
             && !current
                 .iter()
                 .all(|container| self.passed_deploy_and_is_healthy(container, changes))
@@ -215,7 +222,7 @@ impl<'a> Release<'a> {
             && (!is_instance || self.catalog_instance(container).is_some_and(is_acceptable))
     }
 
-    fn plan_replacement(&self, name: &'a str, changes: &DeployChanges) -> Replacement<'a> {
+    fn plan_replacement(&self, name: &'a str, changes: &DeployChanges) -> ServiceReplacement<'a> {
         let services = self.services_replaced_with(name, changes);
         let strategy = if self.ingress_changed_by_deploy(name, changes).is_some() {
             ReplacementStrategy::StopFirst("its published ports move to another container")
@@ -224,13 +231,13 @@ impl<'a> Release<'a> {
         } else {
             self.choose_strategy(name, changes)
         };
-        Replacement { services, strategy }
+        ServiceReplacement { services, strategy }
     }
 
     fn choose_strategy(&self, name: &str, changes: &DeployChanges) -> ReplacementStrategy {
         let service = self.service(name);
         let old = self
-            .initial_containers(name)
+            .containers_before_deploy(name)
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
         let reason = match (
             service.update_order(),
@@ -277,7 +284,7 @@ impl<'a> Release<'a> {
             .project
             .declared_and_implied_ports(name)
             .is_empty()
-            || self.initial_containers(name).any(listens)
+            || self.containers_before_deploy(name).any(listens)
     }
 
     /// Returns the service's ingress: the stand-in container that publishes its ports, or did so
@@ -298,10 +305,10 @@ impl<'a> Release<'a> {
         let is_wanted = self.replica_count(ingress) > 0;
         let takes_ports = is_wanted
             && self
-                .initial_containers(name)
+                .containers_before_deploy(name)
                 .any(|container| !container.host_ports.is_empty());
         let goes = self
-            .initial_containers(ingress)
+            .containers_before_deploy(ingress)
             .any(|container| !is_wanted || changes.outdated.contains(&container.id));
         (takes_ports || goes || changes.record.unfinished.contains_key(ingress)).then_some(ingress)
     }
@@ -340,7 +347,7 @@ impl<'a> Release<'a> {
             if last.contains(&removal) {
                 continue;
             }
-            if self.needs_container_name_of(orphan)
+            if self.is_orphan_container_name_needed(orphan)
                 || orphan.has_fixed_port_or_address()
                 || orphan.has_writable_mount
             {
@@ -351,7 +358,7 @@ impl<'a> Release<'a> {
         (first, last)
     }
 
-    pub(super) fn needs_container_name_of(&self, orphan: &LocalContainer) -> bool {
+    pub(super) fn is_orphan_container_name_needed(&self, orphan: &LocalContainer) -> bool {
         let mut services = self.project.services.values();
         services.any(|service| service.container_name.as_ref() == Some(&orphan.name))
     }
@@ -364,7 +371,7 @@ impl<'a> Release<'a> {
             plan.previous.services.contains(*name)
                 && !plan.local.contains(name)
                 && self
-                    .initial_containers(name)
+                    .containers_before_deploy(name)
                     .any(|container| container.is_up() && !container.is_stand_in)
                 && !plan.remote_instances(name).any(Instance::is_alive)
         };

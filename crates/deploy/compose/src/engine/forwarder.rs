@@ -6,13 +6,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use discovery::docker::project::ADDRESS_FORWARDER_LABEL;
+use discovery::docker::project::TEMPORARY_ADDRESS_FORWARDER_LABEL;
 use docker::{Container, ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::json;
 
 use super::{image, inspect_containers};
-use crate::stand_in::FORWARDER_COMMAND;
+use crate::stand_in::FORWARDER_SUBCOMMAND;
 
 #[derive(Debug)]
 pub struct ForwarderSpec<'a> {
@@ -34,7 +34,7 @@ impl ForwarderSpec<'_> {
     ) -> Result<String, EngineError> {
         let mut command = vec![
             image::BINARY_PATH_IN_IMAGE.to_owned(),
-            FORWARDER_COMMAND.to_owned(),
+            FORWARDER_SUBCOMMAND.to_owned(),
         ];
         command.extend(self.targets.iter().map(ToString::to_string));
         command.extend(self.ports.iter().map(ToString::to_string));
@@ -43,7 +43,7 @@ impl ForwarderSpec<'_> {
             "Cmd": command,
             "StopSignal": "SIGKILL",
             "Labels": {
-                ADDRESS_FORWARDER_LABEL: format!("{project}/{}", self.service),
+                TEMPORARY_ADDRESS_FORWARDER_LABEL: format!("{project}/{}", self.service),
                 "SidecarDiscover": "false",
                 "traefik.enable": "false",
             },
@@ -71,22 +71,23 @@ impl ForwarderSpec<'_> {
 
 /// Returns the project and the service of a forwarder; `None` for any other container.
 pub(crate) fn forwarded_service(container: &Container) -> Option<(&str, &str)> {
-    parse_label(container.label(ADDRESS_FORWARDER_LABEL)?)
+    parse_label(container.label(TEMPORARY_ADDRESS_FORWARDER_LABEL)?)
 }
 
 fn parse_label(value: &str) -> Option<(&str, &str)> {
     value.split_once('/')
 }
 
-pub async fn list_for_project(
+pub async fn list_project_forwarders(
     docker: &DockerClient,
     project: &str,
 ) -> Result<Vec<ContainerInspect>, Error> {
-    let mut all = inspect_containers(docker, &[Filter::Label(ADDRESS_FORWARDER_LABEL)]).await?;
+    let mut all =
+        inspect_containers(docker, &[Filter::Label(TEMPORARY_ADDRESS_FORWARDER_LABEL)]).await?;
     all.retain(|container| {
         container
             .config
-            .label(ADDRESS_FORWARDER_LABEL)
+            .label(TEMPORARY_ADDRESS_FORWARDER_LABEL)
             .and_then(parse_label)
             .is_some_and(|(own, _)| own == project)
     });

@@ -9,10 +9,10 @@ pub mod volumes;
 
 use std::{net::SocketAddr, path::Path};
 
-use api_types::StandInDirectory;
+use api_types::StandInMountDirectory;
 use discovery::docker::compose::{PROJECT_LABEL, SERVICE_LABEL};
 use docker::{Container, ContainerInspect, DockerClient, Filter, Volume};
-use net::container_sockets::ContainerProcess;
+use net::container_sockets::ContainerPid;
 use problem::{Error, Problem};
 
 pub use self::store::PlacementStore;
@@ -104,12 +104,12 @@ pub async fn require_docker_daemon_matches(
         "compose",
         "`docker` and the sidecar agent use different Docker daemons, so nothing was changed",
     )
-    .because(format!(
+    .with_cause(format!(
         "`docker` connects to {}, and the agent to {}",
         own.join(" "),
         identity.join(" ")
     ))
-    .fix(
+    .with_remedy(
         "on the agent's host, unset DOCKER_HOST and DOCKER_CONTEXT, run `docker context use \
          default`, and try again",
     );
@@ -123,7 +123,7 @@ pub async fn fill_in_external_network_details(docker: &DockerClient, project: &m
         if let Some(network) = project.networks.get_mut(&key)
             && let Ok(described) = docker.inspect_network(&network.name).await
         {
-            network.add_inspected_details(&described);
+            network.fill_from_docker_inspect(&described);
         }
     }
 }
@@ -131,7 +131,7 @@ pub async fn fill_in_external_network_details(docker: &DockerClient, project: &m
 /// Returns the host path of the agent's stand-in directory, as the Docker daemon sees it.
 pub async fn resolve_stand_in_dir_on_host(
     docker: &DockerClient,
-    directory: &StandInDirectory,
+    directory: &StandInMountDirectory,
 ) -> Result<String, Error> {
     let agent = match &directory.container {
         Some(id) => inspect_containers(docker, &[Filter::Id(id)]).await?.pop(),
@@ -158,8 +158,8 @@ pub async fn resolve_stand_in_dir_on_host(
                 "other containers cannot mount the socket of the sidecar agent, which runs in a \
                  container",
             )
-            .because(format!("{} is not on a volume", directory.path))
-            .fix(
+            .with_cause(format!("{} is not on a volume", directory.path))
+            .with_remedy(
                 "start the agent with a volume for its state directory: -v \
                  sidecar:/var/lib/sidecar",
             );
@@ -193,7 +193,7 @@ pub async fn run_stop_hooks(
 
 /// The listening TCP sockets of a running container; `None` if this user cannot see them.
 pub fn listening_sockets(container: &LocalContainer) -> Option<Vec<SocketAddr>> {
-    let process = ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
+    let process = ContainerPid::find(&container.id, container.process.map(ContainerPid))?;
     Some(process.bound_sockets(&container.id)?.tcp)
 }
 

@@ -7,8 +7,9 @@
 use std::{collections::BTreeSet, path::Path};
 
 use discovery::docker::placement::{
-    ComposeNetworkPeer, PLACEMENT_FORMAT_VERSION, PLACEMENT_LABEL, PlacementBody, PlacementHeader,
-    StatefulService, StoredPlacement, VOLUME_PREFIX,
+    ComposeNetworkPeer, PLACEMENT_FORMAT_VERSION, PROJECT_PLACEMENT_VOLUME_LABEL,
+    ProjectPlacementLabelBody, ProjectPlacementLabelHeader, StatefulService,
+    StoredProjectPlacement, VOLUME_PREFIX,
 };
 use docker::{DockerClient, Filter, with_timeout};
 use problem::Error;
@@ -20,7 +21,7 @@ use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
     errors::{DockerErrorContext as _, command_error},
     plan::{Placement, Plan, links::stand_in_name_for_links},
-    project::{LocalContainer, MountSource, Project, SavedContainer},
+    project::{LocalContainer, MountSource, Project, SavedContainerMetadata},
 };
 
 /// Reads and writes one project's stored placement, which is kept in the labels of a volume.
@@ -28,20 +29,21 @@ use crate::{
 pub struct PlacementStore {
     docker: DockerClient,
     volumes: Vec<String>,
-    latest: Option<StoredPlacement>,
+    latest: Option<StoredProjectPlacement>,
 }
 
 impl PlacementStore {
     pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Error> {
-        let mut described = list_volumes(docker, &[Filter::Label(PLACEMENT_LABEL)]).await?;
+        let mut described =
+            list_volumes(docker, &[Filter::Label(PROJECT_PLACEMENT_VOLUME_LABEL)]).await?;
         described.retain(|volume| {
-            StoredPlacement::from_volume(volume)
+            StoredProjectPlacement::from_volume(volume)
                 .is_some_and(|placement| placement.head.project == project)
         });
         Ok(Self {
             docker: docker.clone(),
             volumes: described.iter().map(|volume| volume.name.clone()).collect(),
-            latest: StoredPlacement::latest_by_project(&described).remove(project),
+            latest: StoredProjectPlacement::latest_by_project(&described).remove(project),
         })
     }
 
@@ -52,7 +54,7 @@ impl PlacementStore {
     /// Returns the stored placement. A newer format version is an error, so that it is never
     /// overwritten.
     pub fn placement(&self) -> Result<Option<Placement>, Error> {
-        let Some(StoredPlacement { head, body }) = &self.latest else {
+        let Some(StoredProjectPlacement { head, body }) = &self.latest else {
             return Ok(None);
         };
         let unreadable = || {
@@ -72,7 +74,7 @@ impl PlacementStore {
         placement.map(Some).map_err(|_| unreadable())
     }
 
-    pub(crate) fn stored_placement_body(&self) -> Option<&PlacementBody> {
+    pub(crate) fn stored_placement_body(&self) -> Option<&ProjectPlacementLabelBody> {
         self.latest.as_ref()?.body.as_ref()
     }
 
@@ -93,7 +95,11 @@ impl PlacementStore {
         })
     }
 
-    fn updated_placement_body(&self, plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
+    fn updated_placement_body(
+        &self,
+        plan: &Plan<'_>,
+        first_file: &Path,
+    ) -> ProjectPlacementLabelBody {
         let mut body = placement_body(plan, first_file);
         if let Some(earlier) = self.stored_placement_body() {
             body.releases = earlier.releases.clone();
@@ -107,13 +113,13 @@ impl PlacementStore {
     /// Stores the placement of a project without containers, and drops the record of its deploys.
     pub async fn store_without_deploy_records(&self, placement: &Placement) -> Result<(), Error> {
         let earlier = self.stored_placement_body().cloned().unwrap_or_default();
-        let body = PlacementBody {
+        let body = ProjectPlacementLabelBody {
             file: earlier.file,
             has_data: earlier.has_data,
             local: placement.services.clone(),
             decisions: json!(placement),
             data: data_inventory_entries(placement),
-            ..PlacementBody::default()
+            ..ProjectPlacementLabelBody::default()
         };
         self.replace_stored_placement(&placement.project, body)
             .await
@@ -121,7 +127,10 @@ impl PlacementStore {
 
     /// Saves the facts about these containers in the stored placement, replacing earlier entries
     /// for the same services. Does nothing for a project that only plain Compose has deployed.
-    pub async fn save_container_facts(&self, containers: Vec<SavedContainer>) -> Result<(), Error> {
+    pub async fn save_container_metadata(
+        &self,
+        containers: Vec<SavedContainerMetadata>,
+    ) -> Result<(), Error> {
         let (Some(mut placement), Some(earlier)) =
             (self.placement()?, self.stored_placement_body())
         else {
@@ -130,7 +139,7 @@ impl PlacementStore {
         let saved = &mut placement.saved_containers;
         saved.retain(|old| containers.iter().all(|new| new.service != old.service));
         saved.extend(containers);
-        let body = PlacementBody {
+        let body = ProjectPlacementLabelBody {
             decisions: json!(placement),
             data: data_inventory_entries(&placement),
             ..earlier.clone()
@@ -143,7 +152,7 @@ impl PlacementStore {
     pub(crate) async fn replace_stored_placement(
         &self,
         project: &str,
-        body: PlacementBody,
+        body: ProjectPlacementLabelBody,
     ) -> Result<(), Error> {
         let body = Some(body);
         let number = match &self.latest {
@@ -153,16 +162,16 @@ impl PlacementStore {
         };
         let project = project.to_owned();
         let name = format!("{VOLUME_PREFIX}{project}.{number}");
-        let head = PlacementHeader {
+        let head = ProjectPlacementLabelHeader {
             version: PLACEMENT_FORMAT_VERSION,
             project,
             number,
         };
-        let label = StoredPlacement { head, body }.to_label_value();
+        let label = StoredProjectPlacement { head, body }.to_label_value();
         with_timeout(
             COMMAND_TIMEOUT,
             self.docker
-                .create_volume(&name, &[(PLACEMENT_LABEL, &label)]),
+                .create_volume(&name, &[(PROJECT_PLACEMENT_VOLUME_LABEL, &label)]),
         )
         .await
         .context("cannot create the Docker volume that records the host's services")?;
@@ -182,13 +191,13 @@ impl PlacementStore {
     }
 }
 
-fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
+fn placement_body(plan: &Plan<'_>, first_file: &Path) -> ProjectPlacementLabelBody {
     let owned = |name: &&str| (*name).to_owned();
     let kept = &plan.placement.kept_tools;
     let tools = plan.tools.iter().filter(|name| !kept.contains(**name));
     let services = plan.project.services.iter();
     let file = first_file.file_name().unwrap_or_default();
-    let mut body = PlacementBody {
+    let mut body = ProjectPlacementLabelBody {
         file: file.to_string_lossy().into_owned(),
         has_explicit_name: plan.project.has_explicit_name,
         local: plan.local.iter().map(owned).chain(kept.clone()).collect(),
@@ -198,7 +207,7 @@ fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
             .collect(),
         decisions: json!(plan.placement),
         data: data_inventory_entries(&plan.placement),
-        ..PlacementBody::default()
+        ..ProjectPlacementLabelBody::default()
     };
     for (name, service) in &plan.project.services {
         let stand_in =
@@ -209,7 +218,7 @@ fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
                 service: name.clone(),
                 networks,
                 stand_in,
-                is_direct: plan.is_direct(name) && service.replicas() > 0,
+                is_direct: plan.is_local_with_sidecar_direct_label(name) && service.replicas() > 0,
                 ingress: plan.has_ingress(name).then(|| plan.ingress_name(name)),
             });
         }
@@ -314,10 +323,10 @@ mod tests {
         {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
-            let stored = StoredPlacement::from_volume(&volume).unwrap();
+            let stored = StoredProjectPlacement::from_volume(&volume).unwrap();
             assert_eq!(
                 stored.to_label_value(),
-                labels[PLACEMENT_LABEL],
+                labels[PROJECT_PLACEMENT_VOLUME_LABEL],
                 "{release}"
             );
             sys::release_fixtures::assert_messages_round_trip::<Placement>([stored

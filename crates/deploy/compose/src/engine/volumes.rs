@@ -22,13 +22,14 @@ use crate::{
     errors::describe_engine_error,
     plan::{self, Placement},
     project::{
-        FileState, LocalContainer, MountContents, MountRecord, MountScan, MountSource, Project,
+        DataMountRecord, LocalContainer, MountFilesKind, MountScanResults, MountSource, Project,
+        ScannedMountSummary,
         contents::{self, archive_has_data, has_log_directory_name, has_only_logs},
     },
 };
 
 /// The path at which a temporary container mounts the volume that is being scanned.
-const SCAN_MOUNT_PATH: &str = "/volume";
+const VOLUME_SCAN_MOUNT_PATH: &str = "/volume";
 
 /// Fills in `project.scan`. Returns a warning for each unreadable volume, which is assumed to have
 /// data.
@@ -40,10 +41,10 @@ pub async fn scan_project_mounts_for_data(
     containers: &[LocalContainer],
 ) -> Result<Vec<Problem>, Error> {
     let records = plan::known_data_mount_records(previous, containers);
-    let mut scan = MountScan {
+    let mut scan = MountScanResults {
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
-        log_directories: abandoned_log_directories(project, &records),
+        log_directories: unmounted_log_only_directories(project, &records),
         foreign_mounts: mounts_of_other_projects(docker, project, chosen, containers).await,
         similar_containers: Vec::new(),
     };
@@ -57,7 +58,7 @@ pub async fn scan_project_mounts_for_data(
             // Scanning a volume needs a temporary container. So if a volume stays mounted as
             // before, just assume that it has data.
             _ if is_source_still_mounted(project, &source, containers) => {
-                scan.contents.push((source, FileState::Data.into()));
+                scan.contents.push((source, MountFilesKind::Data.into()));
             }
             _ => volumes_to_scan.push(source),
         }
@@ -81,7 +82,7 @@ pub(crate) fn mount_sources_to_scan(
     project: &Project,
     chosen: &BTreeSet<String>,
     previous: Option<&Placement>,
-    records: &[MountRecord],
+    records: &[DataMountRecord],
 ) -> Vec<MountSource> {
     let is_concerned = |name: &String| {
         chosen.contains(name) || previous.is_none_or(|previous| previous.services.contains(name))
@@ -96,7 +97,7 @@ pub(crate) fn mount_sources_to_scan(
     let present = records.iter().filter(|record| !record.is_former);
     let next = present
         .clone()
-        .filter_map(|record| project.next_mount_source(&record.service, record));
+        .filter_map(|record| project.next_container_mount_source(&record.service, record));
     let mut sources = Vec::new();
     for source in present
         .map(|record| record.source.clone())
@@ -112,13 +113,19 @@ pub(crate) fn mount_sources_to_scan(
 
 /// Finds the directories that services stop mounting in this run, and that contain only logs. This
 /// happens, for example, when each version is deployed from its own directory.
-fn abandoned_log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSource> {
-    let is_left_with_logs = |record: &&MountRecord| {
+fn unmounted_log_only_directories(
+    project: &Project,
+    records: &[DataMountRecord],
+) -> Vec<MountSource> {
+    let is_left_with_logs = |record: &&DataMountRecord| {
         let MountSource::Path(path) = &record.source else {
             return false;
         };
         !record.is_former
-            && project.next_mount_source(&record.service, record).as_ref() != Some(&record.source)
+            && project
+                .next_container_mount_source(&record.service, record)
+                .as_ref()
+                != Some(&record.source)
             && (has_log_directory_name(path) || has_log_directory_name(record.path.as_ref()))
             && has_only_logs(path)
     };
@@ -140,7 +147,10 @@ fn is_source_still_mounted(
     records.retain(|record| record.source == *source);
     !records.is_empty()
         && records.iter().all(|record| {
-            project.next_mount_source(&record.service, record).as_ref() == Some(source)
+            project
+                .next_container_mount_source(&record.service, record)
+                .as_ref()
+                == Some(source)
         })
 }
 
@@ -151,7 +161,7 @@ async fn mounts_of_other_projects(
     project: &Project,
     chosen: &BTreeSet<String>,
     containers: &[LocalContainer],
-) -> Vec<(String, MountRecord)> {
+) -> Vec<(String, DataMountRecord)> {
     let mounts = chosen
         .iter()
         .flat_map(|name| project.services[name].data_mounts());
@@ -220,8 +230,8 @@ async fn similar_project_container_names(docker: &DockerClient, project: &Projec
 fn scan_bind_source(
     project: &Project,
     source: MountSource,
-    records: &[MountRecord],
-    scan: &mut MountScan,
+    records: &[DataMountRecord],
+    scan: &mut MountScanResults,
 ) {
     let MountSource::Path(path) = &source else {
         return;
@@ -238,14 +248,14 @@ fn scan_bind_source(
     );
     for next in own
         .filter(|record| !record.is_former)
-        .filter_map(|record| project.next_mount_source(&record.service, record))
+        .filter_map(|record| project.next_container_mount_source(&record.service, record))
     {
         if let (MountSource::Path(directory), Some(file)) = (&next, &written)
             && directory != path
             && directory.is_dir()
             && matches!(directory.join(file).try_exists(), Ok(false))
         {
-            scan.contents.push((next, FileState::None.into()));
+            scan.contents.push((next, MountFilesKind::None.into()));
         }
     }
     scan.contents.push((source, contents));
@@ -258,7 +268,7 @@ async fn scan_volumes(
     project: &str,
     wanted: Vec<MountSource>,
     include_undeclared: bool,
-    scan: &mut MountScan,
+    scan: &mut MountScanResults,
 ) -> Result<Vec<Problem>, Error> {
     let mut warnings = Vec::new();
     if wanted.is_empty() {
@@ -276,21 +286,21 @@ async fn scan_volumes(
             image::ensure_stand_in_image(docker).await?;
             has_image = true;
         }
-        let made = volume_populated_at(docker, name).await;
+        let made = volume_first_filled_at(docker, name).await;
         let has_data = volume_has_data(docker, name).await;
         let files = if has_data == Ok(false) {
-            FileState::None
+            MountFilesKind::None
         } else {
-            FileState::Data
+            MountFilesKind::Data
         };
         warnings.extend(has_data.err().map(|cause| {
             Problem::warning("compose", format!("cannot check whether {source} is empty"))
-                .because(cause)
-                .fix("check that it has the expected data; sidecar assumes that it does")
+                .with_cause(cause)
+                .with_remedy("check that it has the expected data; sidecar assumes that it does")
         }));
         scan.contents.push((
             source,
-            MountContents {
+            ScannedMountSummary {
                 files,
                 shows_use,
                 filled_at: made,
@@ -302,7 +312,7 @@ async fn scan_volumes(
 
 /// Returns the time at which a volume got its files. Falls back to the volume's creation time if
 /// this user cannot read the files.
-async fn volume_populated_at(docker: &DockerClient, name: &str) -> Option<Timestamp> {
+async fn volume_first_filled_at(docker: &DockerClient, name: &str) -> Option<Timestamp> {
     let volume = docker.inspect_volume(name).await.ok()?;
     let created = volume.created_at.filter(|time| !time.is_empty())?;
     let path = volume.mountpoint.filter(|path| !path.is_empty())?;
@@ -335,9 +345,9 @@ pub(crate) async fn mount_source_has_files_at(
         "Image": image::STAND_IN_IMAGE,
         "Cmd": [image::BINARY_PATH_IN_IMAGE],
         "Labels": { "SidecarDiscover": "false" },
-        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{SCAN_MOUNT_PATH}:{options}", source.name())] },
+        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{VOLUME_SCAN_MOUNT_PATH}:{options}", source.name())] },
     });
-    let path = PathBuf::from_iter(Path::new(SCAN_MOUNT_PATH).join(path).components());
+    let path = PathBuf::from_iter(Path::new(VOLUME_SCAN_MOUNT_PATH).join(path).components());
     temp_container_has_files_at(
         docker,
         settings,

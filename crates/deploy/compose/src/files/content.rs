@@ -19,17 +19,17 @@ use super::tree::prefix_error_with_path;
 /// Git's mode of a symbolic link.
 pub const SYMLINK_MODE: u32 = 0o120_000;
 pub const OWNER_EXECUTE_BIT: u32 = 0o100;
-/// Maximum size of a file that [`quick_content_id`] reads.
+/// Maximum size of a file that [`blob_id_or_size`] reads.
 pub const HASHED_FILE_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileContent {
+pub struct FileContentIdAndMode {
     pub id: String,
     /// The permissions, or [`SYMLINK_MODE`].
     pub mode: u32,
 }
 
-impl FileContent {
+impl FileContentIdAndMode {
     /// Hashes the file or symlink at `path`. Returns `None` if there is neither.
     pub fn from_path(path: &Path) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
@@ -108,11 +108,11 @@ pub(super) fn copy_owner(reference: &Path, path: &Path) {
 
 /// Returns an ID for comparing a file between machines: its blob ID, or just its size if it is
 /// large. The ID is empty for a missing file, and `None` for an unreadable one.
-pub fn quick_content_id(path: &Path) -> Option<String> {
+pub fn blob_id_or_size(path: &Path) -> Option<String> {
     match path.metadata() {
         Ok(file) if file.len() > HASHED_FILE_BYTES_MAX => Some(file.len().to_string()),
         Ok(_) => Some(
-            FileContent::from_path(&path.canonicalize().ok()?)
+            FileContentIdAndMode::from_path(&path.canonicalize().ok()?)
                 .ok()?
                 .unwrap_or_default()
                 .id,

@@ -13,17 +13,17 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{OldCopyPolicy, StateFile},
+    files::state_file::{StaleOrCorruptFilePolicy, StateFile},
     json,
 };
 
 use super::{
-    content::{self, FileContent},
+    content::{self, FileContentIdAndMode},
     environment::ForwardedVariables,
-    history::History,
+    history::DeployAndVariableHistory,
     manifest::Manifest,
     root::{self, ConfinedDirectory, content_of},
-    sqlite::DatabaseUse,
+    sqlite::SqliteJournalActivity,
     tree::{STATE_DIRECTORY, prefix_error_with_path},
 };
 
@@ -31,26 +31,26 @@ const UPLOAD_RECORD_FILE: StateFile = StateFile {
     name: "sent.json",
     version: 1,
     bytes_max: 256 << 20,
-    kind: OldCopyPolicy::Secret,
+    kind: StaleOrCorruptFilePolicy::Secret,
     consequence_if_lost: "`sidecar up` no longer replaces files that are not in Git",
 };
 /// Subdirectory with the file contents of unfinished changes, named by blob ID.
 const FILE_CONTENTS_DIRECTORY: &str = "contents";
 /// Subdirectory with backups of host files that were overwritten by files listed under `include` in
 /// `sidecar.yaml`.
-pub(super) const BACKUPS_DIRECTORY: &str = "replaced";
+pub(super) const OVERWRITTEN_FILE_BACKUPS_DIRECTORY: &str = "replaced";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UploadRecord {
     pub manifest: Manifest,
-    pub history: History,
+    pub history: DeployAndVariableHistory,
     pub(super) changes: Vec<FileChange>,
     pub copies: Vec<UnfinishedDataCopy>,
     /// The state of each data copy that an unfinished `--move-data` left behind, by volume or
     /// directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) copy_states: BTreeMap<String, DataCopyState>,
+    pub(super) copy_states: BTreeMap<String, FailedMoveCopyState>,
     /// Fingerprints of data copies, as recorded by version 0.7.0. These copies include ones that a
     /// container had modified. This version never adds an entry, because version 0.7.0 would delete
     /// any copy listed here.
@@ -63,7 +63,7 @@ pub struct UploadRecord {
 
 /// The state of a volume or directory that a failed `--move-data` copied to this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataCopyState {
+pub struct FailedMoveCopyState {
     /// A fingerprint of the copied files. If they no longer match it, they were written to later
     /// and are protected like any other data.
     pub fingerprint: String,
@@ -86,10 +86,10 @@ crate::tuple_struct! {
 pub(super) struct FileChange {
     pub(super) path: String,
     /// The content that the old containers use, which a rollback restores.
-    pub(super) before: Option<FileContent>,
+    pub(super) before: Option<FileContentIdAndMode>,
     /// The content found on disk, which differs from `before` after a killed run.
-    pub(super) found: Option<FileContent>,
-    pub(super) after: Option<FileContent>,
+    pub(super) found: Option<FileContentIdAndMode>,
+    pub(super) after: Option<FileContentIdAndMode>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
     /// The mounted directory that contains the file. When the file is deleted, its empty parent
@@ -105,9 +105,9 @@ impl UploadRecord {
         self.history.all_variables(&self.manifest.environment)
     }
 
-    pub fn data_copy_state(&self, source: &str) -> Option<DataCopyState> {
+    pub fn failed_move_copy_state(&self, source: &str) -> Option<FailedMoveCopyState> {
         match self.fingerprints.get(source) {
-            Some(fingerprint) => Some(DataCopyState {
+            Some(fingerprint) => Some(FailedMoveCopyState {
                 fingerprint: fingerprint.clone(),
                 is_changed: true,
             }),
@@ -115,7 +115,11 @@ impl UploadRecord {
         }
     }
 
-    pub fn record_unfinished_data_copy(&mut self, copy: UnfinishedDataCopy, state: DataCopyState) {
+    pub fn record_unfinished_data_copy(
+        &mut self,
+        copy: UnfinishedDataCopy,
+        state: FailedMoveCopyState,
+    ) {
         self.fingerprints.remove(&copy.source);
         self.copy_states.insert(copy.source.clone(), state);
         if !self.copies.contains(&copy) {
@@ -130,7 +134,7 @@ impl UploadRecord {
         Some(&self.changes[position.ok()?])
     }
 
-    pub fn was_content_uploaded(&self, path: &str, found: &FileContent) -> bool {
+    pub fn was_content_uploaded(&self, path: &str, found: &FileContentIdAndMode) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.content.id == found.id)
@@ -157,7 +161,7 @@ impl FileChange {
 
 /// A point in a deploy at which mounted files are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeployPhase {
+pub enum MountedFileUpdatePhase {
     /// New containers are about to start.
     Start,
     /// The old containers are about to be restored.
@@ -259,7 +263,7 @@ impl ProjectDirectory {
     /// contents, and the other phases write the new ones. `None` means all services.
     pub fn update_mounted_files_for_phase(
         &mut self,
-        phase: DeployPhase,
+        phase: MountedFileUpdatePhase,
         services: Option<&[&str]>,
     ) -> io::Result<()> {
         let is_selected =
@@ -271,7 +275,7 @@ impl ProjectDirectory {
             .iter()
             .filter(|change| change.services.iter().any(is_selected))
         {
-            let wanted = if phase == DeployPhase::Rollback {
+            let wanted = if phase == MountedFileUpdatePhase::Rollback {
                 &change.before
             } else {
                 &change.after
@@ -281,16 +285,16 @@ impl ProjectDirectory {
         self.apply_file_changes(&due, &|_, content| {
             self.contents_directory().join(&content.id)
         })?;
-        if phase != DeployPhase::Success || due.is_empty() {
+        if phase != MountedFileUpdatePhase::Success || due.is_empty() {
             return Ok(());
         }
         for change in &mut self.record.changes {
             change.services.retain(|name| !is_selected(name));
         }
-        self.forget_finished_changes()
+        self.forget_applied_file_changes()
     }
 
-    pub(super) fn forget_finished_changes(&mut self) -> io::Result<()> {
+    pub(super) fn forget_applied_file_changes(&mut self) -> io::Result<()> {
         self.record
             .changes
             .retain(|change| !change.services.is_empty());
@@ -301,8 +305,8 @@ impl ProjectDirectory {
     /// from which to copy a content.
     pub(super) fn apply_file_changes(
         &self,
-        due: &[(&FileChange, Option<&FileContent>)],
-        source: &dyn Fn(&str, &FileContent) -> PathBuf,
+        due: &[(&FileChange, Option<&FileContentIdAndMode>)],
+        source: &dyn Fn(&str, &FileContentIdAndMode) -> PathBuf,
     ) -> io::Result<()> {
         let root =
             ConfinedDirectory::new(self.root.clone(), self.record.uploaded_and_pending_paths());
@@ -312,7 +316,7 @@ impl ProjectDirectory {
             .clone()
             .chain(due.iter().filter(|(_, wanted)| wanted.is_some()))
         {
-            let found = root.identify_content(&change.path)?;
+            let found = root.content_id_and_mode(&change.path)?;
             // Skip a file that the service or a user has modified since the preflight check.
             if found.as_ref() == *wanted
                 || found.is_some_and(|found| !change.has_version_with_blob_id(&found.id))
@@ -323,13 +327,13 @@ impl ProjectDirectory {
                 wanted,
                 self.detect_sqlite_use(&change.path, &self.record.manifest),
             ) {
-                (_, DatabaseUse::Written) | (None, DatabaseUse::Opened) => {}
+                (_, SqliteJournalActivity::Written) | (None, SqliteJournalActivity::Opened) => {}
                 (Some(wanted), _) => root.write_file(
                     &change.path,
                     &mut root::open(&source(&change.path, wanted))?,
                     wanted.mode,
                 )?,
-                (None, DatabaseUse::None) => root.remove(&change.path)?,
+                (None, SqliteJournalActivity::None) => root.remove(&change.path)?,
             }
         }
         // Remove emptied directories: Prisma, for example, treats one as a broken migration.
@@ -357,15 +361,15 @@ impl ProjectDirectory {
                 .is_some_and(|new| new.content.id == found.id)
     }
 
-    pub(super) fn detect_sqlite_use(&self, path: &str, next: &Manifest) -> DatabaseUse {
-        DatabaseUse::detect(&self.root, path, |journal| {
+    pub(super) fn detect_sqlite_use(&self, path: &str, next: &Manifest) -> SqliteJournalActivity {
+        SqliteJournalActivity::detect_from_journal_files(&self.root, path, |journal| {
             self.file_matches_checkout_version(journal, next)
         })
     }
 
     pub(super) fn store_content_by_blob_id(
         &self,
-        content: &FileContent,
+        content: &FileContentIdAndMode,
         source: &Path,
     ) -> io::Result<()> {
         let path = format!("{FILE_CONTENTS_DIRECTORY}/{}", content.id);
@@ -379,7 +383,7 @@ impl ProjectDirectory {
         let file = self.root.join(path);
         let id = content_of(&file)?.unwrap_or_default().id;
         self.state_directory()?.write_file(
-            &format!("{BACKUPS_DIRECTORY}/{path}.{id:.8}"),
+            &format!("{OVERWRITTEN_FILE_BACKUPS_DIRECTORY}/{path}.{id:.8}"),
             &mut root::open(&file)?,
             0o600,
         )

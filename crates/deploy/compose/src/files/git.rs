@@ -19,7 +19,7 @@ const SHORT_COMMIT_LENGTH: usize = 8;
 
 /// Environment variables that Git sets for its hooks. If inherited, they would make Git list the
 /// files of another directory or repository.
-const REPOSITORY_VARIABLES: [&str; 5] = [
+const GIT_REPOSITORY_ENV_VARS: [&str; 5] = [
     "GIT_COMMON_DIR",
     "GIT_DIR",
     "GIT_INDEX_FILE",
@@ -34,12 +34,12 @@ fn git_command(directory: &Path) -> Command {
     // Disable lazy fetching, or a partial clone would ask its remote for each unknown object.
     git.current_dir(directory).env("GIT_NO_LAZY_FETCH", "1");
     if has_own_repository(directory) {
-        for variable in REPOSITORY_VARIABLES {
+        for variable in GIT_REPOSITORY_ENV_VARS {
             git.env_remove(variable);
         }
     } else {
         // Make the paths absolute, because Git runs in a different working directory.
-        for variable in REPOSITORY_VARIABLES {
+        for variable in GIT_REPOSITORY_ENV_VARS {
             if let Some(Ok(path)) = env::var_os(variable).map(std::path::absolute) {
                 git.env(variable, path);
             }

@@ -6,10 +6,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{FileContent, SYMLINK_MODE},
+    content::{FileContentIdAndMode, SYMLINK_MODE},
     environment::ForwardedVariables,
-    mount::ProjectMount,
-    tree::{is_placeholder, is_within, parent_directories, relative_path},
+    mount::MountInProjectDirectory,
+    tree::{is_gitkeep_like_file, is_under_any_path, parent_directories, relative_path},
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct Manifest {
     /// The Compose files (`-f`). `env_files` has the values of `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
-    pub labels: Vec<ServiceLabel>,
+    pub labels: Vec<SidecarYamlContainerLabel>,
     /// The files, sorted by path.
     pub entries: Vec<ManifestEntry>,
     /// The env files and secrets that the project uses but the sender's checkout lacks. Each host
@@ -40,7 +40,7 @@ pub struct Manifest {
 
 crate::tuple_struct! {
     /// A container label derived from `sidecar.yaml`.
-    pub struct ServiceLabel {
+    pub struct SidecarYamlContainerLabel {
         pub service: String,
         pub name: String,
         pub value: String,
@@ -59,7 +59,7 @@ crate::tuple_struct! {
 #[serde(default)]
 pub struct ManifestEntry {
     pub path: String,
-    pub content: FileContent,
+    pub content: FileContentIdAndMode,
     /// Whether Git tracks the file, or a Compose file or `include` in `sidecar.yaml` names it. Any
     /// other file may be data that containers wrote on the uploading machine.
     pub is_declared: bool,
@@ -73,7 +73,7 @@ pub struct ManifestEntry {
 
 /// A file whose path in the checkout goes through one of the project's symlinks.
 #[derive(Debug)]
-pub(super) struct LinkedEntry {
+pub(super) struct EntryBehindSymlink {
     pub(super) offered: ManifestEntry,
     /// The file's path with the symlink resolved; `None` if the link leads outside the project.
     pub(super) real_path: Option<String>,
@@ -118,7 +118,7 @@ impl Manifest {
     /// Moves the entries whose path goes through one of the project's symlinks to their real paths,
     /// because files are never written through such links. Entries whose real path is outside the
     /// project are dropped.
-    pub(super) fn resolve_links(&mut self) -> Vec<LinkedEntry> {
+    pub(super) fn resolve_links(&mut self) -> Vec<EntryBehindSymlink> {
         let is_link = |path| {
             self.entry(path)
                 .is_some_and(|entry| entry.content.mode == SYMLINK_MODE)
@@ -128,12 +128,12 @@ impl Manifest {
             .iter()
             .filter(|entry| parent_directories(&entry.path).any(is_link));
         let linked: Vec<_> = linked
-            .map(|entry| LinkedEntry {
+            .map(|entry| EntryBehindSymlink {
                 offered: entry.clone(),
                 real_path: self.resolve_link(&entry.path),
             })
             .collect();
-        for LinkedEntry { offered, real_path } in &linked {
+        for EntryBehindSymlink { offered, real_path } in &linked {
             self.entries.retain(|entry| entry.path != offered.path);
             let Some(path) = real_path.clone() else {
                 continue;
@@ -153,11 +153,11 @@ impl Manifest {
     }
 
     pub fn excludes(&self, path: &str) -> bool {
-        is_within(path, &self.excluded)
+        is_under_any_path(path, &self.excluded)
     }
 
     pub fn is_under_include_path(&self, path: &str) -> bool {
-        is_within(path, &self.included)
+        is_under_any_path(path, &self.included)
     }
 
     /// The entries at or below a path.
@@ -169,9 +169,9 @@ impl Manifest {
 
     /// For each mount whose path goes through one of the project's symlinks, adds a second mount
     /// with the resolved path to `mounts`.
-    pub fn add_resolved_mounts(&self, mounts: &mut Vec<ProjectMount>) {
-        let behind = |mount: &ProjectMount| {
-            Some(ProjectMount {
+    pub fn add_symlink_resolved_mounts(&self, mounts: &mut Vec<MountInProjectDirectory>) {
+        let behind = |mount: &MountInProjectDirectory| {
+            Some(MountInProjectDirectory {
                 path: self.resolve_link(&mount.path)?,
                 ..mount.clone()
             })
@@ -182,7 +182,11 @@ impl Manifest {
 
     /// Returns a fingerprint of the files that a service mounts, or an empty string if there are
     /// none.
-    pub fn mounted_files_fingerprint(&self, service: &str, mounts: &[ProjectMount]) -> String {
+    pub fn mounted_files_fingerprint(
+        &self,
+        service: &str,
+        mounts: &[MountInProjectDirectory],
+    ) -> String {
         let mut text = String::new();
         for ManifestEntry {
             path,
@@ -196,8 +200,10 @@ impl Manifest {
                 .any(|mount| mount.service == service && mount.contains(path));
             // Untracked files and placeholders such as `.gitkeep` may not have been uploaded if
             // they are in a writable mount.
-            let is_doubtful = !is_declared || is_placeholder(Path::new(path));
-            if is_mounted && !(is_doubtful && ProjectMount::find_writable(mounts, path).is_some()) {
+            let is_doubtful = !is_declared || is_gitkeep_like_file(Path::new(path));
+            if is_mounted
+                && !(is_doubtful && MountInProjectDirectory::find_writable(mounts, path).is_some())
+            {
                 text += &format!("{path}\0{}{:o}\0", content.id, content.mode);
             }
         }

@@ -31,10 +31,12 @@ mod tuple;
 mod upload;
 
 pub use self::{
-    directory::{DataCopyState, DeployPhase, ProjectDirectory, UnfinishedDataCopy},
+    directory::{
+        FailedMoveCopyState, MountedFileUpdatePhase, ProjectDirectory, UnfinishedDataCopy,
+    },
     environment::ForwardedVariables,
-    manifest::{Manifest, ManifestEntry, ProjectSymlink, ServiceLabel},
-    mount::ProjectMount,
+    manifest::{Manifest, ManifestEntry, ProjectSymlink, SidecarYamlContainerLabel},
+    mount::MountInProjectDirectory,
     parent::UploadParentDirectory,
     root::perform_operation,
     rule::UploadConflict,

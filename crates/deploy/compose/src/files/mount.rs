@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A bind mount, secret or config whose source is inside the project directory.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProjectMount {
+pub struct MountInProjectDirectory {
     pub service: String,
     /// The path relative to the project directory; empty for that directory itself.
     pub path: String,
@@ -22,7 +22,7 @@ pub struct ProjectMount {
     pub in_use_since: Option<SystemTime>,
 }
 
-impl ProjectMount {
+impl MountInProjectDirectory {
     pub fn contains(&self, path: &str) -> bool {
         Path::new(path).starts_with(&self.path)
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use problem::{Problem, shell_quote};
 
 use super::{
-    content::FileContent,
+    content::FileContentIdAndMode,
     manifest::{Manifest, ManifestEntry},
     tree::{STATE_DIRECTORY, relative_path},
 };
@@ -40,20 +40,20 @@ impl UploadParentDirectory<'_> {
             || manifest
                 .entries
                 .iter()
-                .any(|entry| self.has_top_level_file(entry));
+                .any(|entry| self.has_identical_top_level_file(entry));
         (!belongs).then(|| {
             let root = self.root.display();
             Problem::failed(
                 "files",
                 format!("refusing to upload the repository into {root}"),
             )
-            .because(format!(
+            .with_cause(format!(
                 "the project runs in {root}/{}, but sidecar.yaml is above the Compose file in \
                  your checkout, so the upload would go to {root}, which may contain unrelated \
                  files",
                 self.base
             ))
-            .fix(format!(
+            .with_remedy(format!(
                 "put sidecar.yaml next to the Compose file; or, if {root} holds only this \
                  project, allow the upload by creating this marker on the host"
             ))
@@ -76,10 +76,10 @@ impl UploadParentDirectory<'_> {
     /// Whether the directory has an identical copy of this top-level file, such as the Dockerfile
     /// after an `rsync` without `.git`. Dotfiles do not count, since unrelated directories often
     /// have identical ones.
-    fn has_top_level_file(&self, entry: &ManifestEntry) -> bool {
+    fn has_identical_top_level_file(&self, entry: &ManifestEntry) -> bool {
         !entry.path.contains('/')
             && !entry.path.starts_with('.')
-            && matches!(FileContent::from_path(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
+            && matches!(FileContentIdAndMode::from_path(&self.root.join(&entry.path)), Ok(Some(found)) if found.id == entry.content.id)
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
             let entries =
                 ["README", "api/compose.yaml", "shared/app.conf"].map(|path| ManifestEntry {
                     path: path.into(),
-                    content: FileContent::from_path(&readme).unwrap().unwrap(),
+                    content: FileContentIdAndMode::from_path(&readme).unwrap().unwrap(),
                     ..ManifestEntry::default()
                 });
             fs::write(&readme, "all projects of this host").unwrap();

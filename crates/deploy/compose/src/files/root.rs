@@ -19,9 +19,10 @@ use sys::{files::draft::DraftFile, json};
 
 use super::{
     content::{
-        self, FileContent, SYMLINK_MODE, copy_owner, create_world_readable_directory, is_not_found,
+        self, FileContentIdAndMode, SYMLINK_MODE, copy_owner, create_world_readable_directory,
+        is_not_found,
     },
-    privileged::{FileOperation, can_sudo, has_foreign_owner, is_write_denied},
+    privileged::{FileOperation, can_sudo, has_owner_user_cannot_assign, is_write_denied},
     tree::{parent_directories, prefix_error_with_path, walk},
 };
 
@@ -60,7 +61,10 @@ impl ConfinedDirectory {
         Ok((!is_redirected).then(|| self.directory.join(path)))
     }
 
-    pub(super) fn identify_content(&self, path: &str) -> io::Result<Option<FileContent>> {
+    pub(super) fn content_id_and_mode(
+        &self,
+        path: &str,
+    ) -> io::Result<Option<FileContentIdAndMode>> {
         self.resolve(path)?
             .map_or(Ok(None), |file| content_of(&file))
     }
@@ -126,7 +130,7 @@ pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io:
             writeln!(
                 io::stdout(),
                 "{}",
-                json::encode_text(&FileContent::from_path(path)?)
+                json::encode_to_string(&FileContentIdAndMode::from_path(path)?)
             )
         }
         FileOperation::Put { path, mode } => write_atomically(path, input, *mode),
@@ -139,7 +143,9 @@ pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io:
 
 fn perform_or_sudo(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()> {
     let needs_root = match operation {
-        FileOperation::Put { path, .. } => is_parent_read_only(path) || has_foreign_owner(path),
+        FileOperation::Put { path, .. } => {
+            is_parent_read_only(path) || has_owner_user_cannot_assign(path)
+        }
         FileOperation::Remove(path) | FileOperation::RemoveEmptyDirectory(path) => {
             is_parent_read_only(path)
         }
@@ -169,8 +175,8 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     }
 }
 
-pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContent>> {
-    match FileContent::from_path(path) {
+pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContentIdAndMode>> {
+    match FileContentIdAndMode::from_path(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
             let output = FileOperation::Identify(path.to_owned()).run_as_root(&mut io::empty())?;
             Ok(serde_json::from_slice(&output)?)

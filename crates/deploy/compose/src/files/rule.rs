@@ -7,10 +7,10 @@ use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{FileContent, OWNER_EXECUTE_BIT, SYMLINK_MODE},
+    content::{FileContentIdAndMode, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     manifest::ManifestEntry,
-    sqlite::DatabaseUse,
-    tree::is_placeholder,
+    sqlite::SqliteJournalActivity,
+    tree::is_gitkeep_like_file,
 };
 
 /// Everything that is needed to decide what an upload does with one path.
@@ -21,11 +21,11 @@ pub(super) struct UploadPathFacts<'a> {
     /// its entry in the previous upload to this host.
     pub(super) new: Option<&'a ManifestEntry>,
     pub(super) old: Option<&'a ManifestEntry>,
-    pub(super) found: Option<&'a FileContent>,
+    pub(super) found: Option<&'a FileContentIdAndMode>,
     /// Whether an earlier run uploaded the `found` content, or was allowed to replace it.
     pub(super) was_sent: bool,
     pub(super) is_included: bool,
-    pub(super) database_use: DatabaseUse,
+    pub(super) database_use: SqliteJournalActivity,
     /// Whether any container can write to the file, even through a mount of source code.
     pub(super) is_mounted_read_write: bool,
     /// A service that mounts exactly this file, rather than its directory, without `:ro`.
@@ -47,14 +47,14 @@ pub(super) struct WritableMount<'a> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum FileAction {
+pub(super) enum FileUploadAction {
     Keep,
     /// The file is neither uploaded nor recorded.
     Withhold,
     /// Writes this content, or deletes the file if `None`.
-    Put(Option<FileContent>),
+    Put(Option<FileContentIdAndMode>),
     /// Backs up content that only the host has, and then replaces it.
-    Displace(FileContent),
+    Displace(FileContentIdAndMode),
 }
 
 /// A reason to reject the upload of a file, or to warn about it.
@@ -71,7 +71,7 @@ pub struct UploadConflict {
 impl UploadConflict {
     /// Whether this conflict reports the same problem as `other`. For example, two files in one
     /// data directory give duplicate conflicts.
-    pub(super) fn duplicates(&self, other: &Self) -> bool {
+    pub(super) fn is_same_problem_as(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.problem, &other.problem);
         own == theirs || (!own.subject.is_empty() && own.subject == theirs.subject)
     }
@@ -95,7 +95,7 @@ impl UploadPathFacts<'_> {
     pub(super) fn decide_action(
         &self,
         is_in_git: &dyn Fn(&str) -> bool,
-    ) -> (FileAction, Option<UploadConflict>) {
+    ) -> (FileUploadAction, Option<UploadConflict>) {
         let wanted = self.content_to_write();
         if let Some(mount) = self.writable
             && let Some(judged) = self.decide_in_writable_mount(mount, wanted.as_ref())
@@ -103,26 +103,27 @@ impl UploadPathFacts<'_> {
             return judged;
         }
         if wanted.as_ref() == self.found {
-            return (FileAction::Keep, None);
+            return (FileUploadAction::Keep, None);
         }
         if let Some(problem) = self.live_data_overwrite_problem() {
-            return (FileAction::Keep, Some(problem.into()));
+            return (FileUploadAction::Keep, Some(problem.into()));
         }
-        let is_lost =
-            |found: &&FileContent| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
+        let is_lost = |found: &&FileContentIdAndMode| {
+            wanted.as_ref().is_none_or(|wanted| wanted.id != found.id)
+        };
         let Some(found) = self
             .found
             .filter(is_lost)
             .filter(|found| self.was_sent || !is_in_git(&found.id))
         else {
-            return (FileAction::Put(wanted), None);
+            return (FileUploadAction::Put(wanted), None);
         };
         if let Some(new) = self.new.filter(|_| !self.was_sent) {
             if let Some(service) = self.file_writer
                 && self.old.is_some_and(|old| old.content == new.content)
             {
                 return (
-                    FileAction::Keep,
+                    FileUploadAction::Keep,
                     Some(self.host_file_kept_warning(service).into()),
                 );
             }
@@ -131,10 +132,13 @@ impl UploadPathFacts<'_> {
                 && self.writable.is_none_or(|mount| mount.is_untouched)
                 && let Some(wanted) = wanted
             {
-                return (FileAction::Displace(wanted), None);
+                return (FileUploadAction::Displace(wanted), None);
             }
         }
-        (FileAction::Put(wanted), self.overwrite_conflict(found))
+        (
+            FileUploadAction::Put(wanted),
+            self.overwrite_conflict(found),
+        )
     }
 
     /// Returns a problem if the upload would replace or delete a file that a service uses for data.
@@ -142,13 +146,15 @@ impl UploadPathFacts<'_> {
     fn live_data_overwrite_problem(&self) -> Option<Problem> {
         let path = self.path;
         if self.new.is_some() {
-            return (self.database_use == DatabaseUse::Written).then(|| {
+            return (self.database_use == SqliteJournalActivity::Written).then(|| {
                 Problem::failed(PROBLEM_CATEGORY, format!("{path} would be replaced"))
-                    .because("it is a SQLite database with recent writes on the host")
-                    .fix("to keep the host's version, list it under `exclude` in sidecar.yaml")
+                    .with_cause("it is a SQLite database with recent writes on the host")
+                    .with_remedy(
+                        "to keep the host's version, list it under `exclude` in sidecar.yaml",
+                    )
             });
         }
-        let cause = if self.database_use != DatabaseUse::None {
+        let cause = if self.database_use != SqliteJournalActivity::None {
             "it is a SQLite database in use"
         } else if self.is_mounted_read_write && !self.was_sent {
             "it was changed there"
@@ -156,7 +162,7 @@ impl UploadPathFacts<'_> {
             return None;
         };
         let what = format!("{path} is no longer uploaded, but stays on the host");
-        Some(Problem::warning(PROBLEM_CATEGORY, what).because(cause).fix(
+        Some(Problem::warning(PROBLEM_CATEGORY, what).with_cause(cause).with_remedy(
             "if it is data, list it under `exclude` in sidecar.yaml; otherwise delete it on the host",
         ))
     }
@@ -170,7 +176,7 @@ impl UploadPathFacts<'_> {
                 self.path
             ),
         )
-        .fix(
+        .with_remedy(
             "if it is data, list it under `exclude` in sidecar.yaml; if it is configuration, \
              delete it on the host",
         )
@@ -178,10 +184,10 @@ impl UploadPathFacts<'_> {
 
     /// Returns the content and mode that the file should have after the upload. The file keeps the
     /// permissions that it has on the host, except when the release changes them.
-    fn content_to_write(&self) -> Option<FileContent> {
+    fn content_to_write(&self) -> Option<FileContentIdAndMode> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
-        let is_alike = |found: &&FileContent| {
+        let is_alike = |found: &&FileContentIdAndMode| {
             (found.mode ^ wanted.mode) & (SYMLINK_MODE | OWNER_EXECUTE_BIT) == 0
         };
         if let Some(found) = self.found.filter(is_alike).filter(|_| !is_changed) {
@@ -195,22 +201,23 @@ impl UploadPathFacts<'_> {
     fn decide_in_writable_mount(
         &self,
         mount: WritableMount<'_>,
-        wanted: Option<&FileContent>,
-    ) -> Option<(FileAction, Option<UploadConflict>)> {
+        wanted: Option<&FileContentIdAndMode>,
+    ) -> Option<(FileUploadAction, Option<UploadConflict>)> {
         let (path, directory) = (self.path, mount.path);
         let Some(new) = self.new else {
-            return (mount.data.is_some() || !self.was_sent).then_some((FileAction::Keep, None));
+            return (mount.data.is_some() || !self.was_sent)
+                .then_some((FileUploadAction::Keep, None));
         };
         let is_missed =
-            mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
+            mount.is_used_here && wanted != self.found && !is_gitkeep_like_file(Path::new(path));
         let service = mount.service;
         if !new.is_declared {
             let problem = Problem::failed(PROBLEM_CATEGORY, format!("{directory} is not uploaded"))
-                .because(format!(
+                .with_cause(format!(
                     "{service} mounts it read-write, and without Git, sidecar cannot tell whether \
                      it holds code or data"
                 ))
-                .fix(format!(
+                .with_remedy(format!(
                     "if it is data, list it under `exclude` in sidecar.yaml; if it is code or \
                      configuration, list it under `include`, and mount it with :ro or set \
                      `{service}: {{data: false}}` under `services`"
@@ -225,31 +232,37 @@ impl UploadPathFacts<'_> {
             } else {
                 problem
             };
-            return Some((FileAction::Withhold, is_missed.then(|| problem.into())));
+            return Some((
+                FileUploadAction::Withhold,
+                is_missed.then(|| problem.into()),
+            ));
         }
         let is_same_release = self.old.is_some_and(|old| old.content == new.content);
         let is_changed_by_service =
             !self.was_sent && (self.found.is_some() || mount.data.is_some());
         if wanted == self.found || (is_same_release && is_changed_by_service) {
-            return Some((FileAction::Keep, None));
+            return Some((FileUploadAction::Keep, None));
         }
         let what = format!("{path} would be uploaded into a data directory");
         let problem = Problem::failed(PROBLEM_CATEGORY, what)
-            .because(format!(
+            .with_cause(format!(
                 "{service} mounts ./{directory} read-write, and {} on the host did not come from \
                  your checkout",
                 mount.data?
             ))
-            .about(directory)
-            .fix(format!(
+            .with_subject(directory)
+            .with_remedy(format!(
                 "if that directory holds data, list it under `exclude` in sidecar.yaml; if it \
                  holds code or templates, mount it with :ro or set `{service}: {{data: false}}` \
                  under `services`"
             ));
-        Some((FileAction::Withhold, is_missed.then(|| problem.into())))
+        Some((
+            FileUploadAction::Withhold,
+            is_missed.then(|| problem.into()),
+        ))
     }
 
-    fn overwrite_conflict(&self, found: &FileContent) -> Option<UploadConflict> {
+    fn overwrite_conflict(&self, found: &FileContentIdAndMode) -> Option<UploadConflict> {
         let path = self.path;
         if !self.was_sent {
             let verb = if self.new.is_some() {
@@ -258,17 +271,17 @@ impl UploadPathFacts<'_> {
                 "deleted"
             };
             let problem = Problem::failed(PROBLEM_CATEGORY, format!("{path} would be {verb}"))
-                .because(
+                .with_cause(
                     "the host's version is not in Git and was not uploaded by sidecar, so it \
                      would be lost",
                 )
-                .fix(
+                .with_remedy(
                     "to keep the host's version, copy it into your checkout or list it under \
                      `exclude` in sidecar.yaml; otherwise move it out of the project directory on \
                      the host",
                 );
             let problem = match self.writable.filter(|_| self.is_included) {
-                Some(WritableMount { service, path, .. }) => problem.fix(format!(
+                Some(WritableMount { service, path, .. }) => problem.with_remedy(format!(
                     "{service} may have written it; to keep the host's version, copy it into \
                      your checkout; if {path} holds no data and may be overwritten, mount it \
                      with :ro or set `{service}: {{data: false}}` under `services` in \
@@ -289,7 +302,7 @@ impl UploadPathFacts<'_> {
             PROBLEM_CATEGORY,
             format!("your {path} differs from the one that was uploaded from {sender}"),
         )
-        .fix(
+        .with_remedy(
             "to deploy yours, add --replace-secrets; to keep the host's, list it under `exclude` \
              in sidecar.yaml",
         );

@@ -44,7 +44,7 @@ impl ScratchDirectory {
 
     /// Mirrors a host directory in the `view` tree using symlinks, and returns the mirror's path.
     /// Its entries can be changed without any effect on the host.
-    pub fn mirror_directory(&self, directory: &Path) -> io::Result<PathBuf> {
+    pub fn mirror_directory_with_symlinks(&self, directory: &Path) -> io::Result<PathBuf> {
         self.mirror_directory_with_overrides(directory, &LinkTargets::new())
     }
 
@@ -74,7 +74,7 @@ impl ScratchDirectory {
         targets: &LinkTargets,
     ) -> io::Result<PathBuf> {
         let view = match directory.parent().zip(directory.file_name()) {
-            Some((parent, name)) => self.mirror_directory(parent)?.join(name),
+            Some((parent, name)) => self.mirror_directory_with_symlinks(parent)?.join(name),
             None => self.path.join(MIRROR_SUBDIRECTORY),
         };
         if view.is_symlink() {

@@ -11,9 +11,9 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::{
-    ProjectMount,
-    content::{self, FileContent},
-    directory::{DeployPhase, ProjectDirectory},
+    MountInProjectDirectory,
+    content::{self, FileContentIdAndMode},
+    directory::{MountedFileUpdatePhase, ProjectDirectory},
     manifest::{Manifest, ManifestEntry, ProjectSymlink},
     scratch::ScratchDirectory,
     tree::{STATE_DIRECTORY, relative_path, walk},
@@ -99,7 +99,7 @@ impl Site {
         };
         for (&path, text) in files {
             write(&laptop.path().join(path), text);
-            let content = FileContent::from_path(&laptop.path().join(path))
+            let content = FileContentIdAndMode::from_path(&laptop.path().join(path))
                 .unwrap()
                 .unwrap();
             let sender = (path == ".env").then(|| self.sender.to_owned());
@@ -116,12 +116,13 @@ impl Site {
         for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
-        let mounts = [("web", "conf"), ("db", "data")].map(|(service, path)| ProjectMount {
-            service: service.into(),
-            path: path.into(),
-            is_writable: service == "db",
-            ..ProjectMount::default()
-        });
+        let mounts =
+            [("web", "conf"), ("db", "data")].map(|(service, path)| MountInProjectDirectory {
+                service: service.into(),
+                path: path.into(),
+                is_writable: service == "db",
+                ..MountInProjectDirectory::default()
+            });
         if let Some(conflict) = upload
             .plan_file_changes(&mounts, &["web", "db"], &["web", "db"])
             .first()
@@ -132,7 +133,7 @@ impl Site {
         Ok(())
     }
 
-    fn follow(&self, event: DeployPhase) {
+    fn follow(&self, event: MountedFileUpdatePhase) {
         ProjectDirectory::open(&self.root())
             .unwrap()
             .update_mounted_files_for_phase(event, None)
@@ -152,12 +153,12 @@ const PATHS: [&str; 5] = [
 enum Action {
     /// Deploys a version (or none) of each path but the last. The events may stop early, as after a
     /// kill.
-    Release(Vec<Option<u8>>, Vec<DeployPhase>),
+    Release(Vec<Option<u8>>, Vec<MountedFileUpdatePhase>),
     WriteOnHost(usize),
 }
 
-fn events() -> impl Strategy<Value = Vec<DeployPhase>> {
-    use DeployPhase::*;
+fn events() -> impl Strategy<Value = Vec<MountedFileUpdatePhase>> {
+    use MountedFileUpdatePhase::*;
     prop::sample::select(vec![
         vec![],
         vec![Start],
@@ -197,14 +198,14 @@ proptest! {
                 continue;
             }
             events.iter().for_each(|event| site.follow(*event));
-            if events.contains(&DeployPhase::Success) {
+            if events.contains(&MountedFileUpdatePhase::Success) {
                 passed.clone_from(&release);
             }
             for (path, before) in PATHS.into_iter().zip(before) {
                 let expected = match events.last() {
                     _ if of_host.contains(&path) || (path.starts_with("data") && of_host.contains(&"data/rows")) => before,
                     _ if path == "code" => release.get(path).cloned(),
-                    Some(DeployPhase::Rollback) => passed.get(path).cloned(),
+                    Some(MountedFileUpdatePhase::Rollback) => passed.get(path).cloned(),
                     Some(_) => release.get(path).cloned(),
                     None => continue,
                 };
@@ -246,12 +247,12 @@ proptest! {
         for (mounted, code, events) in releases {
             site.send(&mounted.clone().into_iter().chain(code.clone()).collect()).unwrap();
             events.iter().for_each(|event| site.follow(*event));
-            if events.contains(&DeployPhase::Success) {
+            if events.contains(&MountedFileUpdatePhase::Success) {
                 passed.clone_from(&mounted);
             }
             let (mut found, mut expected) = (listing(site.home.path()), untouched.clone());
             let mounted = match events.last() {
-                Some(DeployPhase::Rollback) => passed.clone(),
+                Some(MountedFileUpdatePhase::Rollback) => passed.clone(),
                 Some(_) => mounted,
                 None => {
                     found.retain(|path, _| !path.starts_with("shop/conf/"));
@@ -272,7 +273,7 @@ fn link_made_on_the_host_is_followed() {
     write(&site.root().join("conf"), "-> ../disk");
     for name in ["conf/a", "conf/b"] {
         site.send(&files(&[(name, "1")])).unwrap();
-        site.follow(DeployPhase::Success);
+        site.follow(MountedFileUpdatePhase::Success);
     }
     assert_eq!(listing(&disk), [("b".into(), "1".into())].into());
 }
@@ -316,7 +317,7 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
         write(&laptop.root().join(target).join("key"), "1");
         let entries = ["secrets", "secrets/key"].map(|path| ManifestEntry {
             path: path.into(),
-            content: FileContent::from_path(&laptop.root().join(path))
+            content: FileContentIdAndMode::from_path(&laptop.root().join(path))
                 .unwrap()
                 .unwrap(),
             ..ManifestEntry::default()
@@ -374,12 +375,12 @@ fn walk_keeps_the_released_order() {
 fn mounted_file_waits_for_the_turn_of_its_service() {
     let site = Site::new();
     site.send(&files(&[("conf/a", "1")])).unwrap();
-    site.follow(DeployPhase::Success);
+    site.follow(MountedFileUpdatePhase::Success);
     site.send(&files(&[("conf/a", "2")])).unwrap();
     for (service, text) in [("db", "1"), ("web", "2")] {
         ProjectDirectory::open(&site.root())
             .unwrap()
-            .update_mounted_files_for_phase(DeployPhase::Start, Some(&[service]))
+            .update_mounted_files_for_phase(MountedFileUpdatePhase::Start, Some(&[service]))
             .unwrap();
         assert_eq!(site.read("conf/a").unwrap(), text);
     }
@@ -431,15 +432,15 @@ fn emptied_directories_go_unless_a_container_mounts_them() {
     let site = Site::new();
     site.send(&files(&[("conf/1_init/up.sql", "1"), ("docs/old/a", "1")]))
         .unwrap();
-    site.follow(DeployPhase::Success);
+    site.follow(MountedFileUpdatePhase::Success);
     site.send(&files(&[("code", "1")])).unwrap();
-    site.follow(DeployPhase::Start);
+    site.follow(MountedFileUpdatePhase::Start);
     let exists = |path| site.root().join(path).exists();
     assert_eq!(
         ["conf", "conf/1_init", "docs"].map(exists),
         [true, false, false]
     );
-    site.follow(DeployPhase::Rollback);
+    site.follow(MountedFileUpdatePhase::Rollback);
     assert!(exists("conf/1_init/up.sql"));
 }
 

@@ -11,7 +11,7 @@ use walkdir::WalkDir;
 /// The subdirectory of the project in which `sidecar up` keeps its state.
 pub const STATE_DIRECTORY: &str = ".sidecar-up";
 /// Files used to keep an otherwise empty directory in version control.
-const PLACEHOLDER_FILE_NAMES: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
+const GITKEEP_LIKE_FILE_NAMES: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
 /// Entries that a file system, a tool or sidecar creates next to a service's files.
 const NON_DATA_FILE_NAMES: [&str; 9] = [
     ".env",
@@ -27,16 +27,16 @@ const NON_DATA_FILE_NAMES: [&str; 9] = [
 
 type WalkEntry = io::Result<(PathBuf, Metadata)>;
 
-pub fn is_placeholder(path: &Path) -> bool {
-    PLACEHOLDER_FILE_NAMES
+pub fn is_gitkeep_like_file(path: &Path) -> bool {
+    GITKEEP_LIKE_FILE_NAMES
         .iter()
         .any(|name| path.ends_with(name))
 }
 
 /// Whether a file or directory could be a service's data, judging by its name. Every scan for data
 /// skips the entries for which this is false.
-pub fn may_be_data(path: &Path) -> bool {
-    !is_placeholder(path) && !NON_DATA_FILE_NAMES.iter().any(|name| path.ends_with(name))
+pub fn name_may_be_service_data(path: &Path) -> bool {
+    !is_gitkeep_like_file(path) && !NON_DATA_FILE_NAMES.iter().any(|name| path.ends_with(name))
 }
 
 /// Lists a tree without following links. An entry that `is_wanted` rejects is left out with
@@ -54,7 +54,7 @@ pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Ite
 /// Lists up to `limit` entries that may be data, in any order. Unlike [`walk`], it is cheap in a
 /// huge directory.
 pub fn sample_data_entries(root: &Path, limit: usize) -> impl Iterator<Item = WalkEntry> {
-    filtered_entries(WalkDir::new(root), may_be_data).take(limit)
+    filtered_entries(WalkDir::new(root), name_may_be_service_data).take(limit)
 }
 
 fn filtered_entries(
@@ -67,13 +67,13 @@ fn filtered_entries(
         .map(|entry| entry.and_then(|entry| Ok((entry.path().to_owned(), entry.metadata()?))))
         .filter_map(|entry| {
             entry.map_or_else(
-                |error| ignore_vanished(error).map(Err),
+                |error| io_error_unless_entry_vanished(error).map(Err),
                 |entry| Some(Ok(entry)),
             )
         })
 }
 
-fn ignore_vanished(error: walkdir::Error) -> Option<io::Error> {
+fn io_error_unless_entry_vanished(error: walkdir::Error) -> Option<io::Error> {
     let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
     let error = prefix_error_with_path(&path.unwrap_or_default())(error.into_io_error()?);
     (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)
@@ -103,6 +103,6 @@ pub fn relative_path(root: &Path, path: &Path) -> Option<String> {
 }
 
 /// Whether `path` is at or below one of the `outer` paths.
-pub fn is_within(path: &str, outer: &[String]) -> bool {
+pub fn is_under_any_path(path: &str, outer: &[String]) -> bool {
     outer.iter().any(|outer| Path::new(path).starts_with(outer))
 }

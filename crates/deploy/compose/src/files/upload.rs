@@ -14,17 +14,18 @@ use problem::Problem;
 use sys::text::format_list;
 
 use super::{
-    content::{self, FileContent},
-    directory::{BACKUPS_DIRECTORY, FileChange, ProjectDirectory, UploadRecord},
+    content::{self, FileContentIdAndMode},
+    directory::{FileChange, OVERWRITTEN_FILE_BACKUPS_DIRECTORY, ProjectDirectory, UploadRecord},
     git,
-    manifest::{LinkedEntry, Manifest, ManifestEntry},
-    mount::ProjectMount,
-    privileged::{can_sudo, has_foreign_owner},
+    manifest::{EntryBehindSymlink, Manifest, ManifestEntry},
+    mount::MountInProjectDirectory,
+    privileged::{can_sudo, has_owner_user_cannot_assign},
     root::{self, ConfinedDirectory, TEMPORARY_FILE_NAME, content_of},
-    rule::{FileAction, UploadConflict, UploadPathFacts, WritableMount},
+    rule::{FileUploadAction, UploadConflict, UploadPathFacts, WritableMount},
     scratch::{FILES_SUBDIRECTORY, ScratchDirectory},
     tree::{
-        STATE_DIRECTORY, is_placeholder, may_be_data, parent_directories, relative_path, walk_files,
+        STATE_DIRECTORY, is_gitkeep_like_file, name_may_be_service_data, parent_directories,
+        relative_path, walk_files,
     },
 };
 
@@ -40,10 +41,10 @@ pub struct Upload {
     installed: ConfinedDirectory,
     received: ConfinedDirectory,
     manifest: Manifest,
-    linked: Vec<LinkedEntry>,
+    linked: Vec<EntryBehindSymlink>,
     /// The host's content at each path of this release and the previous one. An unreadable file has
     /// no ID.
-    found: Vec<(String, Option<FileContent>)>,
+    found: Vec<(String, Option<FileContentIdAndMode>)>,
     /// The planned changes, each with whether it is deferred until its services are deployed.
     changes: Vec<(FileChange, bool)>,
     /// The host's own files that will be replaced by files listed under `include` in
@@ -106,7 +107,7 @@ impl Upload {
                         && file.is_some() => {}
                 _ => {
                     let content = file.and_then(|file| {
-                        read_host_content(&file, manifest.entry(&path), &directory.record)
+                        identify_host_file_content(&file, manifest.entry(&path), &directory.record)
                     });
                     found.push((path, content));
                 }
@@ -133,7 +134,7 @@ impl Upload {
     /// The release's files, each with the content that the host currently has.
     fn entries_with_host_content(
         &self,
-    ) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContent>)> {
+    ) -> impl Iterator<Item = (&ManifestEntry, Option<&FileContentIdAndMode>)> {
         self.found
             .iter()
             .filter_map(|(path, found)| Some((self.manifest.entry(path)?, found.as_ref())))
@@ -163,7 +164,7 @@ impl Upload {
             .write_file(&entry.path, bytes, entry.content.mode)?;
         if self
             .received
-            .identify_content(&entry.path)?
+            .content_id_and_mode(&entry.path)?
             .is_none_or(|content| content.id != entry.content.id)
         {
             return Err(io::Error::other(format!(
@@ -195,7 +196,7 @@ impl Upload {
             .entries_with_host_content()
             .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
             .map(|(entry, _)| {
-                let link = self.content_path(&entry.path);
+                let link = self.received_or_existing_file_path(&entry.path);
                 (entry, fs::read_link(&link).unwrap_or(link))
             });
         self.scratch.redirect_or_hide_mirrored_paths(
@@ -211,7 +212,7 @@ impl Upload {
             ..self.directory.record.clone()
         };
         let view = ProjectDirectory {
-            root: self.scratch.mirror_directory(root)?,
+            root: self.scratch.mirror_directory_with_symlinks(root)?,
             record,
         };
         view.save()?;
@@ -219,7 +220,9 @@ impl Upload {
     }
 
     /// The env files and secrets that only the host has.
-    pub fn host_only_files(&self) -> impl Iterator<Item = (&String, FileContent)> {
+    pub fn host_only_env_and_secret_files(
+        &self,
+    ) -> impl Iterator<Item = (&String, FileContentIdAndMode)> {
         self.manifest.absent.iter().filter_map(|path| {
             Some((
                 path,
@@ -235,10 +238,10 @@ impl Upload {
             .entries_with_host_content()
             .map(|(entry, _)| (&entry.path, entry.content.mode));
         let of_host = self
-            .host_only_files()
+            .host_only_env_and_secret_files()
             .map(|(path, content)| (path, content.mode));
         for (path, mode) in of_release.chain(of_host) {
-            let source = self.content_path(path);
+            let source = self.received_or_existing_file_path(path);
             if self
                 .received
                 .resolve(path)?
@@ -258,7 +261,7 @@ impl Upload {
 
     /// Returns the location of a path's new content: the scratch directory if it was received, else
     /// the project directory.
-    fn content_path(&self, path: &str) -> PathBuf {
+    fn received_or_existing_file_path(&self, path: &str) -> PathBuf {
         let received = self.scratch.file_path(path);
         if received.symlink_metadata().is_ok() {
             received
@@ -271,7 +274,7 @@ impl Upload {
     /// placed on the host, and `running` those that run there now.
     pub fn plan_file_changes(
         &mut self,
-        mounts: &[ProjectMount],
+        mounts: &[MountInProjectDirectory],
         chosen: &[&str],
         running: &[&str],
     ) -> Vec<UploadConflict> {
@@ -279,7 +282,7 @@ impl Upload {
             mount.is_writable && self.found.iter().any(|(path, _)| mount.contains(path))
         });
         let data: Vec<_> = with_files
-            .filter_map(|mount| Some((&mount.path, self.find_data_file(&mount.path)?)))
+            .filter_map(|mount| Some((&mount.path, self.find_non_project_file(&mount.path)?)))
             .collect();
         let (mut conflicts, mut manifest) = (Vec::<UploadConflict>::new(), self.manifest.clone());
         for (path, found) in &self.found {
@@ -298,15 +301,18 @@ impl Upload {
                 file_writer: mounts_of_file()
                     .find(|mount| mount.may_be_empty && mount.path == *path)
                     .map(|mount| &*mount.service),
-                writable: ProjectMount::find_writable(mounts, path).map(|mount| WritableMount {
-                    service: &mount.service,
-                    path: &mount.path,
-                    is_untouched: self.existed_before_first_mount(path, mount),
-                    is_used_here: mounts_of_file().any(|mount| chosen.contains(&&*mount.service)),
-                    data: data
-                        .iter()
-                        .find(|(path, _)| **path == mount.path)
-                        .map(|(_, file)| &**file),
+                writable: MountInProjectDirectory::find_writable(mounts, path).map(|mount| {
+                    WritableMount {
+                        service: &mount.service,
+                        path: &mount.path,
+                        is_untouched: self.existed_before_first_mount(path, mount),
+                        is_used_here: mounts_of_file()
+                            .any(|mount| chosen.contains(&&*mount.service)),
+                        data: data
+                            .iter()
+                            .find(|(path, _)| **path == mount.path)
+                            .map(|(_, file)| &**file),
+                    }
                 }),
             };
             let (action, conflict) =
@@ -314,18 +320,18 @@ impl Upload {
             conflicts.extend(conflict);
             update_manifest_for_action(&mut manifest, &facts, &action);
             let after = match action {
-                FileAction::Put(after) => after,
-                FileAction::Displace(after) => {
+                FileUploadAction::Put(after) => after,
+                FileUploadAction::Displace(after) => {
                     self.displaced.push(path.clone());
                     Some(after)
                 }
-                FileAction::Keep
+                FileUploadAction::Keep
                     if self.directory.record.unfinished_change(path).is_some()
                         && (facts.was_sent || found.is_none()) =>
                 {
                     found.clone()
                 }
-                FileAction::Keep | FileAction::Withhold => continue,
+                FileUploadAction::Keep | FileUploadAction::Withhold => continue,
             };
             if found.is_none() && after.is_some() {
                 conflicts.extend(self.file_vs_directory_conflict(path));
@@ -345,7 +351,7 @@ impl Upload {
         if !self.displaced.is_empty() {
             let what = format!(
                 "`include` in sidecar.yaml replaces the host's own {}; a backup is saved in \
-                 {STATE_DIRECTORY}/{BACKUPS_DIRECTORY}",
+                 {STATE_DIRECTORY}/{OVERWRITTEN_FILE_BACKUPS_DIRECTORY}",
                 format_list(&self.displaced)
             );
             conflicts.push(Problem::warning("files", what).into());
@@ -355,7 +361,7 @@ impl Upload {
                 .iter()
                 .filter_map(|linked| self.outside_symlink_conflict(linked)),
         );
-        conflicts.dedup_by(|one, other| one.duplicates(other));
+        conflicts.dedup_by(|one, other| one.is_same_problem_as(other));
         conflicts
     }
 
@@ -371,7 +377,7 @@ impl Upload {
                     file.parent()?.display()
                 ),
             )
-        } else if is_private && facts.new.is_some() && has_foreign_owner(&file) {
+        } else if is_private && facts.new.is_some() && has_owner_user_cannot_assign(&file) {
             Problem::warning(
                 "files",
                 format!(
@@ -381,18 +387,22 @@ impl Upload {
         } else {
             return None;
         };
-        (!can_sudo())
-            .then(|| problem.fix("log in as root, or allow `sudo sidecar` without a password"))
+        (!can_sudo()).then(|| {
+            problem.with_remedy("log in as root, or allow `sudo sidecar` without a password")
+        })
     }
 
     /// Returns a conflict if a file's path goes through a symlink that points outside the project,
     /// and the host's version of the file differs from the uploader's.
     fn outside_symlink_conflict(
         &self,
-        LinkedEntry { offered, real_path }: &LinkedEntry,
+        EntryBehindSymlink { offered, real_path }: &EntryBehindSymlink,
     ) -> Option<UploadConflict> {
         let path = &offered.path;
-        let view = self.scratch.mirror_directory(&self.directory.root).ok();
+        let view = self
+            .scratch
+            .mirror_directory_with_symlinks(&self.directory.root)
+            .ok();
         let on_host = view.and_then(|view| content_following_links(&view.join(path)));
         let differs = on_host.is_none_or(|content| content.id != offered.content.id);
         (real_path.is_none() && differs).then(|| {
@@ -400,8 +410,8 @@ impl Upload {
                 "files",
                 format!("{path} differs on the host, and cannot be uploaded"),
             )
-            .because("a symbolic link in its path points outside the project directory")
-            .fix(
+            .with_cause("a symbolic link in its path points outside the project directory")
+            .with_remedy(
                 "copy it to the host yourself; to use the host's version, list it under `exclude` \
                  in sidecar.yaml",
             )
@@ -414,8 +424,8 @@ impl Upload {
     fn build_file_change(
         &self,
         facts: &UploadPathFacts<'_>,
-        after: Option<FileContent>,
-        mounts_of_file: &[&ProjectMount],
+        after: Option<FileContentIdAndMode>,
+        mounts_of_file: &[&MountInProjectDirectory],
         chosen: &[&str],
         running: &[&str],
     ) -> FileChange {
@@ -439,7 +449,7 @@ impl Upload {
             .map(|mount| &mount.path)
             .max_by_key(|path| path.len());
         // A placeholder file such as `.gitkeep` shows that its directory is needed even when empty.
-        let kept_directory = (!is_placeholder(Path::new(facts.path)))
+        let kept_directory = (!is_gitkeep_like_file(Path::new(facts.path)))
             .then(|| innermost.cloned().unwrap_or_default());
         FileChange {
             path: facts.path.to_owned(),
@@ -457,7 +467,7 @@ impl Upload {
     fn must_write_before_service_deploy(
         &self,
         facts: &UploadPathFacts<'_>,
-        mounts_of_file: &[&ProjectMount],
+        mounts_of_file: &[&MountInProjectDirectory],
     ) -> bool {
         facts.new.is_some_and(|new| new.is_setting)
             || mounts_of_file
@@ -467,7 +477,7 @@ impl Upload {
 
     /// Whether a file is older than the service's first use of the mount. Such a file was written
     /// by a user rather than by a container.
-    fn existed_before_first_mount(&self, path: &str, mount: &ProjectMount) -> bool {
+    fn existed_before_first_mount(&self, path: &str, mount: &MountInProjectDirectory) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
             return false;
@@ -501,15 +511,15 @@ impl Upload {
     }
 
     /// Finds a file that is not part of the project, which marks the mount as a data directory.
-    fn find_data_file(&self, mount: &str) -> Option<String> {
-        self.first_unknown_file(mount, may_be_data, |file| {
+    fn find_non_project_file(&self, mount: &str) -> Option<String> {
+        self.first_file_not_matching(mount, name_may_be_service_data, |file| {
             self.is_declared_or_uploaded_file(file)
         })
     }
 
     /// Finds the first file at or below `path` that `is_known` rejects. If a directory is
     /// unreadable, it is assumed to hold a database's files, and `path` itself is returned.
-    fn first_unknown_file(
+    fn first_file_not_matching(
         &self,
         path: &str,
         should_visit: fn(&Path) -> bool,
@@ -540,13 +550,13 @@ impl Upload {
         let is_deleted = |file: &str| {
             self.is_declared_or_uploaded_file(file) && self.manifest.entry(file).is_none()
         };
-        let foreign = self.first_unknown_file(file.unwrap_or(path), |_| true, is_deleted)?;
+        let foreign = self.first_file_not_matching(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
             Problem::failed(
                 "files",
                 format!("cannot upload {path}: it conflicts with {foreign} on the host"),
             )
-            .fix(format!(
+            .with_remedy(format!(
                 "on the host, move {foreign} out of the project directory"
             ))
             .into(),
@@ -559,13 +569,13 @@ impl Upload {
             self.directory
                 .file_matches_checkout_version(file, &self.manifest)
         };
-        self.first_unknown_file(path, |_| true, is_unwritten)
+        self.first_file_not_matching(path, |_| true, is_unwritten)
             .is_none()
     }
 
     /// Returns the paths that an earlier release uploaded through `include` in `sidecar.yaml`, and
     /// that this release lacks.
-    pub fn dropped_include_paths(&self) -> Vec<String> {
+    pub fn no_longer_included_paths(&self) -> Vec<String> {
         let mut paths = self.directory.record.manifest.included.clone();
         paths.retain(|path| self.manifest.entries_in(path).next().is_none());
         paths
@@ -573,7 +583,7 @@ impl Upload {
 
     /// Stores this run's variable values in `record`, without changing its files or its list of
     /// variables.
-    pub fn store_variables(&self, record: &mut UploadRecord) {
+    pub fn store_env_values_in_record(&self, record: &mut UploadRecord) {
         record.history.store_variables(
             &mut record.manifest.environment,
             &self.manifest.environment,
@@ -595,7 +605,7 @@ impl Upload {
         let mut directory = self.directory.clone();
         for (change, _) in &self.changes {
             let path = directory.root.join(&change.path);
-            if self.installed.identify_content(&change.path)? != change.found {
+            if self.installed.content_id_and_mode(&change.path)? != change.found {
                 return Err(io::Error::other(format!(
                     "{} changed after the preflight checks; run the command again",
                     path.display()
@@ -603,7 +613,10 @@ impl Upload {
             }
             for (content, source) in [
                 (&change.found, path),
-                (&change.after, self.content_path(&change.path)),
+                (
+                    &change.after,
+                    self.received_or_existing_file_path(&change.path),
+                ),
             ] {
                 if let Some(content) = content.as_ref().filter(|_| !change.services.is_empty()) {
                     directory.store_content_by_blob_id(content, &source)?;
@@ -613,7 +626,7 @@ impl Upload {
         self.displaced
             .iter()
             .try_for_each(|path| directory.back_up_host_file(path))?;
-        self.store_variables(&mut directory.record);
+        self.store_env_values_in_record(&mut directory.record);
         let UploadRecord {
             history, manifest, ..
         } = &mut directory.record;
@@ -629,9 +642,9 @@ impl Upload {
         let due: Vec<_> = due
             .map(|(change, _)| (change, change.after.as_ref()))
             .collect();
-        directory.apply_file_changes(&due, &|path, _| self.content_path(path))?;
+        directory.apply_file_changes(&due, &|path, _| self.received_or_existing_file_path(path))?;
         self.is_installed = true;
-        directory.forget_finished_changes()
+        directory.forget_applied_file_changes()
     }
 }
 
@@ -695,13 +708,13 @@ fn parent_became_symlink(root: &Path, path: &str, last_deploy: Option<SystemTime
 fn update_manifest_for_action(
     manifest: &mut Manifest,
     facts: &UploadPathFacts<'_>,
-    action: &FileAction,
+    action: &FileUploadAction,
 ) {
     let Ok(position) = manifest.entry_index(facts.path) else {
         return;
     };
     let entry = &mut manifest.entries[position];
-    if *action == FileAction::Withhold {
+    if *action == FileUploadAction::Withhold {
         manifest.entries.remove(position);
     } else if let Some(old) = facts.old.filter(|old| {
         old.content.id == entry.content.id && old.sender.is_some() && entry.sender.is_some()
@@ -710,24 +723,24 @@ fn update_manifest_for_action(
     }
 }
 
-/// Returns the [`FileContent`] of a file on the host. If the path is a symlink that was made on the
-/// host, such as one to a shared `.env`, and its target matches the release's file, the target's
-/// content is returned.
-fn read_host_content(
+/// Returns the [`FileContentIdAndMode`] of a file on the host. If the path is a symlink that was
+/// made on the host, such as one to a shared `.env`, and its target matches the release's file, the
+/// target's content is returned.
+fn identify_host_file_content(
     file: &Path,
     new: Option<&ManifestEntry>,
     record: &UploadRecord,
-) -> Option<FileContent> {
+) -> Option<FileContentIdAndMode> {
     // Without Git, the upload may include all the files of a database. Read such undeclared files
     // without `sudo`, which would cost one process per file.
     let may_be_data =
         new.is_some_and(|new| !new.is_declared && record.manifest.entry(&new.path).is_none());
     let read = if may_be_data {
-        FileContent::from_path
+        FileContentIdAndMode::from_path
     } else {
         content_of
     };
-    let found = read(file).unwrap_or_else(|_| Some(FileContent::default()))?;
+    let found = read(file).unwrap_or_else(|_| Some(FileContentIdAndMode::default()))?;
     let linked = new
         .filter(|new| {
             found.mode == content::SYMLINK_MODE && !record.was_content_uploaded(&new.path, &found)
@@ -736,6 +749,6 @@ fn read_host_content(
     linked.or(Some(found))
 }
 
-fn content_following_links(path: &Path) -> Option<FileContent> {
+fn content_following_links(path: &Path) -> Option<FileContentIdAndMode> {
     content_of(&path.canonicalize().ok()?).ok()?
 }

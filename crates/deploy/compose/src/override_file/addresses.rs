@@ -47,8 +47,8 @@ impl StandInAddresses {
         };
         let what = format!("the network {network} has too few free addresses");
         let problem = Problem::failed("compose", what)
-            .because("sidecar needs up to two IP addresses for each service")
-            .fix("give the network a larger subnet in the Compose file");
+            .with_cause("sidecar needs up to two IP addresses for each service")
+            .with_remedy("give the network a larger subnet in the Compose file");
         Err(problem.into())
     }
 
@@ -113,7 +113,7 @@ fn stand_ins_needing_address(plan: &Plan<'_>, network: &str, subnet: IpNet) -> V
             continue;
         };
         if plan.adjacent_stand_ins.contains(name.as_str()) {
-            names.push(plan.adjacent_stand_in_name(name));
+            names.push(plan.stand_in_beside_service_name(name));
         }
         if plan.has_ingress(name) {
             names.push(plan.ingress_name(name));

@@ -29,7 +29,7 @@ pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
 
 /// Returns build-only services. Each builds the image of a remote service for a `service:NAME`
 /// context.
-pub(crate) fn build_only_services(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
+pub(crate) fn image_builder_service_entries(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
     let mut open: Vec<_> = here
@@ -38,7 +38,7 @@ pub(crate) fn build_only_services(plan: &Plan<'_>) -> BTreeMap<String, OverrideE
         })
         .collect();
     while let Some(build) = open.pop() {
-        for (_, name) in remote_service_contexts(plan, build) {
+        for (_, name) in build_contexts_of_remote_services(plan, build) {
             let base = &services[name];
             let build = base.build.as_ref();
             let settings = OverrideEntry {
@@ -83,9 +83,9 @@ fn build_defined_by_remote_service<'a>(
 }
 
 /// Redirects each additional context of `build` that refers to a remote service to one of the
-/// [`build_only_services`], and adds the result to `settings`.
+/// [`image_builder_service_entries`], and adds the result to `settings`.
 fn redirect_remote_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
-    for (context, name) in remote_service_contexts(plan, build) {
+    for (context, name) in build_contexts_of_remote_services(plan, build) {
         settings[ADDITIONAL_CONTEXTS_KEY][context] =
             json!(format!("service:{}", builder_service_name(plan, name)));
     }
@@ -94,7 +94,10 @@ fn redirect_remote_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value)
 
 /// Returns the additional build contexts of the form `service:NAME` whose service does not run on
 /// this host, as (context, service).
-fn remote_service_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a str)> {
+fn build_contexts_of_remote_services<'a>(
+    plan: &Plan<'_>,
+    build: &'a Build,
+) -> Vec<(&'a str, &'a str)> {
     let contexts = build.additional_contexts.iter();
     contexts
         .filter_map(|(context, source)| {

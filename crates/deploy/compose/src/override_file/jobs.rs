@@ -12,7 +12,7 @@ use serde_json::json;
 use super::renewal::stand_in_image;
 use crate::{
     engine::image, override_file::override_entry::OverrideEntry, plan::Plan, project::Project,
-    rules::order::reachable_from, stand_in::LOCK_COMMAND,
+    rules::order::reachable_from, stand_in::JOB_LOCK_SUBCOMMAND,
 };
 
 /// Makes a job wait for its lock container, and returns that container's settings.
@@ -30,11 +30,11 @@ pub(crate) fn add_lock_container_dependency(
     let dependencies = Vec::from_iter(dependencies.map(|name| cluster_name(project, name)));
     container.entrypoint = vec![
         image::BINARY_PATH_IN_IMAGE.to_owned(),
-        LOCK_COMMAND.to_owned(),
+        JOB_LOCK_SUBCOMMAND.to_owned(),
         cluster_name(project, name),
     ];
     container.entrypoint.extend_from_slice(&dependencies);
-    container.image = Some(stand_in_image(plan, &plan.lock_service_name(name)).to_owned());
+    container.image = Some(stand_in_image(plan, &plan.job_lock_helper_name(name)).to_owned());
     container.network_mode = Some("none");
     container.restart = Some("no");
     // The lock container has all the job's dependencies, so that the job can start as soon as the
@@ -53,7 +53,7 @@ pub(crate) fn add_lock_container_dependency(
     // `"restart": true` makes `docker compose restart` wait for the lock too.
     let completed = json!({ "condition": "service_completed_successfully", "restart": true });
     job.depends_on
-        .insert(plan.lock_service_name(name), completed);
+        .insert(plan.job_lock_helper_name(name), completed);
     container
 }
 
@@ -72,7 +72,7 @@ fn transitive_dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{override_file::render, plan::ClusterFacts};
+    use crate::{override_file::render_override_file, plan::ClusterFacts};
 
     fn project() -> Project {
         let done = json!({ "condition": "service_completed_successfully" });
@@ -100,7 +100,7 @@ mod tests {
             ..ClusterFacts::default()
         };
         let chosen = ["web", "admin"].map(str::to_owned).into();
-        let text = render(
+        let text = render_override_file(
             &Plan::new(&project(), chosen, None, &cluster, &[]),
             "/state",
         );
@@ -163,6 +163,6 @@ mod tests {
             assert_ne!(entry(&with, service), "");
             assert_eq!(entry(&with, service), entry(&without, service));
         }
-        assert!(!without.contains(LOCK_COMMAND) && !without.contains(JOB_LABEL));
+        assert!(!without.contains(JOB_LOCK_SUBCOMMAND) && !without.contains(JOB_LABEL));
     }
 }

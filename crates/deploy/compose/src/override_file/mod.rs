@@ -14,30 +14,33 @@ pub mod renewal;
 pub mod unmanaged;
 
 use discovery::docker::project::{
-    SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL, STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
+    PROJECT_SERVICE_LIST_LABEL, SERVICE_NAME_LABEL, STAND_IN_LABEL, STATEFUL_LABEL,
+    STATEFUL_LABEL_COPY_VALUE,
 };
-use net::linux::stand_in::{LISTED_PARTNER_SERVICES_MAX, PARTNER_TOKEN_PREFIX, format_port};
+use net::linux::stand_in::{
+    LISTED_PARTNER_SERVICES_MAX, PARTNER_SERVICE_ARGUMENT_PREFIX, format_port,
+};
 use serde_json::json;
 
 use self::{
     addresses::StandInAddresses,
     override_entry::OverrideEntry,
     recreation::is_recreation_caused_by_sidecar,
-    renewal::{has_older_image, stand_in_grace_period, stand_in_image},
+    renewal::{has_outdated_stand_in_image, stand_in_grace_period, stand_in_image},
 };
 use crate::{
     engine::image,
     plan::{
-        Plan, StandInPlacement,
-        links::{external_links, link_aliases, links_to_replacing_stand_in},
+        PersistedStandInSettings, Plan,
+        links::{external_links, link_aliases, links_target_remote_service_stand_in},
     },
     project::{
         Project,
         targets::{PROJECT_NAME_PLACEHOLDER, split_link},
     },
     stand_in::{
-        HEALTHCHECK_COMMAND, HEALTHCHECK_RETRIES, PROXY_SOCKET_DIRECTORY, SKIPPED_JOB_COMMAND,
-        STAND_IN_COMMAND,
+        HEALTHCHECK_RETRIES, HEALTHCHECK_SUBCOMMAND, PROXY_SOCKET_DIRECTORY,
+        SKIPPED_JOB_SUBCOMMAND, STAND_IN_SUBCOMMAND,
     },
 };
 
@@ -47,7 +50,7 @@ const ENTRYPOINT_ARGS_BEFORE_PORTS: usize = 3;
 
 /// Renders the override file. `directory` is the host path of the directory with the proxy's
 /// socket.
-pub fn render(plan: &Plan<'_>, directory: &str) -> String {
+pub fn render_override_file(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.placement.override_file_header() + "services:\n";
     let addresses = StandInAddresses::assign(plan);
     let base = |name| base_stand_in_entry(plan, name, directory);
@@ -62,7 +65,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
                     base(name),
                     cluster_service_name,
                 );
-                text += &lock.to_yaml(&plan.lock_service_name(name), "");
+                text += &lock.to_yaml(&plan.job_lock_helper_name(name), "");
             }
             text += &settings.to_yaml(name, "");
             if plan.starts_regardless_of_profile(name) && !service.profiles.is_empty() {
@@ -75,24 +78,26 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             let settings = match plan.placement.stand_ins.get(name) {
                 Some(placement) => addresses.add_addresses_to_entry(
                     name,
-                    replacing_stand_in_entry(base(name), plan, name, placement),
+                    remote_service_stand_in_entry(base(name), plan, name, placement),
                 ),
-                None if plan.is_skipped_job(name) => skipped_job_entry(base(name), plan, name),
+                None if plan.is_job_skipped_on_guest(name) => {
+                    skipped_job_entry(base(name), plan, name)
+                }
                 None => wrong_host_error_entry(base(name), plan, name).scaled_to_zero(),
             };
             text += &settings.to_yaml(name, " !override");
             if plan.cluster.has_locks && plan.project.is_job(name) {
                 text += &base(name)
                     .scaled_to_zero()
-                    .to_yaml(&plan.lock_service_name(name), "");
+                    .to_yaml(&plan.job_lock_helper_name(name), "");
             }
         }
         if plan.placement.doubled.contains(name) {
-            let added = plan.adjacent_stand_in_name(name);
+            let added = plan.stand_in_beside_service_name(name);
             let settings = match plan.adjacent_stand_ins.contains(name.as_str()) {
                 true => addresses.add_addresses_to_entry(
                     &added,
-                    adjacent_stand_in_entry(base(name), plan, name),
+                    stand_in_beside_service_entry(base(name), plan, name),
                 ),
                 false => base(name).scaled_to_zero(),
             };
@@ -107,7 +112,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             text += &base(name).scaled_to_zero().to_yaml(&added, "");
         }
     }
-    for (name, settings) in builds::build_only_services(plan) {
+    for (name, settings) in builds::image_builder_service_entries(plan) {
         text += &settings.to_yaml(&name, "");
     }
     text
@@ -138,7 +143,7 @@ fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
         ..OverrideEntry::default()
     };
     settings.set_label(SERVICE_NAME_LABEL, &cluster_service_name(project, name));
-    settings.set_label(SERVICES_LABEL, &announced.join(","));
+    settings.set_label(PROJECT_SERVICE_LIST_LABEL, &announced.join(","));
     if plan.placement.copies.contains(name) {
         settings.set_label(STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE);
     } else if service.label(STATEFUL_LABEL).is_none() && service.first_data_mount().is_some() {
@@ -168,7 +173,7 @@ fn local_service_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
         .filter(|callee| plan.is_part_of_running_project(callee))
     {
         if plan.adjacent_stand_ins.contains(callee) {
-            settings.start_after(&plan.adjacent_stand_in_name(callee));
+            settings.start_after(&plan.stand_in_beside_service_name(callee));
         }
         if plan.placement.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee)
         {
@@ -224,7 +229,7 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
     let service = cluster_service_name(project, name);
     let mut entrypoint = vec![
         image::BINARY_PATH_IN_IMAGE.to_owned(),
-        STAND_IN_COMMAND.to_owned(),
+        STAND_IN_SUBCOMMAND.to_owned(),
         service.clone(),
     ];
     entrypoint.extend(
@@ -267,11 +272,11 @@ fn set_image_and_grace_period(settings: &mut OverrideEntry, plan: &Plan<'_>, nam
 
 /// Settings for a stand-in that replaces a remote service, for all containers and reverse proxies
 /// on this host.
-fn replacing_stand_in_entry(
+fn remote_service_stand_in_entry(
     mut settings: OverrideEntry,
     plan: &Plan<'_>,
     name: &str,
-    placement: &StandInPlacement,
+    placement: &PersistedStandInSettings,
 ) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     set_image_and_grace_period(&mut settings, plan, name);
@@ -280,7 +285,7 @@ fn replacing_stand_in_entry(
         Some(container) => {
             let kept = container.entrypoint.iter();
             args.extend(
-                kept.filter(|word| word.starts_with(PARTNER_TOKEN_PREFIX))
+                kept.filter(|word| word.starts_with(PARTNER_SERVICE_ARGUMENT_PREFIX))
                     .cloned(),
             );
         }
@@ -317,13 +322,13 @@ fn replacing_stand_in_entry(
                 .insert(network.clone(), attachment.whole.clone());
         }
         let mut names = Vec::from_iter(attachment.aliases().chain(shared_name).map(str::to_owned));
-        if links_to_replacing_stand_in(plan, name) {
+        if links_target_remote_service_stand_in(plan, name) {
             names.extend(link_aliases(plan, name, network));
         }
         settings.set_aliases(network, names);
     }
     if plan.adjacent_stand_ins.contains(name) {
-        settings.start_after(&plan.adjacent_stand_in_name(name));
+        settings.start_after(&plan.stand_in_beside_service_name(name));
     }
     if service.networks.is_empty() {
         settings.network_mode = Some("none");
@@ -334,20 +339,20 @@ fn replacing_stand_in_entry(
     if placement.has_check {
         // An older stand-in binary reports each failure only once. With such a binary, a single
         // failed check must therefore mark the container as unhealthy.
-        let retries = if has_older_image(plan, name) {
+        let retries = if has_outdated_stand_in_image(plan, name) {
             1
         } else {
             HEALTHCHECK_RETRIES
         };
         // The timeout is practically infinite, because each health check blocks until the service's
         // state changes; see `stand_in::health`.
-        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH_IN_IMAGE, HEALTHCHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
+        settings.healthcheck = json!({ "test": ["CMD", image::BINARY_PATH_IN_IMAGE, HEALTHCHECK_SUBCOMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
 }
 
 /// Settings for a stand-in that runs alongside its service, used only by linked callers.
-fn adjacent_stand_in_entry(
+fn stand_in_beside_service_entry(
     mut settings: OverrideEntry,
     plan: &Plan<'_>,
     name: &str,
@@ -356,9 +361,13 @@ fn adjacent_stand_in_entry(
     for network in service.networks.keys() {
         settings.set_aliases(network, link_aliases(plan, name, network));
     }
-    set_image_and_grace_period(&mut settings, plan, &plan.adjacent_stand_in_name(name));
+    set_image_and_grace_period(
+        &mut settings,
+        plan,
+        &plan.stand_in_beside_service_name(name),
+    );
     let args = &mut settings.entrypoint;
-    let retained = plan.container_kept_by_plan(&plan.adjacent_stand_in_name(name));
+    let retained = plan.container_kept_by_plan(&plan.stand_in_beside_service_name(name));
     match retained.filter(|container| !container.entrypoint.is_empty()) {
         // Keep the existing container's arguments, so that Compose does not recreate it. Outdated
         // arguments do no harm: the stand-in opens more ports when the proxy asks for them, and if
@@ -417,7 +426,7 @@ fn shared_hostname_service_args(project: &Project, name: &str) -> Vec<String> {
         .take(LISTED_PARTNER_SERVICES_MAX)
         .map(|other| {
             format!(
-                "{PARTNER_TOKEN_PREFIX}{}",
+                "{PARTNER_SERVICE_ARGUMENT_PREFIX}{}",
                 cluster_service_name(project, other)
             )
         })
@@ -428,7 +437,7 @@ fn shared_hostname_service_args(project: &Project, name: &str) -> Vec<String> {
 fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) -> OverrideEntry {
     settings.image = Some(stand_in_image(plan, job).to_owned());
     settings.network_mode = Some("none");
-    settings.entrypoint = [image::BINARY_PATH_IN_IMAGE, SKIPPED_JOB_COMMAND, job]
+    settings.entrypoint = [image::BINARY_PATH_IN_IMAGE, SKIPPED_JOB_SUBCOMMAND, job]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");
@@ -444,9 +453,14 @@ fn wrong_host_error_entry(
     name: &str,
 ) -> OverrideEntry {
     let hint = plan.describe_host_to_use(name).replace('$', "$$");
-    settings.entrypoint = [image::BINARY_PATH_IN_IMAGE, STAND_IN_COMMAND, &hint, "run"]
-        .map(str::to_owned)
-        .into();
+    settings.entrypoint = [
+        image::BINARY_PATH_IN_IMAGE,
+        STAND_IN_SUBCOMMAND,
+        &hint,
+        "run",
+    ]
+    .map(str::to_owned)
+    .into();
     settings.restart = Some("no");
     settings
 }

@@ -28,13 +28,13 @@ use api_types::Instance;
 
 use crate::{
     plan::{
-        Plan, StaleSettingsIssue,
+        Plan, StaleContainerSettingsProblem,
         links::{NameResolution, resolve_hostnames_for_caller},
     },
     project::{LocalContainer, Project, mount::DataPersistence, targets::hostname_link_target},
 };
 
-/// Which containers are recreated to fix a [`StaleSettingsIssue`].
+/// Which containers are recreated to fix a [`StaleContainerSettingsProblem`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecreateScope {
     All,
@@ -44,7 +44,7 @@ enum RecreateScope {
 
 /// Decides which containers are recreated with the current settings. `hashes` are Compose's config
 /// hashes for an override file in which every container keeps its settings.
-pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
+pub fn plan_container_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     plan.hashes.clone_from(hashes);
     let services = &plan.project.services;
     for name in plan.containers.iter().map(|container| &container.service) {
@@ -90,7 +90,7 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     for name in Vec::from_iter(joiners) {
         plan.recreated.entry(name).or_default();
     }
-    plan.infer_settings();
+    plan.infer_ports_and_worker_roles();
 }
 
 /// Adds to the plan the recreations that Compose before 2.29.3 causes: those versions recreate a
@@ -115,7 +115,7 @@ pub fn plan_dependent_recreations(plan: &mut Plan<'_>, overridden_project: &Proj
             plan.recreated
                 .entry(name)
                 .or_default()
-                .get_or_insert_with(|| StaleSettingsIssue::Dependency(other.to_owned()));
+                .get_or_insert_with(|| StaleContainerSettingsProblem::Dependency(other.to_owned()));
         }
     }
 }
@@ -127,7 +127,7 @@ pub(crate) fn has_current_settings(plan: &Plan<'_>, container: &LocalContainer) 
 }
 
 /// Whether `docker compose up` recreates a service for a reason that sidecar introduces: the
-/// service moves between hosts, or it has a [`StaleSettingsIssue`].
+/// service moves between hosts, or it has a [`StaleContainerSettingsProblem`].
 pub(crate) fn is_recreation_caused_by_sidecar(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving_between_hosts(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
@@ -146,7 +146,7 @@ fn services_recreated_together<'a>(
 fn stale_settings_issues<'a>(
     plan: &Plan<'a>,
     name: &'a str,
-) -> Vec<(RecreateScope, StaleSettingsIssue)> {
+) -> Vec<(RecreateScope, StaleContainerSettingsProblem)> {
     let Some(container) = plan.container_kept_by_plan(name) else {
         return Vec::new();
     };
@@ -156,8 +156,14 @@ fn stale_settings_issues<'a>(
         issues.extend(
             match direct_service_behind_link(plan, host, target, resolution) {
                 Some(callee) => direct_call_via_stand_in_issue(plan, name, host, callee),
-                None => recreate_scope_for_stale_link(plan, name, host, target, resolution)
-                    .map(|recreate| (recreate, StaleSettingsIssue::WrongLink(host.clone()))),
+                None => recreate_scope_for_stale_link(plan, name, host, target, resolution).map(
+                    |recreate| {
+                        (
+                            recreate,
+                            StaleContainerSettingsProblem::WrongLink(host.clone()),
+                        )
+                    },
+                ),
             },
         );
     }
@@ -168,14 +174,14 @@ fn stale_settings_issues<'a>(
             ));
         }
     }
-    let mut unknown = plan.implied_ports(name);
+    let mut unknown = plan.formatted_undeclared_ports(name);
     let known = announced_ports(plan, name);
     unknown
         .retain(|port| !known.contains(port) && !plan.placement.guesses[name].ports.contains(port));
     issues.extend(unknown.into_iter().map(|port| {
         (
             RecreateScope::WithoutData,
-            StaleSettingsIssue::UnknownPort(port),
+            StaleContainerSettingsProblem::UnknownPort(port),
         )
     }));
     issues
@@ -191,7 +197,7 @@ fn direct_service_behind_link<'a>(
 ) -> Option<&'a str> {
     let mut services = resolution?.services.iter().copied();
     services.find(|callee| {
-        plan.is_direct(callee)
+        plan.is_local_with_sidecar_direct_label(callee)
             && plan.adjacent_stand_ins.contains(callee)
             && (target == hostname_link_target(host) || target == *callee)
     })
@@ -202,9 +208,9 @@ fn direct_call_via_stand_in_issue(
     caller: &str,
     host: &str,
     callee: &str,
-) -> Option<(RecreateScope, StaleSettingsIssue)> {
+) -> Option<(RecreateScope, StaleContainerSettingsProblem)> {
     let service = &plan.project.services[caller];
-    let issue = StaleSettingsIssue::NeedlessStandIn(callee.to_owned());
+    let issue = StaleContainerSettingsProblem::NeedlessStandIn(callee.to_owned());
     if service.depends_on.contains_key(callee) || service.mentions_host(host) {
         return Some((RecreateScope::All, issue));
     }
@@ -252,7 +258,7 @@ fn call_routing_issue(
     host: &str,
     resolution: &NameResolution<'_>,
     callee: &str,
-) -> Option<(RecreateScope, StaleSettingsIssue)> {
+) -> Option<(RecreateScope, StaleContainerSettingsProblem)> {
     let (project, link) = (plan.project, caller.links.get(host));
     let is_dependent = project.services[&caller.service]
         .depends_on
@@ -261,7 +267,7 @@ fn call_routing_issue(
     if link.is_none() && has_better_link && plan.placement.direct.contains(callee) {
         return Some((
             RecreateScope::All,
-            StaleSettingsIssue::NoLink(callee.to_owned()),
+            StaleContainerSettingsProblem::NoLink(callee.to_owned()),
         ));
     }
     if caller.is_running && invalidates_callers_cached_ip(plan, callee, link) {
@@ -270,7 +276,10 @@ fn call_routing_issue(
             true => RecreateScope::WithoutData,
             false => RecreateScope::None,
         };
-        return Some((recreate, StaleSettingsIssue::NewAddress(callee.to_owned())));
+        return Some((
+            recreate,
+            StaleContainerSettingsProblem::NewAddress(callee.to_owned()),
+        ));
     }
     if link.is_some() || !has_better_link || !plan.local.contains(callee) {
         return None;
@@ -286,7 +295,12 @@ fn call_routing_issue(
     };
     let is_worth_a_note = is_dependent
         || plan.container_data_persistence(&caller.service) == DataPersistence::Stateless;
-    is_worth_a_note.then(|| (recreate, StaleSettingsIssue::NoLink(callee.to_owned())))
+    is_worth_a_note.then(|| {
+        (
+            recreate,
+            StaleContainerSettingsProblem::NoLink(callee.to_owned()),
+        )
+    })
 }
 
 /// Whether `up` replaces the container to which `link` resolves for `callee`, so that the caller's
@@ -294,7 +308,7 @@ fn call_routing_issue(
 /// Compose has the same effect.
 fn invalidates_callers_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
     let adjacent_stand_in =
-        link.and_then(|_| plan.newest_container(&plan.adjacent_stand_in_name(callee)));
+        link.and_then(|_| plan.newest_container(&plan.stand_in_beside_service_name(callee)));
     adjacent_stand_in
         .or_else(|| plan.newest_container(callee))
         .is_some_and(|container| {
@@ -309,8 +323,8 @@ fn invalidates_callers_cached_ip(plan: &Plan<'_>, callee: &str, link: Option<&St
 /// The ports that a service's instances announce to the cluster.
 fn announced_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
     plan.cluster
-        .instances_of(plan.project.qualified_name(name))
-        .flat_map(Instance::named_ports)
+        .instances_of(plan.project.cluster_wide_service_name(name))
+        .flat_map(Instance::private_ports_behind_stand_ins)
         .map(|port| format!("{}/{}", port.port, port.kind))
         .collect()
 }

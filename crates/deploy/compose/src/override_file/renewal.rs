@@ -15,7 +15,7 @@ use crate::{
 /// has stopped.
 const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
 /// How long a container must run before Docker considers its restart successful.
-const STABLE_RESTART_UPTIME: Duration = Duration::from_secs(10);
+const DOCKER_RESTART_SUCCESS_UPTIME: Duration = Duration::from_secs(10);
 
 /// Marks outdated stand-ins for recreation. If `is_requested` is true, it marks all of them.
 /// Otherwise it marks only those that have failed, for example because their image is damaged.
@@ -34,7 +34,7 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
     let is_outdated = |container: &&LocalContainer| {
         let name = &container.service;
         container.is_stand_in
-            && (has_older_image(plan, name)
+            && (has_outdated_stand_in_image(plan, name)
                 || stand_in_grace_period(plan, name).is_some_and(|period| period < needed))
     };
     plan.containers.iter().filter(is_outdated).collect()
@@ -53,10 +53,10 @@ pub(crate) fn stand_in_image<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
 /// current stand-in image, and an image prune could delete it.
 pub fn any_stand_in_keeps_older_image(plan: &Plan<'_>) -> bool {
     let mut containers = plan.containers.iter();
-    containers.any(|one| one.is_stand_in && has_older_image(plan, &one.service))
+    containers.any(|one| one.is_stand_in && has_outdated_stand_in_image(plan, &one.service))
 }
 
-pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn has_outdated_stand_in_image(plan: &Plan<'_>, name: &str) -> bool {
     stand_in_image(plan, name) != image::STAND_IN_IMAGE
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
 pub(crate) fn stand_in_grace_period(plan: &Plan<'_>, name: &str) -> Option<Duration> {
     match plan.container_kept_by_plan(name) {
         // A stand-in with an older image has no `stop_grace_period`, so Docker's default applies.
-        Some(_) if has_older_image(plan, name) => None,
+        Some(_) if has_outdated_stand_in_image(plan, name) => None,
         Some(container) => container.stop_timeout,
         None => Some(grace_period_for_new_stand_ins(plan)),
     }
@@ -78,7 +78,7 @@ fn has_stand_in_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     }
     let times = plan.project.scan.at.zip(container.last_run);
     container.restarts > 0
-        && times.is_some_and(|(now, start)| now.since(start) < STABLE_RESTART_UPTIME)
+        && times.is_some_and(|(now, start)| now.since(start) < DOCKER_RESTART_SUCCESS_UPTIME)
 }
 
 /// Returns the `stop_grace_period` for new stand-ins: the longest grace period of any service in

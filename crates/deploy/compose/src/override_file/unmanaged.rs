@@ -17,7 +17,7 @@ use crate::{
 ///
 /// `active` are the services that Compose starts. Returns the services that keep being treated as
 /// one-off tools; see [`Placement::kept_tools`].
-pub fn mark_active_profile_services(
+pub fn mark_services_enabled_by_profile(
     project: &mut Project,
     active: &BTreeSet<String>,
     chosen: &BTreeSet<String>,
@@ -48,12 +48,12 @@ pub fn mark_active_profile_services(
 /// Warns of the services that an active profile would start with plain Compose, and that no host
 /// runs.
 pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
-    let mut names = plan.unplaced_services();
+    let mut names = plan.services_running_on_no_host();
     names.retain(|name| plan.project.services[*name].is_switched_on);
     (!names.is_empty()).then(|| {
         Problem::warning("compose", format!("no host runs {}", names.join(", ")))
-            .because("with sidecar, an active profile alone does not start a service")
-            .fix("add the service to the arguments of this command on one host")
+            .with_cause("with sidecar, an active profile alone does not start a service")
+            .with_remedy("add the service to the arguments of this command on one host")
     })
 }
 
@@ -76,7 +76,10 @@ pub fn is_unplanned_stateful_container(plan: &Plan<'_>, container: &LocalContain
 
 /// Warns that Compose started a second container of a stateful service (see
 /// [`is_unplanned_stateful_container`]), and says where the data that it wrote stays.
-pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
+pub fn duplicate_stateful_container_warning(
+    plan: &Plan<'_>,
+    container: &LocalContainer,
+) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();
     let anonymous = anonymous.map(|id| format!("the anonymous volume {id}"));
@@ -88,10 +91,10 @@ pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> P
         "data",
         format!("a second {name} was started on {}", plan.cluster.hostname),
     )
-    .because(format!(
+    .with_cause(format!(
         "its clients will be switched back to the data on {host}"
     ));
-    problem.fix(match anonymous.or(mount) {
+    problem.with_remedy(match anonymous.or(mount) {
         Some(source) => format!("what clients wrote in the meantime stays in {source}"),
         None => {
             "export what clients wrote in the meantime before its container is replaced".to_owned()
@@ -102,7 +105,7 @@ pub fn stray_container_warning(plan: &Plan<'_>, container: &LocalContainer) -> P
 /// Whether the user's own `docker compose up` reads the override file. `as_loaded` is the project
 /// as that command sees it, and `intended` is the project with the override file applied.
 pub fn compose_reads_override_file(as_loaded: &Project, intended: &Project) -> bool {
-    fn role_labels(service: &ComposeService) -> [Option<&str>; 2] {
+    fn service_name_and_stand_in_labels(service: &ComposeService) -> [Option<&str>; 2] {
         [
             service.label(SERVICE_NAME_LABEL),
             service.label(STAND_IN_LABEL),
@@ -110,14 +113,19 @@ pub fn compose_reads_override_file(as_loaded: &Project, intended: &Project) -> b
     }
     intended.services.iter().all(|(name, service)| {
         let other = as_loaded.services.get(name);
-        other.is_some_and(|other| role_labels(other) == role_labels(service))
+        other.is_some_and(|other| {
+            service_name_and_stand_in_labels(other) == service_name_and_stand_in_labels(service)
+        })
     })
 }
 
 /// Returns the stateful services that plain `docker compose up` would start although they should
 /// not run here: the cluster would not know them, or they would run alongside another host's
 /// instance. `as_loaded` is the project as that command sees it.
-pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, as_loaded: &'a Project) -> Vec<&'a str> {
+pub fn stateful_services_started_by_mistake<'a>(
+    plan: &Plan<'_>,
+    as_loaded: &'a Project,
+) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);
         let is_started =
@@ -171,7 +179,7 @@ pub fn user_passes_override_file(
 
 /// Warns if no host runs some services, but a project with another name and the same services is
 /// running. It may be this project under a different name.
-pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
+pub fn same_services_other_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
     if project.has_explicit_name {
         return Vec::new();
@@ -194,12 +202,12 @@ pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
         if !is_wanted || plan.runs_elsewhere(name) || plan.remote_host_with_data(name).is_some() {
             continue;
         }
-        let qualified = project.qualified_name(name);
+        let qualified = project.cluster_wide_service_name(name);
         let mut instances = plan.cluster.instances.iter();
         let other = instances.find(|other| {
             let announced = other.project.iter().flat_map(|part| &part.services);
             let announced = announced.map(String::as_str);
-            !other.is_removed()
+            !other.is_removed_by_live_host()
                 && other.hostname != plan.cluster.hostname
                 && routes::may_be_same_compose_service(
                     &qualified,

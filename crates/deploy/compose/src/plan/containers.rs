@@ -4,7 +4,7 @@
 use docker::RestartPolicy;
 use net::linux::stand_in::format_port;
 
-use super::{Plan, placement::InferredSettings};
+use super::{Plan, placement::InferredServiceSettings};
 use crate::project::{LocalContainer, mount::DataPersistence};
 
 impl<'a> Plan<'a> {
@@ -99,21 +99,21 @@ impl<'a> Plan<'a> {
     pub(crate) fn container_data_persistence(&self, name: &str) -> DataPersistence {
         match self.newest_container(name) {
             Some(container) if !container.is_stand_in && self.runs_here(name) => {
-                self.project.services[name].persistence(container.anonymous_volume.is_some())
+                self.project.services[name].data_persistence(container.anonymous_volume.is_some())
             }
             _ => DataPersistence::Stateless,
         }
     }
 
-    pub(crate) fn infer_settings(&mut self) {
+    pub(crate) fn infer_ports_and_worker_roles(&mut self) {
         for name in &self.local | &self.tools {
             let guesses = match self
                 .container_kept_by_plan(name)
                 .and_then(|_| self.previous.guesses.get(name))
             {
                 Some(kept) => kept.clone(),
-                None => InferredSettings {
-                    ports: self.implied_ports(name),
+                None => InferredServiceSettings {
+                    ports: self.formatted_undeclared_ports(name),
                     is_worker: self.project.is_worker_without_healthcheck(name),
                 },
             };
@@ -122,7 +122,7 @@ impl<'a> Plan<'a> {
             let is_worker = guesses.is_worker && !self.project.services[name].has_health_check();
             self.placement.guesses.insert(
                 name.to_owned(),
-                InferredSettings {
+                InferredServiceSettings {
                     is_worker,
                     ..guesses
                 },
@@ -130,9 +130,9 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(crate) fn implied_ports(&self, name: &str) -> Vec<String> {
+    pub(crate) fn formatted_undeclared_ports(&self, name: &str) -> Vec<String> {
         let has_network = !self.project.services[name].networks.is_empty();
-        let ports = self.project.implied_ports(name).into_iter();
+        let ports = self.project.undeclared_referenced_ports(name).into_iter();
         ports.filter(|_| has_network).map(format_port).collect()
     }
 }

@@ -9,8 +9,8 @@ use crate::plan::Plan;
 
 impl Plan<'_> {
     /// Whether a service runs on this host with the label `SidecarDirect`.
-    pub(crate) fn is_direct(&self, name: &str) -> bool {
-        self.local.contains(name) && self.project.services[name].is_direct()
+    pub(crate) fn is_local_with_sidecar_direct_label(&self, name: &str) -> bool {
+        self.local.contains(name) && self.project.services[name].has_sidecar_direct_label()
     }
 
     /// Whether the service's existing container has the label `SidecarDirect`.

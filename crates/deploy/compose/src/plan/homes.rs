@@ -1,7 +1,7 @@
 //! The hosts that have the data of a service, as far as the cluster knows. Does no I/O.
 
 use api_types::{Home, Instance};
-use discovery::docker::{inventory::ProjectDataInventory, placement::StatefulService};
+use discovery::docker::{inventory::HostProjectServicesAndVolumes, placement::StatefulService};
 
 use super::Plan;
 use crate::project::{MountSource, mount::DataPersistence, servers::RemovedService};
@@ -14,13 +14,13 @@ impl<'a> Plan<'a> {
         let service = &self.project.services[name];
         let is_without_data = |instance: &Instance| {
             (&instance.name, &instance.hostname) == (&home.service, &home.host)
-                && !instance.is_gone()
+                && !instance.is_tombstone()
                 && instance.project.as_ref().is_some_and(|part| !part.data)
         };
         // The image may declare a volume that the Compose file does not show. Assume that it does,
         // except when the instance on the service's home reports that it has no data.
         let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
-        (service.persistence(may_have_volume) == DataPersistence::Stateful).then_some(home)
+        (service.data_persistence(may_have_volume) == DataPersistence::Stateful).then_some(home)
     }
 
     /// Returns a service's recorded home (the host that holds its data) if that is another host.
@@ -40,21 +40,24 @@ impl<'a> Plan<'a> {
     /// Returns the instances on other hosts that have their own copy of the service's data. Returns
     /// none if this host is the home (the holder of the current data). Without a recorded home, the
     /// oldest instance's host counts as the home.
-    pub fn remote_instances_with_other_data(&self, name: &str) -> Vec<&'a Instance> {
+    pub fn remote_instances_with_own_data_copy(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
         }
         let service = &self.project.services[name];
-        let is_copy =
-            |other: &&Instance| service.persistence(has_data(other)) == DataPersistence::Stateful;
+        let is_copy = |other: &&Instance| {
+            service.data_persistence(instance_stores_data(other)) == DataPersistence::Stateful
+        };
         let copies = self.remote_instances(name).filter(is_copy);
         if let Some(home) = self.home_if_stateful(name) {
             return copies
                 .filter(|_| home.host != self.cluster.hostname)
                 .collect();
         }
-        let all = self.cluster.instances_of(self.project.qualified_name(name));
-        let own = all.filter(|own| own.hostname == self.cluster.hostname && !own.is_gone());
+        let all = self
+            .cluster
+            .instances_of(self.project.cluster_wide_service_name(name));
+        let own = all.filter(|own| own.hostname == self.cluster.hostname && !own.is_tombstone());
         let oldest = own.map(|own| (&own.created, &own.hostname)).min();
         let is_older =
             |other: &&Instance| oldest.is_none_or(|own| (&other.created, &other.hostname) < own);
@@ -70,20 +73,22 @@ impl<'a> Plan<'a> {
         // If no running instance has data, ignore what an earlier release or agent classified as
         // data.
         let mut running = self.remote_instances(name).peekable();
-        if running.peek().is_some() && !running.any(has_data) {
+        if running.peek().is_some() && !running.any(instance_stores_data) {
             return None;
         }
         // `sidecar down --volumes` deletes the data, but the removed instance's catalog record and
         // a stand-in's `data_host` may still name that host.
         let has_deleted = |host: &str| {
             let inventory = self.cluster.inventories.for_host(host);
-            inventory.is_some_and(|inventory| !self.inventory_lists_service(name, inventory))
+            inventory
+                .is_some_and(|inventory| !self.inventory_has_or_places_service(name, inventory))
         };
-        let is_deleted = |record: &Instance| record.is_removed() && has_deleted(&record.hostname);
+        let is_deleted =
+            |record: &Instance| record.is_removed_by_live_host() && has_deleted(&record.hostname);
         let records = self
             .remote_instances_with_removed(name)
-            .filter(|record| has_data(record) && !is_deleted(record));
-        match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
+            .filter(|record| instance_stores_data(record) && !is_deleted(record));
+        match records.max_by_key(|record| (!record.is_removed_by_live_host(), &record.updated)) {
             Some(record) => Some(&record.hostname),
             None => {
                 let remembered = self.previous.stand_ins.get(name)?.data_host.as_deref();
@@ -94,10 +99,10 @@ impl<'a> Plan<'a> {
 
     /// Whether another host's inventory shows that the host has data of this service, or is meant
     /// to run the service.
-    pub(crate) fn inventory_lists_service(
+    pub(crate) fn inventory_has_or_places_service(
         &self,
         name: &str,
-        inventory: &ProjectDataInventory,
+        inventory: &HostProjectServicesAndVolumes,
     ) -> bool {
         inventory.chosen.iter().any(|chosen| chosen == name)
             || self.find_data_entry_in_inventory(name, inventory).is_some()
@@ -108,7 +113,7 @@ impl<'a> Plan<'a> {
     pub(crate) fn find_data_entry_in_inventory(
         &self,
         name: &str,
-        inventory: &ProjectDataInventory,
+        inventory: &HostProjectServicesAndVolumes,
     ) -> Option<StatefulService> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_meant = |other: &&StatefulService| {
@@ -162,10 +167,10 @@ impl<'a> Plan<'a> {
 
     fn home_record(&self, name: &str) -> Option<&'a Home> {
         let homes = self.cluster.homes.as_ref()?;
-        homes.for_service(&self.project.qualified_name(name))
+        homes.for_service(&self.project.cluster_wide_service_name(name))
     }
 }
 
-fn has_data(instance: &Instance) -> bool {
+fn instance_stores_data(instance: &Instance) -> bool {
     instance.project.as_ref().is_some_and(|part| part.data)
 }

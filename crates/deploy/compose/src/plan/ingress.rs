@@ -49,7 +49,8 @@ impl Plan<'_> {
     /// ports.
     pub(crate) fn reason_against_ingress(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
-        let count = service.declared_ports().len() + project.implied_ports(name).len();
+        let count =
+            service.declared_ports().len() + project.undeclared_referenced_ports(name).len();
         Some(if project.is_job(name) {
             format!("{name} is a one-off job, which gets no traffic")
         } else if service.is_hidden_from_discovery() {

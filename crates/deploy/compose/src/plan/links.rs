@@ -41,7 +41,7 @@ pub(crate) fn resolve_hostnames_for_caller<'a>(
         }
     }
     let mut callees = BTreeSet::from_iter(project.callees(caller));
-    callees.retain(|callee| !plan.is_called_directly(callee));
+    callees.retain(|callee| !plan.is_called_without_stand_in(callee));
     for (name, NameResolution { services, target }) in &mut resolutions {
         *target = match services.first() {
             _ if !services.is_subset(&callees) => None,
@@ -104,7 +104,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
 /// Whether links point to the stand-in that replaces a remote service, rather than to a separate
 /// stand-in beside it. That is the case on a guest machine, and for a stand-in from version 0.4.0,
 /// whose address callers may have cached.
-pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn links_target_remote_service_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .container_kept_by_plan(name)
         .is_some_and(|container| container.targets.contains(name));
@@ -116,8 +116,8 @@ pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
 /// file.
 pub(crate) fn stand_in_name_for_links(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.adjacent_stand_ins.contains(name) {
-        true => Some(plan.adjacent_stand_in_name(name)),
-        false => links_to_replacing_stand_in(plan, name).then(|| name.to_owned()),
+        true => Some(plan.stand_in_beside_service_name(name)),
+        false => links_target_remote_service_stand_in(plan, name).then(|| name.to_owned()),
     }
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn stand_in_name_for_links(plan: &Plan<'_>, name: &str) -> Option<Str
 /// version 0.4.0 lacks them, and is not recreated just to add them.
 fn stand_in_has_hostname_aliases(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.adjacent_stand_ins.contains(name) {
-        true => plan.container_kept_by_plan(&plan.adjacent_stand_in_name(name)),
+        true => plan.container_kept_by_plan(&plan.stand_in_beside_service_name(name)),
         false => plan.container_kept_by_plan(name),
     };
     container.is_none_or(|container| container.targets.contains(&hostname_link_target(name)))

@@ -25,22 +25,22 @@ pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_types::{AgentStatus, Homes, Instance, Mode, ProjectDataInventories};
-use discovery::docker::inventory::ProjectDataInventory;
+use api_types::{AgentStatus, Homes, Instance, Mode, ProjectContainersAndVolumesByHost};
+use discovery::docker::inventory::HostProjectServicesAndVolumes;
 use docker::DaemonVariant;
 use problem::Problem;
 
-use self::links::links_to_replacing_stand_in;
-pub use self::placement::{Placement, StandInPlacement};
+use self::links::links_target_remote_service_stand_in;
+pub use self::placement::{PersistedStandInSettings, Placement};
 use crate::{
-    options::Stage,
-    project::{LocalContainer, MountRecord, Project, storage::upsert_record},
-    rules::{FixWording, order::reachable_from},
+    options::DeployStage,
+    project::{DataMountRecord, LocalContainer, Project, storage::upsert_record},
+    rules::{FixAdviceWording, order::reachable_from},
 };
 
 /// Maximum total length of the names in [`Placement::announced`]. The list is kept short because
 /// every catalog record of the project includes it.
-const ANNOUNCED_NAMES_BYTES_MAX: usize = 256;
+const ANNOUNCED_SERVICE_LIST_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ pub struct ClusterFacts {
     pub older_agents: Option<Problem>,
     /// Each host's list of this project's services and data. Fetched only if a service moves to
     /// this host, or may have exited on another.
-    pub inventories: ProjectDataInventories,
+    pub inventories: ProjectContainersAndVolumesByHost,
 }
 
 impl ClusterFacts {
@@ -70,7 +70,9 @@ impl ClusterFacts {
         self.instances.iter().filter(move |one| one.name == service)
     }
 
-    pub(crate) fn other_hosts_inventories(&self) -> impl Iterator<Item = &ProjectDataInventory> {
+    pub(crate) fn other_hosts_data_inventories(
+        &self,
+    ) -> impl Iterator<Item = &HostProjectServicesAndVolumes> {
         let all = self.inventories.hosts.iter();
         all.filter(|other| other.host != self.hostname)
     }
@@ -85,7 +87,7 @@ pub struct Plan<'a> {
     /// `sidecar down` saved are filled in.
     removed_containers: Vec<LocalContainer>,
     /// The mount sources that held data on this host before the plan.
-    pub records: Vec<MountRecord>,
+    pub records: Vec<DataMountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
     /// Services that a later stage moves here with their data. Until then, this host only starts
@@ -100,25 +102,25 @@ pub struct Plan<'a> {
     /// connect to them.
     pub(crate) adjacent_stand_ins: BTreeSet<&'a str>,
     /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
-    pub recreated: BTreeMap<&'a str, Option<StaleSettingsIssue>>,
+    pub recreated: BTreeMap<&'a str, Option<StaleContainerSettingsProblem>>,
     /// Compose's config hash of each service, computed on the assumption that every existing
     /// container keeps its links and inferred settings.
     pub(crate) hashes: BTreeMap<String, String>,
     /// The problems that remain because a service's container keeps its outdated settings, each
     /// with the service's name.
-    pub stale_settings_issues: Vec<(&'a str, StaleSettingsIssue)>,
+    pub stale_settings_issues: Vec<(&'a str, StaleContainerSettingsProblem)>,
     pub placement: Placement,
     /// The previous placement; empty on the first run.
     pub previous: Placement,
     /// The deploy stage that `sidecar up` requested; `None` for a command typed on this host.
-    pub stage: Option<Stage>,
+    pub stage: Option<DeployStage>,
     /// The services for which a move left an unfinished copy of data on this host.
     pub(crate) unfinished_copies: Vec<&'a str>,
 }
 
 /// A problem that a container has if it keeps its current settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StaleSettingsIssue {
+pub enum StaleContainerSettingsProblem {
     /// This hostname resolves to the wrong service, or not at all.
     WrongLink(String),
     /// This called service gets a new IP address. The container may have cached the old address,
@@ -153,7 +155,7 @@ impl<'a> Plan<'a> {
         previous: Option<&Placement>,
         cluster: &'a ClusterFacts,
         containers: &'a [LocalContainer],
-        stage: Option<Stage>,
+        stage: Option<DeployStage>,
     ) -> Self {
         let previous = previous.cloned().unwrap_or_default();
         let names = || project.service_names();
@@ -170,7 +172,7 @@ impl<'a> Plan<'a> {
             arriving: names().filter(is_arriving).collect(),
             local: match cluster.is_guest {
                 true => chosen.collect(),
-                false => with_job_dependencies(project, chosen.collect()),
+                false => services_and_their_required_jobs(project, chosen.collect()),
             },
             containers,
             removed_containers: previous.saved_containers_missing_from(containers),
@@ -191,12 +193,13 @@ impl<'a> Plan<'a> {
             },
             previous,
         };
-        plan.classify_one_off_services();
+        plan.place_one_off_services();
         for name in names() {
             if plan.local.contains(name) && plan.previous.copies.contains(name) {
                 plan.placement.copies.insert(name.to_owned());
             }
-            if plan.is_direct(name) || plan.previous.direct.contains(name) {
+            if plan.is_local_with_sidecar_direct_label(name) || plan.previous.direct.contains(name)
+            {
                 plan.placement.direct.insert(name.to_owned());
             }
             if !plan.runs_here(name)
@@ -208,13 +211,13 @@ impl<'a> Plan<'a> {
             }
         }
         plan.plan_adjacent_stand_ins();
-        plan.infer_settings();
+        plan.infer_ports_and_worker_roles();
         plan
     }
 
     /// Sets the proxy mode `http` for services that move to this host and have that mode on all
     /// other hosts, so that a move does not change the mode.
-    pub fn inherit_proxy_modes(&mut self) {
+    pub fn inherit_http_mode_from_other_hosts(&mut self) {
         for name in &self.local {
             let mut others = self.remote_instances(name).peekable();
             let is_http = others.peek().is_some() && others.all(|other| other.mode == Mode::Http);
@@ -234,13 +237,13 @@ impl<'a> Plan<'a> {
                 self.local.contains(name) || self.placement.stand_ins.contains_key(name);
             // A `SidecarDirect` service keeps an existing stand-in, because links may still point
             // to it: a stateful caller may keep its link, and a rollback may restore an old caller.
-            let may_be_linked = !self.is_direct(name)
+            let may_be_linked = !self.is_local_with_sidecar_direct_label(name)
                 || self
-                    .newest_container(&self.adjacent_stand_in_name(name))
+                    .newest_container(&self.stand_in_beside_service_name(name))
                     .is_some();
             if has_container
                 && may_be_linked
-                && !links_to_replacing_stand_in(self, name)
+                && !links_target_remote_service_stand_in(self, name)
                 && self.has_caller(name)
             {
                 self.adjacent_stand_ins.insert(name);
@@ -258,27 +261,28 @@ impl<'a> Plan<'a> {
 
     /// Returns the services whose outgoing calls need stand-ins on this host: local services,
     /// one-off tools, and services that are about to move here.
-    fn callers(&self) -> impl Iterator<Item = &'a str> {
+    fn services_calling_via_stand_ins(&self) -> impl Iterator<Item = &'a str> {
         self.local.union(&self.tools).chain(&self.arriving).copied()
     }
 
-    /// Whether any service in [`Plan::callers`] can call this service.
+    /// Whether any service in [`Plan::services_calling_via_stand_ins`] can call this service.
     fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
-            .callers()
+            .services_calling_via_stand_ins()
             .flat_map(|caller| self.project.callees(caller));
         callees.any(|callee| callee == name)
     }
 
     /// Whether the callers of a service reach it without a stand-in.
-    pub fn is_called_directly(&self, name: &str) -> bool {
-        self.is_direct(name) || (self.cluster.is_guest && self.local.contains(name))
+    pub fn is_called_without_stand_in(&self, name: &str) -> bool {
+        self.is_local_with_sidecar_direct_label(name)
+            || (self.cluster.is_guest && self.local.contains(name))
     }
 
     /// Whether a service is a cluster job that one of this guest's services depends on. It is
     /// skipped, so that a migration from a laptop's branch cannot change the cluster's database by
     /// accident.
-    pub fn is_skipped_job(&self, name: &str) -> bool {
+    pub fn is_job_skipped_on_guest(&self, name: &str) -> bool {
         let mut local = self
             .local
             .iter()
@@ -289,7 +293,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the name of the extra stand-in through which local callers reach a service.
-    pub fn adjacent_stand_in_name(&self, name: &str) -> String {
+    pub fn stand_in_beside_service_name(&self, name: &str) -> String {
         self.helper_service_name(name, "stand-in")
     }
 
@@ -306,7 +310,7 @@ impl<'a> Plan<'a> {
 
     /// Returns the name of a job's lock container in the override file. That container waits until
     /// this host holds the job's lock.
-    pub fn lock_service_name(&self, job: &str) -> String {
+    pub fn job_lock_helper_name(&self, job: &str) -> String {
         self.helper_service_name(job, "lock")
     }
 
@@ -344,7 +348,7 @@ impl<'a> Plan<'a> {
 
     /// Returns the project's services that no host runs, for example one that was just added to the
     /// Compose file.
-    pub fn unplaced_services(&self) -> Vec<&'a str> {
+    pub fn services_running_on_no_host(&self) -> Vec<&'a str> {
         let names = self.project.services.keys();
         let is_unplaced = |name: &&'a str| {
             let service = &self.project.services[*name];
@@ -364,7 +368,7 @@ impl<'a> Plan<'a> {
     /// Whether the service is placed on another host and may have exited there, leaving no
     /// instance.
     fn may_have_finished_elsewhere(&self, name: &str) -> bool {
-        let others = self.cluster.other_hosts_inventories();
+        let others = self.cluster.other_hosts_data_inventories();
         self.project.may_run_to_completion(name)
             && others
                 .flat_map(|other| &other.chosen)
@@ -377,14 +381,16 @@ impl<'a> Plan<'a> {
         name: &str,
     ) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let host = &self.cluster.hostname;
-        let all = self.cluster.instances_of(self.project.qualified_name(name));
+        let all = self
+            .cluster
+            .instances_of(self.project.cluster_wide_service_name(name));
         all.filter(move |instance| instance.project.is_some() && instance.hostname != *host)
     }
 
     /// Instances of a service on other hosts, excluding removed ones.
     pub fn remote_instances(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         self.remote_instances_with_removed(name)
-            .filter(|instance| !instance.is_removed())
+            .filter(|instance| !instance.is_removed_by_live_host())
     }
 
     pub(crate) fn runs_elsewhere(&self, name: &str) -> bool {
@@ -397,10 +403,10 @@ impl<'a> Plan<'a> {
     }
 
     /// Decides the stand-in for a remote service. Returns `None` if nothing on this host needs one.
-    fn plan_stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
+    fn plan_stand_in(&self, name: &'a str) -> Option<PersistedStandInSettings> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_dependency = self
-            .callers()
+            .services_calling_via_stand_ins()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
         // A host that runs none of the project's services gets stand-ins for all of them. The
         // exception is a host whose first service is about to move to it: that host only keeps the
@@ -416,9 +422,9 @@ impl<'a> Plan<'a> {
         let is_running = self.runs_elsewhere(name);
         // `up --wait` waits for every health check. So if a service may never run, its stand-in
         // gets a health check only when another service needs it.
-        let new = || StandInPlacement {
+        let new = || PersistedStandInSettings {
             has_check: is_running,
-            ..StandInPlacement::default()
+            ..PersistedStandInSettings::default()
         };
         let previous = self.previous.stand_ins.get(name);
         let mut stand_in = previous.cloned().unwrap_or_else(new);
@@ -429,7 +435,9 @@ impl<'a> Plan<'a> {
             && service.has_proxy_settings()
             && project.declared_and_implied_ports(name).is_empty()
         {
-            let ports = self.remote_instances(name).flat_map(Instance::named_ports);
+            let ports = self
+                .remote_instances(name)
+                .flat_map(Instance::private_ports_behind_stand_ins);
             stand_in.image_ports = ports
                 .filter(|port| !port.observed)
                 .map(|port| format!("{}/{}", port.port, port.kind))
@@ -440,8 +448,8 @@ impl<'a> Plan<'a> {
 
     /// Returns how suggested fixes should be worded, which depends on the command that the user
     /// ran.
-    pub fn fix_wording(&self) -> FixWording {
-        FixWording::for_stage(self.stage.as_ref())
+    pub fn fix_advice_wording(&self) -> FixAdviceWording {
+        FixAdviceWording::for_stage(self.stage.as_ref())
     }
 }
 
@@ -449,7 +457,7 @@ impl<'a> Plan<'a> {
 pub(crate) fn known_data_mount_records(
     previous: Option<&Placement>,
     containers: &[LocalContainer],
-) -> Vec<MountRecord> {
+) -> Vec<DataMountRecord> {
     let mut records = previous
         .map(|previous| previous.records.clone())
         .unwrap_or_default();
@@ -470,7 +478,10 @@ pub(crate) fn known_data_mount_records(
 }
 
 /// Returns these services, and the jobs that they wait for.
-fn with_job_dependencies<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
+fn services_and_their_required_jobs<'a>(
+    project: &'a Project,
+    mut open: Vec<&'a str>,
+) -> BTreeSet<&'a str> {
     let mut all = BTreeSet::new();
     while let Some(name) = open.pop() {
         if let Some(service) = project.services.get(name)
@@ -498,7 +509,7 @@ fn service_names_to_announce(project: &Project, previous: &Placement) -> BTreeSe
     let (mut names, mut bytes) = (BTreeSet::new(), 0);
     for name in project.services.keys() {
         bytes += name.len() + 1;
-        if bytes <= ANNOUNCED_NAMES_BYTES_MAX {
+        if bytes <= ANNOUNCED_SERVICE_LIST_BYTES_MAX {
             names.insert(name.clone());
         }
     }

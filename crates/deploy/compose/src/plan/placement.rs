@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEADER,
-    project::{LocalContainer, MountRecord, MountSource, SavedContainer},
-    rules::CheckId,
+    project::{DataMountRecord, LocalContainer, MountSource, SavedContainerMetadata},
+    rules::PreflightCheckId,
 };
 
 /// Prefix of the comment line in the override file that holds the placement. Future versions must
@@ -48,10 +48,10 @@ pub struct Placement {
     pub(crate) direct: BTreeSet<String>,
     /// The services that are replaced by a stand-in on this host, each with that stand-in's
     /// settings.
-    pub stand_ins: BTreeMap<String, StandInPlacement>,
+    pub stand_ins: BTreeMap<String, PersistedStandInSettings>,
     /// The inferred settings of the local services and tools. They are stored because inspecting a
     /// container cannot tell them apart from the settings of its image.
-    pub(crate) guesses: BTreeMap<String, InferredSettings>,
+    pub(crate) guesses: BTreeMap<String, InferredServiceSettings>,
     /// The stateful services that the user chose to run here as a second copy, although another
     /// host runs them too.
     pub copies: BTreeSet<String>,
@@ -80,14 +80,14 @@ pub struct Placement {
     pub missing: BTreeSet<String>,
     /// The volumes and directories in which services on this host store data, or did so before.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
-    pub(crate) records: Vec<MountRecord>,
+    pub(crate) records: Vec<DataMountRecord>,
     /// The saved facts about the containers that `sidecar down` has stopped or removed. An entry is
     /// kept until its service runs again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub saved_containers: Vec<SavedContainer>,
+    pub saved_containers: Vec<SavedContainerMetadata>,
     /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
-    pub(crate) overridden: BTreeSet<CheckId>,
+    pub(crate) overridden: BTreeSet<PreflightCheckId>,
     /// The failed checks that the user has overridden, each identified by a sentence. Version 0.4.0
     /// reads and writes only this form.
     #[serde(rename = "insisted")]
@@ -96,7 +96,7 @@ pub struct Placement {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StandInPlacement {
+pub struct PersistedStandInSettings {
     pub has_check: bool,
     /// Whether the stand-in starts even if its service's profiles are not enabled.
     pub is_active: bool,
@@ -112,7 +112,7 @@ pub struct StandInPlacement {
 /// Settings of a service that are inferred from the other services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct InferredSettings {
+pub(crate) struct InferredServiceSettings {
     /// The ports that the service does not declare but that others use; see
     /// `Project::implied_ports`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -139,13 +139,13 @@ impl Placement {
         remaining: &[Volume],
         is_empty: fn(&MountSource) -> bool,
     ) -> Self {
-        let exists = |record: &MountRecord| {
+        let exists = |record: &DataMountRecord| {
             record
                 .source
                 .volume()
                 .is_none_or(|name| remaining.iter().any(|volume| volume.name == name))
         };
-        let holds_data = |record: &MountRecord| {
+        let holds_data = |record: &DataMountRecord| {
             !is_empty(&record.source) && !is_for_logs_or_sockets(&record.path)
         };
         let with_data = self
@@ -153,7 +153,8 @@ impl Placement {
             .iter()
             .filter(|record| exists(record) && holds_data(record));
         let with_data = BTreeSet::from_iter(with_data.map(|record| record.service.clone()));
-        let remains = |record: &MountRecord| exists(record) && with_data.contains(&record.service);
+        let remains =
+            |record: &DataMountRecord| exists(record) && with_data.contains(&record.service);
         self.records.retain(remains);
         for container in &mut self.saved_containers {
             container.records.retain(remains);
@@ -181,12 +182,13 @@ impl Placement {
         &self,
         present: &[LocalContainer],
     ) -> Vec<LocalContainer> {
-        let is_removed =
-            |saved: &&SavedContainer| present.iter().all(|other| other.service != saved.service);
+        let is_removed = |saved: &&SavedContainerMetadata| {
+            present.iter().all(|other| other.service != saved.service)
+        };
         self.saved_containers
             .iter()
             .filter(is_removed)
-            .map(SavedContainer::to_container)
+            .map(SavedContainerMetadata::to_container)
             .collect()
     }
 
@@ -195,21 +197,21 @@ impl Placement {
     }
 
     /// Records that the user has overridden a check.
-    pub fn record_check_overridden(&mut self, check: CheckId) {
+    pub fn record_check_overridden(&mut self, check: PreflightCheckId) {
         self.overridden_sentences
-            .extend(check.legacy_override_text());
+            .extend(check.v0_4_forced_check_sentence());
         self.overridden.insert(check);
     }
 
-    pub fn is_check_overridden(&self, check: &CheckId) -> bool {
-        let sentence = check.legacy_override_text();
+    pub fn was_failed_check_forced(&self, check: &PreflightCheckId) -> bool {
+        let sentence = check.v0_4_forced_check_sentence();
         self.overridden.contains(check)
             || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))
     }
 
     /// Warns if the Compose files differ from the previous run's. A forgotten `-f` would replace
     /// production settings with development ones.
-    pub fn changed_files_warning(&self, files: &[String]) -> Option<Problem> {
+    pub fn changed_compose_files_warning(&self, files: &[String]) -> Option<Problem> {
         (!self.files.is_empty() && self.files != files).then(|| {
             Problem::warning(
                 "compose",
@@ -219,7 +221,7 @@ impl Placement {
                     self.files.join(" and ")
                 ),
             )
-            .fix(
+            .with_remedy(
                 "if that is a mistake, run the command again with the previous -f and --env-file \
                  flags",
             )
@@ -235,7 +237,7 @@ impl Placement {
         format!(
             "{OVERRIDE_HEADER} for this host. Do not edit or commit it.\n\
              # Run the command again after each change of the project.\n{PLACEMENT_COMMENT_PREFIX}{}\n{name}",
-            sys::json::encode_text(self)
+            sys::json::encode_to_string(self)
         )
     }
 }

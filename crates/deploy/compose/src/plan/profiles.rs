@@ -19,13 +19,14 @@ impl<'a> Plan<'a> {
     /// not always count, since the user may never enable that profile.
     pub fn is_part_of_running_project(&self, name: &str) -> bool {
         self.is_enabled_or_runs_elsewhere(name)
-            || (self.was_active(name) && self.service_that_took_hostname(name).is_none())
+            || (self.was_part_of_running_project(name)
+                && self.service_that_took_hostname(name).is_none())
     }
 
     /// Returns the service that took over one of this service's hostnames, as after switching from
     /// the profile `cpu` to `gpu`. A stand-in for the old service would get half of the calls.
     pub fn service_that_took_hostname(&self, name: &str) -> Option<&'a str> {
-        if self.is_enabled_or_runs_elsewhere(name) || !self.was_active(name) {
+        if self.is_enabled_or_runs_elsewhere(name) || !self.was_part_of_running_project(name) {
             return None;
         }
         let (project, names) = (self.project, self.project.host_names(name));
@@ -38,7 +39,7 @@ impl<'a> Plan<'a> {
 
     /// Decides for each one-off command service, such as a backup, whether it can run on this host
     /// (`tools`) or has to run on another service's host (`remote_tools`).
-    pub(crate) fn classify_one_off_services(&mut self) {
+    pub(crate) fn place_one_off_services(&mut self) {
         let commands = self.one_off_command_services();
         self.tools.clone_from(&commands);
         while let Some((name, needed)) = self
@@ -71,8 +72,11 @@ impl<'a> Plan<'a> {
             .map(|instance| &*instance.hostname)
             .min();
         match self.remote_host_with_data(needed).or(running) {
-            Some(host) => format!("{}, such as {host}", project.qualified_name(needed)),
-            None => project.qualified_name(needed),
+            Some(host) => format!(
+                "{}, such as {host}",
+                project.cluster_wide_service_name(needed)
+            ),
+            None => project.cluster_wide_service_name(needed),
         }
     }
 
@@ -85,7 +89,7 @@ impl<'a> Plan<'a> {
 
     /// Whether a service counted as part of the running project before this deploy. Such a service
     /// keeps that status, because Compose replaces only the containers of active services.
-    fn was_active(&self, name: &str) -> bool {
+    fn was_part_of_running_project(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
         // A running container with link aliases does not count, because it may be a one-off tool.
         let has_container = self.newest_container(name).is_some_and(|container| {
@@ -111,10 +115,10 @@ impl<'a> Plan<'a> {
             };
             !self.local.contains(name)
                 && !self.is_enabled_or_runs_elsewhere(name)
-                && !self.was_active(name)
+                && !self.was_part_of_running_project(name)
                 && project.declared_and_implied_ports(name).is_empty()
                 && !is_server()
-                && !self.is_referenced_by_address(name)
+                && !self.is_used_as_address_by_others(name)
         });
         let depends_on = |name: &str| project.services[name].depends_on.keys().map(String::as_str);
         let servers = self
@@ -131,12 +135,16 @@ impl<'a> Plan<'a> {
     /// Whether another service's settings contain this service's address. Always false for a
     /// service that already has a real container here: it stays a local tool, because there may be
     /// no other host that runs it.
-    fn is_referenced_by_address(&self, name: &str) -> bool {
+    fn is_used_as_address_by_others(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);
         self.newest_container(name)
             .is_none_or(|own| own.is_stand_in)
-            && others.any(|other| hosts.iter().any(|host| other.uses_as_address(host)))
+            && others.any(|other| {
+                hosts
+                    .iter()
+                    .any(|host| other.uses_hostname_as_address(host))
+            })
     }
 
     /// Returns the service on whose host a one-off command has to run, or `None` if this host has
@@ -180,6 +188,8 @@ impl<'a> Plan<'a> {
             .volumes
             .iter()
             .filter(|mount| mount.is_named_volume());
-        volumes.any(|volume| !local().any(|local| project.share_local_files(volume, local)))
+        volumes.any(|volume| {
+            !local().any(|local| project.mounts_share_host_local_files(volume, local))
+        })
     }
 }

@@ -14,8 +14,8 @@ use discovery::{
         compose::SERVICE_LABEL,
         placement::CONFIG_FILES_LABEL,
         project::{
-            CALLED_DIRECTLY_LABEL, SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL,
-            STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
+            BYPASSES_STAND_IN_LABEL, PROJECT_SERVICE_LIST_LABEL, SERVICE_NAME_LABEL,
+            STAND_IN_LABEL, STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE,
         },
     },
     parse_bool,
@@ -25,7 +25,7 @@ use docker::{ContainerInspect, ContainerMount, ContainerState, HealthState, Rest
 use super::mount::MountRole;
 use crate::project::{
     contents::resolve_symlinks,
-    storage::{MountRecord, MountSource},
+    storage::{DataMountRecord, MountSource},
     targets,
 };
 
@@ -75,7 +75,7 @@ pub struct LocalContainer {
     pub image_id: String,
     pub has_writable_mount: bool,
     /// The mounts in which the container may store data.
-    pub records: Vec<MountRecord>,
+    pub records: Vec<DataMountRecord>,
     /// Variables that point to the data directory, such as `PGDATA`, with their values.
     pub path_variables: Vec<(String, String)>,
     /// A hash of the value of each variable that is not empty.
@@ -163,13 +163,13 @@ impl LocalContainer {
             image_id: container.image.clone(),
             has_writable_mount: mounts
                 .iter()
-                .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
+                .any(|mount| mount.is_writable_non_temp_volume() || mount.is_writable_bind()),
             records: mounts
                 .iter()
                 .filter_map(|mount| mount_record(label(SERVICE_LABEL), mount, created))
                 .collect(),
             path_variables: parse_data_path_variables(&config.env),
-            variables: variable_digests(&config.env),
+            variables: env_value_hashes(&config.env),
             binds: mounts
                 .iter()
                 .filter(|mount| mount.name.is_empty())
@@ -179,10 +179,10 @@ impl LocalContainer {
                 .max(parse_docker_time(&state.finished_at)),
             anonymous_volume: mounts
                 .iter()
-                .find(|mount| mount.is_data_volume() && mount.is_anonymous())
+                .find(|mount| mount.is_writable_non_temp_volume() && mount.is_anonymous())
                 .map(|mount| mount.name.clone()),
             has_labels: config.label(SERVICE_NAME_LABEL).is_some(),
-            announced: label(SERVICES_LABEL)
+            announced: label(PROJECT_SERVICE_LIST_LABEL)
                 .split_terminator(',')
                 .map(str::to_owned)
                 .collect(),
@@ -206,7 +206,7 @@ impl LocalContainer {
             addresses: networks.addresses().collect(),
             fixed_addresses,
             is_http: label("ProxyMode") == "http",
-            is_direct: parse_bool(label(CALLED_DIRECTLY_LABEL)) == Some(true),
+            is_direct: parse_bool(label(BYPASSES_STAND_IN_LABEL)) == Some(true),
             stop_timeout: config
                 .stop_timeout
                 .and_then(|seconds| seconds.try_into().ok())
@@ -235,7 +235,7 @@ impl LocalContainer {
     }
 
     /// Whether both containers need the same name, host port or static address.
-    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+    pub(crate) fn shares_name_port_or_static_ip(&self, other: &Self) -> bool {
         self.name == other.name
             || self
                 .host_ports
@@ -269,19 +269,23 @@ fn format_host_port((port, published): (&str, &str)) -> Option<String> {
 }
 
 /// Builds the record of a container's data mount. Returns `None` for a mount that holds no data.
-fn mount_record(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<MountRecord> {
+fn mount_record(
+    service: &str,
+    mount: &ContainerMount,
+    since: Timestamp,
+) -> Option<DataMountRecord> {
     let source = Path::new(&mount.source);
     let source =
         if mount.is_writable_bind() && MountRole::from_bind_source(source) == MountRole::Data {
             MountSource::Path(resolve_symlinks(source))
-        } else if !mount.is_data_volume() {
+        } else if !mount.is_writable_non_temp_volume() {
             return None;
         } else if mount.is_anonymous() {
             MountSource::Anonymous(mount.name.clone())
         } else {
             MountSource::Volume(mount.name.clone())
         };
-    Some(MountRecord {
+    Some(DataMountRecord {
         service: service.to_owned(),
         path: mount.destination.clone(),
         source,
@@ -298,7 +302,7 @@ pub(crate) fn parse_data_path_variables(environment: &[String]) -> Vec<(String, 
         .collect()
 }
 
-fn variable_digests(environment: &[String]) -> BTreeMap<String, u64> {
+fn env_value_hashes(environment: &[String]) -> BTreeMap<String, u64> {
     let variables = environment.iter().filter_map(|entry| entry.split_once('='));
     variables
         .filter(|(_, value)| !value.is_empty())

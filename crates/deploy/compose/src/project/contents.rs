@@ -13,8 +13,8 @@ use catalog::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{
-    files::tree::{is_placeholder, sample_data_entries},
-    project::storage::{FileState, MountContents, MountSource},
+    files::tree::{is_gitkeep_like_file, sample_data_entries},
+    project::storage::{MountFilesKind, MountSource, ScannedMountSummary},
 };
 
 /// Maximum number of files and directories that one scan reads. A volume with more entries is
@@ -39,7 +39,7 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
         };
         let (name, size, kind) = (field(&header[..100]), field(&header[124..136]), header[156]);
         // These tar entry types are a directory, or extended headers for the next entry.
-        if !b"5xgLK".contains(&kind) && !is_placeholder(Path::new(&name)) {
+        if !b"5xgLK".contains(&kind) && !is_gitkeep_like_file(Path::new(&name)) {
             return Ok(true);
         }
         let size = u64::from_str_radix(&size, 8).map_err(io::Error::other)?;
@@ -58,8 +58,8 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
 pub(crate) fn scan_host_path(
     root: &Path,
     since: Option<Timestamp>,
-) -> (MountContents, Option<PathBuf>) {
-    let mut contents = MountContents::default();
+) -> (ScannedMountSummary, Option<PathBuf>) {
+    let mut contents = ScannedMountSummary::default();
     if !root.try_exists().unwrap_or(true) {
         return (contents, None);
     }
@@ -70,14 +70,14 @@ pub(crate) fn scan_host_path(
     let is_written = |file: &Metadata| {
         Some(file.uid()) != owner || since.is_some_and(|since| modified(file) >= Some(since))
     };
-    contents.files = FileState::None;
+    contents.files = MountFilesKind::None;
     let mut written = None;
     let outcome = visit_files(root, |path, file| {
         // A copy may preserve the mtime, and `chown` updates the ctime, so prefer the birth time.
         let changed = Timestamp::EPOCH.plus(Duration::from_secs(file.ctime().unsigned_abs()));
         let born = file.created().map_or(changed, Timestamp::from);
         contents.filled_at = contents.filled_at.max(Some(born)).max(modified(file));
-        contents.files = FileState::Unwritten;
+        contents.files = MountFilesKind::Unwritten;
         if written.is_none() && is_written(file) {
             contents.shows_use =
                 (file.ctime(), file.ctime_nsec()) == (file.mtime(), file.mtime_nsec());
@@ -86,7 +86,7 @@ pub(crate) fn scan_host_path(
     });
     // Assume that an unreadable directory belongs to a database.
     if written.is_some() || outcome.is_err() {
-        contents.files = FileState::Data;
+        contents.files = MountFilesKind::Data;
     }
     (contents, written)
 }
@@ -163,7 +163,7 @@ pub fn resolve_symlinks(path: &Path) -> PathBuf {
 }
 
 /// Whether a mount source may hold data. A text file, a socket and a directory of scripts do not.
-pub(super) fn may_hold_data(path: &Path) -> bool {
+pub(super) fn may_be_data_rather_than_config(path: &Path) -> bool {
     match path.metadata() {
         Ok(metadata) if metadata.is_file() => {
             // A text file is configuration or a script. A database file is empty at first, and
@@ -216,9 +216,9 @@ mod tests {
                 scan_host_path(&root, Some(Timestamp::EPOCH.next_nanosecond()));
             (contents.files, written)
         };
-        assert_eq!(look(), (FileState::Unwritten, None));
+        assert_eq!(look(), (MountFilesKind::Unwritten, None));
         fs::write(root.join("rows"), "").unwrap();
-        assert_eq!(look(), (FileState::Data, Some("rows".into())));
+        assert_eq!(look(), (MountFilesKind::Data, Some("rows".into())));
 
         std::os::unix::fs::symlink(&root, project.path().join("current")).unwrap();
         assert_eq!(

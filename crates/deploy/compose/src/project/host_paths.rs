@@ -7,7 +7,7 @@ use super::{ComposeService, MountRole, ServiceMount, contents::has_log_directory
 
 /// Files that describe or configure the host itself, such as its CA certificates. They are matched
 /// against the end of a mount's source path.
-const HOST_IDENTITY_FILES: [&str; 11] = [
+const HOST_SYSTEM_FILE_SUFFIXES: [&str; 11] = [
     "certs/ca-certificates.crt",
     "group",
     "hostname",
@@ -23,7 +23,7 @@ const HOST_IDENTITY_FILES: [&str; 11] = [
 
 /// Directories that belong to the host when mounted as a whole. Paths below them may belong to a
 /// project.
-const STANDARD_HOST_DIRECTORIES: [&str; 10] = [
+const HOST_OWNED_TOP_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
 /// Directories that belong to the operating system or to Docker, together with everything below
@@ -72,8 +72,10 @@ impl ComposeService {
             MountRole::System if !path.starts_with("/etc") => true,
             _ => {
                 (is_monitor && !path.is_file())
-                    || HOST_IDENTITY_FILES.iter().any(|name| path.ends_with(name))
-                    || STANDARD_HOST_DIRECTORIES
+                    || HOST_SYSTEM_FILE_SUFFIXES
+                        .iter()
+                        .any(|name| path.ends_with(name))
+                    || HOST_OWNED_TOP_DIRECTORIES
                         .iter()
                         .any(|directory| path == Path::new(directory))
                     || SYSTEM_DIRECTORY_TREES

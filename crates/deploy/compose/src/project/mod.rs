@@ -20,7 +20,7 @@ use std::{
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{CALLED_DIRECTLY_LABEL, STAND_IN_PORTS_MAX, STATEFUL_LABEL},
+    docker::project::{BYPASSES_STAND_IN_LABEL, STAND_IN_PORTS_MAX, STATEFUL_LABEL},
     parse_bool,
 };
 use docker::RestartPolicy;
@@ -31,8 +31,10 @@ use serde_json::{Map, Value};
 pub use self::{
     container::LocalContainer,
     mount::{MountRole, ServiceMount},
-    saved_container::SavedContainer,
-    storage::{FileState, MountContents, MountRecord, MountScan, MountSource},
+    saved_container::SavedContainerMetadata,
+    storage::{
+        DataMountRecord, MountFilesKind, MountScanResults, MountSource, ScannedMountSummary,
+    },
 };
 use self::{
     mount::DataPersistence,
@@ -44,7 +46,7 @@ use self::{
 
 /// The label with a checksum of a service's secrets, configs and mounted files, as uploaded by
 /// `sidecar up`.
-pub(crate) const FILES_CHECKSUM_LABEL: &str = "SidecarFiles";
+pub(crate) const MOUNTED_FILES_CHECKSUM_LABEL: &str = "SidecarFiles";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -70,7 +72,7 @@ pub struct Project {
     pub document: String,
     /// The results of scanning the services' volumes and bind mounts on this host for data.
     #[serde(skip)]
-    pub(crate) scan: MountScan,
+    pub(crate) scan: MountScanResults,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -131,7 +133,7 @@ impl Project {
             .values_mut()
             .flat_map(|service| &mut service.volumes)
         {
-            mount.classify(&project.volumes);
+            mount.resolve_source_and_role(&project.volumes);
         }
         project.document = document.to_owned();
         Ok(project)
@@ -151,7 +153,7 @@ impl Project {
     }
 
     /// Returns the cluster-wide name of a service, even one that was removed from the project.
-    pub fn qualified_name(&self, name: &str) -> String {
+    pub fn cluster_wide_service_name(&self, name: &str) -> String {
         format!(
             "{}/{name}",
             self.services
@@ -234,13 +236,13 @@ impl Project {
     /// A service's ports according to the Compose file, whether declared or implied.
     pub fn declared_and_implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
         let mut ports = self.services[name].declared_ports();
-        ports.extend(self.implied_ports(name));
+        ports.extend(self.undeclared_referenced_ports(name));
         ports.into_iter().take(STAND_IN_PORTS_MAX).collect()
     }
 
     /// Ports that a service does not declare, but that appear in reverse proxy settings or in an
     /// address that another service uses.
-    pub fn implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
+    pub fn undeclared_referenced_ports(&self, name: &str) -> BTreeSet<PortKey> {
         let service = &self.services[name];
         let mut numbers = Vec::new();
         for (key, value) in service.labels.iter().chain(&service.environment) {
@@ -268,13 +270,13 @@ impl Project {
     /// agent's default check, which probes the ports that the image exposes, would fail for such a
     /// service.
     pub fn is_worker_without_healthcheck(&self, name: &str) -> bool {
-        self.runs_other_command_in_shared_image(name) && !self.services[name].has_health_check()
+        self.looks_like_worker_of_shared_image(name) && !self.services[name].has_health_check()
     }
 
     /// Whether a service shares its image with another service but overrides the command, and
     /// nothing calls it. That is typical of a worker.
-    fn runs_other_command_in_shared_image(&self, name: &str) -> bool {
-        self.shares_image(name)
+    fn looks_like_worker_of_shared_image(&self, name: &str) -> bool {
+        self.shares_image_with_other_service(name)
             && !self.services[name].command.is_null()
             && !self.has_ports_or_dependents(name)
     }
@@ -287,13 +289,13 @@ impl Project {
             return false;
         };
         let mut others = self.services.keys().filter(|other| *other != name);
-        (self.shares_image(name) || !service.entrypoint.is_null())
+        (self.shares_image_with_other_service(name) || !service.entrypoint.is_null())
             && !self.has_ports_or_dependents(name)
             && !others.any(|other| self.mentions_hostname_of(other, name))
     }
 
     /// Whether another service has the same image or build. Jobs do not count.
-    fn shares_image(&self, name: &str) -> bool {
+    fn shares_image_with_other_service(&self, name: &str) -> bool {
         let service = &self.services[name];
         let mut others = self
             .services
@@ -378,7 +380,7 @@ impl Project {
             if other
                 .volumes
                 .iter()
-                .any(|theirs| self.share_local_files(mount, theirs))
+                .any(|theirs| self.mounts_share_host_local_files(mount, theirs))
             {
                 things.push(mount.display_name());
             }
@@ -386,7 +388,7 @@ impl Project {
         things
     }
 
-    pub fn mount_contents(&self, mount: &ServiceMount) -> MountContents {
+    pub fn mount_contents(&self, mount: &ServiceMount) -> ScannedMountSummary {
         self.scan.contents_of(mount.real_source.as_ref())
     }
 
@@ -409,7 +411,7 @@ impl Project {
     pub fn has_volume_driver(&self, mount: &ServiceMount) -> bool {
         self.volumes
             .get(&mount.source)
-            .is_some_and(Volume::has_driver)
+            .is_some_and(Volume::has_custom_driver_or_options)
     }
 
     /// The labels that Compose gives a volume of the project, as `NAME=VALUE`; none for any other
@@ -474,14 +476,17 @@ impl Project {
     }
 
     /// Whether two mounts share files on one host, but would see different files on separate hosts.
-    pub fn share_local_files(&self, one: &ServiceMount, other: &ServiceMount) -> bool {
+    pub fn mounts_share_host_local_files(&self, one: &ServiceMount, other: &ServiceMount) -> bool {
         if one.kind != other.kind
             || one.source.is_empty()
             || !(one.may_store_service_files() || other.may_store_service_files())
         {
             return false;
         }
-        let is_remote = self.volumes.get(&one.source).is_some_and(Volume::is_remote);
+        let is_remote = self
+            .volumes
+            .get(&one.source)
+            .is_some_and(Volume::is_on_network_storage);
         // A mount of source code does not count as sharing the data directories below it, because
         // its service does not use that data.
         let contains =
@@ -513,8 +518,8 @@ impl ComposeService {
         self.profiles.is_empty() || self.is_switched_on
     }
 
-    pub(crate) fn is_direct(&self) -> bool {
-        self.label(CALLED_DIRECTLY_LABEL).and_then(parse_bool) == Some(true)
+    pub(crate) fn has_sidecar_direct_label(&self) -> bool {
+        self.label(BYPASSES_STAND_IN_LABEL).and_then(parse_bool) == Some(true)
     }
 
     pub(crate) fn has_health_check(&self) -> bool {
@@ -555,7 +560,7 @@ impl ComposeService {
 
     /// Classifies the service's data. The caller supplies `has_anonymous_volume`, since only a
     /// container reveals the volumes that its image declares.
-    pub(crate) fn persistence(&self, has_anonymous_volume: bool) -> DataPersistence {
+    pub(crate) fn data_persistence(&self, has_anonymous_volume: bool) -> DataPersistence {
         match self.stores_data_label_value() {
             Some(true) => DataPersistence::Stateful,
             _ if self.first_data_mount().is_none() && !has_anonymous_volume => {
@@ -568,7 +573,7 @@ impl ComposeService {
 
     /// Whether the Compose file alone shows that the service is stateful.
     pub fn is_stateful(&self) -> bool {
-        self.persistence(false) == DataPersistence::Stateful
+        self.data_persistence(false) == DataPersistence::Stateful
     }
 
     /// The first mount in which the service may store data.
@@ -653,7 +658,7 @@ impl ComposeService {
 
     /// Whether the service uses `host` as an address: in a URL, or in a variable such as
     /// `SMTP_HOST`. A bare word such as `test` does not count.
-    pub(crate) fn uses_as_address(&self, host: &str) -> bool {
+    pub(crate) fn uses_hostname_as_address(&self, host: &str) -> bool {
         let is_for_hosts = |name: &str| {
             let name = name.to_ascii_uppercase();
             let mut endings = ["HOST", "HOSTNAME", "SERVER", "ADDR", "ADDRESS"].iter();

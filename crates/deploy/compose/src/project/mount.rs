@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use catalog::Timestamp;
 use discovery::docker::project::is_system_path;
-use docker::{is_for_logs_or_sockets, is_scratch_path};
+use docker::{is_for_logs_or_sockets, is_temporary_files_path};
 use serde::Deserialize;
 
 use crate::project::{
-    contents::{may_hold_data, resolve_symlinks},
+    contents::{may_be_data_rather_than_config, resolve_symlinks},
     sections::{Volumes, unescape_dollars},
-    storage::{MountRecord, MountSource},
+    storage::{DataMountRecord, MountSource},
 };
 
 /// The purpose of a mount. All decisions about a mount's data or uploaded files are based on its
@@ -34,7 +34,7 @@ impl MountRole {
     pub(crate) fn from_bind_source(path: &Path) -> Self {
         if is_system_path(path) {
             Self::System
-        } else if may_hold_data(path) {
+        } else if may_be_data_rather_than_config(path) {
             Self::Data
         } else {
             Self::Config
@@ -73,10 +73,10 @@ pub struct ServiceMount {
 
 impl ServiceMount {
     /// Sets `real_source` and `role`. `volumes` are the project's top-level volumes.
-    pub(crate) fn classify(&mut self, volumes: &Volumes) {
+    pub(crate) fn resolve_source_and_role(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(unescape_dollars(&self.source));
         (self.real_source, self.role) = match &*self.kind {
-            "volume" if self.is_anonymous() && is_scratch_path(&self.target) => {
+            "volume" if self.is_anonymous() && is_temporary_files_path(&self.target) => {
                 (None, MountRole::System)
             }
             "volume" if self.is_anonymous() => (None, MountRole::Data),
@@ -142,8 +142,8 @@ impl ServiceMount {
         service: &str,
         source: &MountSource,
         since: Timestamp,
-    ) -> MountRecord {
-        MountRecord {
+    ) -> DataMountRecord {
+        DataMountRecord {
             service: service.to_owned(),
             // Docker lists mount paths without a trailing slash.
             path: self.target.trim_end_matches('/').to_owned(),

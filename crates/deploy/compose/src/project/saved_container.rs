@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 use super::{
     container::LocalContainer,
     contents::is_empty_bind,
-    storage::{MountRecord, MountSource},
+    storage::{DataMountRecord, MountSource},
 };
 
 /// The saved subset of a [`LocalContainer`]. The fields have the same meaning.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SavedContainer {
+pub struct SavedContainerMetadata {
     pub(crate) id: String,
     pub(crate) service: String,
     created: String,
     pub(crate) last_run: Option<Timestamp>,
     image: Option<String>,
     image_id: String,
-    pub records: Vec<MountRecord>,
+    pub records: Vec<DataMountRecord>,
     path_variables: Vec<(String, String)>,
     binds: BTreeMap<String, String>,
     /// The bind mounts that held no data when the container was saved. If they are still empty
@@ -31,7 +31,7 @@ pub struct SavedContainer {
     pub(crate) empty_binds: Vec<MountSource>,
 }
 
-impl SavedContainer {
+impl SavedContainerMetadata {
     /// Takes the facts to save from a stopped container. It also scans the container's bind mounts,
     /// to record which of them are empty.
     pub fn from_container(mut container: LocalContainer) -> Self {

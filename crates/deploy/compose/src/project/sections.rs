@@ -258,7 +258,7 @@ impl Network {
     }
 
     /// Adds the driver, subnets and used addresses of an external network, which only Docker knows.
-    pub(crate) fn add_inspected_details(&mut self, described: &docker::Network) {
+    pub(crate) fn fill_from_docker_inspect(&mut self, described: &docker::Network) {
         self.driver = Some(described.driver.clone());
         self.ipam.config = described.ipam_pools().cloned().collect();
         self.used = described.used_addresses().collect();
@@ -288,12 +288,12 @@ pub(crate) type Volumes = HashMap<String, Volume>;
 
 impl Volume {
     /// Whether a driver or driver options may store the volume's files outside Docker's directory.
-    pub(crate) fn has_driver(&self) -> bool {
-        self.is_remote() || !self.driver_opts.file_system.is_empty()
+    pub(crate) fn has_custom_driver_or_options(&self) -> bool {
+        self.is_on_network_storage() || !self.driver_opts.file_system.is_empty()
     }
 
     /// Whether all hosts see the same files in the volume.
-    pub(crate) fn is_remote(&self) -> bool {
+    pub(crate) fn is_on_network_storage(&self) -> bool {
         !matches!(self.driver.as_deref(), None | Some("local"))
             || ["nfs", "nfs4", "cifs", "ceph", "glusterfs"]
                 .contains(&&*self.driver_opts.file_system)

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use crate::{
-    files::{ProjectDirectory, ProjectMount, relative_path},
-    project::{FILES_CHECKSUM_LABEL, Project, sections::unescape_dollars},
+    files::{MountInProjectDirectory, ProjectDirectory, relative_path},
+    project::{MOUNTED_FILES_CHECKSUM_LABEL, Project, sections::unescape_dollars},
 };
 
 impl Project {
@@ -46,7 +46,7 @@ impl Project {
             let checksum = format!("{:016x}", sys::fnv1a(contents.bytes()));
             service
                 .added_labels
-                .insert(FILES_CHECKSUM_LABEL.to_owned(), checksum.into());
+                .insert(MOUNTED_FILES_CHECKSUM_LABEL.to_owned(), checksum.into());
         }
     }
 
@@ -54,21 +54,21 @@ impl Project {
     pub fn mounts_in_project_directory(
         &self,
         ProjectDirectory { root, record }: &ProjectDirectory,
-    ) -> Vec<ProjectMount> {
+    ) -> Vec<MountInProjectDirectory> {
         let mut mounts = Vec::new();
         for (name, service) in &self.services {
             let binds = service.volumes.iter().filter(|mount| mount.is_bind());
             let read_only = |source: &str| {
                 let source = PathBuf::from(unescape_dollars(source));
-                Some(ProjectMount {
+                Some(MountInProjectDirectory {
                     service: name.clone(),
                     path: relative_path(root, &source)?,
                     is_missing: !source.exists(),
-                    ..ProjectMount::default()
+                    ..MountInProjectDirectory::default()
                 })
             };
             mounts.extend(binds.filter_map(|bind| {
-                Some(ProjectMount {
+                Some(MountInProjectDirectory {
                     is_writable: bind.may_store_service_files()
                         && !bind.is_source
                         && service.stores_data_label_value() != Some(false),
@@ -81,7 +81,7 @@ impl Project {
                     .filter_map(|grant| read_only(grant["file"].as_str()?)),
             );
         }
-        record.manifest.add_resolved_mounts(&mut mounts);
+        record.manifest.add_symlink_resolved_mounts(&mut mounts);
         mounts
     }
 }

@@ -4,7 +4,7 @@ use crate::project::ComposeService;
 
 /// Paths at which many unrelated images store data. Any other path, such as `/var/lib/mysql`,
 /// identifies the application.
-const GENERIC_DATA_PATHS: [&str; 6] = [
+const APP_AGNOSTIC_DATA_PATHS: [&str; 6] = [
     "/app/data",
     "/config",
     "/data",
@@ -32,7 +32,7 @@ impl ComposeService {
         let has_other_program =
             images.is_some_and(|(old, new)| application_name(old) != application_name(new));
         self.has_data_mount_at(removed.path)
-            && (!GENERIC_DATA_PATHS.contains(&removed.path)
+            && (!APP_AGNOSTIC_DATA_PATHS.contains(&removed.path)
                 || (removed.is_recent && !has_other_program))
     }
 

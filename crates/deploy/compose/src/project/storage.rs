@@ -25,7 +25,7 @@ pub enum MountSource {
 /// A record that a service uses a mount source for data. The record is derived from a container,
 /// and stored in the placement so that it survives the container's removal by `down`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MountRecord {
+pub struct DataMountRecord {
     pub service: String,
     /// The mount's path in the container.
     pub path: String,
@@ -39,8 +39,8 @@ pub struct MountRecord {
 
 /// Result of scanning a volume or bind mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct MountContents {
-    pub files: FileState,
+pub struct ScannedMountSummary {
+    pub files: MountFilesKind,
     /// Whether there is evidence that the source was really used, rather than just copied here:
     /// Compose created the volume, or a process wrote the data in place.
     pub shows_use: bool,
@@ -49,7 +49,7 @@ pub struct MountContents {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FileState {
+pub enum MountFilesKind {
     /// The mount source does not exist.
     #[default]
     Missing,
@@ -62,28 +62,28 @@ pub enum FileState {
 
 /// The scan results for the mount sources that matter to this run.
 #[derive(Debug, Default)]
-pub struct MountScan {
+pub struct MountScanResults {
     /// The time of the scan.
     pub(crate) at: Option<Timestamp>,
-    pub(crate) contents: Vec<(MountSource, MountContents)>,
+    pub(crate) contents: Vec<(MountSource, ScannedMountSummary)>,
     /// The directories that a service stops mounting, and that hold only logs.
     pub(crate) log_directories: Vec<MountSource>,
     /// The mount sources of running containers of other projects, each with the container's name.
-    pub(crate) foreign_mounts: Vec<(String, MountRecord)>,
+    pub(crate) foreign_mounts: Vec<(String, DataMountRecord)>,
     /// The names of the containers in other projects that have the same services as this one.
     pub(crate) similar_containers: Vec<String>,
 }
 
 /// Adds a mount record, or marks a matching former record as current again.
-pub(crate) fn upsert_record(records: &mut Vec<MountRecord>, record: &MountRecord) {
+pub(crate) fn upsert_record(records: &mut Vec<DataMountRecord>, record: &DataMountRecord) {
     match records.iter_mut().find(|known| known.is_same_mount(record)) {
         Some(known) => known.is_former = false,
         None => records.push(record.clone()),
     }
 }
 
-impl MountScan {
-    pub(crate) fn contents_of(&self, source: Option<&MountSource>) -> MountContents {
+impl MountScanResults {
+    pub(crate) fn contents_of(&self, source: Option<&MountSource>) -> ScannedMountSummary {
         let found = self
             .contents
             .iter()
@@ -92,14 +92,14 @@ impl MountScan {
     }
 }
 
-impl MountContents {
+impl ScannedMountSummary {
     pub(crate) fn has_files(self) -> bool {
-        self.files > FileState::None
+        self.files > MountFilesKind::None
     }
 }
 
-impl From<FileState> for MountContents {
-    fn from(files: FileState) -> Self {
+impl From<MountFilesKind> for ScannedMountSummary {
+    fn from(files: MountFilesKind) -> Self {
         Self {
             files,
             ..Self::default()
@@ -107,7 +107,7 @@ impl From<FileState> for MountContents {
     }
 }
 
-impl MountRecord {
+impl DataMountRecord {
     /// Whether a path of the container lies in this mount.
     pub(crate) fn contains(&self, path: &str) -> bool {
         Path::new(path).starts_with(&self.path)

@@ -4,11 +4,11 @@
 //! as arguments and settings as labels, while `sidecar up` reads both from `sidecar.yaml`, and has
 //! other flags.
 
-use crate::options::Stage;
+use crate::options::DeployStage;
 
 /// Selects the wording of suggested fixes, by the command that the user ran.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FixWording {
+pub enum FixAdviceWording {
     /// `sidecar compose` or `sidecar deploy`, typed on the host.
     Deploy,
     Up,
@@ -18,14 +18,14 @@ pub enum FixWording {
     PartialUp,
 }
 
-impl FixWording {
-    pub fn for_stage(stage: Option<&Stage>) -> Self {
+impl FixAdviceWording {
+    pub fn for_stage(stage: Option<&DeployStage>) -> Self {
         stage.map_or(Self::Deploy, |stage| {
-            Self::for_up(&stage.subjects, stage.has_move_flag)
+            Self::for_up_command(&stage.subjects, stage.has_move_flag)
         })
     }
 
-    pub fn for_up(services: &[String], moves_data: bool) -> Self {
+    pub fn for_up_command(services: &[String], moves_data: bool) -> Self {
         if moves_data {
             Self::Move
         } else if services.is_empty() {
@@ -45,7 +45,7 @@ impl FixWording {
 
     /// Returns advice on how to make `host` run `service`.
     pub fn how_to_add_service(self, service: &str, host: &str) -> String {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             format!("add {service} to the arguments of this command on {host}"),
             format!("list {service} under {host} in sidecar.yaml"),
         )
@@ -53,7 +53,7 @@ impl FixWording {
 
     /// Returns advice on how to stop running `service` on `host`.
     pub fn how_to_remove_service(self, service: &str, host: &str) -> String {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             format!("leave {service} out of the arguments of this command"),
             format!("remove {service} from {host} in sidecar.yaml"),
         )
@@ -70,7 +70,7 @@ impl FixWording {
     /// Returns advice on how to move a service's data from a host that takes no part in this
     /// deploy.
     pub fn how_to_move_data(self, service: &str, from: &str, to: &str) -> String {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             format!(
                 "to move the data, stop {service} on {from} and copy all its volumes, even empty \
                  ones, to {to}"
@@ -85,15 +85,15 @@ impl FixWording {
 
     /// Returns advice on how to mark a service's data as disposable.
     pub fn how_to_mark_disposable(self, service: &str) -> String {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             format!("give {service} the label SidecarData=false"),
             format!("set `{service}: {{data: false}}` under `services` in sidecar.yaml"),
         )
     }
 
-    /// Like [`FixWording::how_to_mark_disposable`], for all services that share a mount.
+    /// Like [`FixAdviceWording::how_to_mark_disposable`], for all services that share a mount.
     pub fn how_to_mark_sharers_disposable(self) -> &'static str {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             "give each service the label SidecarData=false",
             "set `data: false` for each under `services` in sidecar.yaml",
         )
@@ -101,8 +101,8 @@ impl FixWording {
 
     /// Returns advice on how to resolve a conflict with another project of the same name.
     pub fn how_to_rename_project(self) -> String {
-        let rename =
-            self.for_deploy_or_up("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
+        let rename = self
+            .pick_deploy_or_up_variant("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
         format!(
             "rename your project with {rename}; if both are the same project, use the same \
              Compose file on all hosts"
@@ -112,7 +112,7 @@ impl FixWording {
     /// Returns the label or setting that keeps published ports open during a deploy, for use in
     /// advice.
     pub fn ingress_setting_hint(self) -> &'static str {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             "the label SidecarIngress=true",
             "`ingress: true` in sidecar.yaml",
         )
@@ -120,21 +120,21 @@ impl FixWording {
 
     /// Returns the advice to let containers call some services directly, without a stand-in.
     pub fn how_to_enable_direct_calls(self) -> &'static str {
-        self.for_deploy_or_up(
+        self.pick_deploy_or_up_variant(
             "give each the label SidecarDirect=true",
             "set `direct: true` for each under `services` in sidecar.yaml",
         )
     }
 
     /// Returns the flag or setting that makes the proxy treat a service as HTTP, for use in advice.
-    pub fn http_setting_hint(self, service: &str) -> String {
-        self.for_deploy_or_up(
+    pub fn how_to_enable_http_mode(self, service: &str) -> String {
+        self.pick_deploy_or_up_variant(
             format!("`--http {service}`"),
             "`http: true` in sidecar.yaml".to_owned(),
         )
     }
 
-    fn for_deploy_or_up<T>(self, deploy: T, up: T) -> T {
+    fn pick_deploy_or_up_variant<T>(self, deploy: T, up: T) -> T {
         if self == Self::Deploy { deploy } else { up }
     }
 }

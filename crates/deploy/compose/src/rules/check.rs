@@ -16,7 +16,7 @@ const LEGACY_SENTENCE_NAMES_MAX: usize = 8;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FailedCheck {
     #[serde(default)]
-    pub id: CheckId,
+    pub id: PreflightCheckId,
     /// The message, which may be reworded between versions. For a data check, its subject is the
     /// service.
     #[serde(flatten)]
@@ -25,17 +25,17 @@ pub struct FailedCheck {
 
 /// Identifies a check. If the code or the subjects change, the user has to override it again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct CheckId {
-    pub code: CheckCode,
+pub struct PreflightCheckId {
+    pub code: PreflightCheckCode,
     #[serde(default)]
     pub subjects: Vec<String>,
 }
 
-/// The kind of a check. Each variant documents its [`CheckId::subjects`]. Override files store
-/// codes and subjects, so neither may ever change.
+/// The kind of a check. Each variant documents its [`PreflightCheckId::subjects`]. Override files
+/// store codes and subjects, so neither may ever change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum CheckCode {
+pub enum PreflightCheckCode {
     NoGossipKey,
     AgentNotReady,
     /// Another project in the cluster has the same name. Subjects: the project, and the hosts of
@@ -78,31 +78,35 @@ pub enum CheckCode {
 
 impl FailedCheck {
     pub(crate) fn new(
-        code: CheckCode,
+        code: PreflightCheckCode,
         subjects: impl IntoIterator<Item: Into<String>>,
         problem: Problem,
     ) -> Self {
         let subjects = subjects.into_iter().map(Into::into).collect();
         Self {
-            id: CheckId { code, subjects },
+            id: PreflightCheckId { code, subjects },
             problem,
         }
     }
 
     pub fn data_at_risk(service: &str, problem: Problem) -> Self {
-        Self::new(CheckCode::DataAtRisk, [service], problem.about(service))
+        Self::new(
+            PreflightCheckCode::DataAtRisk,
+            [service],
+            problem.with_subject(service),
+        )
     }
 
-    pub fn is_data_check(&self) -> bool {
+    pub fn is_data_loss_check(&self) -> bool {
         matches!(
             self.id.code,
-            CheckCode::SecondCopy
-                | CheckCode::EmptyCopy
-                | CheckCode::OutdatedCopy
-                | CheckCode::AbandonedData
-                | CheckCode::Relocation
-                | CheckCode::SecondWriter
-                | CheckCode::DataAtRisk
+            PreflightCheckCode::SecondCopy
+                | PreflightCheckCode::EmptyCopy
+                | PreflightCheckCode::OutdatedCopy
+                | PreflightCheckCode::AbandonedData
+                | PreflightCheckCode::Relocation
+                | PreflightCheckCode::SecondWriter
+                | PreflightCheckCode::DataAtRisk
         )
     }
 
@@ -113,14 +117,14 @@ impl FailedCheck {
     /// Whether `--force` can override this check. Together with `--move-data`, `--force` never
     /// overrides a data check, because that would leave behind data that the user asked to move.
     pub fn can_be_forced(&self, options: &DeployOptions) -> bool {
-        !(options.move_data && self.is_data_check())
+        !(options.move_data && self.is_data_loss_check())
     }
 
     /// Converts the check into the problem to print. If `--force` overrides the check, the problem
     /// becomes a warning and loses its suggested fix, which would make it read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
         match options.force && self.can_be_forced(options) {
-            true => self.problem.into_warning().fix("").with_command(""),
+            true => self.problem.into_warning().with_remedy("").with_command(""),
             false => self.problem,
         }
     }
@@ -128,39 +132,43 @@ impl FailedCheck {
 
 impl From<Problem> for FailedCheck {
     fn from(problem: Problem) -> Self {
-        let id = CheckId::default();
+        let id = PreflightCheckId::default();
         Self { id, problem }
     }
 }
 
-impl CheckId {
+impl PreflightCheckId {
     /// Whether the check has this code and first subject.
-    pub fn has_code_and_subject(&self, code: CheckCode, subject: &str) -> bool {
+    pub fn has_code_and_subject(&self, code: PreflightCheckCode, subject: &str) -> bool {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 
     /// Returns the sentence by which version 0.4.0 identifies this check in its list of overridden
     /// checks, or `None` if that version lacks the check. Never reword these sentences.
-    pub fn legacy_override_text(&self) -> Option<String> {
+    pub fn v0_4_forced_check_sentence(&self) -> Option<String> {
         let list = |names: &[String]| format_list_up_to(names, LEGACY_SENTENCE_NAMES_MAX);
         let words = |names: &str| format_list_up_to(names.split(' '), LEGACY_SENTENCE_NAMES_MAX);
         Some(match (self.code, &self.subjects[..]) {
-            (CheckCode::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
-            (CheckCode::AgentNotReady, []) => {
+            (PreflightCheckCode::NoGossipKey, []) => "the agent has no gossip key".to_owned(),
+            (PreflightCheckCode::AgentNotReady, []) => {
                 "the agent may not know the services of the other hosts yet".to_owned()
             }
-            (CheckCode::NameConflict, [project, hosts @ ..]) => {
+            (PreflightCheckCode::NameConflict, [project, hosts @ ..]) => {
                 format!("another project named {project} runs on {}", list(hosts))
             }
-            (CheckCode::UnseenProject, [project]) => {
+            (PreflightCheckCode::UnseenProject, [project]) => {
                 format!("this guest sees no service of the project {project}")
             }
-            (CheckCode::SecondCopy, [service, hosts @ ..]) => {
+            (PreflightCheckCode::SecondCopy, [service, hosts @ ..]) => {
                 format!("{service} already runs on {}", list(hosts))
             }
-            (CheckCode::EmptyCopy, [service, host]) => format!("{service} has its data on {host}"),
-            (CheckCode::AbandonedData, [service]) => format!("{service} has data on this host"),
-            (CheckCode::Separation, [thing, local, remote]) => format!(
+            (PreflightCheckCode::EmptyCopy, [service, host]) => {
+                format!("{service} has its data on {host}")
+            }
+            (PreflightCheckCode::AbandonedData, [service]) => {
+                format!("{service} has data on this host")
+            }
+            (PreflightCheckCode::Separation, [thing, local, remote]) => format!(
                 "{} would share {thing} with {}, but not a host",
                 words(local),
                 words(remote)

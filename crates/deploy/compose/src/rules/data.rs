@@ -9,13 +9,13 @@
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::{advice::FixWording, check::FailedCheck};
+use super::{advice::FixAdviceWording, check::FailedCheck};
 
 const PROBLEM_CATEGORY: &str = "data";
 
 /// Whether one host has a service's data, and whether clients use it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DataState {
+pub enum ServiceDataPresence {
     #[default]
     None,
     /// The Compose file declares data, and this host does not have it.
@@ -28,11 +28,11 @@ pub enum DataState {
 
 /// What one host reports about one service.
 #[derive(Debug, Default)]
-pub struct HostDataFacts<'a> {
+pub struct ServiceDataReportFromHost<'a> {
     /// The host's display name in messages. `member` is its name in the cluster.
     pub display_name: &'a str,
     pub member: &'a str,
-    pub data: DataState,
+    pub data: ServiceDataPresence,
     /// The cluster member that, according to this host, holds the service's data.
     pub home: Option<&'a str>,
     /// Whether the service is placed on this host before the deploy. The next field, `is_target`,
@@ -63,13 +63,13 @@ pub struct DataPlacementDecision {
     pub change_of_home: Option<(usize, usize)>,
     /// A conflict between the hosts' data and the new placement, if there is one. It is always
     /// `None` if the decision is based on a single host's facts.
-    pub conflict: Option<PlacementConflict>,
+    pub conflict: Option<DataPlacementConflict>,
 }
 
 /// A placement that would separate a service from its data, or split that data across hosts. Hosts
 /// are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PlacementConflict {
+pub enum DataPlacementConflict {
     /// The service would move to another host and leave its data behind.
     OtherHost { from: usize, to: usize },
     /// Several hosts have data, and only the copy on `target` would still be used.
@@ -80,14 +80,14 @@ pub enum PlacementConflict {
 
 pub fn decide_data_placement(
     service: &str,
-    hosts: &[HostDataFacts<'_>],
+    hosts: &[ServiceDataReportFromHost<'_>],
     copying: DataMoveMode,
-    advice: FixWording,
+    advice: FixAdviceWording,
 ) -> DataPlacementDecision {
-    let positions = |test: fn(&HostDataFacts<'_>) -> bool| {
+    let positions = |test: fn(&ServiceDataReportFromHost<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
-    let holders = positions(|host| host.data == DataState::Here);
+    let holders = positions(|host| host.data == ServiceDataPresence::Here);
     let targets = positions(|host| host.is_target);
     let runs_on_data = |host: &usize| holders.contains(host) && hosts[*host].is_placed;
     let risks = Vec::from_iter(hosts.iter().flat_map(|host| host.risks.clone()));
@@ -105,13 +105,18 @@ pub fn decide_data_placement(
             let unreached = check_data_host_is_included(service, hosts, &hosts[target], advice);
             report(unreached.into_iter().chain(risks).collect())
         }
-        _ if hosts.iter().all(|host| host.data == DataState::None) => report(risks),
+        _ if hosts
+            .iter()
+            .all(|host| host.data == ServiceDataPresence::None) =>
+        {
+            report(risks)
+        }
         ([from], [to]) if from == to => report(risks),
         (&[from], &[to]) => DataPlacementDecision {
             failed_checks: Vec::new(),
             change_of_home: Some((from, to)),
             conflict: (copying == DataMoveMode::No)
-                .then_some(PlacementConflict::OtherHost { from, to }),
+                .then_some(DataPlacementConflict::OtherHost { from, to }),
         },
         // Copies on several hosts are acceptable if the target host has one of them and no host
         // reports an error. No host does so once the user has abandoned the other copies with
@@ -119,21 +124,21 @@ pub fn decide_data_placement(
         (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => {
             report(risks)
         }
-        (_, &[target]) => refuse(PlacementConflict::SeveralCopies { holders, target }),
+        (_, &[target]) => refuse(DataPlacementConflict::SeveralCopies { holders, target }),
         // Several hosts may run the service only if all of them already run it on their own data,
         // which the user must have forced. An old volume must not become another live copy.
         _ if targets.iter().all(runs_on_data) => report(risks),
-        _ => refuse(PlacementConflict::SeveralTargets(targets)),
+        _ => refuse(DataPlacementConflict::SeveralTargets(targets)),
     }
 }
 
 /// The error for an image whose variable, such as `PGDATA`, does not point to the existing data.
-pub fn image_data_path_error(
+pub fn data_path_variable_mismatch_error(
     service: &str,
     variable: &str,
     old: &str,
     new: &str,
-    advice: FixWording,
+    advice: FixAdviceWording,
 ) -> FailedCheck {
     let force = advice.force_flag();
     let cause = match old == new {
@@ -146,8 +151,8 @@ pub fn image_data_path_error(
         PROBLEM_CATEGORY,
         format!("{service} would start without its data"),
     )
-    .because(cause)
-    .fix(format!(
+    .with_cause(cause)
+    .with_remedy(format!(
         "keep the previous image and mount, or set {variable} to the data's path in the \
              Compose file; to start empty and restore a backup, use {force}"
     ));
@@ -158,9 +163,9 @@ pub fn image_data_path_error(
 /// would start the service cannot detect this itself if it has not joined the cluster yet.
 fn check_data_host_is_included(
     name: &str,
-    hosts: &[HostDataFacts<'_>],
-    target: &HostDataFacts<'_>,
-    advice: FixWording,
+    hosts: &[ServiceDataReportFromHost<'_>],
+    target: &ServiceDataReportFromHost<'_>,
+    advice: FixAdviceWording,
 ) -> Option<FailedCheck> {
     let home = hosts.iter().find_map(|host| host.home)?;
     if target.home.is_some() || hosts.iter().any(|host| host.member == home) {
@@ -173,8 +178,8 @@ fn check_data_host_is_included(
             target.display_name
         ),
     )
-    .because(format!("{home} is skipped, or missing from sidecar.yaml"))
-    .fix(format!(
+    .with_cause(format!("{home} is skipped, or missing from sidecar.yaml"))
+    .with_remedy(format!(
         "{}; if {home} is lost, use {}, and restore a backup",
         advice.how_to_move_data(name, home, target.display_name),
         advice.force_flag()

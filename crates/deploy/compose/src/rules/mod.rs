@@ -9,8 +9,10 @@ pub mod teardown;
 pub mod verification;
 
 pub use self::{
-    advice::FixWording,
-    check::{CheckCode, CheckId, FailedCheck},
-    data::{DataMoveMode, DataState, HostDataFacts},
-    order::{DependencyGraph, PendingWork, ServiceAction, UndeclaredCallOrdering},
+    advice::FixAdviceWording,
+    check::{FailedCheck, PreflightCheckCode, PreflightCheckId},
+    data::{DataMoveMode, ServiceDataPresence, ServiceDataReportFromHost},
+    order::{
+        DependencyGraph, PendingServiceAction, ServiceDeployAction, UndeclaredCallDeployOrder,
+    },
 };

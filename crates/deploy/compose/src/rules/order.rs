@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServiceAction {
+pub enum ServiceDeployAction {
     /// Checks the health of a service that already runs the new version.
     Check,
     Replace,
@@ -20,16 +20,16 @@ pub enum ServiceAction {
 
 /// The work that is left for a service.
 #[derive(Debug, Clone, Copy)]
-pub struct PendingWork<'a> {
+pub struct PendingServiceAction<'a> {
     pub service: &'a str,
-    pub action: ServiceAction,
+    pub action: ServiceDeployAction,
     /// All services that are replaced in the same step, since they share a namespace.
     pub companions: &'a [&'a str],
 }
 
 /// How the deploy order treats a call between services that `depends_on` does not declare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UndeclaredCallOrdering {
+pub enum UndeclaredCallDeployOrder {
     /// Undeclared calls only break ties. `sidecar deploy` uses this mode.
     Advisory,
     /// A callee gets the new version on all hosts before its caller gets it on any. `sidecar up`
@@ -48,7 +48,7 @@ pub struct DependencyGraph<'a> {
     mentions: Edges<'a>,
     /// The transitive closure of the edges in `requires` and `mentions` together.
     uses: Edges<'a>,
-    calls: UndeclaredCallOrdering,
+    calls: UndeclaredCallDeployOrder,
 }
 
 /// Returns all nodes that are reachable from `start` through at least one edge.
@@ -79,7 +79,7 @@ impl<'a> DependencyGraph<'a> {
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
         mentions: impl Fn(&str, &str) -> bool,
-        calls: UndeclaredCallOrdering,
+        calls: UndeclaredCallDeployOrder,
     ) -> Self {
         let all = || services.iter().copied();
         let direct = |test: &dyn Fn(&str, &str) -> bool| {
@@ -100,7 +100,7 @@ impl<'a> DependencyGraph<'a> {
         has_edge(&self.requires, service, other)
     }
 
-    pub fn calls(&self, caller: &str, callee: &str) -> bool {
+    pub fn requires_or_mentions(&self, caller: &str, callee: &str) -> bool {
         self.requires(caller, callee) || has_edge(&self.mentions, caller, callee)
     }
 
@@ -111,15 +111,15 @@ impl<'a> DependencyGraph<'a> {
     /// Whether a service starts after another, and stops before it.
     pub fn starts_after(&self, service: &str, other: &str) -> bool {
         has_one_way_edge(&self.requires, service, other)
-            || (self.calls == UndeclaredCallOrdering::Binding
+            || (self.calls == UndeclaredCallDeployOrder::Binding
                 && has_one_way_edge(&self.uses, service, other))
     }
 
-    fn waits_for(&self, work: &PendingWork<'_>, other: &PendingWork<'_>) -> bool {
+    fn waits_for(&self, work: &PendingServiceAction<'_>, other: &PendingServiceAction<'_>) -> bool {
         match (work.action, other.action) {
             // A job waits for the replacement of a service in its `depends_on`, but not of one that
             // its settings merely mention.
-            (ServiceAction::Run, ServiceAction::Replace) => {
+            (ServiceDeployAction::Run, ServiceDeployAction::Replace) => {
                 has_one_way_edge(&self.requires, work.service, other.service)
             }
             _ => self.starts_after(work.service, other.service),
@@ -128,19 +128,22 @@ impl<'a> DependencyGraph<'a> {
 
     /// Returns the services to deploy before all unrelated work: those that `is_priority` selects,
     /// such as jobs, and everything that they need.
-    pub fn priority_services(
+    pub fn services_to_deploy_first(
         &self,
-        pending: &[PendingWork<'_>],
-        is_priority: impl Fn(&PendingWork<'_>) -> bool,
+        pending: &[PendingServiceAction<'_>],
+        is_priority: impl Fn(&PendingServiceAction<'_>) -> bool,
     ) -> BTreeSet<&'a str> {
-        let needs = |priority_work: &PendingWork<'_>, other: &PendingWork<'_>| match self.calls {
-            _ if priority_work.service == other.service => true,
-            UndeclaredCallOrdering::Advisory => {
-                other.action == ServiceAction::Start
-                    && self.calls(priority_work.service, other.service)
-            }
-            UndeclaredCallOrdering::Binding => self.waits_for(priority_work, other),
-        };
+        let needs =
+            |priority_work: &PendingServiceAction<'_>, other: &PendingServiceAction<'_>| match self
+                .calls
+            {
+                _ if priority_work.service == other.service => true,
+                UndeclaredCallDeployOrder::Advisory => {
+                    other.action == ServiceDeployAction::Start
+                        && self.requires_or_mentions(priority_work.service, other.service)
+                }
+                UndeclaredCallDeployOrder::Binding => self.waits_for(priority_work, other),
+            };
         let mut urgent = BTreeSet::new();
         for work in pending {
             if pending
@@ -158,12 +161,12 @@ impl<'a> DependencyGraph<'a> {
     /// `pending` is. Among otherwise equal work, that with the lowest `preference` is chosen.
     pub fn indices_of_next_work<P: Ord>(
         &self,
-        pending: &[PendingWork<'_>],
+        pending: &[PendingServiceAction<'_>],
         urgent: &BTreeSet<&str>,
-        preference: impl Fn(&PendingWork<'_>) -> P,
+        preference: impl Fn(&PendingServiceAction<'_>) -> P,
     ) -> Vec<usize> {
-        let rank = |work: &PendingWork<'_>| {
-            let delays_companion = |other: &PendingWork<'_>| {
+        let rank = |work: &PendingServiceAction<'_>| {
+            let delays_companion = |other: &PendingServiceAction<'_>| {
                 let mut companions = work.companions.iter();
                 !work.companions.contains(&other.service)
                     && companions.any(|companion| self.starts_after(companion, other.service))

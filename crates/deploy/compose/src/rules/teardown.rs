@@ -51,15 +51,15 @@ pub struct VolumeFacts<'a> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VolumeAction<'a> {
+pub enum VolumeTeardownAction<'a> {
     Delete,
     /// The volume has nothing to do with the project.
     Unrelated,
-    Keep(KeepReason<'a>),
+    Keep(VolumeKeepReason<'a>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeepReason<'a> {
+pub enum VolumeKeepReason<'a> {
     External,
     /// The volume may be external: a Compose file declares an external volume whose name is
     /// unknown, or a file could not be parsed.
@@ -74,7 +74,7 @@ pub fn decide_volume_deletion<'a>(
     project: &str,
     volume: VolumeFacts<'a>,
     files: &[VolumeDeclarations],
-) -> VolumeAction<'a> {
+) -> VolumeTeardownAction<'a> {
     let name = volume.name;
     let is_declared = files
         .iter()
@@ -89,18 +89,18 @@ pub fn decide_volume_deletion<'a>(
         }
     };
     if !is_related {
-        VolumeAction::Unrelated
+        VolumeTeardownAction::Unrelated
     } else if let Some(reason) = files
         .iter()
         .find_map(|file| file.reason_to_keep(project, volume))
     {
-        VolumeAction::Keep(reason)
+        VolumeTeardownAction::Keep(reason)
     } else if !is_declared && !volume.is_own_anonymous {
-        VolumeAction::Keep(KeepReason::Undeclared)
+        VolumeTeardownAction::Keep(VolumeKeepReason::Undeclared)
     } else if let Some(container) = volume.other_user {
-        VolumeAction::Keep(KeepReason::UsedBy(container))
+        VolumeTeardownAction::Keep(VolumeKeepReason::UsedBy(container))
     } else {
-        VolumeAction::Delete
+        VolumeTeardownAction::Delete
     }
 }
 
@@ -110,7 +110,7 @@ impl VolumeDeclarations {
         &self,
         project: &str,
         volume: VolumeFacts<'_>,
-    ) -> Option<KeepReason<'static>> {
+    ) -> Option<VolumeKeepReason<'static>> {
         let mut has_unknown_name = false;
         for (key, declared) in self
             .volumes
@@ -122,13 +122,13 @@ impl VolumeDeclarations {
             if declared.resolves_to_name(project, key, volume.name)
                 || volume.name == format!("{project}_{key}")
             {
-                return Some(KeepReason::External);
+                return Some(VolumeKeepReason::External);
             }
             has_unknown_name |= declared.name == VolumeName::Unknown;
         }
         let may_be_meant = self.is_incomplete
             || (has_unknown_name && !self.declares_non_external_volume(project, volume.name));
-        (may_be_meant && !volume.is_own_anonymous).then_some(KeepReason::MaybeExternal)
+        (may_be_meant && !volume.is_own_anonymous).then_some(VolumeKeepReason::MaybeExternal)
     }
 
     fn declares_non_external_volume(&self, project: &str, name: &str) -> bool {
@@ -151,7 +151,7 @@ impl VolumeDeclaration {
 
 #[cfg(test)]
 mod tests {
-    use super::{KeepReason::*, VolumeAction::*, *};
+    use super::{VolumeKeepReason::*, VolumeTeardownAction::*, *};
 
     fn file(key: &str, name: VolumeName, is_external: bool) -> VolumeDeclarations {
         VolumeDeclarations {

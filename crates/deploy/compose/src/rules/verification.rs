@@ -12,18 +12,18 @@ use std::{
 };
 
 use api_types::{DeployProgress, DifferenceKind};
-use deploy_state::{CallCount, ServiceStatus, StateDifference};
-use problem::{Error, Exit, Problem};
+use deploy_state::{CallCount, DesiredStateMismatch, ServiceStatus};
+use problem::{CommandExitCode, Error, Problem};
 use sys::text::format_list;
 
 /// Interval at which a deploy polls the services' statuses while it waits for them to become
 /// stable.
-pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
+pub const STABILITY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a deploy waits for a failing service to recover. Failed calls are counted over a window
 /// of the same length.
 const SERVICE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for more calls if some have failed, but too few to decide.
-pub const INCONCLUSIVE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
+pub const INCONCLUSIVE_ERROR_RATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
 /// early.
 const FAILED_CALLS_TO_FAIL_DEPLOY: u64 = 3;
@@ -53,7 +53,7 @@ impl VerificationScope<'_> {
         );
         match self {
             Self::Crashes => {
-                let is_crash = |found: &StateDifference| {
+                let is_crash = |found: &DesiredStateMismatch| {
                     matches!(
                         found.kind,
                         DifferenceKind::Stopped | DifferenceKind::Restarting
@@ -116,7 +116,7 @@ pub struct StabilityVerification<'a> {
 
 /// A reason to keep waiting for a service.
 #[derive(Debug)]
-pub struct WaitReason<'a> {
+pub struct StabilityWaitReason<'a> {
     pub status: &'a ServiceStatus,
     pub reason: String,
 }
@@ -137,7 +137,7 @@ impl<'a> StabilityVerification<'a> {
         &mut self,
         statuses: &'s [ServiceStatus],
         waited: Duration,
-    ) -> Result<Option<WaitReason<'s>>, Error> {
+    ) -> Result<Option<StabilityWaitReason<'s>>, Error> {
         let covered = Vec::from_iter(
             statuses
                 .iter()
@@ -148,7 +148,7 @@ impl<'a> StabilityVerification<'a> {
             let (reason, is_final) = if let Some(difference) = &status.difference {
                 (
                     difference.text.clone(),
-                    self.is_permanent_failure(status, difference) || waited >= self.timeout,
+                    self.difference_fails_deploy(status, difference) || waited >= self.timeout,
                 )
             } else {
                 let same = covered
@@ -162,7 +162,7 @@ impl<'a> StabilityVerification<'a> {
                     || waited >= SERVICE_RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
                     ErrorRateVerdict::Failing => (describe_failed_call_count(calls), is_own_fault),
-                    ErrorRateVerdict::Doubtful if waited < INCONCLUSIVE_CALLS_TIMEOUT => {
+                    ErrorRateVerdict::Doubtful if waited < INCONCLUSIVE_ERROR_RATE_TIMEOUT => {
                         (describe_failed_call_count(calls), false)
                     }
                     ErrorRateVerdict::Doubtful | ErrorRateVerdict::Acceptable => continue,
@@ -174,21 +174,21 @@ impl<'a> StabilityVerification<'a> {
                     format!("{} failed on {}", status.service, status.host),
                 );
                 return Err(Error::new(
-                    Exit::Unhealthy,
+                    CommandExitCode::Unhealthy,
                     problem
-                        .about(format_service_on_host(status))
-                        .because(reason),
+                        .with_subject(format_service_on_host(status))
+                        .with_cause(reason),
                 ));
             }
-            wait_reason.get_or_insert(WaitReason { status, reason });
+            wait_reason.get_or_insert(StabilityWaitReason { status, reason });
         }
         Ok(wait_reason)
     }
 
-    fn is_permanent_failure(
+    fn difference_fails_deploy(
         &mut self,
         status: &ServiceStatus,
-        difference: &StateDifference,
+        difference: &DesiredStateMismatch,
     ) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
@@ -221,7 +221,10 @@ pub struct FailedContainer<'a> {
 }
 
 impl<'a> FailedContainer<'a> {
-    fn from_difference(status: &'a ServiceStatus, difference: &'a StateDifference) -> Option<Self> {
+    fn from_difference(
+        status: &'a ServiceStatus,
+        difference: &'a DesiredStateMismatch,
+    ) -> Option<Self> {
         let id = difference.container.as_deref()?;
         let container = status.containers.iter().find(|own| own.id == id)?;
         Some(Self {
@@ -234,7 +237,9 @@ impl<'a> FailedContainer<'a> {
 
 /// Returns a warning for each deployed service that now exits with code 0 and restarts, although it
 /// did not before. Each warning is paired with the affected container.
-pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
+pub fn clean_exit_restart_loop_warnings(
+    statuses: &[ServiceStatus],
+) -> Vec<(Problem, FailedContainer<'_>)> {
     let covered = statuses
         .iter()
         .filter(|status| VerificationScope::All.includes_service(status));
@@ -243,8 +248,8 @@ pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedConta
             let warning = status.warning.as_ref()?;
             let what = format!("{} keeps restarting on {}", status.service, status.host);
             let problem = Problem::warning("deploy", what)
-                .because(&warning.text)
-                .fix("unless it is meant to exit, look for an error in its log above");
+                .with_cause(&warning.text)
+                .with_remedy("unless it is meant to exit, look for an error in its log above");
             Some((problem, FailedContainer::from_difference(status, warning)?))
         })
         .collect()
@@ -254,7 +259,7 @@ pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedConta
 /// server may wait for a migration that no `depends_on` names. Also notes in `error` which services
 /// were already failing before the deploy. Returns the containers whose logs have not been shown
 /// yet.
-pub fn add_other_failures<'a>(
+pub fn add_other_failed_services_to_error<'a>(
     error: &mut Error,
     statuses: &'a [ServiceStatus],
 ) -> Vec<FailedContainer<'a>> {
@@ -319,11 +324,11 @@ mod tests {
                 is_replaced: true,
                 ..PreDeployBehaviour::Steady.into()
             },
-            difference: kind.map(|kind| StateDifference {
+            difference: kind.map(|kind| DesiredStateMismatch {
                 kind,
                 restarts,
                 container: Some("a".into()),
-                ..StateDifference::default()
+                ..DesiredStateMismatch::default()
             }),
             calls: Some(CallCount {
                 total: errors,
@@ -386,7 +391,7 @@ mod tests {
             assert_eq!(verdict(verification, &statuses, 60), expected, "{scope:?}");
         }
         let mut error = Error::msg("web failed");
-        add_other_failures(&mut error, &statuses);
+        add_other_failed_services_to_error(&mut error, &statuses);
         assert_eq!(
             error.problem.cause,
             "web was already failing before this deploy"

@@ -27,10 +27,10 @@ const HEALTH_CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// counts too.
 pub(crate) const HEALTHCHECK_RETRIES: u32 = 3;
 /// How long the stand-in waits before it answers a health check again although its state has not
-/// changed. This delay applies to the first such repeat, and `HEALTH_REPEAT_INTERVAL` to later
-/// ones.
+/// changed. This delay applies to the first such repeat, and `HEALTH_REPLY_REPEAT_INTERVAL` to
+/// later ones.
 const FIRST_HEALTH_REPEAT_DELAY: Duration = Duration::from_secs(20);
-const HEALTH_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+const HEALTH_REPLY_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A health check counts as late if it arrives this long after the last reply. The value is below
 /// the 30 s after which Docker gives up starting a check.
 const LATE_HEALTH_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
@@ -51,28 +51,28 @@ pub(super) fn run_health_check() -> io::Result<()> {
 }
 
 /// Replies to health checks forever.
-pub(super) async fn serve_checks(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
-    serve_checks_on(
+pub(super) async fn serve_health_checks(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
+    serve_health_checks_on(
         UnixListener::bind(format!("\0{HEALTH_CHECK_SOCKET_NAME}"))?,
         is_routed_rx,
     )
     .await
 }
 
-async fn serve_checks_on(
+async fn serve_health_checks_on(
     listener: UnixListener,
     mut is_routed_rx: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let (mut checks, mut schedule) = (Vec::new(), ReplySchedule::default());
+    let (mut checks, mut schedule) = (Vec::new(), HealthCheckReplySchedule::default());
     loop {
-        schedule.set_routed(*is_routed_rx.borrow_and_update());
+        schedule.set_service_routable(*is_routed_rx.borrow_and_update());
         let due = schedule
             .next_reply_time(Instant::now())
             .filter(|_| !checks.is_empty());
         tokio::select! {
             Ok(()) = is_routed_rx.changed() => {}
             accepted = listener.accept() => {
-                schedule.record_check(checks.len(), Instant::now());
+                schedule.record_health_check_arrival(checks.len(), Instant::now());
                 if checks.len() == PENDING_HEALTH_CHECKS_MAX {
                     checks.remove(0);
                 }
@@ -91,7 +91,7 @@ async fn serve_checks_on(
 
 /// Decides when to reply to health checks. Does no I/O.
 #[derive(Default)]
-struct ReplySchedule {
+struct HealthCheckReplySchedule {
     /// Whether the service is routable; `None` until it first becomes routable.
     is_routed: Option<bool>,
     /// The number of replies sent for the current state, and the time of the latest reply. The
@@ -100,8 +100,8 @@ struct ReplySchedule {
     replies: Option<(u32, Instant)>,
 }
 
-impl ReplySchedule {
-    fn set_routed(&mut self, is_routed: bool) {
+impl HealthCheckReplySchedule {
+    fn set_service_routable(&mut self, is_routed: bool) {
         if is_routed != self.is_routed.unwrap_or(false) {
             self.is_routed = Some(is_routed);
             self.replies = None;
@@ -111,7 +111,7 @@ impl ReplySchedule {
     /// Records the arrival of a health check. Resets the reply count if the check is late, or if
     /// earlier checks are still `unanswered`. In both cases Docker may have missed an earlier
     /// reply.
-    fn record_check(&mut self, unanswered: usize, now: Instant) {
+    fn record_health_check_arrival(&mut self, unanswered: usize, now: Instant) {
         self.replies
             .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_HEALTH_CHECK_THRESHOLD);
     }
@@ -129,7 +129,7 @@ impl ReplySchedule {
         };
         Some(match self.replies {
             Some((count, at)) if count == needed => at + FIRST_HEALTH_REPEAT_DELAY,
-            Some((count, at)) if count > needed => at + HEALTH_REPEAT_INTERVAL,
+            Some((count, at)) if count > needed => at + HEALTH_REPLY_REPEAT_INTERVAL,
             _ => now,
         })
     }
@@ -143,13 +143,13 @@ mod tests {
 
     #[test]
     fn change_is_told_at_once_and_repeated_without_end() {
-        let (mut schedule, now) = (ReplySchedule::default(), Instant::now());
-        schedule.set_routed(false);
+        let (mut schedule, now) = (HealthCheckReplySchedule::default(), Instant::now());
+        schedule.set_service_routable(false);
         assert_eq!(schedule.next_reply_time(now), None);
         for (is_routed, seconds) in [(true, [0, 20, 300, 300]), (false, [0, 0, 0, 20])] {
             for pause in seconds.map(Duration::from_secs) {
-                schedule.set_routed(is_routed);
-                schedule.record_check(0, now);
+                schedule.set_service_routable(is_routed);
+                schedule.record_health_check_arrival(0, now);
                 assert_eq!(schedule.next_reply_time(now), Some(now + pause));
                 schedule.record_reply(now);
             }
@@ -158,12 +158,12 @@ mod tests {
 
     #[test]
     fn late_check_is_answered_at_once() {
-        let (mut schedule, start) = (ReplySchedule::default(), Instant::now());
-        schedule.set_routed(true);
+        let (mut schedule, start) = (HealthCheckReplySchedule::default(), Instant::now());
+        schedule.set_service_routable(true);
         schedule.record_reply(start);
         schedule.record_reply(start);
         let now = start + LATE_HEALTH_CHECK_THRESHOLD;
-        schedule.record_check(0, now);
+        schedule.record_health_check_arrival(0, now);
         assert_eq!(schedule.next_reply_time(now), Some(now));
     }
 
@@ -172,7 +172,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("checks");
         let (_is_routed_tx, is_routed_rx) = watch::channel(true);
-        tokio::spawn(serve_checks_on(
+        tokio::spawn(serve_health_checks_on(
             UnixListener::bind(&path).unwrap(),
             is_routed_rx,
         ));

@@ -4,7 +4,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use net::linux::job_lock::{AgentQuery, AgentReply, LockRequest};
+use net::linux::job_lock::{AgentReply, JobLockRequest, JobOrStandInRequest};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep, timeout},
@@ -20,7 +20,7 @@ const AGENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn wait_for_lock(job: &str, dependencies: &[String]) -> io::Result<()> {
-    let request = LockRequest {
+    let request = JobLockRequest {
         job: job.to_owned(),
         dependencies: dependencies.to_vec(),
     };
@@ -36,7 +36,7 @@ pub(super) async fn wait_for_lock(job: &str, dependencies: &[String]) -> io::Res
     )))
 }
 
-async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
+async fn retry_until_granted(request: &JobLockRequest) -> io::Result<()> {
     let (mut last_line, mut outage_deadline) =
         (String::new(), Instant::now() + AGENT_OUTAGE_TIMEOUT);
     loop {
@@ -64,8 +64,8 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
     }
 }
 
-async fn request_lock(request: &LockRequest) -> AgentReply {
-    let query = AgentQuery::Lock(request.clone());
+async fn request_lock(request: &JobLockRequest) -> AgentReply {
+    let query = JobOrStandInRequest::Lock(request.clone());
     let reply = timeout(
         LOCK_REPLY_TIMEOUT,
         query.send(Path::new(PROXY_SOCKET_DIRECTORY)),

@@ -25,7 +25,7 @@ use std::{
 };
 
 use net::linux::stand_in::{
-    Message, PROTOCOL_VERSION, StandInChannel, parse_partner_token, parse_port,
+    Message, PROTOCOL_VERSION, StandInChannel, parse_partner_service_argument, parse_port,
 };
 use sys::backoff::Backoff;
 use tokio::{
@@ -38,18 +38,18 @@ pub(crate) use self::health::HEALTHCHECK_RETRIES;
 use self::sockets::Sockets;
 
 /// The `sidecar` subcommand that a stand-in container runs. Its Docker health check runs
-/// `HEALTHCHECK_COMMAND`.
-pub(crate) const STAND_IN_COMMAND: &str = "stand-in";
-pub(crate) const HEALTHCHECK_COMMAND: &str = "stand-in-check";
+/// `HEALTHCHECK_SUBCOMMAND`.
+pub(crate) const STAND_IN_SUBCOMMAND: &str = "stand-in";
+pub(crate) const HEALTHCHECK_SUBCOMMAND: &str = "stand-in-check";
 /// The subcommand that runs in place of a cluster job on a guest machine, which must skip such
 /// jobs.
-pub(crate) const SKIPPED_JOB_COMMAND: &str = "stand-in-job";
+pub(crate) const SKIPPED_JOB_SUBCOMMAND: &str = "stand-in-job";
 /// The subcommand of a container that waits for a job's lock.
-pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
+pub(crate) const JOB_LOCK_SUBCOMMAND: &str = "stand-in-lock";
 /// The subcommand of a container that reserves an IP address during a deploy.
 pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
 /// The subcommand of a container that forwards a temporary IP address after a deploy.
-pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
+pub(crate) const FORWARDER_SUBCOMMAND: &str = "stand-in-forwarder";
 /// The path, relative to the working directory, at which the container mounts the directory with
 /// the proxy's socket.
 pub(crate) const PROXY_SOCKET_DIRECTORY: &str = "proxy";
@@ -69,17 +69,17 @@ const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn run_if_helper_subcommand(args: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let args = Vec::from_iter(args.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match args.as_slice() {
-        [command] if command == HEALTHCHECK_COMMAND => health::run_health_check(),
-        [command] if command == PLACEHOLDER_COMMAND => run_placeholder(),
-        [command, args @ ..] if command == FORWARDER_COMMAND => block_on(forwarder::run(args)),
-        [command, service, args @ ..] if command == STAND_IN_COMMAND => {
+        [command] if command == HEALTHCHECK_SUBCOMMAND => health::run_health_check(),
+        [command] if command == PLACEHOLDER_COMMAND => run_ip_placeholder(),
+        [command, args @ ..] if command == FORWARDER_SUBCOMMAND => block_on(forwarder::run(args)),
+        [command, service, args @ ..] if command == STAND_IN_SUBCOMMAND => {
             block_on(serve(service, args))
         }
-        [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
+        [command, job, dependencies @ ..] if command == JOB_LOCK_SUBCOMMAND => {
             block_on(lock::wait_for_lock(job, dependencies))
         }
         // Ignore further arguments, which `docker compose run` may add.
-        [command, job, ..] if command == SKIPPED_JOB_COMMAND => {
+        [command, job, ..] if command == SKIPPED_JOB_SUBCOMMAND => {
             print_to_stderr(&format!(
                 "sidecar: {job} did not run, because jobs are skipped under `sidecar connect`; to \
                  run it on this machine, add it to the arguments of `sidecar compose`"
@@ -98,7 +98,7 @@ pub fn run_if_helper_subcommand(args: impl Iterator<Item = OsString>) -> Option<
 }
 
 /// Prints the container's hostname, and waits until stdin is closed.
-fn run_placeholder() -> io::Result<()> {
+fn run_ip_placeholder() -> io::Result<()> {
     writeln!(
         io::stdout(),
         "{}",
@@ -114,7 +114,7 @@ fn block_on(future: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 
 /// Whether `docker compose run` started this container. That command attaches stdin, whereas
 /// `docker compose up` leaves stdin at `/dev/null`.
-fn is_one_off() -> bool {
+fn is_started_by_compose_run() -> bool {
     let device = |path| std::fs::metadata(path).ok().map(|file| file.rdev());
     let devices = device("/proc/self/fd/0").zip(device("/dev/null"));
     std::process::id() == 1 && devices.is_some_and(|(input, null)| input != null)
@@ -122,14 +122,17 @@ fn is_one_off() -> bool {
 
 async fn serve(service: &str, args: &[String]) -> io::Result<()> {
     let ports = Vec::from_iter(args.iter().filter_map(|word| parse_port(word)));
-    let partners = Vec::from_iter(args.iter().filter_map(|word| parse_partner_token(word)));
+    let partners = Vec::from_iter(
+        args.iter()
+            .filter_map(|word| parse_partner_service_argument(word)),
+    );
     if ports.len() + partners.len() < args.len() {
         return Err(io::Error::other(format!(
             "this container is a stand-in, which only forwards traffic and cannot run commands; \
              use a host that runs {service}"
         )));
     }
-    if is_one_off() {
+    if is_started_by_compose_run() {
         return Err(io::Error::other(format!(
             "this container is a stand-in, which only forwards traffic; use a host that `sidecar \
              services {service}` lists"
@@ -156,7 +159,7 @@ async fn serve(service: &str, args: &[String]) -> io::Result<()> {
     };
     tokio::select! {
         error = stand_in.reconnect_to_proxy_forever() => return Err(error),
-        outcome = health::serve_checks(is_routed_rx) => outcome?,
+        outcome = health::serve_health_checks(is_routed_rx) => outcome?,
         () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
@@ -196,7 +199,7 @@ impl StandIn<'_> {
         if StandInChannel::connect(Path::new(PROXY_SOCKET_DIRECTORY)).is_err() {
             // There is no proxy to say whether the service is up, so reopen the ports that were
             // open when the container last ran.
-            self.sockets.reopen_stored_ports();
+            self.sockets.reopen_ports_of_previous_run();
         }
         loop {
             if let Err(error) = self.serve_proxy_connection(&mut backoff).await {
@@ -260,7 +263,7 @@ impl StandIn<'_> {
                 Message::Open(port) => match self.sockets.get_or_open(port) {
                     Ok(socket) => {
                         channel.send(&Message::Socket, Some(socket)).await?;
-                        self.sockets.store_ports();
+                        self.sockets.save_open_ports_to_file();
                     }
                     Err(error) => {
                         channel
@@ -270,7 +273,7 @@ impl StandIn<'_> {
                 },
                 Message::Close(port) => {
                     self.sockets.close(port);
-                    self.sockets.store_ports();
+                    self.sockets.save_open_ports_to_file();
                 }
                 Message::Routed => {
                     backoff.reset();

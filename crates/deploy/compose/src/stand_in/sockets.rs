@@ -31,7 +31,7 @@ impl Sockets {
     }
 
     /// Opens the ports that the container had when it last ran.
-    pub(super) fn reopen_stored_ports(&mut self) {
+    pub(super) fn reopen_ports_of_previous_run(&mut self) {
         let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
         for port in earlier.lines().filter_map(parse_port) {
             // Ignore failure: if the service still has this port, the proxy requests it again and
@@ -40,8 +40,8 @@ impl Sockets {
         }
     }
 
-    /// Stores the open ports for [`Self::reopen_stored_ports`].
-    pub(super) fn store_ports(&self) {
+    /// Stores the open ports for [`Self::reopen_ports_of_previous_run`].
+    pub(super) fn save_open_ports_to_file(&self) {
         let lines = Vec::from_iter(self.ports().into_iter().map(format_port));
         // Ignore a full disk: the proxy requests the ports again after a restart.
         let _ = std::fs::write(PORTS_FILE, lines.join("\n"));

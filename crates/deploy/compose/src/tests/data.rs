@@ -3,16 +3,16 @@
 use std::slice;
 
 use catalog::Timestamp;
-use discovery::docker::{inventory::ProjectDataInventory, placement::StatefulService};
+use discovery::docker::{inventory::HostProjectServicesAndVolumes, placement::StatefulService};
 
 use super::*;
 use crate::{
     data::{
         data_warnings::find_data_warnings,
-        local::{changes_data_source, record_mounts_in_placement},
+        local::{moves_data_to_other_mount_source, record_mounts_in_placement},
     },
-    options::Stage,
-    project::MountRecord,
+    options::DeployStage,
+    project::DataMountRecord,
 };
 
 /// Parses a mount source: a leading slash means a directory, and an empty string an anonymous
@@ -27,7 +27,7 @@ fn place(source: &str) -> MountSource {
 
 /// A project whose database has these mounts, as `SOURCE:PATH`, on a host whose mount sources have
 /// the contents in `places`.
-pub(super) fn shop(mounts: &str, places: &[(&str, FileState)]) -> Project {
+pub(super) fn shop(mounts: &str, places: &[(&str, MountFilesKind)]) -> Project {
     let mounts = mounts.split_whitespace().map(|mount| {
         let (source, target) = mount.split_once(':').unwrap();
         json!({ "type": if source.starts_with('/') { "bind" } else { "volume" }, "source": source, "target": target })
@@ -36,9 +36,9 @@ pub(super) fn shop(mounts: &str, places: &[(&str, FileState)]) -> Project {
     for &(source, files) in places {
         project.scan.contents.push((
             place(source),
-            MountContents {
+            ScannedMountSummary {
                 files,
-                ..MountContents::default()
+                ..ScannedMountSummary::default()
             },
         ));
     }
@@ -47,7 +47,7 @@ pub(super) fn shop(mounts: &str, places: &[(&str, FileState)]) -> Project {
 
 /// A running database container with this source mounted at `/data`.
 pub(super) fn running(source: &str) -> LocalContainer {
-    let record = MountRecord {
+    let record = DataMountRecord {
         service: "db".into(),
         path: "/data".into(),
         source: place(source),
@@ -74,9 +74,9 @@ fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalCont
         );
         assert!(!text.contains("--move-data"), "{text}");
     }
-    plan.stage = Some(Stage {
+    plan.stage = Some(DeployStage {
         has_move_flag: true,
-        ..Stage::default()
+        ..DeployStage::default()
     });
     for check in preflight::failed_checks(&plan, containers) {
         assert!(
@@ -97,21 +97,24 @@ fn move_needs_the_data_of_every_mount() {
         volume_paths: vec!["/data".into()],
         ..StatefulService::default()
     };
-    cluster.inventories.hosts.push(ProjectDataInventory {
-        chosen: Vec::new(),
-        host: "there".into(),
-        services: vec![stopped],
-        volumes: Vec::new(),
-    });
+    cluster
+        .inventories
+        .hosts
+        .push(HostProjectServicesAndVolumes {
+            chosen: Vec::new(),
+            host: "there".into(),
+            services: vec![stopped],
+            volumes: Vec::new(),
+        });
     let (scripts, copy) = (
-        ("/srv/init", FileState::Unwritten),
-        ("one", FileState::Data),
+        ("/srv/init", MountFilesKind::Unwritten),
+        ("one", MountFilesKind::Data),
     );
     for (mounts, places, expected) in [
         ("/srv/init:/init one:/data", &[scripts][..], true),
         (
             "/srv/init:/init one:/data",
-            &[scripts, ("one", FileState::None)],
+            &[scripts, ("one", MountFilesKind::None)],
             true,
         ),
         ("/srv/init:/init one:/data", &[scripts, copy], false),
@@ -119,12 +122,12 @@ fn move_needs_the_data_of_every_mount() {
         ("one:/wal two:/data", &[copy], true),
         (
             "one:/data two:/dumps",
-            &[copy, ("two", FileState::None)],
+            &[copy, ("two", MountFilesKind::None)],
             false,
         ),
         (
             "one:/data /srv/dumps:/dumps",
-            &[copy, ("/srv/dumps", FileState::None)],
+            &[copy, ("/srv/dumps", MountFilesKind::None)],
             false,
         ),
         ("one:/data two:/var/run/postgresql", &[copy], false),
@@ -140,20 +143,20 @@ fn move_needs_the_data_of_every_mount() {
 
 #[test]
 fn release_keeps_each_place_with_data_at_its_path() {
-    let checkout = ("/srv/2", FileState::Unwritten);
+    let checkout = ("/srv/2", MountFilesKind::Unwritten);
     for (old, mounts, expected) in [
-        (("one", FileState::Data), "one:/data/", false),
-        (("one", FileState::Data), "one:/other", false),
-        (("one", FileState::Data), "one:/other two:/data", true),
-        (("one", FileState::Data), "two:/data", true),
-        (("one", FileState::None), "two:/data", false),
-        (("", FileState::Data), "", false),
-        (("", FileState::Data), "two:/data", true),
-        (("/srv/1", FileState::Data), "/srv/2:/data", true),
-        (("/srv/1", FileState::Unwritten), "/srv/2:/data", false),
-        (("/srv/1", FileState::Unwritten), "/srv/3:/data", true),
-        (("/srv/1", FileState::Unwritten), "", false),
-        (("/srv/data", FileState::Data), "/srv:/", false),
+        (("one", MountFilesKind::Data), "one:/data/", false),
+        (("one", MountFilesKind::Data), "one:/other", false),
+        (("one", MountFilesKind::Data), "one:/other two:/data", true),
+        (("one", MountFilesKind::Data), "two:/data", true),
+        (("one", MountFilesKind::None), "two:/data", false),
+        (("", MountFilesKind::Data), "", false),
+        (("", MountFilesKind::Data), "two:/data", true),
+        (("/srv/1", MountFilesKind::Data), "/srv/2:/data", true),
+        (("/srv/1", MountFilesKind::Unwritten), "/srv/2:/data", false),
+        (("/srv/1", MountFilesKind::Unwritten), "/srv/3:/data", true),
+        (("/srv/1", MountFilesKind::Unwritten), "", false),
+        (("/srv/data", MountFilesKind::Data), "/srv:/", false),
     ] {
         assert_eq!(
             is_refused(
@@ -169,7 +172,10 @@ fn release_keeps_each_place_with_data_at_its_path() {
 
 #[test]
 fn logs_are_left_behind_with_a_warning() {
-    let mut project = shop("/srv/2/logs:/data", &[("/srv/1/logs", FileState::Data)]);
+    let mut project = shop(
+        "/srv/2/logs:/data",
+        &[("/srv/1/logs", MountFilesKind::Data)],
+    );
     let (cluster, containers) = (cluster(&[]), [running("/srv/1/logs")]);
     assert!(is_refused(&project, &cluster, &containers));
     project.scan.log_directories.push(place("/srv/1/logs"));
@@ -206,7 +212,7 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
     let (mut project, cluster) = (
         shop(
             "two:/data",
-            &[("one", FileState::Data), ("two", FileState::Data)],
+            &[("one", MountFilesKind::Data), ("two", MountFilesKind::Data)],
         ),
         cluster(&[]),
     );
@@ -224,7 +230,7 @@ fn copy_counts_if_it_is_from_after_the_stop_and_still_does_in_a_repeated_call() 
         let mut plan = Plan::new(&project, names("db"), previous.as_ref(), &cluster, &stopped);
         assert!(
             preflight::failed_checks(&plan, &stopped).is_empty()
-                && changes_data_source(&plan, "db")
+                && moves_data_to_other_mount_source(&plan, "db")
         );
         record_mounts_in_placement(&mut plan);
         previous = Some(plan.placement);
@@ -238,7 +244,7 @@ fn variable_with_the_path_of_the_data_has_to_stay() {
         ..running("one")
     }];
     for (path, expected) in [("/data/", false), ("/data/pgdata", true)] {
-        let mut project = shop("one:/data", &[("one", FileState::Data)]);
+        let mut project = shop("one:/data", &[("one", MountFilesKind::Data)]);
         project
             .services
             .get_mut("db")
@@ -252,7 +258,7 @@ fn variable_with_the_path_of_the_data_has_to_stay() {
 #[test]
 fn empty_volume_of_a_running_redis_is_not_left_behind() {
     let (cluster, containers) = (cluster(&[]), [running("")]);
-    let mut project = shop("two:/data", &[("", FileState::None)]);
+    let mut project = shop("two:/data", &[("", MountFilesKind::None)]);
     assert!(!is_refused(&project, &cluster, &containers));
     let plan = Plan::new(&project, names("db"), None, &cluster, &containers);
     assert!(
@@ -267,7 +273,7 @@ fn empty_volume_of_a_running_redis_is_not_left_behind() {
 
 #[test]
 fn another_program_at_a_generic_path_is_not_a_renamed_service() {
-    let mut project = shop("two:/data", &[("one", FileState::Data)]);
+    let mut project = shop("two:/data", &[("one", MountFilesKind::Data)]);
     project.services.get_mut("db").unwrap().image = Some("redis:8".into());
     let mut orphan = running("one");
     orphan.service = "removed".into();
@@ -300,7 +306,7 @@ fn inactive_profile_does_not_own_the_directory_of_an_active_service() {
         project
             .scan
             .contents
-            .push((place(directory), FileState::Data.into()));
+            .push((place(directory), MountFilesKind::Data.into()));
         assert_eq!(is_refused(&project, &cluster(&[]), &[]), expected);
     }
 }

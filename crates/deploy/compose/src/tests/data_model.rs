@@ -101,9 +101,9 @@ fn remedy(mut world: ClusterModel, host: usize, mut names_database: bool) -> Res
             // With two diverged databases, the user has to give up one.
             Ok(()) if before.is_split() => return Ok(()),
             Ok(()) => return world.check_data_kept(&before),
-            Err(CheckCode::SecondWriter) => world.remove_orphans(host),
-            Err(CheckCode::AbandonedData) => names_database = true,
-            Err(CheckCode::OutdatedCopy) if world.has_chosen_database(host) => {
+            Err(PreflightCheckCode::SecondWriter) => world.remove_orphans(host),
+            Err(PreflightCheckCode::AbandonedData) => names_database = true,
+            Err(PreflightCheckCode::OutdatedCopy) if world.has_chosen_database(host) => {
                 world.take_home(host);
             }
             Err(_) => {

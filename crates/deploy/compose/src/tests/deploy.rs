@@ -5,10 +5,10 @@ use docker::{ContainerState, ExecCommand};
 use super::*;
 use crate::{
     deploy::{
-        DeployChanges, DeployStep, Release, Replacement, ReplacementStrategy,
-        changes::SharedNetwork, dry_run,
+        DeployChanges, DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement,
+        changes::NetworkSharedWithDirectCallers, dry_run,
     },
-    options::{Stage, StageKind},
+    options::{DeployStage, DeployStageKind},
 };
 
 /// A running container with the ID `SERVICE-NUMBER`.
@@ -62,7 +62,7 @@ impl Host {
             cluster(&self.instances),
         );
         let plan = Plan::new(&self.project, chosen, None, &cluster, &self.containers);
-        let release = Release {
+        let release = ProjectReleaseOnHost {
             plan: &plan,
             project: &self.project,
         };
@@ -84,7 +84,7 @@ impl Host {
     }
 }
 
-fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
+fn replacement(ServiceReplacement { services, strategy }: &ServiceReplacement<'_>) -> String {
     let verb = match strategy {
         ReplacementStrategy::StartFirst => "swap",
         ReplacementStrategy::ViaTemporary => "double-swap",
@@ -320,10 +320,10 @@ fn server_stops_only_after_its_backup_has_recovered() {
     // `sidecar up` has started green in an earlier stage.
     host.containers[1] = container("green-1");
     host.changes.record.unfinished = [("green".into(), Vec::new())].into();
-    host.changes.stage = Some(Stage {
-        kind: StageKind::Release,
+    host.changes.stage = Some(DeployStage {
+        kind: DeployStageKind::Release,
         subjects: vec!["blue".into()],
-        ..Stage::default()
+        ..DeployStage::default()
     });
     assert_eq!(host.steps("blue-1"), "check green, recreate blue");
 }
@@ -336,14 +336,16 @@ fn service_with_a_neighbour_is_replaced_alone_via_a_temporary_container() {
     );
     host.changes.options.parallel = 2_usize.try_into().ok();
     assert_eq!(host.steps("app-1 cron-1"), "swap app + recreate cron");
-    host.changes.shared_networks.push(SharedNetwork {
-        neighbours: vec!["nginx".into()],
-        service: "app".into(),
-        bridge: None,
-        was_down: false,
-        addresses: Vec::new(),
-        ..SharedNetwork::default()
-    });
+    host.changes
+        .shared_networks
+        .push(NetworkSharedWithDirectCallers {
+            neighbours: vec!["nginx".into()],
+            service: "app".into(),
+            bridge: None,
+            was_down: false,
+            addresses: Vec::new(),
+            ..NetworkSharedWithDirectCallers::default()
+        });
     assert_eq!(host.steps("app-1 cron-1"), "double-swap app, recreate cron");
 }
 
@@ -469,7 +471,7 @@ fn service_that_moves_here_keeps_its_mode() {
             },
         );
         let mut plan = Plan::new(&project, names("db"), Some(&previous), &cluster, &[]);
-        plan.inherit_proxy_modes();
+        plan.inherit_http_mode_from_other_hosts();
         assert_eq!(plan.placement.http, names(expected), "{mode} {earlier}");
     }
 }
@@ -481,7 +483,7 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
     let cluster = cluster(&[]);
     let mut plan = Plan::new(&project, names("api chat db"), None, &cluster, &[]);
     plan.placement.http = names("api chat");
-    let file = override_file::render(&plan, "/state");
+    let file = override_file::render_override_file(&plan, "/state");
     let has_label =
         ["api", "chat", "db"].map(|name| settings(&file, name).contains(r#""ProxyMode":"http""#));
     assert_eq!(has_label, [true, false, false]);
@@ -495,20 +497,20 @@ fn mode_http_is_a_label_that_yields_to_the_users_own() {
 fn part_has_only_the_steps_of_its_services_and_its_stage() {
     let steps = |kind, subject: &str| {
         let mut host = Host::new(shop(), "admin-1 api-1 db-1");
-        host.changes.stage = Some(Stage {
+        host.changes.stage = Some(DeployStage {
             kind,
             subjects: vec![subject.into()],
-            ..Stage::default()
+            ..DeployStage::default()
         });
         host.steps("api-1")
     };
-    assert_eq!(steps(StageKind::Release, "api"), "swap api");
-    assert_eq!(steps(StageKind::Release, "migrate"), "run migrate");
-    assert_eq!(steps(StageKind::Release, "admin"), "");
+    assert_eq!(steps(DeployStageKind::Release, "api"), "swap api");
+    assert_eq!(steps(DeployStageKind::Release, "migrate"), "run migrate");
+    assert_eq!(steps(DeployStageKind::Release, "admin"), "");
     assert_eq!(
-        steps(StageKind::Release, "cache"),
+        steps(DeployStageKind::Release, "cache"),
         "start cache, check cache"
     );
-    assert_eq!(steps(StageKind::Start, "cache"), "start cache");
-    assert_eq!(steps(StageKind::Check, "cache"), "check cache");
+    assert_eq!(steps(DeployStageKind::Start, "cache"), "start cache");
+    assert_eq!(steps(DeployStageKind::Check, "cache"), "check cache");
 }

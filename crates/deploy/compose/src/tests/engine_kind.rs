@@ -1,7 +1,7 @@
 //! Podman and rootless engines.
 
 use super::*;
-use crate::preflight::{check_links, check_rootless_docker};
+use crate::preflight::{check_podman_link_support, check_rootless_docker};
 
 #[test]
 fn podman_runs_only_what_needs_no_link() {
@@ -11,7 +11,11 @@ fn podman_runs_only_what_needs_no_link() {
     {
         cluster.engine.is_podman = is_podman;
         let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
-        assert_eq!(check_links(&plan,).is_ok(), is_accepted, "{chosen}");
+        assert_eq!(
+            check_podman_link_support(&plan,).is_ok(),
+            is_accepted,
+            "{chosen}"
+        );
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{
         homes::{record_forced_duplicate_services, services_gaining_home_here},
         local::find_empty_data_mount,
     },
-    deploy::{DeployChanges, DeployStep, Release},
+    deploy::{DeployChanges, DeployStep, ProjectReleaseOnHost},
 };
 
 /// A project whose database has data on this host, or none.
@@ -58,7 +58,7 @@ fn outcome(
     project: &Project,
     [before, now]: [&str; 2],
     cluster: &ClusterFacts,
-) -> (Vec<CheckCode>, Option<HomeReason>, bool) {
+) -> (Vec<PreflightCheckCode>, Option<HomeReason>, bool) {
     let previous = Placement {
         project: "shop".into(),
         services: names(before),
@@ -84,25 +84,25 @@ fn copied_volume_moves_the_home_and_a_restore_needs_force() {
     let restored = |code| (vec![code], Some(HomeReason::Restore), false);
     assert_eq!(
         outcome(&shop(false), ADDED, &stopped),
-        restored(CheckCode::EmptyCopy)
+        restored(PreflightCheckCode::EmptyCopy)
     );
     let mut dead = with_home("there", Some("Tombstone"), |home| home.is_member = false);
     dead.instances[0].down = true;
     assert_eq!(
         outcome(&shop(false), ADDED, &dead),
-        restored(CheckCode::SecondCopy)
+        restored(PreflightCheckCode::SecondCopy)
     );
     let failing = with_home("there", Some("Unhealthy"), |_| {});
     assert_eq!(
         outcome(&shop(true), ADDED, &failing),
-        restored(CheckCode::SecondCopy)
+        restored(PreflightCheckCode::SecondCopy)
     );
 }
 
 #[test]
 fn copy_that_is_forced_beside_a_working_one_moves_nothing() {
     let working = with_home("there", Some("Alive"), |_| {});
-    let expected = (vec![CheckCode::SecondCopy], None, true);
+    let expected = (vec![PreflightCheckCode::SecondCopy], None, true);
     assert_eq!(outcome(&shop(true), ADDED, &working), expected);
 }
 
@@ -110,7 +110,7 @@ fn copy_that_is_forced_beside_a_working_one_moves_nothing() {
 fn repeated_choice_of_a_former_home_never_gets_the_callers_back() {
     for status in [None, Some("Alive"), Some("Unhealthy")] {
         let cluster = with_home("there", status, |_| {});
-        let expected = (vec![CheckCode::OutdatedCopy], None, false);
+        let expected = (vec![PreflightCheckCode::OutdatedCopy], None, false);
         assert_eq!(outcome(&shop(true), ["db", "db"], &cluster), expected);
         assert_eq!(
             outcome(&shop(true), ["db", "web"], &cluster),
@@ -162,7 +162,7 @@ fn volume_of_a_former_home_is_no_evidence_of_a_copy() {
             home.is_member = is_member;
             home.former_hosts.push("here".into());
         });
-        let expected = (vec![CheckCode::OutdatedCopy], Some(reason), false);
+        let expected = (vec![PreflightCheckCode::OutdatedCopy], Some(reason), false);
         assert_eq!(outcome(&shop(true), ADDED, &cluster), expected);
     }
 }
@@ -172,7 +172,7 @@ fn force_restores_a_home_that_is_silent_and_not_dead_yet() {
     let mut cluster = with_home("there", Some("Alive"), |_| {});
     cluster.homes.as_mut().unwrap().silent.push("there".into());
     let expected = (
-        vec![CheckCode::SecondCopy],
+        vec![PreflightCheckCode::SecondCopy],
         Some(HomeReason::Restore),
         false,
     );
@@ -188,7 +188,7 @@ fn reinstalled_home_does_not_start_empty_while_its_project_runs() {
         name: "shop/web".into(),
         ..database("Alive", &[])
     });
-    assert_eq!(codes(&cluster), [CheckCode::EmptyCopy]);
+    assert_eq!(codes(&cluster), [PreflightCheckCode::EmptyCopy]);
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn home_goes_on_beside_an_older_copy_and_keeps_its_data() {
         outcome(&shop(true), ["db", "db"], &cluster),
         (vec![], None, false)
     );
-    let expected = (vec![CheckCode::AbandonedData], None, false);
+    let expected = (vec![PreflightCheckCode::AbandonedData], None, false);
     assert_eq!(outcome(&shop(true), ["db", "web"], &cluster), expected);
 }
 
@@ -246,7 +246,7 @@ fn job_runs_again_once_its_data_has_another_home() {
             home.since = format!("2026-01-0{day}T00:00:00Z");
         });
         let plan = Plan::new(&project, names("web"), None, &cluster, &containers);
-        let steps = Release {
+        let steps = ProjectReleaseOnHost {
             plan: &plan,
             project: &project,
         }

@@ -48,7 +48,7 @@ fn ingress_is_removed_when_its_label_or_its_service_leaves() {
     for (changes, chosen) in [(json!({ "labels": {} }), "web"), (json!({}), "db")] {
         let (project, cluster) = (shop(&changes), cluster(&[]));
         let plan = Plan::new(&project, names(chosen), None, &cluster, &containers);
-        let text = override_file::render(&plan, "/state");
+        let text = override_file::render_override_file(&plan, "/state");
         assert!(settings(&text, "web-ingress").contains(r#""replicas":0"#));
         assert!(!text.contains(" ports:"), "{text}");
         assert!(!file(&project, chosen, &text).contains("web-ingress"));

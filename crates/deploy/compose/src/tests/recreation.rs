@@ -3,10 +3,10 @@
 use super::*;
 use crate::{
     override_file::{
-        recreation::plan_recreations,
-        renewal::{has_older_image, mark_stand_ins_for_recreation},
+        recreation::plan_container_recreations,
+        renewal::{has_outdated_stand_in_image, mark_stand_ins_for_recreation},
     },
-    plan::StaleSettingsIssue,
+    plan::StaleContainerSettingsProblem,
     project::targets::{self, PROJECT_NAME_PLACEHOLDER},
 };
 
@@ -66,7 +66,7 @@ fn hashes(file: &str) -> BTreeMap<String, String> {
 pub(super) struct Host {
     pub(super) file: String,
     renews: bool,
-    drawbacks: Vec<(String, StaleSettingsIssue)>,
+    drawbacks: Vec<(String, StaleContainerSettingsProblem)>,
 }
 
 impl Host {
@@ -82,9 +82,10 @@ impl Host {
             &containers,
         );
         mark_stand_ins_for_recreation(&mut plan, self.renews);
-        let render = |plan: &Plan<'_>| override_file::render(plan, "/run/alpha/stand-ins");
+        let render =
+            |plan: &Plan<'_>| override_file::render_override_file(plan, "/run/alpha/stand-ins");
         let kept = hashes(&render(&plan));
-        plan_recreations(&mut plan, &kept);
+        plan_container_recreations(&mut plan, &kept);
         let mut changed = hashes(&self.file);
         self.file = render(&plan);
         let after = hashes(&self.file);
@@ -161,7 +162,10 @@ fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
     assert_eq!(host.deploy(&grown, "web db api"), "api web");
     assert_eq!(
         host.drawbacks,
-        [("db".into(), StaleSettingsIssue::NewAddress("api".into()))]
+        [(
+            "db".into(),
+            StaleContainerSettingsProblem::NewAddress("api".into())
+        )]
     );
     assert_eq!(host.deploy(&grown, "web db"), "api");
 }
@@ -270,6 +274,6 @@ fn stand_in_keeps_an_earlier_program_unless_it_has_failed() {
         }];
         let mut plan = Plan::new(&project, names("web"), None, &cluster, &containers);
         mark_stand_ins_for_recreation(&mut plan, false);
-        assert_eq!(has_older_image(&plan, "db"), is_kept);
+        assert_eq!(has_outdated_stand_in_image(&plan, "db"), is_kept);
     }
 }

@@ -10,7 +10,7 @@ use super::{
     homes::with_home,
     *,
 };
-use crate::{options::Stage, rules::data::image_data_path_error};
+use crate::{options::DeployStage, rules::data::data_path_variable_mismatch_error};
 
 /// A deploy on web-01. The other host is web-02.
 struct Scenario {
@@ -49,7 +49,7 @@ impl Scenario {
         self
     }
 
-    fn show(&self, code: CheckCode, title: &str) -> String {
+    fn show(&self, code: PreflightCheckCode, title: &str) -> String {
         let previous = (!self.before.is_empty()).then(|| Placement {
             project: "shop".into(),
             services: names(self.before),
@@ -62,7 +62,7 @@ impl Scenario {
             &self.cluster,
             &self.containers,
         );
-        let [deploy, up] = [None, Some(Stage::default())].map(|stage| {
+        let [deploy, up] = [None, Some(DeployStage::default())].map(|stage| {
             plan.stage = stage;
             let checks = preflight::failed_checks(&plan, &self.containers).into_iter();
             Vec::from_iter(
@@ -94,7 +94,7 @@ fn empty() -> Project {
 }
 
 fn filled() -> Project {
-    shop("orders:/data", &[("orders", FileState::Data)])
+    shop("orders:/data", &[("orders", MountFilesKind::Data)])
 }
 
 fn alone(project: Project) -> Scenario {
@@ -118,20 +118,25 @@ fn cluster_checks() -> String {
     let uploads = json!({ "volumes": [{ "type": "volume", "source": "uploads" }] });
     [
         changed(|cluster| cluster.status.encrypted = Some(false))
-            .show(CheckCode::NoGossipKey, "the hosts have not joined"),
-        starting.show(CheckCode::AgentNotReady, "the agent has just started"),
+            .show(PreflightCheckCode::NoGossipKey, "the hosts have not joined"),
+        starting.show(
+            PreflightCheckCode::AgentNotReady,
+            "the agent has just started",
+        ),
         changed(|cluster| cluster.engine.is_rootless = true)
-            .show(CheckCode::RootlessEngine, "rootless Docker"),
+            .show(PreflightCheckCode::RootlessEngine, "rootless Docker"),
         changed(|cluster| cluster.is_guest = true)
-            .show(CheckCode::UnseenProject, "a guest sees no project"),
-        Scenario::new(empty(), cluster(&[database("Alive", &["blog"])]))
-            .show(CheckCode::NameConflict, "two projects have one name"),
+            .show(PreflightCheckCode::UnseenProject, "a guest sees no project"),
+        Scenario::new(empty(), cluster(&[database("Alive", &["blog"])])).show(
+            PreflightCheckCode::NameConflict,
+            "two projects have one name",
+        ),
         alone(project(json!({ "db": uploads, "web": uploads })))
-            .show(CheckCode::Separation, "a shared volume"),
+            .show(PreflightCheckCode::Separation, "a shared volume"),
         alone(project(
             json!({ "db": {}, "web": { "network_mode": "service:db" } }),
         ))
-        .show(CheckCode::Separation, "a shared namespace"),
+        .show(PreflightCheckCode::Separation, "a shared namespace"),
     ]
     .concat()
 }
@@ -148,23 +153,30 @@ fn arrivals() -> String {
         .extend(project(json!({ "web": {} })).services);
     [
         home_elsewhere(empty(), Some("Alive"))
-            .show(CheckCode::SecondCopy, "db runs on another host"),
+            .show(PreflightCheckCode::SecondCopy, "db runs on another host"),
         home_elsewhere(shop(":/data", &[]), Some("Alive")).show(
-            CheckCode::SecondCopy,
+            PreflightCheckCode::SecondCopy,
             "db runs on another host, with an anonymous volume",
         ),
         home_elsewhere(filled(), Some("Alive"))
             .with(running("orders"))
-            .show(CheckCode::SecondCopy, "db runs on both hosts"),
+            .show(PreflightCheckCode::SecondCopy, "db runs on both hosts"),
         Scenario::new(empty(), cluster(&[dead_database("web-02")]))
-            .show(CheckCode::SecondCopy, "the host of db is down"),
-        home_elsewhere(empty(), None).show(CheckCode::EmptyCopy, "db is stopped on another host"),
-        Scenario::new(with_web, reinstalled).show(CheckCode::EmptyCopy, "the host was reinstalled"),
-        Scenario::new(filled(), former)
-            .show(CheckCode::OutdatedCopy, "db returns to an old volume"),
-        home_elsewhere(filled(), None)
-            .placed("db", "db")
-            .show(CheckCode::OutdatedCopy, "a replaced host comes back"),
+            .show(PreflightCheckCode::SecondCopy, "the host of db is down"),
+        home_elsewhere(empty(), None).show(
+            PreflightCheckCode::EmptyCopy,
+            "db is stopped on another host",
+        ),
+        Scenario::new(with_web, reinstalled)
+            .show(PreflightCheckCode::EmptyCopy, "the host was reinstalled"),
+        Scenario::new(filled(), former).show(
+            PreflightCheckCode::OutdatedCopy,
+            "db returns to an old volume",
+        ),
+        home_elsewhere(filled(), None).placed("db", "db").show(
+            PreflightCheckCode::OutdatedCopy,
+            "a replaced host comes back",
+        ),
     ]
     .concat()
 }
@@ -178,19 +190,19 @@ fn departures() -> String {
     [
         alone(filled())
             .placed("db", "")
-            .show(CheckCode::AbandonedData, "db is left out"),
+            .show(PreflightCheckCode::AbandonedData, "db is left out"),
         home_elsewhere(filled(), Some("Alive"))
             .placed("", "")
             .with(running("orders"))
             .show(
-                CheckCode::AbandonedData,
+                PreflightCheckCode::AbandonedData,
                 "db was also started on another host",
             ),
         home_elsewhere(filled(), Some("Alive"))
             .placed("db", "")
             .with(anonymous)
             .show(
-                CheckCode::AbandonedData,
+                PreflightCheckCode::AbandonedData,
                 "an anonymous volume is left after a move",
             ),
     ]
@@ -201,15 +213,15 @@ fn changed_mounts() -> String {
     let remounted = |mounts, files| {
         alone(shop(
             mounts,
-            &[("orders", FileState::Data), ("pgdata", files)],
+            &[("orders", MountFilesKind::Data), ("pgdata", files)],
         ))
         .with(running("orders"))
     };
-    let mut early = remounted("pgdata:/data", FileState::Data);
+    let mut early = remounted("pgdata:/data", MountFilesKind::Data);
     early.project.scan.contents[1].1.filled_at = Some(Timestamp::EPOCH);
     early.containers[0].is_running = false;
     early.containers[0].last_run = "2026-01-02T00:00:00Z".parse().ok();
-    let mut redirected = remounted("orders:/data", FileState::None);
+    let mut redirected = remounted("orders:/data", MountFilesKind::None);
     redirected.containers[0]
         .path_variables
         .push(("PGDATA".into(), "/data".into()));
@@ -225,19 +237,32 @@ fn changed_mounts() -> String {
     orphan.records[0].service = "postgres".into();
     let new_image = page::section(
         "DataAtRisk: the new image has another PGDATA (deploy and up)",
-        [image_data_path_error("db", "PGDATA", "/data", "/data/18", FixWording::Up).problem],
+        [data_path_variable_mismatch_error(
+            "db",
+            "PGDATA",
+            "/data",
+            "/data/18",
+            FixAdviceWording::Up,
+        )
+        .problem],
     );
     [
-        remounted("pgdata:/data", FileState::None)
-            .show(CheckCode::Relocation, "the volume was renamed"),
-        remounted("pgdata:/data", FileState::Data)
-            .show(CheckCode::Relocation, "it was copied while db runs"),
-        early.show(CheckCode::Relocation, "it was copied before db stopped"),
-        remounted("", FileState::None).show(CheckCode::Relocation, "the mount was removed"),
-        redirected.show(CheckCode::Relocation, "PGDATA changed"),
+        remounted("pgdata:/data", MountFilesKind::None)
+            .show(PreflightCheckCode::Relocation, "the volume was renamed"),
+        remounted("pgdata:/data", MountFilesKind::Data).show(
+            PreflightCheckCode::Relocation,
+            "it was copied while db runs",
+        ),
+        early.show(
+            PreflightCheckCode::Relocation,
+            "it was copied before db stopped",
+        ),
+        remounted("", MountFilesKind::None)
+            .show(PreflightCheckCode::Relocation, "the mount was removed"),
+        redirected.show(PreflightCheckCode::Relocation, "PGDATA changed"),
         alone(filled())
             .with(orphan)
-            .show(CheckCode::SecondWriter, "the service was renamed"),
+            .show(PreflightCheckCode::SecondWriter, "the service was renamed"),
         new_image,
     ]
     .concat()
@@ -250,7 +275,7 @@ fn unsupported_settings() -> String {
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
     let results = [
         preflight::check_labels(&plan),
-        preflight::check_links(&plan),
+        preflight::check_podman_link_support(&plan),
     ];
     page::section(
         "Errors that --force does not override",

@@ -9,18 +9,18 @@ use std::{
     time::Duration,
 };
 
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use tokio::time::Instant;
 
 use self::fake::{CRASHES, Fake, FakeState, Fault, HANGS, IGNORES_STOP, RETURNS_ERRORS, image};
 use super::*;
 use crate::{
     deploy::{
-        DeployChanges, Release, Rollout, changes::SharedNetwork, effects::ContainerEngine as _,
-        neighbours::last_known_ip_addresses,
+        DeployChanges, ProjectReleaseOnHost, Rollout, changes::NetworkSharedWithDirectCallers,
+        effects::ContainerEngine as _, neighbours::last_known_ip_addresses,
     },
-    files::DeployPhase,
-    options::{DeployOptions, Stage},
+    files::MountedFileUpdatePhase,
+    options::{DeployOptions, DeployStage},
 };
 
 const WATCH: Duration = Duration::from_millis(200);
@@ -57,7 +57,7 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
         &cluster,
         &world.containers,
     );
-    let release = Release {
+    let release = ProjectReleaseOnHost {
         plan: &plan,
         project,
     };
@@ -70,28 +70,31 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
             ..DeployOptions::default()
         },
         record: world.record.clone(),
-        stage: world.peer_fails_at.map(|_| Stage {
+        stage: world.peer_fails_at.map(|_| DeployStage {
             subjects: project.services.keys().cloned().collect(),
-            ..Stage::default()
+            ..DeployStage::default()
         }),
         snapshots: world.snapshots.clone(),
         ..DeployChanges::default()
     };
     for (name, service) in &project.services {
         let addresses = last_known_ip_addresses(&release, &world.record, name);
-        let has_neighbour = plan.is_direct(name) || service.networks.contains_key("edge");
+        let has_neighbour =
+            plan.is_local_with_sidecar_direct_label(name) || service.networks.contains_key("edge");
         if has_neighbour && !addresses.is_empty() {
-            changes.shared_networks.push(SharedNetwork {
-                neighbours: vec!["nginx".into()],
-                service: name.clone(),
-                bridge: Some("default".into()),
-                addresses,
-                subnets: vec!["172.18.0.0/16".parse().unwrap()],
-                forwarders: world.forwarders.keys().map(ToString::to_string).collect(),
-                temporary_addresses: world.forwarders.keys().copied().collect(),
-                forwarders_max: 2,
-                was_down: false,
-            });
+            changes
+                .shared_networks
+                .push(NetworkSharedWithDirectCallers {
+                    neighbours: vec!["nginx".into()],
+                    service: name.clone(),
+                    bridge: Some("default".into()),
+                    addresses,
+                    subnets: vec!["172.18.0.0/16".parse().unwrap()],
+                    forwarders: world.forwarders.keys().map(ToString::to_string).collect(),
+                    temporary_addresses: world.forwarders.keys().copied().collect(),
+                    forwarders_max: 2,
+                    was_down: false,
+                });
         }
     }
     for container in &world.containers {
@@ -279,7 +282,7 @@ async fn old_containers_return_after_a_crash() {
     for (before, after) in situations() {
         let world = running(&before).await;
         let run = deploy(&world, &with_image(&after, CRASHES), None).await;
-        assert_eq!(run.error().exit, Exit::Unhealthy);
+        assert_eq!(run.error().exit, CommandExitCode::Unhealthy);
         for name in before.as_object().unwrap().keys() {
             assert_eq!(run.world.serving(name), world.serving(name), "{run:?}");
         }
@@ -299,8 +302,8 @@ async fn mounted_files_have_the_version_of_the_containers_that_serve() {
         let mut world = running(&services).await;
         world.files.clear();
         for (image, last_event) in [
-            ("new", DeployPhase::Success),
-            (CRASHES, DeployPhase::Rollback),
+            ("new", MountedFileUpdatePhase::Success),
+            (CRASHES, MountedFileUpdatePhase::Rollback),
         ] {
             let files = deploy(&world, &with_image(&services, image), None)
                 .await

@@ -58,7 +58,7 @@ fn service_of_an_active_profile_needs_a_name_unless_0_4_0_ran_it_here() {
         let containers = Vec::from_iter(container.map(|has_labels| running("cron", has_labels)));
         let (active, chosen, previous) = (names(active), names("web"), previous.as_ref());
         let kept =
-            mark_active_profile_services(&mut project, &active, &chosen, previous, &containers);
+            mark_services_enabled_by_profile(&mut project, &active, &chosen, previous, &containers);
         let plan = Plan::new(&project, chosen, previous, &cluster, &[]);
         assert_eq!(plan.tools.contains("cron"), is_tool, "{previous:?}");
         assert_eq!(kept.contains("cron"), is_tool && !active.is_empty());
@@ -95,8 +95,8 @@ fn unread_file_matters_for_each_database_that_would_start() {
     );
     for chosen in ["web", "db"] {
         let plan = Plan::new(&plain, names(chosen), None, &cluster, &[]);
-        assert_eq!(unplanned_stateful_services(&plan, &plain), ["db"]);
-        assert!(unplanned_stateful_services(&plan, &meant).is_empty());
+        assert_eq!(stateful_services_started_by_mistake(&plan, &plain), ["db"]);
+        assert!(stateful_services_started_by_mistake(&plan, &meant).is_empty());
     }
 }
 
@@ -187,8 +187,13 @@ fn project_with_the_same_services_is_named_until_this_one_runs_elsewhere() {
     };
     let warnings = |chosen, instances: &[Instance]| {
         let cluster = cluster(instances);
-        let all =
-            similar_project_warnings(&Plan::new(&project, names(chosen), None, &cluster, &[]));
+        let all = same_services_other_project_warnings(&Plan::new(
+            &project,
+            names(chosen),
+            None,
+            &cluster,
+            &[],
+        ));
         String::from_iter(all.into_iter().map(|warning| warning.what))
     };
     for chosen in ["web", "db"] {

@@ -1,14 +1,14 @@
 //! Converts messages to and from the format of earlier versions.
 
 use compose::{
-    options::{DeployOptions, Stage},
-    rules::{CheckCode, FailedCheck, FixWording},
+    options::{DeployOptions, DeployStage},
+    rules::{FailedCheck, FixAdviceWording, PreflightCheckCode},
 };
 use problem::Error;
 use serde::{Deserialize, Serialize};
 use sys::text::values::{format_duration, parse_duration};
 
-use super::{DataMount, HostReport, MountAccess, MountInput};
+use super::{DataMount, HostReport, MountAccess, MountFilesReport};
 
 /// Request to check or run one deploy stage.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -19,11 +19,11 @@ pub struct StageRequest {
     moves_data: bool,
     pub commit: Option<String>,
     #[serde(flatten)]
-    pub stage: Stage,
+    pub stage: DeployStage,
 }
 
 impl StageRequest {
-    pub fn new(mut options: DeployOptions, commit: Option<String>, stage: Stage) -> Self {
+    pub fn new(mut options: DeployOptions, commit: Option<String>, stage: DeployStage) -> Self {
         let set = boolean_flags(&mut options)
             .into_iter()
             .filter(|(_, is_set)| **is_set);
@@ -103,7 +103,7 @@ pub(crate) fn convert_legacy_report(report: &mut HostReport) {
         .for_each(convert_legacy_failed_check);
     report
         .inputs
-        .extend(report.mounts.iter().map(|mount| MountInput {
+        .extend(report.mounts.iter().map(|mount| MountFilesReport {
             mount: DataMount {
                 service: mount.service.clone(),
                 ..DataMount::default()
@@ -115,18 +115,18 @@ pub(crate) fn convert_legacy_report(report: &mut HostReport) {
                 MountAccess::ReadOnly
             },
             is_missing: mount.is_missing,
-            ..MountInput::default()
+            ..MountFilesReport::default()
         }));
 }
 
 /// Rewords the `--force` hints in the report of a host older than version 0.8.0. Such a host gives
 /// the same hint even if the user passed `--move-data`, so the hint is recognised by its exact
 /// words.
-pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixWording) {
+pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixAdviceWording) {
     let checks = report
         .failed_checks
         .iter_mut()
-        .filter(|check| check.is_data_check());
+        .filter(|check| check.is_data_loss_check());
     for FailedCheck { problem, .. } in checks {
         problem.remedy = problem
             .remedy
@@ -138,15 +138,15 @@ pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixWording) {
 /// bare service name as their subject, and all of them recommend the label `SidecarData=false`.
 fn convert_legacy_failed_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
-        id.code = CheckCode::DataAtRisk;
+        id.code = PreflightCheckCode::DataAtRisk;
     }
     // These are the exact words of 0.6.0.
     let label = format!("give {} the label SidecarData=false", problem.subject);
-    let key = FixWording::Up.how_to_mark_disposable(&problem.subject);
+    let key = FixAdviceWording::Up.how_to_mark_disposable(&problem.subject);
     problem.cause = problem.cause.replace(&label, &key);
     problem.remedy = problem.remedy.replace(
         "give each the label SidecarData=false",
-        FixWording::Up.how_to_mark_sharers_disposable(),
+        FixAdviceWording::Up.how_to_mark_sharers_disposable(),
     );
 }
 
@@ -173,7 +173,7 @@ mod tests {
             renew_stand_ins: true,
             profiles: vec!["tools".into()],
         };
-        let mut request = StageRequest::new(options.clone(), None, Stage::default());
+        let mut request = StageRequest::new(options.clone(), None, DeployStage::default());
         assert_eq!(request.options(), Ok(options));
         request.flags.push("--canary=5".into());
         let error = request.options().unwrap_err().to_string();

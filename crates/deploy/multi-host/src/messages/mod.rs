@@ -13,9 +13,9 @@ use std::{
 };
 
 use compose::{
-    files::{Manifest, ProjectMount, UploadConflict, history::PastDeploy},
+    files::{Manifest, MountInProjectDirectory, UploadConflict, history::PastDeploy},
     output::StopFirstNotice,
-    rules::{DataState, FailedCheck, ServiceAction, teardown::VolumeDeclarations},
+    rules::{FailedCheck, ServiceDataPresence, ServiceDeployAction, teardown::VolumeDeclarations},
 };
 use deploy_state::ProjectRevision;
 use docker::is_anonymous_volume;
@@ -76,7 +76,7 @@ pub enum Request {
     /// Runs the preflight checks. Returns a [`HostReport`].
     Check(StageRequest),
     /// Builds and pulls the images for the deploy that the preceding `Check` request described.
-    /// Returns [`PendingHostWork`].
+    /// Returns [`RemainingHostDeployWork`].
     Prepare,
     /// Checks that the session has the root privileges that `Invite` and `Join` need.
     RequireRoot,
@@ -140,7 +140,7 @@ pub enum Request {
     LastLines(String),
     /// Returns a [`MountDigest`] of a mount's files.
     Digest(DataMount),
-    /// Returns the [`ImageHistory`] of these variables.
+    /// Returns the [`ImageVariableHistory`] of these variables.
     ImageHistory(Vec<String>),
     /// Records a run that has passed its last check. `is_complete` means that it covered all hosts
     /// and services.
@@ -223,15 +223,15 @@ pub struct HostReport {
     pub services: Vec<Service>,
     /// The mounts inside the project directory. The host uses them to decide which files an upload
     /// may change. Laptops with version 0.6.0 read them too.
-    pub mounts: Vec<ProjectMount>,
-    pub inputs: Vec<MountInput>,
+    pub mounts: Vec<MountInProjectDirectory>,
+    pub inputs: Vec<MountFilesReport>,
     /// The paths of previously uploaded files that this deploy deletes from the host.
     pub deletions: Vec<String>,
     /// The paths that are no longer under `include`. They stay on the host, but builds lack them.
     pub dropped_includes: Vec<String>,
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
-    pub own_files: Vec<HostFile>,
+    pub own_files: Vec<HostOnlyEnvOrSecretFile>,
     /// The forwarded variables that the host has stored before this run, each with a hash of its
     /// value.
     pub stored_variables: BTreeMap<String, u64>,
@@ -246,7 +246,7 @@ pub struct HostReport {
 
 compose::tuple_struct! {
     /// An env file or secret that only the hosts have.
-    pub struct HostFile {
+    pub struct HostOnlyEnvOrSecretFile {
         pub path: String,
         pub content_id: String,
         /// The checkout that once uploaded the file; empty if none did.
@@ -276,11 +276,12 @@ pub struct Service {
     pub calls: Vec<String>,
     /// The other services with which this service shares files or a namespace.
     pub shares: Vec<String>,
-    pub data: DataState,
+    pub data: ServiceDataPresence,
     /// The name of the cluster member that holds the service's data.
     pub home: Option<String>,
-    /// The mounts that hold the service's data on this host. If `data` is not [`DataState::Here`],
-    /// these are instead the mounts that would receive the data in a move.
+    /// The mounts that hold the service's data on this host. If `data` is not
+    /// [`ServiceDataPresence::Here`], these are instead the mounts that would receive the data in a
+    /// move.
     #[serde(rename = "places")]
     pub data_mounts: Vec<DataMount>,
 }
@@ -314,7 +315,7 @@ impl DataMount {
 /// state of its files on that host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MountInput {
+pub struct MountFilesReport {
     pub mount: DataMount,
     /// The mount source's path relative to the project directory; `None` if the source is not
     /// inside that directory.
@@ -326,7 +327,7 @@ pub struct MountInput {
     pub is_missing: bool,
     /// Whether the checkout provides files for this mount.
     pub is_sent: bool,
-    pub host_files: HostOwnedFiles,
+    pub host_files: NonCheckoutFiles,
     /// Whether a container seems to have written these files.
     pub is_written: bool,
     /// The source that the service's current container uses for this mount. Set only if it differs
@@ -334,15 +335,15 @@ pub struct MountInput {
     pub previous_source: Option<String>,
 }
 
-impl MountInput {
+impl MountFilesReport {
     /// Returns the mount's source on the host if that source has files which did not come from the
     /// checkout. The result may be the running container's source rather than the new one, since
     /// `~` may have resolved differently for that container.
     pub(crate) fn source_with_host_owned_files(&self) -> Option<&String> {
         match self.host_files {
-            HostOwnedFiles::Some(_) => Some(&self.mount.source),
+            NonCheckoutFiles::Some(_) => Some(&self.mount.source),
             _ if self.is_sent => None,
-            HostOwnedFiles::None | HostOwnedFiles::Unknown => self.previous_source.as_ref(),
+            NonCheckoutFiles::None | NonCheckoutFiles::Unknown => self.previous_source.as_ref(),
         }
     }
 
@@ -368,7 +369,7 @@ pub enum MountAccess {
 
 /// The files in a mount that did not come from the checkout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HostOwnedFiles {
+pub enum NonCheckoutFiles {
     /// The host did not look for such files.
     #[default]
     Unknown,
@@ -421,7 +422,7 @@ pub struct PlannedBackup {
 /// the laptop because, unlike other stored variables, they are not secret.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ImageHistory {
+pub struct ImageVariableHistory {
     pub values: BTreeMap<String, String>,
     /// The commit that set each variable's value.
     pub commits: BTreeMap<String, String>,
@@ -431,8 +432,8 @@ pub struct ImageHistory {
 /// The work that remains for a host once it has built and pulled the images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PendingHostWork {
-    pub actions: Vec<(String, ServiceAction)>,
+pub struct RemainingHostDeployWork {
+    pub actions: Vec<(String, ServiceDeployAction)>,
     /// Whether the host has work besides `actions`, such as updating its placement or stand-ins, or
     /// removing orphans.
     pub has_more: bool,

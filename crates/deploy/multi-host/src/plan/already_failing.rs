@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use api_types::DeployProgress;
-use compose::options::{Stage, StageKind};
+use compose::options::{DeployStage, DeployStageKind};
 use deploy_state::ServiceStatus;
 
 use super::schedule::RunStep;
@@ -84,14 +84,14 @@ impl AlreadyFailingServices {
 
     /// Whether to skip a step because an already failing service has failed again. That service's
     /// later steps are skipped, and so are all removals, as after any failure.
-    pub fn should_skip(&self, step: &RunStep) -> bool {
-        let removes = stages_of_step(step).any(|stage| stage.kind == StageKind::Remove);
+    pub fn should_skip_step_after_failure(&self, step: &RunStep) -> bool {
+        let removes = stages_of_step(step).any(|stage| stage.kind == DeployStageKind::Remove);
         (removes && !self.given_up.is_empty())
             || step_services(step).any(|name| self.given_up.contains(name))
     }
 }
 
-fn stages_of_step(step: &RunStep) -> impl Iterator<Item = &Stage> {
+fn stages_of_step(step: &RunStep) -> impl Iterator<Item = &DeployStage> {
     let stages = match step {
         RunStep::Release(stages) => &stages[..],
         RunStep::Copy(_) | RunStep::Move(_) => &[],
@@ -105,7 +105,10 @@ fn step_services(step: &RunStep) -> impl Iterator<Item = &String> {
 
 /// Returns a step with only those services of `stages` that `is_kept` accepts, or `None` if there
 /// are none.
-fn filter_stages(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -> Option<RunStep> {
+fn filter_stages(
+    stages: &[(usize, DeployStage)],
+    is_kept: impl Fn(&String) -> bool,
+) -> Option<RunStep> {
     let mut stages = stages.to_vec();
     for (_, stage) in &mut stages {
         stage.subjects.retain(&is_kept);
@@ -120,11 +123,11 @@ mod tests {
 
     use super::*;
 
-    fn step(host: usize, kind: StageKind, subjects: &[&str]) -> RunStep {
-        let stage = Stage {
+    fn step(host: usize, kind: DeployStageKind, subjects: &[&str]) -> RunStep {
+        let stage = DeployStage {
             kind,
             subjects: subjects.iter().map(ToString::to_string).collect(),
-            ..Stage::default()
+            ..DeployStage::default()
         };
         RunStep::Release(vec![(host, stage)])
     }
@@ -137,9 +140,9 @@ mod tests {
             ..ServiceStatus::default()
         };
         let steps = [
-            step(0, StageKind::Release, &["worker", "web"]),
-            step(1, StageKind::Release, &["worker", "web"]),
-            step(0, StageKind::Remove, &[]),
+            step(0, DeployStageKind::Release, &["worker", "web"]),
+            step(1, DeployStageKind::Release, &["worker", "web"]),
+            step(0, DeployStageKind::Remove, &[]),
         ];
         let mut failing = AlreadyFailingServices::new(&[worker], &steps);
         let steps = failing.split_off_failing_service_steps(&steps);
@@ -147,13 +150,19 @@ mod tests {
             .iter()
             .map(|step| String::from_iter(step_services(step).cloned()));
         assert!(names.eq(["web", "worker", "web", "worker", ""]));
-        assert!(!steps.iter().any(|step| failing.should_skip(step)));
+        assert!(
+            !steps
+                .iter()
+                .any(|step| failing.should_skip_step_after_failure(step))
+        );
 
         assert!(
             !failing.give_up_on_failing_service(&steps[0])
                 && failing.give_up_on_failing_service(&steps[1])
         );
-        let skipped = steps[2..].iter().map(|step| failing.should_skip(step));
+        let skipped = steps[2..]
+            .iter()
+            .map(|step| failing.should_skip_step_after_failure(step));
         assert!(skipped.eq([false, true, true]));
     }
 }

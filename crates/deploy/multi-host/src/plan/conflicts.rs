@@ -1,27 +1,29 @@
-//! The message for each [`PlacementConflict`] between the placement of a service and its data.
+//! The message for each [`DataPlacementConflict`] between the placement of a service and its data.
 
 use std::path::Path;
 
-use compose::rules::{DataState, FailedCheck, FixWording, data::PlacementConflict};
+use compose::rules::{
+    FailedCheck, FixAdviceWording, ServiceDataPresence, data::DataPlacementConflict,
+};
 use problem::Problem;
 use sys::text::format_list;
 
 use super::{
     facts::{Host, contains_name},
-    mounts::ClassifiedMounts,
-    moves::{HostStorage, MountLocation, describe_usage},
+    mounts::DataMountClassesByHost,
+    moves::{HostStorageQueries, MountOnHost, describe_usage},
 };
 use crate::messages::DataMount;
 
 pub(super) fn placement_conflict_error(
     name: &str,
-    conflict: &PlacementConflict,
-    mounts: &ClassifiedMounts<'_>,
-    advice: FixWording,
-    storage: &mut dyn HostStorage,
+    conflict: &DataPlacementConflict,
+    mounts: &DataMountClassesByHost<'_>,
+    advice: FixAdviceWording,
+    storage: &mut dyn HostStorageQueries,
 ) -> FailedCheck {
     let hosts = mounts.hosts;
-    let copies = DuplicateDataDetails::measure_on_hosts(name, mounts, storage);
+    let copies = DuplicateDataDetails::measure_copies_on_hosts(name, mounts, storage);
     let disposable = advice.how_to_mark_disposable(name);
     let mut fixes = Vec::from_iter(copies.earlier_home.map(|host| {
         format!(
@@ -30,12 +32,12 @@ pub(super) fn placement_conflict_error(
         )
     }));
     let what = match conflict {
-        PlacementConflict::OtherHost { from, to } => {
+        DataPlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
             fixes.push(data_move_advice(name, old, new, advice));
             // Suggest that the data may be just a cache only if the user has never moved this
             // service's data before.
-            if new.data_state(name) != DataState::HandedOver {
+            if new.service_data_presence(name) != ServiceDataPresence::HandedOver {
                 fixes.push(format!("if {name} only keeps a cache, {disposable}"));
             }
             format!(
@@ -43,7 +45,7 @@ pub(super) fn placement_conflict_error(
                 old.destination, new.destination
             )
         }
-        PlacementConflict::SeveralCopies { holders, target } => {
+        DataPlacementConflict::SeveralCopies { holders, target } => {
             fixes.push(format!(
                 "list {name} under the host with the current data in sidecar.yaml, and use {} \
                  once, which keeps all volumes",
@@ -64,7 +66,7 @@ pub(super) fn placement_conflict_error(
                 hosts[*target].destination
             )
         }
-        PlacementConflict::SeveralTargets(targets) => {
+        DataPlacementConflict::SeveralTargets(targets) => {
             fixes.push(format!(
                 "list {name} under one host only; if it only reads the files, mount them with \
                  :ro; if they are a cache or on shared storage such as NFS, {disposable}"
@@ -90,8 +92,8 @@ pub(super) fn placement_conflict_error(
     FailedCheck::data_at_risk(
         name,
         Problem::failed("data", what)
-            .because(cause)
-            .fix(fixes.join("; ")),
+            .with_cause(cause)
+            .with_remedy(fixes.join("; ")),
     )
 }
 
@@ -107,19 +109,19 @@ struct DuplicateDataDetails<'a> {
 }
 
 impl<'a> DuplicateDataDetails<'a> {
-    fn measure_on_hosts(
+    fn measure_copies_on_hosts(
         name: &str,
-        mounts: &ClassifiedMounts<'a>,
-        storage: &mut dyn HostStorage,
+        mounts: &DataMountClassesByHost<'a>,
+        storage: &mut dyn HostStorageQueries,
     ) -> Self {
         let hosts = mounts.hosts;
         let listed = Vec::from_iter(
             (0..hosts.len()).filter(|host| contains_name(&hosts[*host].listed, name)),
         );
-        let has_copy = |host: &usize| match mounts.data_state(*host, name) {
-            DataState::Here => true,
-            DataState::HandedOver => listed == [*host],
-            DataState::None | DataState::Declared => false,
+        let has_copy = |host: &usize| match mounts.service_data_presence(*host, name) {
+            ServiceDataPresence::Here => true,
+            ServiceDataPresence::HandedOver => listed == [*host],
+            ServiceDataPresence::None | ServiceDataPresence::Declared => false,
         };
         let holders = Vec::from_iter((0..hosts.len()).filter(has_copy));
         let mut copies = Self::default();
@@ -128,9 +130,9 @@ impl<'a> DuplicateDataDetails<'a> {
         }
         for host in holders {
             let destination = &hosts[host].destination;
-            let is_current = mounts.data_state(host, name) == DataState::Here;
+            let is_current = mounts.service_data_presence(host, name) == ServiceDataPresence::Here;
             for mount in hosts[host].data_mounts(name) {
-                if let Ok(usage) = storage.measure_disk_usage(MountLocation { host, mount })
+                if let Ok(usage) = storage.measure_disk_usage(MountOnHost { host, mount })
                     && (is_current || usage.has_data)
                 {
                     copies.summaries.push(format!(
@@ -150,7 +152,7 @@ impl<'a> DuplicateDataDetails<'a> {
 
 /// Returns advice on how to move a service's data, including any change that the user must make
 /// before `--move-data` is accepted.
-fn data_move_advice(name: &str, old: &Host, new: &Host, advice: FixWording) -> String {
+fn data_move_advice(name: &str, old: &Host, new: &Host, advice: FixAdviceWording) -> String {
     let (mounts, to) = (old.data_mounts(name), &new.destination);
     let flag = advice.how_to_pass_project_flag("--move-data");
     let is_project =
@@ -177,7 +179,7 @@ fn data_move_advice(name: &str, old: &Host, new: &Host, advice: FixWording) -> S
             "the data is in an anonymous volume, so to move it, first mount a named volume at \
              {paths} in the Compose file, and then {flag}"
         )
-    } else if new.data_state(name) == DataState::HandedOver {
+    } else if new.service_data_presence(name) == ServiceDataPresence::HandedOver {
         format!(
             "to move the data, first move any old copy on {to} to a backup directory, and then \
              {flag}"

@@ -3,22 +3,22 @@
 
 use std::path::Path;
 
-use compose::rules::{DataMoveMode, DataState, FailedCheck, data};
+use compose::rules::{DataMoveMode, FailedCheck, ServiceDataPresence, data};
 use problem::Problem;
 
 use super::{
     conflicts,
     facts::{Host, UpOptions, all_services},
-    inputs::{self, MountInputCopy},
-    mounts::ClassifiedMounts,
-    moves::{self, DataMove, HostStorage},
+    inputs::{self, ReadOnlyMountCopy},
+    mounts::DataMountClassesByHost,
+    moves::{self, DataMove, HostStorageQueries},
 };
 use crate::messages::{DataMount, Service};
 
 #[derive(Debug)]
-pub struct DataPlan {
+pub struct DataTransferPlan {
     pub moves: Vec<DataMove>,
-    pub copies: Vec<MountInputCopy>,
+    pub copies: Vec<ReadOnlyMountCopy>,
     /// The failed checks of all hosts, which `--force` may override.
     pub failed_checks: Vec<FailedCheck>,
     /// The errors and warnings about the transfers, on which `--force` has no effect.
@@ -29,15 +29,24 @@ pub fn plan_data_transfers(
     hosts: &[Host],
     project: &str,
     options: &UpOptions,
-    storage: &mut dyn HostStorage,
-) -> DataPlan {
-    let mounts = ClassifiedMounts::classify(hosts, storage);
+    storage: &mut dyn HostStorageQueries,
+) -> DataTransferPlan {
+    let mounts = DataMountClassesByHost::classify(hosts, storage);
     let mut failed_checks = Vec::from_iter(check_unknown_previous_directory(&mounts));
     let mut moves = plan_stateful_moves(&mounts, options, storage, &mut failed_checks);
     let of_hosts = (0..hosts.len()).flat_map(|host| mounts.failed_checks(host));
-    failed_checks.extend(of_hosts.filter(|check| !check.is_data_check()).cloned());
-    let mut copies =
-        inputs::plan_mount_copies(hosts, options, storage, &mut moves, &mut failed_checks);
+    failed_checks.extend(
+        of_hosts
+            .filter(|check| !check.is_data_loss_check())
+            .cloned(),
+    );
+    let mut copies = inputs::plan_read_only_mount_copies(
+        hosts,
+        options,
+        storage,
+        &mut moves,
+        &mut failed_checks,
+    );
 
     let mut outcomes = vec![inputs::check_and_deduplicate_copies(
         &mut copies,
@@ -52,7 +61,7 @@ pub fn plan_data_transfers(
     let problems = outcomes
         .into_iter()
         .flat_map(|outcome| outcome.unwrap_or_else(|error| vec![*error.problem]));
-    DataPlan {
+    DataTransferPlan {
         moves,
         copies,
         failed_checks,
@@ -62,9 +71,9 @@ pub fn plan_data_transfers(
 
 /// Returns the moves of stateful services, and adds to the `failed` checks.
 fn plan_stateful_moves(
-    mounts: &ClassifiedMounts<'_>,
+    mounts: &DataMountClassesByHost<'_>,
     options: &UpOptions,
-    storage: &mut dyn HostStorage,
+    storage: &mut dyn HostStorageQueries,
     failed: &mut Vec<FailedCheck>,
 ) -> Vec<DataMove> {
     let copying = if options.deploy.move_data {
@@ -74,20 +83,21 @@ fn plan_stateful_moves(
     };
     let mut moves = Vec::new();
     for Service { name, .. } in all_services(mounts.hosts) {
-        let facts = mounts.data_facts(name);
+        let facts = mounts.data_placement_facts_per_host(name);
         // A service that is excluded from the run does not move.
         if !options.deploys_service(name) {
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
         }
-        let decision = data::decide_data_placement(name, &facts, copying, options.fix_wording());
+        let decision =
+            data::decide_data_placement(name, &facts, copying, options.fix_advice_wording());
         failed.extend(decision.failed_checks);
         if let Some(conflict) = &decision.conflict {
             failed.push(conflicts::placement_conflict_error(
                 name,
                 conflict,
                 mounts,
-                options.fix_wording(),
+                options.fix_advice_wording(),
                 storage,
             ));
         }
@@ -101,7 +111,7 @@ fn plan_stateful_moves(
 /// Fails if data may have been left in a project directory whose location is unknown. Only
 /// containers reveal where plain Compose ran. If there are none, the deploy could start in a new
 /// directory without that data.
-fn check_unknown_previous_directory(mounts: &ClassifiedMounts<'_>) -> Option<FailedCheck> {
+fn check_unknown_previous_directory(mounts: &DataMountClassesByHost<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts
         .iter()
@@ -112,7 +122,9 @@ fn check_unknown_previous_directory(mounts: &ClassifiedMounts<'_>) -> Option<Fai
     let checks = hosts.iter().enumerate().filter_map(|(index, host)| {
         let services = host.report.services.iter();
         let mount = services
-            .filter(|service| mounts.data_state(index, &service.name) == DataState::Declared)
+            .filter(|service| {
+                mounts.service_data_presence(index, &service.name) == ServiceDataPresence::Declared
+            })
             .flat_map(|service| &service.data_mounts)
             .find(|mount| Path::new(&mount.source).starts_with(&host.description.directory))?;
         let DataMount {
@@ -124,10 +136,10 @@ fn check_unknown_previous_directory(mounts: &ClassifiedMounts<'_>) -> Option<Fai
             let what =
                 "cannot find the project's previous directory, because its containers were removed";
             Problem::failed(&host.destination, what)
-                .because(format!(
+                .with_cause(format!(
                     "{name} may have data in that directory, and would start with an empty {source}"
                 ))
-                .fix(format!(
+                .with_remedy(format!(
                     "run `docker compose up -d` in the previous directory on {}, and then run this \
                      command again",
                     host.destination
@@ -138,10 +150,10 @@ fn check_unknown_previous_directory(mounts: &ClassifiedMounts<'_>) -> Option<Fai
                 &host.destination,
                 format!("{name} starts without data in {source}"),
             )
-            .because(format!(
+            .with_cause(format!(
                 "{directory} has a Compose file too, but no container shows that it is this project"
             ))
-            .fix(format!(
+            .with_remedy(format!(
                 "if {name} has earlier data in that directory, stop it and copy the data over"
             ))
         };

@@ -1,15 +1,15 @@
 //! The input of the planner: the options of `sidecar up`, and what each host has reported.
 
 use compose::{
-    options::{DeployOptions, Stage},
-    rules::{DataState, FixWording, ServiceAction},
+    options::{DeployOptions, DeployStage},
+    rules::{FixAdviceWording, ServiceDataPresence, ServiceDeployAction},
 };
 use deploy_state::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
-    Container, DataMount, HostDescription, HostReport, ImageHistory, MountInput, PendingHostWork,
-    ProtocolRevision, Service, TeardownPlan, compat::StageRequest,
+    Container, DataMount, HostDescription, HostReport, ImageVariableHistory, MountFilesReport,
+    ProtocolRevision, RemainingHostDeployWork, Service, TeardownPlan, compat::StageRequest,
 };
 
 /// The command-line arguments of `sidecar up`.
@@ -28,8 +28,8 @@ pub struct UpOptions {
 }
 
 impl UpOptions {
-    pub fn stage_request(&self, stage: Stage) -> StageRequest {
-        let stage = Stage {
+    pub fn stage_request(&self, stage: DeployStage) -> StageRequest {
+        let stage = DeployStage {
             covers_all_hosts: self.skip.is_empty(),
             has_move_flag: self.deploy.move_data,
             ..stage
@@ -37,8 +37,8 @@ impl UpOptions {
         StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
     }
 
-    pub(crate) fn fix_wording(&self) -> FixWording {
-        FixWording::for_up(&self.services, self.deploy.move_data)
+    pub(crate) fn fix_advice_wording(&self) -> FixAdviceWording {
+        FixAdviceWording::for_up_command(&self.services, self.deploy.move_data)
     }
 
     pub fn deploys_service(&self, service: &str) -> bool {
@@ -59,10 +59,10 @@ pub struct Host {
     pub has_banner: bool,
     pub description: HostDescription,
     pub report: HostReport,
-    pub image_history: ImageHistory,
+    pub image_history: ImageVariableHistory,
     /// The files whose content this run has uploaded to the host.
     pub received: Vec<String>,
-    pub work: PendingHostWork,
+    pub work: RemainingHostDeployWork,
     /// The result of the last comparison with the host's desired state.
     pub statuses: Vec<ServiceStatus>,
     pub teardown: TeardownPlan,
@@ -70,7 +70,7 @@ pub struct Host {
 
 impl Host {
     /// Labels problems with this host's name.
-    pub fn label_problems(&self, problems: &[Problem]) -> impl Iterator<Item = Problem> {
+    pub fn tag_problems_with_host(&self, problems: &[Problem]) -> impl Iterator<Item = Problem> {
         problems.iter().map(|problem| Problem {
             part: self.destination.clone(),
             ..problem.clone()
@@ -79,13 +79,13 @@ impl Host {
 
     /// Returns an error if the host still runs version 0.6.0. `feature` is the command or option
     /// that needs a later version.
-    pub fn require_v0_7(&self, feature: &str) -> Option<Problem> {
+    pub fn version_error_if_below_v0_7(&self, feature: &str) -> Option<Problem> {
         (self.description.revision < ProtocolRevision::V0_7).then(|| {
             Problem::failed(
                 &self.destination,
                 format!("{feature} needs sidecar 0.7.0 or later, but the host runs 0.6.0"),
             )
-            .fix("upgrade sidecar on the host")
+            .with_remedy("upgrade sidecar on the host")
         })
     }
 
@@ -111,7 +111,7 @@ impl Host {
     pub(crate) fn mounts_of_deployed_services(
         &self,
         options: &UpOptions,
-    ) -> impl Iterator<Item = &MountInput> {
+    ) -> impl Iterator<Item = &MountFilesReport> {
         let is_deployed = |name: &str| {
             self.service(name).is_some_and(|service| {
                 service.is_local && (service.is_job || options.deploys_service(name))
@@ -123,7 +123,7 @@ impl Host {
             .filter(move |input| is_deployed(&input.mount.service))
     }
 
-    pub fn action_for(&self, name: &str) -> Option<ServiceAction> {
+    pub fn action_for(&self, name: &str) -> Option<ServiceDeployAction> {
         self.work
             .actions
             .iter()
@@ -131,9 +131,9 @@ impl Host {
             .map(|(_, action)| *action)
     }
 
-    pub(super) fn data_state(&self, name: &str) -> DataState {
+    pub(super) fn service_data_presence(&self, name: &str) -> ServiceDataPresence {
         self.service(name)
-            .map_or(DataState::None, |service| service.data)
+            .map_or(ServiceDataPresence::None, |service| service.data)
     }
 
     /// The volumes and directories of a service.
@@ -144,7 +144,7 @@ impl Host {
 
     /// The services that leave this host in this run. Services removed from the project are
     /// orphans, and not included.
-    pub fn leaving_services(&self) -> impl Iterator<Item = &String> {
+    pub fn services_leaving_host(&self) -> impl Iterator<Item = &String> {
         self.description
             .services
             .iter()

@@ -4,22 +4,24 @@
 //! Mounts in which services store data are handled by the data rule (`compose::rules::data`). This
 //! module covers all others.
 
-use compose::rules::{DataState, FailedCheck};
+use compose::rules::{FailedCheck, ServiceDataPresence};
 use problem::{Error, Problem};
 
 use super::{
     facts::{Host, UpOptions, contains_name},
     mounts::services_writing_to,
-    moves::{self, DataMove, HostStorage, MountLocation, MountTransfer, describe_space_shortage},
+    moves::{
+        self, DataMove, HostStorageQueries, MountOnHost, MountTransfer, describe_space_shortage,
+    },
 };
-use crate::messages::{DataMount, HostOwnedFiles, MountAccess, MountInput};
+use crate::messages::{DataMount, MountAccess, MountFilesReport, NonCheckoutFiles};
 
 const PROBLEM_CATEGORY: &str = "files";
 
 /// A planned copy, from one host to another, of files that a service only reads. No service has to
 /// stop for such a copy. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MountInputCopy {
+pub struct ReadOnlyMountCopy {
     pub from: usize,
     pub to: usize,
     pub transfer: MountTransfer,
@@ -31,8 +33,8 @@ struct MountOnTwoHosts<'a> {
     hosts: &'a [Host],
     from: usize,
     to: usize,
-    old: &'a MountInput,
-    new: &'a MountInput,
+    old: &'a MountFilesReport,
+    new: &'a MountFilesReport,
     /// The name of another service that writes these files, if there is one. Its writes would make
     /// a copy outdated.
     writer: Option<&'a str>,
@@ -50,14 +52,14 @@ enum MountSyncAction {
 pub(crate) fn find_other_host_with_mount_files<'a>(
     hosts: &'a [Host],
     to: usize,
-    new: &MountInput,
-) -> Option<(usize, &'a MountInput)> {
+    new: &MountFilesReport,
+) -> Option<(usize, &'a MountFilesReport)> {
     let all = hosts.iter().enumerate().filter(|(from, _)| *from != to);
     let mut all =
         all.flat_map(|(from, host)| host.report.inputs.iter().map(move |old| (from, old)));
     // In a volume, a host cannot tell its own files from those that the image provided. So if the
     // new host already has the volume, always compare the two copies.
-    let has_volume = new.mount.is_volume() && matches!(new.host_files, HostOwnedFiles::Some(_));
+    let has_volume = new.mount.is_volume() && matches!(new.host_files, NonCheckoutFiles::Some(_));
     all.find(|(_, old)| {
         old.is_in_use
             && old.access != MountAccess::Data
@@ -68,13 +70,13 @@ pub(crate) fn find_other_host_with_mount_files<'a>(
 
 /// Plans the copies between hosts of the files that services only read. It may also add data moves
 /// to `moves`, and failed checks to `failed`.
-pub(super) fn plan_mount_copies(
+pub(super) fn plan_read_only_mount_copies(
     hosts: &[Host],
     options: &UpOptions,
-    storage: &mut dyn HostStorage,
+    storage: &mut dyn HostStorageQueries,
     moves: &mut Vec<DataMove>,
     failed: &mut Vec<FailedCheck>,
-) -> Vec<MountInputCopy> {
+) -> Vec<ReadOnlyMountCopy> {
     let mut copies = Vec::new();
     for (to, host) in hosts.iter().enumerate() {
         for new in host.mounts_of_deployed_services(options) {
@@ -103,8 +105,10 @@ pub(super) fn plan_mount_copies(
             };
             // Ignore a writer with `data: false`. Its files do not move to this host with it, so
             // the service that reads them still needs a copy.
-            let is_disposable =
-                |writer: &str| host.will_run(writer) && host.data_state(writer) == DataState::None;
+            let is_disposable = |writer: &str| {
+                host.will_run(writer)
+                    && host.service_data_presence(writer) == ServiceDataPresence::None
+            };
             let writer = writers
                 .into_iter()
                 .filter(|writer| writer != name && !is_disposable(writer))
@@ -119,7 +123,7 @@ pub(super) fn plan_mount_copies(
             };
             let is_moving = moves.iter().any(|planned| planned.services.contains(name));
             let has_local_writer = writer.is_some_and(|writer| host.will_run(writer));
-            match pair.required_action(storage) {
+            match pair.required_sync_action(storage) {
                 None => {}
                 // No separate copy is needed: moving a service includes all its writable files.
                 Some(_) if is_moving && old.access == MountAccess::Config => {}
@@ -128,7 +132,7 @@ pub(super) fn plan_mount_copies(
                 }
                 Some(MountSyncAction::Copy) if options.deploy.move_data => {
                     if old.is_written || (writer.is_some() && !has_local_writer) {
-                        failed.push(pair.separate_copy_warning().into());
+                        failed.push(pair.mount_may_diverge_warning().into());
                     }
                     copies.push(pair.to_input_copy());
                 }
@@ -139,7 +143,7 @@ pub(super) fn plan_mount_copies(
                     failed.push(pair.differing_mount_warning(relation).into());
                 }
                 Some(MountSyncAction::Copy | MountSyncAction::Move) => {
-                    failed.push(pair.missing_input_error(options).into());
+                    failed.push(pair.missing_mount_content_error(options).into());
                 }
             }
         }
@@ -149,7 +153,7 @@ pub(super) fn plan_mount_copies(
 
 /// Warns if a service that reads moved data is already running on the new host. Its container keeps
 /// seeing the directory that it mounted, even after the move replaces that directory.
-fn reader_sees_old_directory_warning(host: &Host, input: &MountInput) -> Option<Problem> {
+fn reader_sees_old_directory_warning(host: &Host, input: &MountFilesReport) -> Option<Problem> {
     let name = &input.mount.service;
     let is_running = host
         .description
@@ -162,7 +166,7 @@ fn reader_sees_old_directory_warning(host: &Host, input: &MountInput) -> Option<
             host.destination,
             input.display_name()
         );
-        Problem::warning(PROBLEM_CATEGORY, what).fix(format!(
+        Problem::warning(PROBLEM_CATEGORY, what).with_remedy(format!(
             "after the move, deploy again with --recreate {name}"
         ))
     })
@@ -172,7 +176,7 @@ fn reader_sees_old_directory_warning(host: &Host, input: &MountInput) -> Option<
 fn reader_left_behind_warning(
     hosts: &[Host],
     planned: &DataMove,
-    input: &MountInput,
+    input: &MountFilesReport,
 ) -> Option<Problem> {
     if input.is_sent && input.source_with_host_owned_files().is_none() {
         return None;
@@ -189,8 +193,8 @@ fn reader_left_behind_warning(
     );
     Some(
         problem
-            .because(format!("the data moves to {to} with {writers}"))
-            .fix(same_host_advice(name, &writers)),
+            .with_cause(format!("the data moves to {to} with {writers}"))
+            .with_remedy(same_host_advice(name, &writers)),
     )
 }
 
@@ -199,7 +203,10 @@ fn same_host_advice(reader: &str, writer: &str) -> String {
 }
 
 impl MountOnTwoHosts<'_> {
-    fn required_action(&self, storage: &mut dyn HostStorage) -> Option<MountSyncAction> {
+    fn required_sync_action(
+        &self,
+        storage: &mut dyn HostStorageQueries,
+    ) -> Option<MountSyncAction> {
         let (old, new) = (self.old, self.new);
         let runs = |host: &Host| host.will_run(&new.mount.service);
         let is_handed_over = !runs(&self.hosts[self.from])
@@ -212,19 +219,19 @@ impl MountOnTwoHosts<'_> {
             return None;
         }
         Some(match new.host_files {
-            HostOwnedFiles::Unknown => return None,
-            HostOwnedFiles::None if new.is_in_use && new.is_sent => return None,
-            HostOwnedFiles::None if new.is_in_use => {
+            NonCheckoutFiles::Unknown => return None,
+            NonCheckoutFiles::None if new.is_in_use && new.is_sent => return None,
+            NonCheckoutFiles::None if new.is_in_use => {
                 MountSyncAction::Warning("is empty, unlike the one")
             }
             // If the checkout also provides files, the host's extra files may be mere leftovers.
-            HostOwnedFiles::None if new.is_sent && !old.is_written => {
+            NonCheckoutFiles::None if new.is_sent && !old.is_written => {
                 MountSyncAction::Warning("lacks the untracked files that it has")
             }
-            HostOwnedFiles::None if may_move => MountSyncAction::Move,
-            HostOwnedFiles::None => MountSyncAction::Copy,
-            HostOwnedFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
-            HostOwnedFiles::Some(_) => match self.have_equal_files(storage) {
+            NonCheckoutFiles::None if may_move => MountSyncAction::Move,
+            NonCheckoutFiles::None => MountSyncAction::Copy,
+            NonCheckoutFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
+            NonCheckoutFiles::Some(_) => match self.have_equal_files(storage) {
                 Some(true) => return None,
                 Some(false) if may_move && old.is_written => MountSyncAction::Move,
                 Some(false) => MountSyncAction::Warning("differs from the one"),
@@ -236,25 +243,25 @@ impl MountOnTwoHosts<'_> {
     }
 
     /// Compares the files of both hosts; `None` if they are unreadable or too large.
-    fn have_equal_files(&self, storage: &mut dyn HostStorage) -> Option<bool> {
-        if let (HostOwnedFiles::Some(Some(old)), HostOwnedFiles::Some(Some(new))) =
+    fn have_equal_files(&self, storage: &mut dyn HostStorageQueries) -> Option<bool> {
+        if let (NonCheckoutFiles::Some(Some(old)), NonCheckoutFiles::Some(Some(new))) =
             (self.old.host_files, self.new.host_files)
         {
             return Some(old == new);
         }
         let MountTransfer { source, target, .. } = self.to_input_copy().transfer;
-        let old = storage.digest(MountLocation {
+        let old = storage.digest(MountOnHost {
             host: self.from,
             mount: &source,
         })?;
-        let new = storage.digest(MountLocation {
+        let new = storage.digest(MountOnHost {
             host: self.to,
             mount: &target,
         })?;
         Some(old.listing == new.listing && old.contents? == new.contents?)
     }
 
-    fn to_input_copy(&self) -> MountInputCopy {
+    fn to_input_copy(&self) -> ReadOnlyMountCopy {
         let source = DataMount {
             source: self
                 .old
@@ -263,7 +270,7 @@ impl MountOnTwoHosts<'_> {
                 .clone(),
             ..self.old.mount.clone()
         };
-        MountInputCopy {
+        ReadOnlyMountCopy {
             from: self.from,
             to: self.to,
             transfer: MountTransfer {
@@ -278,7 +285,7 @@ impl MountOnTwoHosts<'_> {
         [self.from, self.to].map(|host| &*self.hosts[host].destination)
     }
 
-    fn missing_input_error(&self, options: &UpOptions) -> Problem {
+    fn missing_mount_content_error(&self, options: &UpOptions) -> Problem {
         let ([from, to], name) = (self.host_names(), &self.new.mount.service);
         let what = format!(
             "{name} would start on {to} without the content of {}",
@@ -287,7 +294,7 @@ impl MountOnTwoHosts<'_> {
         let copy = format!(
             "to copy it, {}",
             options
-                .fix_wording()
+                .fix_advice_wording()
                 .how_to_pass_project_flag("--move-data")
         );
         let (cause, fix) = match self.writer {
@@ -303,8 +310,8 @@ impl MountOnTwoHosts<'_> {
         };
         let fix = format!("{fix}; if {name} does not need it on {to}, use --force");
         Problem::failed(PROBLEM_CATEGORY, what)
-            .because(cause)
-            .fix(fix)
+            .with_cause(cause)
+            .with_remedy(fix)
     }
 
     fn differing_mount_warning(&self, relation: &str) -> Problem {
@@ -318,15 +325,15 @@ impl MountOnTwoHosts<'_> {
             None => format!("copy them from {from}"),
         };
         Problem::warning(PROBLEM_CATEGORY, what)
-            .fix(format!("if {name} needs the same files, {fix}"))
+            .with_remedy(format!("if {name} needs the same files, {fix}"))
     }
 
-    fn separate_copy_warning(&self) -> Problem {
+    fn mount_may_diverge_warning(&self) -> Problem {
         let name = &self.new.mount.service;
         let warning = self.differing_mount_warning("becomes a separate copy of the one");
         match self.writer {
             Some(_) => warning,
-            None => warning.fix(format!(
+            None => warning.with_remedy(format!(
                 "if {name} writes to it, list {name} under one host only"
             )),
         }
@@ -336,9 +343,9 @@ impl MountOnTwoHosts<'_> {
 /// Fills in the size of each copy, and drops each copy whose files are already part of another
 /// copy. Returns an error for each target that already has files or lacks disk space.
 pub(crate) fn check_and_deduplicate_copies(
-    copies: &mut Vec<MountInputCopy>,
+    copies: &mut Vec<ReadOnlyMountCopy>,
     hosts: &[Host],
-    storage: &mut dyn HostStorage,
+    storage: &mut dyn HostStorageQueries,
 ) -> Result<Vec<Problem>, Error> {
     let (mut open, mut errors) = (std::mem::take(copies), Vec::new());
     // Sort by path, so that a directory is handled before the mounts inside it.
@@ -363,12 +370,12 @@ pub(crate) fn check_and_deduplicate_copies(
             continue;
         }
         *bytes = storage
-            .measure_disk_usage(MountLocation {
+            .measure_disk_usage(MountOnHost {
                 host: from,
                 mount: source,
             })?
             .used_bytes;
-        let existing = storage.measure_disk_usage(MountLocation {
+        let existing = storage.measure_disk_usage(MountOnHost {
             host: to,
             mount: target,
         })?;
@@ -380,8 +387,8 @@ pub(crate) fn check_and_deduplicate_copies(
         if existing.has_data {
             errors.push(
                 error
-                    .because(format!("{} already contains other files", target.source))
-                    .fix(format!(
+                    .with_cause(format!("{} already contains other files", target.source))
+                    .with_remedy(format!(
                         "move them to a backup directory on {}, or copy the missing files yourself",
                         hosts[to].destination
                     )),
@@ -391,8 +398,8 @@ pub(crate) fn check_and_deduplicate_copies(
         {
             errors.push(
                 error
-                    .because(cause)
-                    .fix(format!("free up disk space on {}", hosts[to].destination)),
+                    .with_cause(cause)
+                    .with_remedy(format!("free up disk space on {}", hosts[to].destination)),
             );
         }
         copies.push(copy);

@@ -42,8 +42,8 @@ pub fn plan_cluster_joins(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPl
                 "{name} belongs to a different sidecar cluster than {}",
                 first.destination
             ))
-            .because(format!("its members include {}", own.members[1]));
-            problems.push(problem.fix(format!(
+            .with_cause(format!("its members include {}", own.members[1]));
+            problems.push(problem.with_remedy(format!(
                 "to switch clusters, run `sudo sidecar invite` on {}, and paste its output into \
                  `sudo sidecar join --force` on {name}",
                 first.destination
@@ -56,7 +56,7 @@ pub fn plan_cluster_joins(hosts: &[Host], problems: &mut Vec<Problem>) -> JoinPl
             );
             problems.push(
                 problem
-                    .fix(
+                    .with_remedy(
                         "run this once, and restart all agents with the SIDECAR_JOIN setting that \
                          it prints",
                     )
@@ -83,7 +83,7 @@ pub fn duplicate_hostname_errors(hosts: &[Host]) -> Vec<Problem> {
             host.destination, other.destination
         );
         let problem = Problem::failed(&host.destination, what);
-        Some(problem.fix(
+        Some(problem.with_remedy(
             "if they are one machine, list it only once in sidecar.yaml; otherwise rename one, \
              and run `sudo systemctl restart sidecar` on it",
         ))

@@ -6,26 +6,26 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{DataState, FailedCheck, HostDataFacts};
+use compose::rules::{FailedCheck, ServiceDataPresence, ServiceDataReportFromHost};
 
 use super::{
     facts::{Host, contains_name},
-    moves::{HostStorage, MountLocation, matching_mount_on_host},
+    moves::{HostStorageQueries, MountOnHost, matching_mount_on_host},
 };
-use crate::messages::{MountAccess, MountInput};
+use crate::messages::{MountAccess, MountFilesReport};
 
-pub(super) struct ClassifiedMounts<'a> {
+pub(super) struct DataMountClassesByHost<'a> {
     pub(super) hosts: &'a [Host],
     /// The class for each host index and service name.
-    classes: BTreeMap<(usize, &'a str), DataMountDiagnosis>,
+    classes: BTreeMap<(usize, &'a str), CrossHostDataMountClass>,
 }
 
 /// How a service's data mounts on one host are classified, after comparing the reports of all
 /// hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DataMountDiagnosis {
+enum CrossHostDataMountClass {
     /// The host's own classification is correct.
-    AsReported(DataState),
+    AsReported(ServiceDataPresence),
     /// The host lacks a configuration file that is mounted without `:ro`, and mistakes the path for
     /// a data directory.
     MissingFile,
@@ -34,22 +34,26 @@ enum DataMountDiagnosis {
     SharedStorage,
 }
 
-impl<'a> ClassifiedMounts<'a> {
-    pub(super) fn classify(hosts: &'a [Host], storage: &mut dyn HostStorage) -> Self {
+impl<'a> DataMountClassesByHost<'a> {
+    pub(super) fn classify(hosts: &'a [Host], storage: &mut dyn HostStorageQueries) -> Self {
         let mut classes = BTreeMap::new();
         for (index, host) in hosts.iter().enumerate() {
             for service in &host.report.services {
                 let name = service.name.as_str();
                 let class = match service.data {
-                    DataState::Declared
-                        if hosts.iter().any(|other| has_only_config(other, name)) =>
+                    ServiceDataPresence::Declared
+                        if hosts
+                            .iter()
+                            .any(|other| has_config_mount_but_no_data(other, name)) =>
                     {
-                        DataMountDiagnosis::MissingFile
+                        CrossHostDataMountClass::MissingFile
                     }
-                    DataState::Here if shares_storage_with_home(hosts, index, name, storage) => {
-                        DataMountDiagnosis::SharedStorage
+                    ServiceDataPresence::Here
+                        if shares_storage_with_home(hosts, index, name, storage) =>
+                    {
+                        CrossHostDataMountClass::SharedStorage
                     }
-                    data => DataMountDiagnosis::AsReported(data),
+                    data => CrossHostDataMountClass::AsReported(data),
                 };
                 classes.insert((index, name), class);
             }
@@ -57,18 +61,20 @@ impl<'a> ClassifiedMounts<'a> {
         Self { hosts, classes }
     }
 
-    fn mount_class(&self, host: usize, name: &str) -> DataMountDiagnosis {
+    fn data_mount_class(&self, host: usize, name: &str) -> CrossHostDataMountClass {
         self.classes
             .get(&(host, name))
             .copied()
-            .unwrap_or(DataMountDiagnosis::AsReported(DataState::None))
+            .unwrap_or(CrossHostDataMountClass::AsReported(
+                ServiceDataPresence::None,
+            ))
     }
 
-    pub(super) fn data_state(&self, host: usize, name: &str) -> DataState {
-        match self.mount_class(host, name) {
-            DataMountDiagnosis::AsReported(data) => data,
-            DataMountDiagnosis::MissingFile => DataState::None,
-            DataMountDiagnosis::SharedStorage => DataState::Declared,
+    pub(super) fn service_data_presence(&self, host: usize, name: &str) -> ServiceDataPresence {
+        match self.data_mount_class(host, name) {
+            CrossHostDataMountClass::AsReported(data) => data,
+            CrossHostDataMountClass::MissingFile => ServiceDataPresence::None,
+            CrossHostDataMountClass::SharedStorage => ServiceDataPresence::Declared,
         }
     }
 
@@ -77,19 +83,24 @@ impl<'a> ClassifiedMounts<'a> {
     pub(super) fn failed_checks(&self, host: usize) -> impl Iterator<Item = &FailedCheck> {
         let reported = self.hosts[host].report.failed_checks.iter();
         reported.filter(move |check| {
-            self.mount_class(host, &check.problem.subject) != DataMountDiagnosis::MissingFile
+            self.data_mount_class(host, &check.problem.subject)
+                != CrossHostDataMountClass::MissingFile
         })
     }
 
     /// Returns each host's facts about a service's data. `decide_data_placement` uses them to
     /// decide where the service may run.
-    pub(super) fn data_facts(&self, name: &str) -> Vec<HostDataFacts<'a>> {
-        let is_risk = |check: &&FailedCheck| check.is_data_check() && check.problem.subject == name;
+    pub(super) fn data_placement_facts_per_host(
+        &self,
+        name: &str,
+    ) -> Vec<ServiceDataReportFromHost<'a>> {
+        let is_risk =
+            |check: &&FailedCheck| check.is_data_loss_check() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
-            HostDataFacts {
+            ServiceDataReportFromHost {
                 display_name: &host.destination,
                 member: &host.description.name,
-                data: self.data_state(index, name),
+                data: self.service_data_presence(index, name),
                 home: host
                     .service(name)
                     .and_then(|service| service.home.as_deref()),
@@ -103,8 +114,8 @@ impl<'a> ClassifiedMounts<'a> {
 
 /// Whether a host runs the service with no data, but with its own configuration file in a writable
 /// mount.
-fn has_only_config(host: &Host, name: &str) -> bool {
-    host.data_state(name) == DataState::None
+fn has_config_mount_but_no_data(host: &Host, name: &str) -> bool {
+    host.service_data_presence(name) == ServiceDataPresence::None
         && host.report.inputs.iter().any(|input| {
             input.mount.service == name
                 && input.is_in_use
@@ -120,17 +131,17 @@ fn shares_storage_with_home(
     hosts: &[Host],
     host: usize,
     name: &str,
-    storage: &mut dyn HostStorage,
+    storage: &mut dyn HostStorageQueries,
 ) -> bool {
     let runs_on_data = |other: &usize| {
-        hosts[*other].data_state(name) == DataState::Here
+        hosts[*other].service_data_presence(name) == ServiceDataPresence::Here
             && contains_name(&hosts[*other].description.services, name)
     };
     let [home] = Vec::from_iter((0..hosts.len()).filter(runs_on_data))[..] else {
         return false;
     };
     let is_shared_or_empty = |mount| {
-        let target = MountLocation { host, mount };
+        let target = MountOnHost { host, mount };
         let source = matching_mount_on_host(hosts, home, mount);
         source.and_then(|source| storage.is_same_storage(source, target)) == Some(true)
             || storage
@@ -143,7 +154,7 @@ fn shares_storage_with_home(
 
 /// Returns the services whose data directory contains the source of this mount, as `./storage`
 /// contains `./storage/public`.
-pub(super) fn services_writing_to<'a>(hosts: &'a [Host], input: &MountInput) -> Vec<&'a str> {
+pub(super) fn services_writing_to<'a>(hosts: &'a [Host], input: &MountFilesReport) -> Vec<&'a str> {
     let mut writers = Vec::new();
     for host in hosts {
         for outer in host

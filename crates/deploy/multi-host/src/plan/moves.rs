@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{FailedCheck, FixWording, data::image_data_path_error};
+use compose::rules::{FailedCheck, FixAdviceWording, data::data_path_variable_mismatch_error};
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_quote};
 
@@ -37,24 +37,21 @@ pub struct MountTransfer {
 
 /// A volume or directory on the host with this index.
 #[derive(Debug, Clone, Copy)]
-pub struct MountLocation<'a> {
+pub struct MountOnHost<'a> {
     pub host: usize,
     pub mount: &'a DataMount,
 }
 
 /// Queries to the hosts about their files.
-pub trait HostStorage {
-    fn measure_disk_usage(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error>;
+pub trait HostStorageQueries {
+    fn measure_disk_usage(&mut self, location: MountOnHost<'_>) -> Result<DiskUsage, Error>;
     /// Whether both locations are the same storage, as with NFS; `None` if the hosts cannot tell.
-    fn is_same_storage(
-        &mut self,
-        source: MountLocation<'_>,
-        target: MountLocation<'_>,
-    ) -> Option<bool>;
+    fn is_same_storage(&mut self, source: MountOnHost<'_>, target: MountOnHost<'_>)
+    -> Option<bool>;
 
     /// Checksums the files at a location. Returns `None` if the host cannot read them, or is too
     /// old for this request.
-    fn digest(&mut self, location: MountLocation<'_>) -> Option<MountDigest>;
+    fn digest(&mut self, location: MountOnHost<'_>) -> Option<MountDigest>;
 }
 
 /// Adds a service's data move to `moves`. Services that share files or a namespace are merged into
@@ -103,9 +100,9 @@ pub fn check_and_fill_in_moves(
     moves: &mut [DataMove],
     hosts: &[Host],
     project: &str,
-    storage: &mut dyn HostStorage,
+    storage: &mut dyn HostStorageQueries,
 ) -> Result<Vec<Problem>, Error> {
-    let mut preflight = MoveChecker {
+    let mut preflight = DataMoveValidator {
         hosts,
         storage,
         needed_bytes: BTreeMap::new(),
@@ -114,7 +111,8 @@ pub fn check_and_fill_in_moves(
     };
     for planned in moves {
         let (old, new) = (&hosts[planned.from], &hosts[planned.to]);
-        let outdated = [old, new].map(|host| host.require_v0_7("the rollback of a failed move"));
+        let outdated = [old, new]
+            .map(|host| host.version_error_if_below_v0_7("the rollback of a failed move"));
         planned.is_reversible = outdated == [None, None]
             && old.containers(project).any(|container| {
                 container.is_running && planned.services.contains(&container.service)
@@ -130,8 +128,8 @@ pub fn check_and_fill_in_moves(
         {
             let problem =
                 Problem::failed("data", format!("cannot move {name} to {}", new.destination))
-                    .because("its data is not in a local volume or bind mount")
-                    .fix("copy the data yourself, and use --force instead of --move-data");
+                    .with_cause("its data is not in a local volume or bind mount")
+                    .with_remedy("copy the data yourself, and use --force instead of --move-data");
             preflight.problems.push(problem);
         }
         let mut sources: Vec<_> = planned
@@ -142,15 +140,15 @@ pub fn check_and_fill_in_moves(
         // Sort by path, so that a directory is handled before the mounts inside it.
         sources.sort_by_key(|mount| &mount.source);
         for mount in sources {
-            preflight.add_transfer(planned, mount)?;
+            preflight.check_and_add_mount_transfer(planned, mount)?;
         }
     }
     Ok(preflight.problems)
 }
 
-struct MoveChecker<'a> {
+struct DataMoveValidator<'a> {
     hosts: &'a [Host],
-    storage: &'a mut dyn HostStorage,
+    storage: &'a mut dyn HostStorageQueries,
     /// The disk space needed so far, by index of the receiving host.
     needed_bytes: BTreeMap<usize, u64>,
     /// The size of the backups that go to another disk, by index of the receiving host.
@@ -158,15 +156,19 @@ struct MoveChecker<'a> {
     problems: Vec<Problem>,
 }
 
-impl MoveChecker<'_> {
-    fn add_transfer(&mut self, planned: &mut DataMove, mount: &DataMount) -> Result<(), Error> {
+impl DataMoveValidator<'_> {
+    fn check_and_add_mount_transfer(
+        &mut self,
+        planned: &mut DataMove,
+        mount: &DataMount,
+    ) -> Result<(), Error> {
         let host = planned.from;
-        let source = MountLocation { host, mount };
+        let source = MountOnHost { host, mount };
         let name = &source.mount.service;
         let old = &self.hosts[planned.from].destination;
         let new = &self.hosts[planned.to].destination;
         let rejection = |cause: String| {
-            Problem::failed("data", format!("cannot move {name} to {new}")).because(cause)
+            Problem::failed("data", format!("cannot move {name} to {new}")).with_cause(cause)
         };
         let original = self.storage.measure_disk_usage(source)?;
         if original.is_of_project {
@@ -178,7 +180,7 @@ impl MoveChecker<'_> {
                  into",
                 source.mount.target
             ));
-            self.problems.push(problem.fix(format!(
+            self.problems.push(problem.with_remedy(format!(
                 "mount a named volume at {}, and run the command again",
                 mount.target
             )));
@@ -193,7 +195,7 @@ impl MoveChecker<'_> {
             let conflicting_source = planned.transfers.remove(position).source;
             if self
                 .storage
-                .measure_disk_usage(MountLocation {
+                .measure_disk_usage(MountOnHost {
                     host,
                     mount: &conflicting_source,
                 })?
@@ -203,7 +205,7 @@ impl MoveChecker<'_> {
                     "{old} has two volumes for {}: {} and {}",
                     mount.target, conflicting_source.source, mount.source
                 );
-                self.problems.push(rejection(cause).fix(format!(
+                self.problems.push(rejection(cause).with_remedy(format!(
                     "first deploy {name} on {old} with the volume that has the current data, and \
                      then move it"
                 )));
@@ -244,7 +246,7 @@ impl MoveChecker<'_> {
             ));
         } else if let Some(cause) = describe_space_shortage(path, existing.free_bytes, *needed) {
             self.problems
-                .push(rejection(cause).fix(format!("free up disk space on {new}")));
+                .push(rejection(cause).with_remedy(format!("free up disk space on {new}")));
         } else if let Some(backup) = &existing.backup {
             let shortage = backup.free_bytes.and_then(|free| {
                 let needed = self.backup_bytes.entry(planned.to).or_default();
@@ -252,7 +254,7 @@ impl MoveChecker<'_> {
                 describe_space_shortage(&backup.path, free, *needed)
             });
             self.problems.push(match shortage {
-                Some(cause) => rejection(cause).fix(format!("free up disk space on {new}")),
+                Some(cause) => rejection(cause).with_remedy(format!("free up disk space on {new}")),
                 None => Problem::warning(
                     "data",
                     format!(
@@ -260,7 +262,7 @@ impl MoveChecker<'_> {
                         backup.path
                     ),
                 )
-                .because(format!(
+                .with_cause(format!(
                     "{name} may have written to it before its last move was rolled back ({})",
                     describe_usage(&existing)
                 )),
@@ -299,7 +301,7 @@ fn suggest_fixes_for_duplicate_data(
     };
     let command = existing.backup_command.as_ref();
     problem
-        .fix(format!(
+        .with_remedy(format!(
             "to use the data on {new}{shared_storage_clause}, pass --force instead of --move-data, which keeps \
              both copies; to use the data from {old}, first move the files on {new} to a backup \
              directory"
@@ -330,9 +332,9 @@ pub(super) fn matching_mount_on_host<'a>(
     hosts: &'a [Host],
     host: usize,
     of: &DataMount,
-) -> Option<MountLocation<'a>> {
+) -> Option<MountOnHost<'a>> {
     let mut data_mounts = hosts[host].data_mounts(&of.service).iter();
-    Some(MountLocation {
+    Some(MountOnHost {
         host,
         mount: data_mounts.find(|mount| mount.target == of.target)?,
     })
@@ -340,7 +342,7 @@ pub(super) fn matching_mount_on_host<'a>(
 
 /// Warns if the same image tag means a different image on the new host. That version may reject the
 /// moved data, or upgrade its format.
-pub fn image_warnings(planned: &DataMove, hosts: &[Host]) -> Vec<Problem> {
+pub fn image_mismatch_warnings(planned: &DataMove, hosts: &[Host]) -> Vec<Problem> {
     let (from, to) = (&hosts[planned.from], &hosts[planned.to]);
     let warning = |name: &String| {
         let [old, new] =
@@ -364,8 +366,8 @@ pub fn image_warnings(planned: &DataMove, hosts: &[Host]) -> Vec<Problem> {
                     new.reference, to.destination, from.destination
                 ),
             )
-            .because("another version may reject or upgrade the data")
-            .fix("pin the exact version in the Compose file")
+            .with_cause("another version may reject or upgrade the data")
+            .with_remedy("pin the exact version in the Compose file")
         })
     };
     planned.services.iter().filter_map(warning).collect()
@@ -381,7 +383,13 @@ pub fn check_move_keeps_data_paths(planned: &DataMove, hosts: &[Host]) -> Vec<Fa
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
             is_redirected.then(|| {
-                image_data_path_error(&source.service, variable, old, new, FixWording::Move)
+                data_path_variable_mismatch_error(
+                    &source.service,
+                    variable,
+                    old,
+                    new,
+                    FixAdviceWording::Move,
+                )
             })
         })
     };

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use compose::rules::DataState;
+use compose::rules::ServiceDataPresence;
 use problem::Problem;
 use sys::text::{format_list, suggest::similar_names};
 
 use super::facts::{Host, UpOptions, all_services};
 use crate::{
-    messages::HostFile,
+    messages::HostOnlyEnvOrSecretFile,
     project::{SidecarYamlSettings, settings::unknown_name_message},
 };
 
@@ -17,7 +17,8 @@ use crate::{
 pub fn assign_placements(hosts: &mut [Host], settings: &SidecarYamlSettings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
-        !options.services.is_empty() || (settings.is_placed(name) && !reached.contains(name))
+        !options.services.is_empty()
+            || (settings.is_listed_under_any_host(name) && !reached.contains(name))
     };
     for host in hosts {
         let listed = host
@@ -46,7 +47,7 @@ pub fn check_not_running_under_other_name(
     let is_alike = |other: &&String| {
         let own = || containers().filter(|container| container.project == **other);
         2 * own()
-            .filter(|container| settings.is_placed(&container.service))
+            .filter(|container| settings.is_listed_under_any_host(&container.service))
             .count()
             > own().count()
     };
@@ -60,7 +61,7 @@ pub fn check_not_running_under_other_name(
              \"{project}\""
         ),
     );
-    Some(problem.fix(format!(
+    Some(problem.with_remedy(format!(
         "if it is the same project, add `name: {other}` to {}; otherwise add `name: {project}`",
         settings.file_name
     )))
@@ -92,11 +93,11 @@ pub fn check_service_names(
     }
     let unassigned = Vec::from_iter(all.iter().filter(|service| {
         let is_wanted = service.is_active || options.services.contains(&service.name);
-        is_wanted && !service.is_job && !settings.is_placed(&service.name)
+        is_wanted && !service.is_job && !settings.is_listed_under_any_host(&service.name)
     }));
     let wrong = BTreeSet::from_iter(
         settings
-            .placed_services()
+            .services_listed_under_hosts()
             .filter(|listed| !known.contains(listed)),
     );
     // Report a misspelt name only once: its error already suggests the right name.
@@ -114,7 +115,7 @@ pub fn check_service_names(
             let unknown = errors.remove(0);
             errors.insert(
                 0,
-                unknown.fix(format!(
+                unknown.with_remedy(format!(
                     "if it is now called {0}, rename it here too; {0} is not assigned to any host",
                     service.name
                 )),
@@ -125,7 +126,7 @@ pub fn check_service_names(
             "file",
             format!("the service {} is not assigned to any host", service.name),
         );
-        errors.push(problem.fix(format!(
+        errors.push(problem.with_remedy(format!(
             "list it under a host in {}, or give it a Compose profile if it should not run",
             settings.file_name
         )));
@@ -156,13 +157,13 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
                     host.destination, other.destination
                 ),
             );
-            problems.push(problem.fix(format!(
+            problems.push(problem.with_remedy(format!(
                 "copy {}/{file} from {} into your checkout, and `git add` it unless it is an env \
                  file",
                 other.description.directory, other.destination
             )));
         }
-        for own @ HostFile { path, .. } in &host.report.own_files {
+        for own @ HostOnlyEnvOrSecretFile { path, .. } in &host.report.own_files {
             // Compose itself reports a missing required file, so this check matters for optional
             // ones.
             let lacks = |other: &&Host| {
@@ -187,7 +188,7 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
                         host.destination, other.destination
                     ),
                 );
-                problems.push(warning.fix(
+                problems.push(warning.with_remedy(
                     "copy it into your checkout; to stop using it, deploy an empty file with that \
                      name",
                 ));
@@ -206,7 +207,7 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
                         "{path} on {} differs from the one on {}",
                         host.destination, other.destination
                     ),
-                ).fix("if the hosts should share one version, copy it into your checkout and deploy again")
+                ).with_remedy("if the hosts should share one version, copy it into your checkout and deploy again")
             }));
         }
     }
@@ -214,7 +215,7 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
 }
 
 /// Warns about cluster members that run the project but are not part of this run.
-pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> {
+pub fn hosts_outside_run_warning(hosts: &[Host], project: &str) -> Option<Problem> {
     let mut names = Vec::new();
     for name in hosts.iter().flat_map(|host| &host.report.other_hosts) {
         if !names.contains(&name) && hosts.iter().all(|host| host.description.name != *name) {
@@ -229,7 +230,7 @@ pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> 
         ),
     );
     (!names.is_empty()).then(|| {
-        problem.fix(
+        problem.with_remedy(
             "to remove the services from a host, list it as `HOST: []` in sidecar.yaml for one \
              run without --skip",
         )
@@ -247,12 +248,13 @@ pub fn check_stateful_services_have_data(hosts: &[Host], options: &UpOptions) ->
     }
     let empty_start = |name: &String| {
         let target = hosts.iter().find(|host| {
-            host.placement.contains(name) && host.data_state(name) == DataState::Declared
+            host.placement.contains(name)
+                && host.service_data_presence(name) == ServiceDataPresence::Declared
         })?;
         let what = format!("{name} would start empty on {}", target.destination);
         let problem = Problem::failed("data", what)
-            .because("none of the hosts in this run has its data")
-            .fix(
+            .with_cause("none of the hosts in this run has its data")
+            .with_remedy(
                 "if another server has the data, list it as `HOST: []` in sidecar.yaml, and use \
                  --move-data without --skip",
             );
@@ -267,7 +269,7 @@ pub fn check_stateful_services_have_data(hosts: &[Host], options: &UpOptions) ->
         .filter(|name| {
             hosts
                 .iter()
-                .all(|host| host.data_state(name) != DataState::Here)
+                .all(|host| host.service_data_presence(name) != ServiceDataPresence::Here)
         })
         .filter_map(empty_start)
         .collect()

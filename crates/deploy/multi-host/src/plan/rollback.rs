@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use compose::options::{Stage, StageKind};
+use compose::options::{DeployStage, DeployStageKind};
 
 use super::{facts::Host, moves::DataMove, schedule::RunStep};
 
@@ -27,8 +27,9 @@ impl<'a> FailedRun<'a> {
                 .iter()
                 .filter_map(|step| step.stage_for(host));
             hosts[host].action_for(name).is_none()
-                || stages
-                    .any(|stage| stage.kind != StageKind::Start && stage.subjects.contains(name))
+                || stages.any(|stage| {
+                    stage.kind != DeployStageKind::Start && stage.subjects.contains(name)
+                })
         };
         self.moves()
             .rev()
@@ -48,7 +49,7 @@ impl<'a> FailedRun<'a> {
         hosts: &[Host],
         host: usize,
         reverted: &[&DataMove],
-    ) -> Option<Stage> {
+    ) -> Option<DeployStage> {
         let mut steps = self.completed.iter().chain(self.failed).rev();
         let last = steps.find_map(|step| step.stage_for(host));
         let applied = BTreeSet::from_iter(
@@ -70,13 +71,13 @@ impl<'a> FailedRun<'a> {
         let is_involved = reverted
             .iter()
             .any(|planned| [planned.from, planned.to].contains(&host));
-        (is_involved && wanted != applied).then(|| Stage {
+        (is_involved && wanted != applied).then(|| DeployStage {
             services: wanted.into_iter().cloned().collect(),
             moving: self
                 .moves()
                 .flat_map(|planned| planned.services.clone())
                 .collect(),
-            ..Stage::default()
+            ..DeployStage::default()
         })
     }
 

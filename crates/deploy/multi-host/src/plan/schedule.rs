@@ -17,27 +17,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
-    options::{Stage, StageKind},
-    rules::{DataState, DependencyGraph, PendingWork, ServiceAction, UndeclaredCallOrdering},
+    options::{DeployStage, DeployStageKind},
+    rules::{
+        DependencyGraph, PendingServiceAction, ServiceDataPresence, ServiceDeployAction,
+        UndeclaredCallDeployOrder,
+    },
 };
 
 use super::{
     facts::{Host, UpOptions, all_services, contains_name},
-    inputs::MountInputCopy,
+    inputs::ReadOnlyMountCopy,
     moves::DataMove,
 };
 use crate::messages::{ProtocolRevision, Service};
 
 #[derive(Debug, Clone)]
 pub enum RunStep {
-    Copy(MountInputCopy),
+    Copy(ReadOnlyMountCopy),
     Move(DataMove),
     /// Stages that run in parallel, each on the host with this index.
-    Release(Vec<(usize, Stage)>),
+    Release(Vec<(usize, DeployStage)>),
 }
 
 impl RunStep {
-    pub(super) fn stage_for(&self, host: usize) -> Option<&Stage> {
+    pub(super) fn stage_for(&self, host: usize) -> Option<&DeployStage> {
         let Self::Release(stages) = self else {
             return None;
         };
@@ -53,7 +56,7 @@ impl RunStep {
 struct HostServiceAction<'a> {
     service: &'a Service,
     host: usize,
-    action: ServiceAction,
+    action: ServiceDeployAction,
 }
 
 struct Scheduler<'a> {
@@ -77,14 +80,14 @@ pub fn schedule_steps(hosts: &[Host], moves: &[DataMove], options: &UpOptions) -
         unchecked: Vec::new(),
         steps: Vec::new(),
     };
-    let mut open = scheduler.collect_assignments(options);
+    let mut open = scheduler.collect_service_actions(options);
     while !open.is_empty() {
-        let mut ready = scheduler.take_ready_assignments(&mut open);
+        let mut ready = scheduler.take_ready_service_actions(&mut open);
         if let Some(position) = scheduler.first_move_blocking_assignments(&ready) {
-            scheduler.schedule_move(position, &mut ready);
+            scheduler.schedule_data_move(position, &mut ready);
             open.splice(..0, ready);
         } else {
-            scheduler.schedule_assignments(ready);
+            scheduler.schedule_service_actions(ready);
             scheduler.schedule_moved_service_checks(&open);
         }
     }
@@ -98,13 +101,13 @@ pub fn schedule_steps(hosts: &[Host], moves: &[DataMove], options: &UpOptions) -
             .map(RunStep::Move),
     );
     let unchecked = std::mem::take(&mut scheduler.unchecked);
-    scheduler.add_step_for_assignments(StageKind::Check, &unchecked);
+    scheduler.add_step_for_assignments(DeployStageKind::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
     if has_changes && options.services.is_empty() {
         let stages = (0..hosts.len()).map(|host| {
             (
                 host,
-                scheduler.build_stage(host, StageKind::Remove, Vec::new()),
+                scheduler.build_stage(host, DeployStageKind::Remove, Vec::new()),
             )
         });
         scheduler.steps.push(RunStep::Release(stages.collect()));
@@ -143,12 +146,12 @@ fn dependency_graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> Depe
         &Vec::from_iter(services.keys().copied()),
         |name, other| contains_name(&services[name].depends_on, other),
         |name, other| contains_name(&services[name].calls, other),
-        UndeclaredCallOrdering::Binding,
+        UndeclaredCallDeployOrder::Binding,
     )
 }
 
 impl<'a> Scheduler<'a> {
-    fn collect_assignments(&self, options: &UpOptions) -> Vec<HostServiceAction<'a>> {
+    fn collect_service_actions(&self, options: &UpOptions) -> Vec<HostServiceAction<'a>> {
         let (all, mut tasks) = (all_services(self.hosts), Vec::new());
         let named = || {
             all.iter()
@@ -167,7 +170,9 @@ impl<'a> Scheduler<'a> {
                 );
             }
         }
-        let has_changes = tasks.iter().any(|task| task.action != ServiceAction::Check);
+        let has_changes = tasks
+            .iter()
+            .any(|task| task.action != ServiceDeployAction::Check);
         let is_wanted = |job: &str| {
             !options.deploy.no_jobs
                 && named().any(|other| other.name == job || self.graph.requires(&other.name, job))
@@ -180,7 +185,7 @@ impl<'a> Scheduler<'a> {
                 tasks.extend(is_due.then_some(HostServiceAction {
                     service: job,
                     host,
-                    action: ServiceAction::Run,
+                    action: ServiceDeployAction::Run,
                 }));
             }
         }
@@ -204,20 +209,20 @@ impl<'a> Scheduler<'a> {
         able.collect()
     }
 
-    fn take_ready_assignments(
+    fn take_ready_service_actions(
         &self,
         open: &mut Vec<HostServiceAction<'a>>,
     ) -> Vec<HostServiceAction<'a>> {
-        let pending = Vec::from_iter(open.iter().map(|task| PendingWork {
+        let pending = Vec::from_iter(open.iter().map(|task| PendingServiceAction {
             service: &task.service.name,
             action: task.action,
             companions: &[],
         }));
-        let is_priority = |work: &PendingWork<'_>| match self.active_moves[..] {
-            [] => work.action == ServiceAction::Run,
+        let is_priority = |work: &PendingServiceAction<'_>| match self.active_moves[..] {
+            [] => work.action == ServiceDeployAction::Run,
             _ => self.is_stopped_for_move(work.service),
         };
-        let urgent = self.graph.priority_services(&pending, is_priority);
+        let urgent = self.graph.services_to_deploy_first(&pending, is_priority);
         let next = self.graph.indices_of_next_work(&pending, &urgent, |_| ());
         let mut is_next = (0..).map(|position| next.contains(&position));
         Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
@@ -234,7 +239,7 @@ impl<'a> Scheduler<'a> {
             .position(|open| open.services.iter().chain(&open.readers).any(is_concerned))
     }
 
-    fn schedule_move(&mut self, position: usize, ready: &mut Vec<HostServiceAction<'a>>) {
+    fn schedule_data_move(&mut self, position: usize, ready: &mut Vec<HostServiceAction<'a>>) {
         let planned = self.pending_moves[position];
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
@@ -255,13 +260,13 @@ impl<'a> Scheduler<'a> {
         let has_old_copy = planned
             .services
             .iter()
-            .any(|name| host.data_state(name) == DataState::Here);
+            .any(|name| host.service_data_presence(name) == ServiceDataPresence::Here);
         let is_prepared = self
             .steps
             .iter()
             .any(|step| step.stage_for(planned.to).is_some());
         if host.description.revision >= ProtocolRevision::V0_8 && !has_old_copy && !is_prepared {
-            let stage = self.build_stage(planned.to, StageKind::Start, Vec::new());
+            let stage = self.build_stage(planned.to, DeployStageKind::Start, Vec::new());
             self.steps.push(RunStep::Release(vec![(planned.to, stage)]));
         }
     }
@@ -281,7 +286,7 @@ impl<'a> Scheduler<'a> {
         }
         let (moved, others): (Vec<_>, Vec<_>) = self.unchecked.iter().copied().partition(is_moved);
         self.unchecked = others;
-        self.add_step_for_assignments(StageKind::Check, &moved);
+        self.add_step_for_assignments(DeployStageKind::Check, &moved);
         self.active_moves.clear();
     }
 
@@ -290,41 +295,41 @@ impl<'a> Scheduler<'a> {
     fn schedule_new_service_starts(&mut self, tasks: &mut Vec<HostServiceAction<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
-                task.action == ServiceAction::Start
+                task.action == ServiceDeployAction::Start
                     && !self.is_served_during_deploy(task.service)
                     && self.first_move_blocking_assignments(&[*task]).is_none()
             })
             .collect();
-        self.add_step_for_assignments(StageKind::Start, &starts);
+        self.add_step_for_assignments(DeployStageKind::Start, &starts);
         self.unchecked.extend(starts);
     }
 
-    fn schedule_assignments(&mut self, mut tasks: Vec<HostServiceAction<'a>>) {
+    fn schedule_service_actions(&mut self, mut tasks: Vec<HostServiceAction<'a>>) {
         self.schedule_new_service_starts(&mut tasks);
         self.unchecked
-            .extend(tasks.extract_if(.., |task| task.action == ServiceAction::Check));
+            .extend(tasks.extract_if(.., |task| task.action == ServiceDeployAction::Check));
 
         // Schedule replacements before starts. Only a replacement can be rolled back, so a service
         // should start on additional hosts only after its release has passed as a replacement.
         for action in [
-            ServiceAction::Run,
-            ServiceAction::Replace,
-            ServiceAction::Start,
+            ServiceDeployAction::Run,
+            ServiceDeployAction::Replace,
+            ServiceDeployAction::Start,
         ] {
             for host in 0..self.hosts.len() {
                 let batch: Vec<_> = tasks
                     .extract_if(.., |task| (task.host, task.action) == (host, action))
                     .collect();
                 let is_needed = |other: &mut HostServiceAction<'a>| {
-                    action == ServiceAction::Replace
+                    action == ServiceDeployAction::Replace
                         && batch.iter().any(|task| {
                             let (own, theirs) = (&task.service.name, &other.service.name);
                             own == theirs || self.graph.uses_transitively(own, theirs)
                         })
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
-                self.add_step_for_assignments(StageKind::Check, &needed);
-                self.add_step_for_assignments(StageKind::Release, &batch);
+                self.add_step_for_assignments(DeployStageKind::Check, &needed);
+                self.add_step_for_assignments(DeployStageKind::Release, &batch);
             }
         }
     }
@@ -335,12 +340,15 @@ impl<'a> Scheduler<'a> {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {
             host.description.services.contains(name)
-                && matches!(host.action_for(name), None | Some(ServiceAction::Replace))
+                && matches!(
+                    host.action_for(name),
+                    None | Some(ServiceDeployAction::Replace)
+                )
         };
         !is_moved && self.hosts.iter().any(runs)
     }
 
-    fn add_step_for_assignments(&mut self, kind: StageKind, tasks: &[HostServiceAction<'a>]) {
+    fn add_step_for_assignments(&mut self, kind: DeployStageKind, tasks: &[HostServiceAction<'a>]) {
         let mut stages = Vec::new();
         for host in 0..self.hosts.len() {
             let own = tasks.iter().filter(|task| task.host == host);
@@ -356,7 +364,12 @@ impl<'a> Scheduler<'a> {
     /// Builds a stage for the host at `index`. A service that leaves the host stays in that host's
     /// list of services until the last stage. The exception is a stateful service, which is listed
     /// only on the host that has its data.
-    fn build_stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
+    fn build_stage(
+        &self,
+        index: usize,
+        kind: DeployStageKind,
+        subjects: Vec<String>,
+    ) -> DeployStage {
         let host = &self.hosts[index];
         let moving: Vec<_> = self
             .moves
@@ -364,13 +377,13 @@ impl<'a> Scheduler<'a> {
             .flat_map(|moved| moved.services.clone())
             .collect();
         let mut services = host.placement.clone();
-        if kind != StageKind::Remove {
+        if kind != DeployStageKind::Remove {
             services.extend(
-                host.leaving_services()
+                host.services_leaving_host()
                     .filter(|name| {
                         !matches!(
-                            host.data_state(name),
-                            DataState::Here | DataState::HandedOver
+                            host.service_data_presence(name),
+                            ServiceDataPresence::Here | ServiceDataPresence::HandedOver
                         )
                     })
                     .cloned(),
@@ -383,7 +396,7 @@ impl<'a> Scheduler<'a> {
             }
         }
         let arriving = self.pending_moves.iter().filter(|open| open.to == index);
-        Stage {
+        DeployStage {
             services,
             moving,
             arriving: arriving.flat_map(|open| open.services.clone()).collect(),
@@ -396,7 +409,7 @@ impl<'a> Scheduler<'a> {
             kind,
             subjects,
             restarted: host.work.restarted.clone(),
-            ..Stage::default()
+            ..DeployStage::default()
         }
     }
 }

@@ -4,15 +4,15 @@ mod refusals;
 mod versions;
 
 use compose::{
-    options::StageKind,
-    rules::{DataState, FailedCheck, ServiceAction},
+    options::DeployStageKind,
+    rules::{FailedCheck, ServiceDataPresence, ServiceDeployAction},
 };
 use problem::Problem;
 use proptest::prelude::*;
 
 use super::{
     Host, UpOptions,
-    data::{self, DataPlan},
+    data::{self, DataTransferPlan},
     membership::{self, JoinPlan},
     placement,
     schedule::{self, RunStep},
@@ -41,7 +41,7 @@ fn with_move_data(move_data: bool) -> UpOptions {
 }
 
 /// Plans a run in which only the first host has files.
-fn data_plan(hosts: &[Host], move_data: bool) -> DataPlan {
+fn data_plan(hosts: &[Host], move_data: bool) -> DataTransferPlan {
     data::plan_data_transfers(
         hosts,
         "shop",
@@ -50,7 +50,7 @@ fn data_plan(hosts: &[Host], move_data: bool) -> DataPlan {
     )
 }
 
-fn all_problems(plan: DataPlan) -> Vec<Problem> {
+fn all_problems(plan: DataTransferPlan) -> Vec<Problem> {
     plan.failed_checks
         .into_iter()
         .map(|check| check.problem)
@@ -108,9 +108,9 @@ fn hosts_with(specs: &[Spec]) -> Vec<Host> {
                 host.work.actions.push((
                     name,
                     if was_local {
-                        ServiceAction::Replace
+                        ServiceDeployAction::Replace
                     } else {
-                        ServiceAction::Start
+                        ServiceDeployAction::Start
                     },
                 ));
             }
@@ -157,15 +157,15 @@ proptest! {
                 for name in &stage.subjects {
                     let service = hosts[*index].service(name).unwrap();
                     let task = ((!service.is_job).then_some(*index), name.clone());
-                    let list = if stage.kind == StageKind::Check { &mut unchecked } else { &mut open };
+                    let list = if stage.kind == DeployStageKind::Check { &mut unchecked } else { &mut open };
                     prop_assert_eq!(list.extract_if(.., |other| *other == task).count(), 1, "each task runs once");
                     prop_assert!(service.is_local && was_open.iter().all(|(_, other)| !service.depends_on.contains(other)));
                     if !service.is_job && specs[name.parse::<usize>().unwrap()].before == 0 {
-                        prop_assert_ne!(stage.kind, StageKind::Release, "a first start waits for no health");
+                        prop_assert_ne!(stage.kind, DeployStageKind::Release, "a first start waits for no health");
                     } else {
-                        prop_assert_eq!((stage.kind, stages.len()), (StageKind::Release, 1), "one host at a time");
+                        prop_assert_eq!((stage.kind, stages.len()), (DeployStageKind::Release, 1), "one host at a time");
                     }
-                    unchecked.extend((stage.kind == StageKind::Start).then_some(task));
+                    unchecked.extend((stage.kind == DeployStageKind::Start).then_some(task));
                 }
             }
         }
@@ -187,9 +187,9 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
         host.report.services.push(Service {
             name: "db".into(),
             data: if index == 0 {
-                DataState::Here
+                ServiceDataPresence::Here
             } else {
-                DataState::Declared
+                ServiceDataPresence::Declared
             },
             data_mounts,
             ..Service::default()
@@ -231,9 +231,9 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         for (index, host) in hosts.iter_mut().enumerate() {
             let is_holder = holders.contains(&index);
             host.report.services[0].data = if is_holder {
-                DataState::Here
+                ServiceDataPresence::Here
             } else {
-                DataState::Declared
+                ServiceDataPresence::Declared
             };
             if is_holder && !targets.contains(&index) {
                 let problem = Problem::failed("compose", "db has data on this host");
@@ -245,7 +245,7 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         for moves_data in [false, true] {
             let case = format!("from {holders:?} to {targets:?}, --move-data={moves_data}");
             let options = with_move_data(moves_data);
-            let DataPlan {
+            let DataTransferPlan {
                 moves,
                 failed_checks,
                 ..
@@ -284,7 +284,7 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
         |hosts| hosts[1].description.directory = "/srv/other".into()
     ));
     assert!(!is_refused(
-        |hosts| hosts[1].report.services[0].data = DataState::Here
+        |hosts| hosts[1].report.services[0].data = ServiceDataPresence::Here
     ));
     assert!(!is_refused(|hosts| hosts[0]
         .description

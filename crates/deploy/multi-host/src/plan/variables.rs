@@ -9,7 +9,7 @@ use crate::project::ComposeReferences;
 
 const PROBLEM_CATEGORY: &str = "variables";
 
-pub(crate) fn check_forwarded_variables(
+pub(crate) fn forwarded_variable_problems(
     hosts: &[Host],
     shell: &ForwardedVariables,
     references: &ComposeReferences,
@@ -27,7 +27,7 @@ pub(crate) fn check_forwarded_variables(
                 );
                 Some(
                     Problem::warning(PROBLEM_CATEGORY, what)
-                        .fix("set it, or remove it from `environment` in sidecar.yaml"),
+                        .with_remedy("set it, or remove it from `environment` in sidecar.yaml"),
                 )
             }
             // Warn about a value that has become empty, because CI systems turn a missing secret
@@ -40,14 +40,15 @@ pub(crate) fn check_forwarded_variables(
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
                     Problem::warning(PROBLEM_CATEGORY, what)
-                        .fix("if that is a mistake, set it and run the command again"),
+                        .with_remedy("if that is a mistake, set it and run the command again"),
                 )
             }
             _ => None,
         });
     }
     for host in hosts {
-        problems.extend(host.label_problems(&unset_variable_warnings(host, shell, references)));
+        problems
+            .extend(host.tag_problems_with_host(&unset_variable_warnings(host, shell, references)));
     }
     problems
 }
@@ -62,7 +63,7 @@ pub(crate) fn changed_variables(host: &Host, shell: &ForwardedVariables) -> Vec<
 
 /// Returns the forwarded variables that are unset in this shell, and for which the host reuses a
 /// stored value.
-pub(crate) fn reused_variables(
+pub(crate) fn unset_variables_with_stored_value(
     host: &Host,
     shell: &ForwardedVariables,
     references: &ComposeReferences,
@@ -97,7 +98,7 @@ fn stored_variable_mismatch_error(name: &str, holder: &Host, hosts: &[Host]) -> 
     );
     Some(
         Problem::failed(PROBLEM_CATEGORY, what)
-            .fix(format!("export {name}, and run the command again")),
+            .with_remedy(format!("export {name}, and run the command again")),
     )
 }
 
@@ -108,10 +109,9 @@ fn unset_path_variable_warning(name: &str, references: &ComposeReferences) -> Op
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \
          file may not be uploaded"
     );
-    references
-        .path_variables
-        .contains(name)
-        .then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(format!("set {name} for each run")))
+    references.path_variables.contains(name).then(|| {
+        Problem::warning(PROBLEM_CATEGORY, what).with_remedy(format!("set {name} for each run"))
+    })
 }
 
 /// Passes on Compose's warnings about unset variables, taking care not to reveal secrets. In an env
@@ -156,7 +156,7 @@ fn unset_variable_warnings(
             PROBLEM_CATEGORY,
             format!("{subject} not set, so Compose uses an empty string"),
         );
-        warnings.push(warning.fix(
+        warnings.push(warning.with_remedy(
             "put values into .env, or list shell variables under `environment` in sidecar.yaml",
         ));
     }
@@ -165,7 +165,8 @@ fn unset_variable_warnings(
             PROBLEM_CATEGORY,
             "an env file refers to a variable that is not set",
         );
-        warnings.push(warning.fix("if a value contains a literal $, put it in single quotes"));
+        warnings
+            .push(warning.with_remedy("if a value contains a literal $, put it in single quotes"));
     }
     warnings
 }

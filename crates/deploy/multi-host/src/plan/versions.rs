@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use compose::{
     files::{ForwardedVariables, history::PastDeploy},
-    rules::DataState,
+    rules::ServiceDataPresence,
 };
 use deploy_state::DIRTY_SUFFIX;
 use problem::{Problem, shell_quote};
@@ -98,7 +98,7 @@ impl<'a> VersionComparisonInputs<'a> {
         self.services().filter(|service| {
             self.hosts
                 .iter()
-                .any(|host| host.data_state(&service.name) != DataState::None)
+                .any(|host| host.service_data_presence(&service.name) != ServiceDataPresence::None)
         })
     }
 
@@ -175,10 +175,10 @@ impl<'a> VersionComparisonInputs<'a> {
             "variables",
             format!("the image of {affected} is not rolled back"),
         )
-        .because(format!("the hosts reuse {stale} from another deploy"))
-        .fix(format!(
+        .with_cause(format!("the hosts reuse {stale} from another deploy"))
+        .with_remedy(format!(
             "to roll it back{}, {fill_in}run",
-            downgrade_note(&stateful)
+            stateful_downgrade_warning(&stateful)
         ));
         Some(problem.with_command(self.rollback_command(wanted)))
     }
@@ -271,7 +271,7 @@ impl<'a> VersionComparisonInputs<'a> {
 }
 
 /// A warning to append to rollback advice; empty if there are no stateful services.
-pub fn downgrade_note(stateful: &[String]) -> String {
+pub fn stateful_downgrade_warning(stateful: &[String]) -> String {
     if stateful.is_empty() {
         return String::new();
     }

@@ -8,11 +8,11 @@ use std::{
 
 use compose::files::{
     ForwardedVariables, Manifest, ManifestEntry, ProjectSymlink, STATE_DIRECTORY,
-    content::{FileContent, OWNER_EXECUTE_BIT, SYMLINK_MODE},
+    content::{FileContentIdAndMode, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     git,
     names::OVERRIDE_HEADER,
     prefix_error_with_path, relative_path,
-    tree::{is_placeholder, is_within, walk_files},
+    tree::{is_gitkeep_like_file, is_under_any_path, walk_files},
 };
 use problem::Problem;
 use sys::{files::user_file, text::format_list};
@@ -57,9 +57,9 @@ impl Checkout {
             ignored = git::ignored_files(&root)?;
         }
         let is_sent = |path: &str| {
-            ((tracked.is_empty() && !is_within(path, &ignored))
+            ((tracked.is_empty() && !is_under_any_path(path, &ignored))
                 || tracked.contains(path)
-                || is_within(path, &settings.include))
+                || is_under_any_path(path, &settings.include))
                 && !settings.exclude.iter().any(|excluded| excluded == path)
         };
         let references = match ComposeReferences::find(&root, &settings, &is_sent) {
@@ -78,7 +78,7 @@ impl Checkout {
     }
 
     /// Identifies this checkout to the hosts, as `HOSTNAME:PATH`.
-    pub fn sender_id(&self) -> String {
+    pub fn hostname_and_root_path(&self) -> String {
         format!("{}:{}", sys::hostname(), self.root.display())
     }
 
@@ -102,7 +102,7 @@ impl Checkout {
             ..Manifest::default()
         };
         let mut paths = if self.tracked.is_empty() {
-            self.files_without_git()?
+            self.list_files_by_directory_walk()?
         } else {
             self.tracked.clone()
         };
@@ -124,7 +124,7 @@ impl Checkout {
             let content = if manifest.excludes(&path) {
                 None
             } else {
-                FileContent::from_path(&self.local_file_to_upload(&path))
+                FileContentIdAndMode::from_path(&self.local_file_to_upload(&path))
                     .map_err(with_exclude_hint)?
             };
             let Some(mut content) = content else {
@@ -154,7 +154,7 @@ impl Checkout {
             }
             let is_setting = compose_files.contains(&path) || env_files.contains(&path);
             let is_included = manifest.is_under_include_path(&path);
-            let sender = is_secret.then(|| self.sender_id());
+            let sender = is_secret.then(|| self.hostname_and_root_path());
             manifest.entries.push(ManifestEntry {
                 path,
                 content,
@@ -213,7 +213,7 @@ impl Checkout {
                     format_list(&left_out)
                 ),
             );
-            problems.push(problem.fix(
+            problems.push(problem.with_remedy(
                 "run `git submodule update --init --recursive` or `git lfs pull`; if the hosts do \
                  not need it, list it under `exclude` in sidecar.yaml",
             ));
@@ -231,7 +231,7 @@ impl Checkout {
                     format_list(&untracked)
                 ),
             );
-            problems.push(problem.fix(
+            problems.push(problem.with_remedy(
                 "to upload them, use `git add` or `include` in sidecar.yaml; otherwise add them \
                  to .gitignore",
             ));
@@ -244,7 +244,7 @@ impl Checkout {
                         "files",
                         format!("{name} is set in this shell, but has no effect on the hosts"),
                     )
-                    .fix(alternative),
+                    .with_remedy(alternative),
                 ),
                 None => variables.push(name),
             }
@@ -257,9 +257,9 @@ impl Checkout {
                     format_list(variables)
                 ),
             );
-            problems.push(
-                problem.fix("list them under `environment` in sidecar.yaml, or put them into .env"),
-            );
+            problems.push(problem.with_remedy(
+                "list them under `environment` in sidecar.yaml, or put them into .env",
+            ));
         }
         Ok(problems)
     }
@@ -337,7 +337,7 @@ impl Checkout {
         inputs.any(|input| Path::new(input).starts_with(ignored))
     }
 
-    fn files_without_git(&self) -> io::Result<BTreeSet<String>> {
+    fn list_files_by_directory_walk(&self) -> io::Result<BTreeSet<String>> {
         let mut left_out = self.ignored.clone();
         left_out.retain(|path| !self.is_ignored_path_required(path));
         self.files_in("", &left_out)
@@ -353,7 +353,7 @@ impl Checkout {
         };
         if files
             .iter()
-            .all(|file| file != path && is_placeholder(Path::new(file)))
+            .all(|file| file != path && is_gitkeep_like_file(Path::new(file)))
         {
             // Images are built only from uploaded files, not from files that the hosts keep. So if
             // a build may need this path, do not suggest removing it from `include`.
@@ -390,8 +390,9 @@ impl Checkout {
                     .to_owned(),
             )
         };
-        let is_left_out =
-            |name: String| is_within(&name, &self.settings.exclude) || is_within(&name, left_out);
+        let is_left_out = |name: String| {
+            is_under_any_path(&name, &self.settings.exclude) || is_under_any_path(&name, left_out)
+        };
         let is_wanted = |file: &Path| {
             !name(file).is_some_and(is_left_out)
                 && !file.ends_with(STATE_DIRECTORY)

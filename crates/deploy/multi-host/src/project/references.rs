@@ -21,7 +21,7 @@ use sys::files::user_file;
 use super::{
     builds::BuildSpec,
     settings::{SidecarYamlSettings, normalize_project_name},
-    variables::{self, VariableScope, is_variable_name},
+    variables::{self, ComposeVariableScope, is_variable_name},
     yaml::{
         self, Value, YAML_FILE_BYTES_MAX, list_items, mapping_entries, resolve_in_project,
         resolve_relative,
@@ -91,7 +91,7 @@ pub enum ProjectNameSource {
 
 struct ComposeFileReader<'a> {
     root: &'a Path,
-    scope: VariableScope,
+    scope: ComposeVariableScope,
     jobs: Vec<String>,
     /// The services that have no `image`, each paired with the service that it `extends`.
     extensions: Vec<(String, String)>,
@@ -110,7 +110,7 @@ impl ComposeReferences {
     ) -> io::Result<Self> {
         let mut reader = ComposeFileReader {
             root,
-            scope: VariableScope::default(),
+            scope: ComposeVariableScope::default(),
             jobs: Vec::new(),
             extensions: Vec::new(),
             volumes: Vec::new(),

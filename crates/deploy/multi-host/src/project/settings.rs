@@ -1,6 +1,6 @@
 //! Parses and validates `sidecar.yaml`.
 
-use compose::files::ServiceLabel;
+use compose::files::SidecarYamlContainerLabel;
 use problem::Problem;
 use sys::text::suggest::similar_names;
 
@@ -22,7 +22,7 @@ const TOP_LEVEL_KEYS: [&str; 9] = [
 ];
 /// The per-service keys in `sidecar.yaml`, each with the container label that it sets, and the
 /// label's values for `false` and `true`.
-const SERVICE_KEY_LABELS: [(&str, &str, [&str; 2]); 4] = [
+const LABELS_SET_BY_SERVICE_KEYS: [(&str, &str, [&str; 2]); 4] = [
     ("http", "ProxyMode", ["tcp", "http"]),
     ("ingress", "SidecarIngress", ["false", "true"]),
     ("direct", "SidecarDirect", ["false", "true"]),
@@ -51,7 +51,7 @@ const HOSTS_MAX: usize = 64;
 pub struct SidecarYamlSettings {
     /// The SSH destination of each host, with the services listed for it.
     pub hosts: Vec<(String, Vec<String>)>,
-    pub labels: Vec<ServiceLabel>,
+    pub labels: Vec<SidecarYamlContainerLabel>,
     pub name: Option<String>,
     pub files: Vec<String>,
     pub env_files: Vec<String>,
@@ -151,14 +151,16 @@ impl SidecarYamlSettings {
             for (key, value) in self.read_mapping(&["services", &service], keys, "http: true") {
                 let key_path = ["services", &service, &key];
                 match (
-                    SERVICE_KEY_LABELS.iter().find(|(known, ..)| *known == key),
+                    LABELS_SET_BY_SERVICE_KEYS
+                        .iter()
+                        .find(|(known, ..)| *known == key),
                     value.as_bool(),
                 ) {
                     (None, _) => {
                         self.errors.push(self.unknown_name_error(
                             "key",
                             &key_path,
-                            &SERVICE_KEY_LABELS.map(|(key, ..)| key),
+                            &LABELS_SET_BY_SERVICE_KEYS.map(|(key, ..)| key),
                         ));
                     }
                     (_, None) => self.add_error(
@@ -168,11 +170,13 @@ impl SidecarYamlSettings {
                             scalar_to_string(value).unwrap_or_default()
                         ),
                     ),
-                    (Some((_, label, values)), Some(is_set)) => self.labels.push(ServiceLabel {
-                        service: service.clone(),
-                        name: (*label).to_owned(),
-                        value: values[usize::from(is_set)].to_owned(),
-                    }),
+                    (Some((_, label, values)), Some(is_set)) => {
+                        self.labels.push(SidecarYamlContainerLabel {
+                            service: service.clone(),
+                            name: (*label).to_owned(),
+                            value: values[usize::from(is_set)].to_owned(),
+                        })
+                    }
                 }
             }
         }
@@ -287,12 +291,13 @@ impl SidecarYamlSettings {
         errors
     }
 
-    pub fn is_placed(&self, service: &str) -> bool {
-        self.placed_services().any(|name| name == service)
+    pub fn is_listed_under_any_host(&self, service: &str) -> bool {
+        self.services_listed_under_hosts()
+            .any(|name| name == service)
     }
 
     /// Returns the service names that `sidecar.yaml` lists under any host.
-    pub fn placed_services(&self) -> impl Iterator<Item = &str> {
+    pub fn services_listed_under_hosts(&self) -> impl Iterator<Item = &str> {
         let services = self.hosts.iter().flat_map(|(_, services)| services);
         services.map(String::as_str)
     }

@@ -1,10 +1,10 @@
 use std::{fs, path::Path, process::Command};
 
-use compose::rules::teardown::{KeepReason, VolumeFacts};
+use compose::rules::teardown::{VolumeFacts, VolumeKeepReason};
 
 use super::{
     checkout::Checkout, references::ComposeReferences, settings::SidecarYamlSettings,
-    variables::VariableScope,
+    variables::ComposeVariableScope,
 };
 
 const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
@@ -156,7 +156,7 @@ services: {web: {<<: *app, ports: !reset []}}";
 
 #[test]
 fn variables_are_replaced_as_by_compose() {
-    let scope = VariableScope {
+    let scope = ComposeVariableScope {
         forwarded: [("TAG".into(), "$v1".into())].into(),
         env_files: "A=1\nEMPTY=\nexport A='2' # last\nTAG=old\nFILE=$A.env\nLOOP=$LOOP\nSTAGE=${STAGE:-prod}".into(),
     };
@@ -225,21 +225,27 @@ fn external_volumes_are_recognised_in_every_spelling() {
         ("rows: {external: false}", None),
         ("rows: {external: '${KEEP:-false}'}", None),
         ("other: {external: true}", None),
-        ("rows: {external: true}", Some(KeepReason::External)),
+        ("rows: {external: true}", Some(VolumeKeepReason::External)),
         (
             "rows: {external: $ONLY_ON_THE_HOST}",
-            Some(KeepReason::External),
+            Some(VolumeKeepReason::External),
         ),
-        ("shop_rows: {external: true}", Some(KeepReason::External)),
+        (
+            "shop_rows: {external: true}",
+            Some(VolumeKeepReason::External),
+        ),
         (
             "old: {external: {name: shop_rows}}",
-            Some(KeepReason::External),
+            Some(VolumeKeepReason::External),
         ),
         (
             "old: {external: true, name: '${COMPOSE_PROJECT_NAME}_rows'}",
-            Some(KeepReason::External),
+            Some(VolumeKeepReason::External),
         ),
-        ("rows: {external: true", Some(KeepReason::MaybeExternal)),
+        (
+            "rows: {external: true",
+            Some(VolumeKeepReason::MaybeExternal),
+        ),
     ] {
         fs::write(
             root.path().join("compose.override.yaml"),

@@ -9,12 +9,12 @@ use std::{
 
 use compose::files::{
     Manifest, git, relative_path,
-    tree::{is_within, may_be_data, walk_files},
+    tree::{is_under_any_path, name_may_be_service_data, walk_files},
 };
 use sys::text::{format_list, pluralize};
 
 use super::{Checkout, builds::path_before_wildcard, yaml::resolve_in_project};
-use crate::messages::MountInput;
+use crate::messages::MountFilesReport;
 
 /// Maximum number of files of one mount that are compared with the hosts.
 const COMPARED_FILES_PER_MOUNT_MAX: usize = 2000;
@@ -24,13 +24,13 @@ const DATABASE_MARKER_FILES: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb"
 
 /// The file or directory on the user's machine that corresponds to a mount's source.
 #[derive(Debug)]
-pub(crate) struct LocalSource {
+pub(crate) struct LocalMountSource {
     /// The path as the Compose file means it, such as `dist`, `../shared` or `~/certs`.
     pub(crate) display_name: String,
     pub(crate) path: PathBuf,
 }
 
-impl LocalSource {
+impl LocalMountSource {
     /// Whether the source is a user's personal configuration, such as `~/.aws`. Such files need not
     /// be uploaded: a host either has its own version or does not need them.
     pub(crate) fn is_user_dotfile(&self) -> bool {
@@ -42,9 +42,12 @@ impl Checkout {
     /// Finds the source of a mount, secret or config on the user's machine. Returns `None` for a
     /// volume or an absolute path, which belong to the host. Only sources that the Compose files
     /// declare are returned, so a host cannot ask about other local files.
-    pub(crate) fn find_local_mount_source(&self, input: &MountInput) -> Option<LocalSource> {
+    pub(crate) fn find_local_mount_source(
+        &self,
+        input: &MountFilesReport,
+    ) -> Option<LocalMountSource> {
         if let Some(path) = &input.project_path {
-            return self.locate_source(&resolve_in_project("", path)?);
+            return self.locate_local_mount_source(&resolve_in_project("", path)?);
         }
         let bind = self.references.binds.iter().find(|bind| {
             let tail = bind
@@ -56,16 +59,16 @@ impl Checkout {
                     || Path::new(&bind.target) == Path::new(&input.mount.target))
                 && Path::new(&input.mount.source).ends_with(PathBuf::from_iter(tail))
         })?;
-        self.locate_source(&bind.source)
+        self.locate_local_mount_source(&bind.source)
     }
 
-    pub(crate) fn locate_source(&self, source: &str) -> Option<LocalSource> {
+    pub(crate) fn locate_local_mount_source(&self, source: &str) -> Option<LocalMountSource> {
         let path = match Path::new(source).strip_prefix("~") {
             Ok(rest) => env::home_dir()?.join(rest),
             Err(_) => self.root.join(source),
         };
         // Collecting the path's components drops a trailing slash.
-        Some(LocalSource {
+        Some(LocalMountSource {
             display_name: source.to_owned(),
             path: path.components().collect(),
         })
@@ -75,7 +78,7 @@ impl Checkout {
     /// project's other mounts, which are checked separately.
     pub(crate) fn unsent_files_in(
         &self,
-        source: &LocalSource,
+        source: &LocalMountSource,
         nested: &[&str],
         manifest: &Manifest,
     ) -> Vec<String> {
@@ -86,7 +89,7 @@ impl Checkout {
         let name = |file: &Path| relative_path(&self.root, file).unwrap_or_default();
         let is_wanted = |file: &Path| {
             let is_tooling = is_hidden(file) && self.root.starts_with(&real);
-            may_be_data(file)
+            name_may_be_service_data(file)
                 && !is_tool_generated_file(file)
                 && !is_tooling
                 && !nested.contains(&&*name(file))
@@ -98,12 +101,13 @@ impl Checkout {
             [&name, through_link.to_string_lossy().trim_end_matches('/')]
                 .iter()
                 .all(|name| {
-                    manifest.entry(name).is_none() && !is_within(name, &self.settings.exclude)
+                    manifest.entry(name).is_none()
+                        && !is_under_any_path(name, &self.settings.exclude)
                 })
                 && !self.is_settings_or_override_file(&name)
         };
         let all = walk_files(&real, |file| {
-            is_wanted(file) && !is_within(&name(file), &self.settings.exclude)
+            is_wanted(file) && !is_under_any_path(&name(file), &self.settings.exclude)
         })
         .flatten();
         let unsent = all.filter(|(file, _)| file.is_file() && is_unsent(file));
@@ -153,8 +157,8 @@ impl Checkout {
                         && Path::new(path).starts_with(&bind.source))
             });
             let file = Path::new(path);
-            is_within(path, &build.copied)
-                && may_be_data(file)
+            is_under_any_path(path, &build.copied)
+                && name_may_be_service_data(file)
                 && !is_hidden(file)
                 && !is_tool_generated_file(file)
                 && !is_mounted
@@ -167,7 +171,8 @@ impl Checkout {
         let exceptions = patterns.lines().filter_map(|line| {
             path_before_wildcard(&build.context, line.trim().strip_prefix('!')?)
         });
-        let exceptions = Vec::from_iter(exceptions.filter(|path| is_within(path, &build.copied)));
+        let exceptions =
+            Vec::from_iter(exceptions.filter(|path| is_under_any_path(path, &build.copied)));
         unsent.extend(
             build
                 .copied
@@ -177,7 +182,8 @@ impl Checkout {
                 .cloned(),
         );
         unsent.retain(|path| {
-            manifest.entries_in(path).next().is_none() && !is_within(path, &self.settings.exclude)
+            manifest.entries_in(path).next().is_none()
+                && !is_under_any_path(path, &self.settings.exclude)
         });
         unsent.sort();
         unsent.dedup();
@@ -212,11 +218,13 @@ fn is_hidden(file: &Path) -> bool {
 
 /// Whether a file is clutter from editors, test runs or file managers.
 fn is_tool_generated_file(file: &Path) -> bool {
-    const CLUTTER_DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
-    const CLUTTER_SUFFIXES: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
+    const JUNK_DIRECTORY_NAMES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
+    const JUNK_FILE_SUFFIXES: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
     let name = file.to_string_lossy();
-    CLUTTER_DIRECTORIES
+    JUNK_DIRECTORY_NAMES
         .iter()
         .any(|directory| file.ends_with(directory))
-        || CLUTTER_SUFFIXES.iter().any(|ending| name.ends_with(ending))
+        || JUNK_FILE_SUFFIXES
+            .iter()
+            .any(|ending| name.ends_with(ending))
 }

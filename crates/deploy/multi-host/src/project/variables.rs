@@ -10,7 +10,7 @@ const INTERPOLATION_DEPTH_MAX: usize = 8;
 
 /// The variables that Compose will see on the hosts, for interpolating strings as it would.
 #[derive(Default)]
-pub(super) struct VariableScope {
+pub(super) struct ComposeVariableScope {
     /// The variables that are forwarded from this shell, as listed under `environment` in
     /// sidecar.yaml, with their values.
     pub(super) forwarded: BTreeMap<String, String>,
@@ -18,7 +18,7 @@ pub(super) struct VariableScope {
     pub(super) env_files: String,
 }
 
-impl VariableScope {
+impl ComposeVariableScope {
     pub(super) fn get(&self, name: &str) -> Option<String> {
         self.resolve_variable(name, 0).flatten()
     }
@@ -26,10 +26,10 @@ impl VariableScope {
     /// Replaces `$NAME`, `${NAME}` and the forms with `-`, `+` and `?`. Returns `None` if only a
     /// host can know the result.
     pub(super) fn interpolate(&self, text: &str) -> Option<String> {
-        self.expand(text, 0)
+        self.interpolate_at_depth(text, 0)
     }
 
-    fn expand(&self, mut text: &str, depth: usize) -> Option<String> {
+    fn interpolate_at_depth(&self, mut text: &str, depth: usize) -> Option<String> {
         let mut expanded = String::new();
         while let Some((before, rest)) = text.split_once('$') {
             let expression;
@@ -53,10 +53,11 @@ impl VariableScope {
             _ if expression == "$" => Some("$".to_owned()),
             _ if name == "PWD" => Some(".".to_owned()),
             _ if name == "HOME" => Some("~".to_owned()),
-            Some(("-", default)) => value.or_else(|| self.expand(default, depth)),
-            Some(("+", other)) => {
-                value.map_or_else(|| Some(String::new()), |_| self.expand(other, depth))
-            }
+            Some(("-", default)) => value.or_else(|| self.interpolate_at_depth(default, depth)),
+            Some(("+", other)) => value.map_or_else(
+                || Some(String::new()),
+                |_| self.interpolate_at_depth(other, depth),
+            ),
             Some(("?", _)) | None => value,
             Some(_) => None,
         }
@@ -84,7 +85,7 @@ impl VariableScope {
             forwarded: self.forwarded.clone(),
             env_files: lines.join("\n"),
         };
-        rest.expand(&value, depth).map(Some)
+        rest.interpolate_at_depth(&value, depth).map(Some)
     }
 
     /// The variables on which a text depends, directly or through the env files.

@@ -9,7 +9,7 @@ pub(super) const YAML_FILE_BYTES_MAX: u64 = 16 << 20;
 const MERGE_DEPTH_MAX: usize = 8;
 
 /// Substrings of the YAML parser's errors, each with an explanation of the usual cause.
-const ERROR_HINTS: [(&str, &str); 9] = [
+const YAML_ERROR_HINTS: [(&str, &str); 9] = [
     (
         "while parsing a flow sequence",
         "a list is not closed; write it as [web, db]",
@@ -77,7 +77,10 @@ fn to_syntax_error(error: &yaml_serde::Error, source: &str) -> SyntaxError {
         line = None;
         let key = rest.split(" at line ").next().unwrap_or(rest);
         format!("the key {key} appears twice; merge the two entries")
-    } else if let Some((_, hint)) = ERROR_HINTS.iter().find(|(part, _)| message.contains(part)) {
+    } else if let Some((_, hint)) = YAML_ERROR_HINTS
+        .iter()
+        .find(|(part, _)| message.contains(part))
+    {
         // The parser notices an unclosed quote or bracket only on a later line. The last line
         // number in its message is where the item starts.
         if !message.contains("while parsing a block") {

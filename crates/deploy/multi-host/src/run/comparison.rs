@@ -7,7 +7,7 @@ use std::{
 };
 
 use compose::{
-    files::{Manifest, content::quick_content_id},
+    files::{Manifest, content::blob_id_or_size},
     rules::FailedCheck,
 };
 use problem::Problem;
@@ -15,9 +15,9 @@ use sys::text::format_list;
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{HostOwnedFiles, MountAccess, MountInput, ProtocolRevision, Request},
+    messages::{MountAccess, MountFilesReport, NonCheckoutFiles, ProtocolRevision, Request},
     plan::{Host, UpOptions, inputs::find_other_host_with_mount_files},
-    project::{Checkout, unsent::LocalSource},
+    project::{Checkout, unsent::LocalMountSource},
     transport::Session,
 };
 
@@ -35,14 +35,15 @@ pub(crate) struct MountComparison<'a> {
 impl MountComparison<'_> {
     /// Compares the mounts of all hosts with the user's machine. Returns the failed checks that
     /// `--force` can override, and adds all other problems to `hosts`.
-    pub(super) fn compare_all_hosts(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
+    pub(super) fn compare_mounts_on_all_hosts(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for (index, host) in hosts.facts.iter().enumerate() {
-            let mut problems = self.compare_outside_env_files(&mut hosts.sessions[index]);
+            let mut problems = self.compare_env_files_outside_project(&mut hosts.sessions[index]);
             for input in host.mounts_of_deployed_services(self.options) {
                 let local = self.checkout.find_local_mount_source(input);
-                let is_lacking =
-                    !input.is_in_use && !input.is_sent && input.host_files == HostOwnedFiles::None;
+                let is_lacking = !input.is_in_use
+                    && !input.is_sent
+                    && input.host_files == NonCheckoutFiles::None;
                 let problem = match find_other_host_with_mount_files(&hosts.facts, index, input)
                     .filter(|_| is_lacking)
                 {
@@ -71,12 +72,14 @@ impl MountComparison<'_> {
                 match input.project_path {
                     Some(_) => problems.extend(problem),
                     None => failed.extend(
-                        host.label_problems(problem.as_slice())
+                        host.tag_problems_with_host(problem.as_slice())
                             .map(FailedCheck::from),
                     ),
                 }
             }
-            hosts.problems.extend(host.label_problems(&problems));
+            hosts
+                .problems
+                .extend(host.tag_problems_with_host(&problems));
         }
         failed
     }
@@ -84,13 +87,13 @@ impl MountComparison<'_> {
     /// Compares the env files outside the project directory on the user's machine with those on a
     /// host. They need this separate comparison because only Compose reads them, so the host's
     /// report does not list them as mounts.
-    fn compare_outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
+    fn compare_env_files_outside_project(&self, session: &mut Session) -> Vec<Problem> {
         let binds = self.checkout.references.binds.iter();
         let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
         let warnings = outside.filter_map(|bind| {
             let local = self
                 .checkout
-                .locate_source(&bind.source)
+                .locate_local_mount_source(&bind.source)
                 .filter(|local| local.path.is_file())?;
             let files = differing_files(
                 session,
@@ -98,7 +101,7 @@ impl MountComparison<'_> {
                 Path::new(&bind.source),
                 vec![String::new()],
             );
-            difference_warning(&files, OUTSIDE_PROJECT_ADVICE)
+            unsent_differing_files_warning(&files, OUTSIDE_PROJECT_ADVICE)
         });
         warnings.collect()
     }
@@ -106,9 +109,13 @@ impl MountComparison<'_> {
     /// Whether the service needs this mount's files, so that an empty directory on the host would
     /// not do. This is assumed if, on the user's machine, the mount source is a file, or a
     /// non-empty directory that is not a data directory.
-    fn service_needs_mount_files(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
+    fn service_needs_mount_files(
+        &self,
+        input: &MountFilesReport,
+        local: Option<&LocalMountSource>,
+    ) -> bool {
         local.is_some_and(
-            |LocalSource {
+            |LocalMountSource {
                  display_name: name,
                  path,
              }| {
@@ -126,13 +133,13 @@ impl MountComparison<'_> {
     pub(crate) fn missing_mount_problem(
         &self,
         hosts: &[Host],
-        input: &MountInput,
-        local: Option<&LocalSource>,
+        input: &MountFilesReport,
+        local: Option<&LocalMountSource>,
         host: &Host,
     ) -> Option<Problem> {
         let (service, source) = (&input.mount.service, &input.mount.source);
         let name = local.map_or_else(|| input.display_name(), |local| local.display_name.clone());
-        let is_empty = input.host_files == HostOwnedFiles::None && !input.is_sent;
+        let is_empty = input.host_files == NonCheckoutFiles::None && !input.is_sent;
         if let Some(previous) = input
             .previous_source
             .as_ref()
@@ -142,8 +149,10 @@ impl MountComparison<'_> {
                 PROBLEM_CATEGORY,
                 format!("{service} mounts {name}, which now means {source} instead of {previous}"),
             )
-            .because("`~` is the SSH user's home directory, or root's whenever sidecar needs sudo")
-            .fix("write the absolute path in the Compose file");
+            .with_cause(
+                "`~` is the SSH user's home directory, or root's whenever sidecar needs sudo",
+            )
+            .with_remedy("write the absolute path in the Compose file");
             return Some(if is_empty {
                 problem
             } else {
@@ -154,7 +163,7 @@ impl MountComparison<'_> {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {name}, which is missing or empty on the host");
             return (is_new_gap && !is_inside_service_data_mount(host, input)).then(|| {
-                Problem::warning(PROBLEM_CATEGORY, what).fix(format!(
+                Problem::warning(PROBLEM_CATEGORY, what).with_remedy(format!(
                     "if {service} needs files in it, create them on the host, and then restart \
                      {service}"
                 ))
@@ -174,19 +183,19 @@ impl MountComparison<'_> {
             let is_emptied = is_empty && deletions.any(|path| Path::new(path).starts_with(&name));
             return (input.is_missing || is_emptied).then(|| {
                 problem
-                    .because("it is missing from your checkout, not tracked by Git, or excluded")
-                    .fix(fix)
+                    .with_cause("it is missing from your checkout, not tracked by Git, or excluded")
+                    .with_remedy(fix)
             });
         }
         let problem = problem
-            .because("it is outside the directory of sidecar.yaml")
-            .fix(format!(
+            .with_cause("it is outside the directory of sidecar.yaml")
+            .with_remedy(format!(
                 "create {source} on the host with the content that {service} needs, or move the \
                  files into the project"
             ));
         let may_work = !input.is_missing
             || already_runs_with_empty_mount(hosts, input)
-            || local.is_some_and(LocalSource::is_user_dotfile);
+            || local.is_some_and(LocalMountSource::is_user_dotfile);
         is_empty.then(|| {
             if may_work {
                 problem.into_warning()
@@ -202,14 +211,15 @@ impl MountComparison<'_> {
         &self,
         session: &mut Session,
         hosts: &[Host],
-        input: &MountInput,
-        local: &LocalSource,
+        input: &MountFilesReport,
+        local: &LocalMountSource,
     ) -> Option<Problem> {
         // Do not warn about data that a container wrote, which is expected to differ between
         // machines.
         let is_data = input.access == MountAccess::Data;
-        let is_written =
-            |other: &MountInput| other.is_written && other.display_name() == input.display_name();
+        let is_written = |other: &MountFilesReport| {
+            other.is_written && other.display_name() == input.display_name()
+        };
         if local.is_user_dotfile()
             || (is_data && !input.is_sent && all_mount_inputs(hosts).any(is_written))
         {
@@ -223,7 +233,7 @@ impl MountComparison<'_> {
             && !input.is_sent
             && unsent.iter().any(|file| {
                 self.checkout
-                    .looks_written_by_container(&join_unless_empty(&local.path, file))
+                    .looks_written_by_container(&join_without_trailing_slash(&local.path, file))
             })
         {
             return None;
@@ -239,20 +249,20 @@ impl MountComparison<'_> {
             }
             None => OUTSIDE_PROJECT_ADVICE,
         };
-        difference_warning(
+        unsent_differing_files_warning(
             &differing_files(session, local, Path::new(&input.mount.source), unsent),
             fix,
         )
     }
 }
 
-fn all_mount_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountInput> {
+fn all_mount_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountFilesReport> {
     hosts.iter().flat_map(|host| &host.report.inputs)
 }
 
 /// Whether the source of `input` is at or below a mount in which a service on this host stores
 /// files.
-fn is_inside_service_data_mount(host: &Host, input: &MountInput) -> bool {
+fn is_inside_service_data_mount(host: &Host, input: &MountFilesReport) -> bool {
     let mut written = host
         .report
         .inputs
@@ -263,27 +273,32 @@ fn is_inside_service_data_mount(host: &Host, input: &MountInput) -> bool {
 }
 
 /// Whether a service already runs with an empty directory in place of this mount's files.
-fn already_runs_with_empty_mount(hosts: &[Host], MountInput { mount, .. }: &MountInput) -> bool {
+fn already_runs_with_empty_mount(
+    hosts: &[Host],
+    MountFilesReport { mount, .. }: &MountFilesReport,
+) -> bool {
     let mut same = all_mount_inputs(hosts)
         .filter(|other| other.mount.service == mount.service && other.mount.target == mount.target);
     same.any(|other| {
-        other.is_in_use && !other.is_missing && !matches!(other.host_files, HostOwnedFiles::Some(_))
+        other.is_in_use
+            && !other.is_missing
+            && !matches!(other.host_files, NonCheckoutFiles::Some(_))
     })
 }
 
-fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
+fn unsent_differing_files_warning(files: &[String], fix: &str) -> Option<Problem> {
     let what = format!(
         "these files are not uploaded, and differ or are missing on the host: {}",
         format_list(files)
     );
-    (!files.is_empty()).then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(fix))
+    (!files.is_empty()).then(|| Problem::warning(PROBLEM_CATEGORY, what).with_remedy(fix))
 }
 
 /// Returns the display names of those `files` that differ between `local` and the host's `remote`
 /// path.
 fn differing_files(
     session: &mut Session,
-    local: &LocalSource,
+    local: &LocalMountSource,
     remote: &Path,
     files: Vec<String>,
 ) -> Vec<String> {
@@ -293,17 +308,20 @@ fn differing_files(
     let request = Request::Identify(
         files
             .iter()
-            .map(|file| join_unless_empty(remote, file))
+            .map(|file| join_without_trailing_slash(remote, file))
             .collect(),
     );
     // Ignore errors: if the connection is broken, the next request reports that.
     let ids: Vec<Option<String>> = session.call(&request).unwrap_or_default();
     let differs = |file: &str, id: Option<String>| {
-        id.zip(quick_content_id(&join_unless_empty(&local.path, file)))
-            .is_some_and(|(theirs, own)| theirs != own)
+        id.zip(blob_id_or_size(&join_without_trailing_slash(
+            &local.path,
+            file,
+        )))
+        .is_some_and(|(theirs, own)| theirs != own)
     };
     let name = |file| {
-        join_unless_empty(Path::new(&local.display_name), file)
+        join_without_trailing_slash(Path::new(&local.display_name), file)
             .display()
             .to_string()
     };
@@ -316,13 +334,13 @@ fn differing_files(
 }
 
 /// Joins a path and a file name. An empty `file` gives the path itself, without a trailing slash.
-fn join_unless_empty(path: &Path, file: &str) -> PathBuf {
+fn join_without_trailing_slash(path: &Path, file: &str) -> PathBuf {
     path.join(file).components().collect()
 }
 
 /// Warns about files that a local `docker compose build` would use, but that are not uploaded, so
 /// that the builds on the hosts lack them.
-pub(super) fn build_warnings(
+pub(super) fn unsent_build_file_warnings(
     hosts: &[Host],
     checkout: &Checkout,
     manifest: &Manifest,
@@ -344,10 +362,9 @@ pub(super) fn build_warnings(
         );
         let unsent = format_list(unsent);
         let what = format!("the build context of {name} lacks {unsent}, which Git does not track");
-        warnings.extend(
-            (!unsent.is_empty())
-                .then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(UNSENT_BUILD_FILE_ADVICE)),
-        );
+        warnings.extend((!unsent.is_empty()).then(|| {
+            Problem::warning(PROBLEM_CATEGORY, what).with_remedy(UNSENT_BUILD_FILE_ADVICE)
+        }));
     }
     warnings
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use compose::rules::teardown::{KeepReason, VolumeFacts};
+use compose::rules::teardown::{VolumeFacts, VolumeKeepReason};
 use docker::is_anonymous_volume;
 use problem::{Error, Problem};
 use sys::text::pluralize;
@@ -38,10 +38,10 @@ pub fn plan_teardown(
     let outdated = hosts
         .facts
         .iter()
-        .filter_map(|host| host.require_v0_7("`sidecar down`"));
+        .filter_map(|host| host.version_error_if_below_v0_7("`sidecar down`"));
     hosts.problems.extend(outdated);
     hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
-    hosts.acquire_locks()?;
+    hosts.acquire_project_locks()?;
     hosts.call_all(
         &|_| Request::PlanTeardown {
             removes_volumes,
@@ -61,7 +61,7 @@ pub fn plan_teardown(
         unreached.remove(&host.description.name);
         hosts
             .problems
-            .extend(host.label_problems(&host.teardown.warnings));
+            .extend(host.tag_problems_with_host(&host.teardown.warnings));
         hosts
             .problems
             .extend(external_volume_deletion_errors(host, checkout));
@@ -71,7 +71,7 @@ pub fn plan_teardown(
             "hosts",
             format!("{project} keeps its containers and data on {member}"),
         )
-        .because("that host is skipped, or missing from sidecar.yaml")
+        .with_cause("that host is skipped, or missing from sidecar.yaml")
     }));
     hosts.print_problems_and_fail_on_error(NOTHING_CHANGED_MESSAGE)?;
     Ok(build_teardown_steps(&hosts.facts))
@@ -92,7 +92,7 @@ fn external_volume_deletion_errors(host: &Host, checkout: &Checkout) -> Vec<Prob
             .volumes
             .reason_to_keep(&references.name, volume)?
         {
-            KeepReason::External => "calls",
+            VolumeKeepReason::External => "calls",
             _ => "may call",
         };
         let what = format!(
@@ -100,8 +100,8 @@ fn external_volume_deletion_errors(host: &Host, checkout: &Checkout) -> Vec<Prob
         );
         Some(
             Problem::failed(&host.destination, what)
-                .because("it runs sidecar 0.7.0")
-                .fix("upgrade sidecar on the host, or leave out --volumes"),
+                .with_cause("it runs sidecar 0.7.0")
+                .with_remedy("upgrade sidecar on the host, or leave out --volumes"),
         )
     };
     host.teardown.volumes.iter().filter_map(rejection).collect()

@@ -11,7 +11,7 @@ use super::{
     meter::ProgressMeter,
 };
 use crate::{
-    messages::{HostFile, Request},
+    messages::{HostOnlyEnvOrSecretFile, Request},
     plan::{Host, UpOptions, moves::format_size, variables},
     project::Checkout,
     transport::{
@@ -23,13 +23,17 @@ use crate::{
 const PROBLEM_CATEGORY: &str = "files";
 
 /// Maximum number of deleted files that are listed.
-const LISTED_DELETIONS_MAX: usize = 50;
+const DISPLAYED_DELETED_FILES_MAX: usize = 50;
 /// Uploads below both this size and `SHOW_PROGRESS_FILES_MIN` are too quick to need a progress
 /// line.
 const SHOW_PROGRESS_BYTES_MIN: u64 = 1_000_000;
 const SHOW_PROGRESS_FILES_MIN: usize = 1000;
 
-pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
+pub(super) fn upload_project_to_all_hosts(
+    hosts: &mut Hosts,
+    checkout: &Checkout,
+    manifest: &Manifest,
+) {
     let reporter = hosts.reporter;
     let outcomes = thread::scope(|scope| {
         let running: Vec<_> = hosts
@@ -93,7 +97,7 @@ fn upload_missing_files(
         forward_stream(&mut next, &mut |frame| session.send(frame))?;
     }
     session.read_response::<()>()?;
-    if is_shown || meter.has_reported() {
+    if is_shown || meter.has_printed_progress() {
         reporter.step_done(
             &session.destination,
             began,
@@ -116,16 +120,16 @@ pub(super) fn unresolved_file_conflicts(
             || git::repository_has_object(&checkout.root, &conflict.id);
         errors.extend((!is_settled).then(|| conflict.problem.clone()));
     }
-    let was_deleted = |file: &&HostFile| {
-        file.sender == checkout.sender_id() && !checkout.root.join(&file.path).exists()
+    let was_deleted = |file: &&HostOnlyEnvOrSecretFile| {
+        file.sender == checkout.hostname_and_root_path() && !checkout.root.join(&file.path).exists()
     };
-    for HostFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
+    for HostOnlyEnvOrSecretFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
         let what = format!(
             "{path} was deleted from your checkout, but stays in use on the host, which may have \
              the only copy"
         );
         let problem = Problem::warning(PROBLEM_CATEGORY, what);
-        errors.push(problem.fix("to stop using it, deploy an empty file with that name"));
+        errors.push(problem.with_remedy("to stop using it, deploy an empty file with that name"));
     }
     errors
 }
@@ -151,8 +155,8 @@ pub(super) fn incomplete_submodules_problem(
         PROBLEM_CATEGORY,
         format!("the content of {} cannot be uploaded", format_list(&gaps)),
     )
-    .because("a submodule is incomplete, or an embedded repository is no submodule")
-    .fix(
+    .with_cause("a submodule is incomplete, or an embedded repository is no submodule")
+    .with_remedy(
         "run `git submodule update --init --recursive`, or `git lfs pull` in the submodule; in \
              sidecar.yaml, list an embedded repository under `include`, and what the hosts do not \
              need under `exclude`",
@@ -188,19 +192,21 @@ pub(super) fn print_changes_outside_git(hosts: &Hosts, checkout: &Checkout, mani
         );
         print(
             "stored variables that are reused",
-            &variables::reused_variables(host, &manifest.environment, &checkout.references),
+            &variables::unset_variables_with_stored_value(
+                host,
+                &manifest.environment,
+                &checkout.references,
+            ),
             usize::MAX,
         );
         print(
             "files to delete",
             &host.report.deletions,
-            LISTED_DELETIONS_MAX,
+            DISPLAYED_DELETED_FILES_MAX,
         );
-        let kept = host
-            .report
-            .own_files
-            .iter()
-            .filter(|file| !file.sender.is_empty() && file.sender != checkout.sender_id());
+        let kept = host.report.own_files.iter().filter(|file| {
+            !file.sender.is_empty() && file.sender != checkout.hostname_and_root_path()
+        });
         let kept = Vec::from_iter(kept.map(|file| format!("{} from {}", file.path, file.sender)));
         print(
             "files from other checkouts that stay in use",

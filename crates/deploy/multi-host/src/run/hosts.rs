@@ -6,7 +6,7 @@ use compose::output::{self, StepStatus};
 use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
-use super::{interruption::Interruption, shared_problems};
+use super::{interruption::DeployInterruptHandle, shared_problems};
 use crate::{
     messages::{Request, SessionOptions},
     plan::{Host, membership},
@@ -54,7 +54,7 @@ pub struct Hosts {
     /// failure stay in this map.
     directories: BTreeMap<String, String>,
     pub(super) reporter: Reporter,
-    pub interruption: Interruption,
+    pub interruption: DeployInterruptHandle,
 }
 
 pub fn session_options(checkout: &Checkout) -> SessionOptions {
@@ -68,7 +68,7 @@ pub fn session_options(checkout: &Checkout) -> SessionOptions {
 /// Returns the SSH destination in `sidecar.yaml` that `name` refers to. `name` may omit the `user@`
 /// part.
 pub fn find_destination<'a>(checkout: &'a Checkout, name: &str) -> Result<&'a str, Error> {
-    let all = destinations(&checkout.settings.hosts);
+    let all = ssh_destinations(&checkout.settings.hosts);
     let found = all
         .iter()
         .find(|destination| **destination == name || destination.rsplit('@').next() == Some(name));
@@ -77,7 +77,7 @@ pub fn find_destination<'a>(checkout: &'a Checkout, name: &str) -> Result<&'a st
         .ok_or_else(|| Error::usage(unknown_name_message("host", name, &all)))
 }
 
-fn destinations(hosts: &[(String, Vec<String>)]) -> Vec<&str> {
+fn ssh_destinations(hosts: &[(String, Vec<String>)]) -> Vec<&str> {
     hosts.iter().map(|(host, _)| host.as_str()).collect()
 }
 
@@ -94,7 +94,7 @@ impl Hosts {
             problems: checkout.settings.errors.clone(),
             printed: Vec::new(),
             directories: BTreeMap::new(),
-            interruption: Interruption::default(),
+            interruption: DeployInterruptHandle::default(),
             reporter,
         };
         if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
@@ -108,7 +108,7 @@ impl Hosts {
         if listed.is_empty() {
             return Err(Error::usage("--skip excludes every host in sidecar.yaml"));
         }
-        let sessions = connect(&destinations(&listed));
+        let sessions = connect(&ssh_destinations(&listed));
         for (session, (destination, listed)) in sessions.into_iter().zip(listed) {
             match session {
                 Ok(session) => {
@@ -185,7 +185,7 @@ impl Hosts {
 
     /// Acquires the project's lock on each host. All runs lock in the order of host names, which
     /// prevents deadlocks.
-    pub(super) fn acquire_locks(&mut self) -> Result<(), Error> {
+    pub(super) fn acquire_project_locks(&mut self) -> Result<(), Error> {
         let name_conflicts = membership::duplicate_hostname_errors(&self.facts);
         if !name_conflicts.is_empty() {
             // Stop before locking: if one machine is listed twice, its second session would wait
@@ -202,7 +202,7 @@ impl Hosts {
         }
         // Describe the hosts again. Another run may have changed them since the login, even if this
         // run did not have to wait for a lock.
-        self.refresh_descriptions();
+        self.refresh_host_descriptions();
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl Hosts {
         }
     }
 
-    pub fn refresh_descriptions(&mut self) {
+    pub fn refresh_host_descriptions(&mut self) {
         self.call_all(&|_| Request::Describe, &mut |host, description| {
             host.description = description;
         });

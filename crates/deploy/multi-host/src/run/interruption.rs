@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use compose::{options::StageKind, rules::ServiceAction};
+use compose::{options::DeployStageKind, rules::ServiceDeployAction};
 use sys::{lock, text::format_list};
 
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[derive(Debug, Clone, Default)]
-pub struct Interruption(Arc<Mutex<InterruptionState>>);
+pub struct DeployInterruptHandle(Arc<Mutex<InterruptionState>>);
 
 #[derive(Debug, Default)]
 struct InterruptionState {
@@ -22,16 +22,16 @@ struct InterruptionState {
     is_requested: bool,
 }
 
-impl Interruption {
+impl DeployInterruptHandle {
     pub(super) fn add_input_to_close(&self, input: Arc<dyn InputCloser>) {
         lock(&self.0).inputs.push(input);
     }
 
-    pub(super) fn set_step(&self, step: Option<&RunStep>, hosts: &[Host]) {
+    pub(super) fn set_current_deploy_step(&self, step: Option<&RunStep>, hosts: &[Host]) {
         lock(&self.0).effect = step.and_then(|step| describe_interruption_of_step(step, hosts));
     }
 
-    /// Says what [`Interruption::interrupt_hosts`] does to the present step.
+    /// Says what [`DeployInterruptHandle::interrupt_hosts`] does to the present step.
     pub fn describe_effect(&self) -> String {
         let effect = lock(&self.0).effect.clone();
         effect.unwrap_or_else(|| "stopping, with nothing to roll back".to_owned())
@@ -61,10 +61,10 @@ fn describe_interruption_of_step(step: &RunStep, hosts: &[Host]) -> Option<Strin
         RunStep::Release(stages) => {
             let (host, stage) = stages
                 .iter()
-                .find(|(_, stage)| stage.kind == StageKind::Release)?;
+                .find(|(_, stage)| stage.kind == DeployStageKind::Release)?;
             let (host, services) = (&hosts[*host], format_list(&stage.subjects));
             Some(match host.action_for(stage.subjects.first()?) {
-                Some(ServiceAction::Run) | None => format!(
+                Some(ServiceDeployAction::Run) | None => format!(
                     "stopping, but {services} keeps running on {}",
                     host.destination
                 ),

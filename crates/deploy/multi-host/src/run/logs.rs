@@ -10,7 +10,7 @@ use crate::{
 /// output. One such poll is not enough, because it may fall into the pause of a `docker restart`.
 const IDLE_LOG_POLLS_MAX: usize = 4;
 
-pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
+pub fn print_logs_from_all_hosts(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     hosts.call_all(
         &|host| compose_logs_request(host, project, selection, false),
         &mut |_, ()| {},
@@ -19,7 +19,7 @@ pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
 
 /// Follows the logs until no host runs one of the services or deploys the project. A service may
 /// move, so all hosts stay connected until then.
-pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
+pub fn follow_logs_on_all_hosts(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     let is_recent = |host: &Host| host.description.revision >= ProtocolRevision::V0_8;
     hosts.send_to_selected(&|host| !is_recent(host), &|host| {
         compose_logs_request(host, project, selection, true)

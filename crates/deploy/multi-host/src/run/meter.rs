@@ -6,7 +6,7 @@ use super::hosts::Reporter;
 use crate::plan::moves::format_size;
 
 /// Interval between progress lines when the output is not a terminal.
-const PIPE_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const NON_TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct ProgressMeter<'a> {
@@ -43,7 +43,7 @@ impl<'a> ProgressMeter<'a> {
         let interval = if self.reporter.is_live {
             TERMINAL_PROGRESS_INTERVAL
         } else {
-            PIPE_PROGRESS_INTERVAL
+            NON_TERMINAL_PROGRESS_INTERVAL
         };
         if self.reported.unwrap_or(self.began).elapsed() < interval {
             return;
@@ -64,7 +64,7 @@ impl<'a> ProgressMeter<'a> {
         self.reported = Some(Instant::now());
     }
 
-    pub(super) fn has_reported(&self) -> bool {
+    pub(super) fn has_printed_progress(&self) -> bool {
         self.reported.is_some()
     }
 }

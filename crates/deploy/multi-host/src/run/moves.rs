@@ -12,22 +12,22 @@ use crate::{
     messages::{DiskUsage, MountDigest, ProtocolRevision, Request},
     plan::{
         DataMove, UpOptions,
-        inputs::MountInputCopy,
-        moves::{HostStorage, MountLocation, MountTransfer, format_size},
+        inputs::ReadOnlyMountCopy,
+        moves::{HostStorageQueries, MountOnHost, MountTransfer, format_size},
         rollback::FailedRun,
     },
     transport::{Session, frames::forward_stream},
 };
 
-impl HostStorage for Vec<Session> {
+impl HostStorageQueries for Vec<Session> {
     fn measure_disk_usage(
         &mut self,
-        MountLocation { host, mount }: MountLocation<'_>,
+        MountOnHost { host, mount }: MountOnHost<'_>,
     ) -> Result<DiskUsage, Error> {
         self[host].call(&Request::Measure(mount.clone()))
     }
 
-    fn digest(&mut self, MountLocation { host, mount }: MountLocation<'_>) -> Option<MountDigest> {
+    fn digest(&mut self, MountOnHost { host, mount }: MountOnHost<'_>) -> Option<MountDigest> {
         if self[host].revision < ProtocolRevision::V0_8 {
             return None;
         }
@@ -36,8 +36,8 @@ impl HostStorage for Vec<Session> {
 
     fn is_same_storage(
         &mut self,
-        source: MountLocation<'_>,
-        target: MountLocation<'_>,
+        source: MountOnHost<'_>,
+        target: MountOnHost<'_>,
     ) -> Option<bool> {
         let [from, to] = self.get_disjoint_mut([source.host, target.host]).ok()?;
         if from.revision.min(to.revision) < ProtocolRevision::V0_7 {
@@ -52,7 +52,7 @@ impl HostStorage for Vec<Session> {
 }
 
 /// Stops the services, copies their data, and records the new host as the holder of that data.
-pub(super) fn execute_move(hosts: &mut Hosts, planned: &DataMove) -> Result<(), Error> {
+pub(super) fn execute_data_move(hosts: &mut Hosts, planned: &DataMove) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
         .get_disjoint_mut([planned.from, planned.to])
@@ -89,7 +89,7 @@ pub(super) fn execute_move(hosts: &mut Hosts, planned: &DataMove) -> Result<(), 
 /// Copies files that the service only reads, while it keeps running.
 pub(super) fn copy_read_only_mount(
     hosts: &mut Hosts,
-    planned: &MountInputCopy,
+    planned: &ReadOnlyMountCopy,
 ) -> Result<(), Error> {
     let [from, to] = hosts
         .sessions
@@ -138,14 +138,14 @@ fn copy_between_hosts(
             .inspect(|chunk| meter.add_bytes_and_print_if_due(chunk.len(), "copied"))
     };
     forward_stream(&mut next, &mut |frame| to.send(frame))?;
-    if meter.has_reported() {
+    if meter.has_printed_progress() {
         meter.print_status("verifying the copy");
     }
     if from.read_response::<String>()? != to.read_response::<String>()? {
         let what = format!("the copy of {name} differs from the original");
         let problem = Problem::failed(&to.destination, what);
         return Err(problem
-            .fix("stop all other programs that write to it, and run the command again")
+            .with_remedy("stop all other programs that write to it, and run the command again")
             .into());
     }
     Ok(())

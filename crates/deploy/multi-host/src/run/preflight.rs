@@ -3,7 +3,7 @@
 
 use compose::{
     files::{Manifest, git},
-    options::Stage,
+    options::DeployStage,
     rules::FailedCheck,
 };
 use problem::{Error, Problem};
@@ -18,7 +18,7 @@ use crate::{
     name,
     plan::{
         DataMove, Host, JoinPlan, RunStep, UpOptions, data,
-        inputs::MountInputCopy,
+        inputs::ReadOnlyMountCopy,
         membership, placement, schedule, variables,
         versions::{VersionComparison, VersionComparisonInputs},
     },
@@ -29,19 +29,19 @@ pub(super) struct PreflightResult {
     pub(super) joining: JoinPlan,
     /// The checksum of the uploaded files.
     pub(super) checksum: String,
-    pub(super) transfers: PlannedTransfers,
+    pub(super) transfers: PlannedDataTransfers,
     pub(super) versions: VersionComparison,
     /// Warnings about files that builds will lack.
     pub(super) build_warnings: Vec<Problem>,
 }
 
 /// The copies and moves between hosts.
-pub(super) struct PlannedTransfers {
-    pub(super) copies: Vec<MountInputCopy>,
+pub(super) struct PlannedDataTransfers {
+    pub(super) copies: Vec<ReadOnlyMountCopy>,
     pub(super) moves: Vec<DataMove>,
 }
 
-impl PlannedTransfers {
+impl PlannedDataTransfers {
     /// Orders the run's steps. The copies come first, since they cause no downtime.
     pub(super) fn into_run_steps(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
         let copies = self.copies.into_iter().map(RunStep::Copy);
@@ -53,7 +53,7 @@ impl PlannedTransfers {
 
 /// Runs all preflight checks, and prints all errors at once. If this succeeds, `hosts` still
 /// contains every host, since none has failed a request.
-pub(super) fn run_all(
+pub(super) fn run_preflight_checks(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
@@ -64,7 +64,7 @@ pub(super) fn run_all(
             .problems
             .extend(name::shell_project_name_error(checkout));
     }
-    hosts.acquire_locks()?;
+    hosts.acquire_project_locks()?;
     let joining = membership::plan_cluster_joins(&hosts.facts, &mut hosts.problems);
     for &host in joining.inviter.iter().chain(&joining.joiners) {
         let outcome = hosts.sessions[host].call::<()>(&Request::RequireRoot);
@@ -86,16 +86,16 @@ pub(super) fn run_all(
         let outdated = hosts
             .facts
             .iter()
-            .filter_map(|host| host.require_v0_7("`environment` in sidecar.yaml"));
+            .filter_map(|host| host.version_error_if_below_v0_7("`environment` in sidecar.yaml"));
         hosts.problems.extend(outdated);
     }
     let manifest = checkout.build_manifest()?;
     hosts
         .problems
         .extend(checkout.unsent_file_and_variable_problems(&manifest)?);
-    files::send_to_all(hosts, checkout, &manifest);
+    files::upload_project_to_all_hosts(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
-    request_reports(hosts, options, ProtocolRevision::default());
+    request_preflight_reports(hosts, options, ProtocolRevision::default());
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     let wrong_names = placement::check_service_names(facts, settings, options);
@@ -105,12 +105,12 @@ pub(super) fn run_all(
         facts, checkout, &manifest,
     )?);
     problems.extend(versions.mismatch.clone());
-    problems.extend(variables::check_forwarded_variables(
+    problems.extend(variables::forwarded_variable_problems(
         facts,
         &manifest.environment,
         &checkout.references,
     ));
-    let unlisted = placement::unlisted_hosts_warning(facts, project);
+    let unlisted = placement::hosts_outside_run_warning(facts, project);
     if facts.len() + options.skip.len() >= settings.hosts.len() {
         problems.extend(unlisted.clone());
     }
@@ -118,23 +118,26 @@ pub(super) fn run_all(
         // A host with version 0.6.0 cannot be checked again after it joins. It would apply
         // `--force` to data on other members that it only learns about by joining.
         for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
-            problems.extend(host.require_v0_7("joining with both --force and --move-data"));
+            problems.extend(
+                host.version_error_if_below_v0_7("joining with both --force and --move-data"),
+            );
         }
     }
     for host in facts {
         problems.extend(
-            host.label_problems(&files::unresolved_file_conflicts(host, checkout, options)),
+            host.tag_problems_with_host(&files::unresolved_file_conflicts(host, checkout, options)),
         );
     }
     problems.extend(placement::check_stateful_services_have_data(facts, options));
-    let build_warnings = comparison::build_warnings(facts, checkout, &manifest, options);
+    let build_warnings =
+        comparison::unsent_build_file_warnings(facts, checkout, &manifest, options);
     problems.extend_from_slice(&build_warnings);
     let comparison = MountComparison {
         checkout,
         manifest: &manifest,
         options,
     };
-    let failed_checks = comparison.compare_all_hosts(hosts);
+    let failed_checks = comparison.compare_mounts_on_all_hosts(hosts);
     if !wrong_names.is_empty() {
         // Stop here, or the data checks would complain about a placement that the user did not
         // intend.
@@ -182,12 +185,12 @@ fn compare_versions(
 
 /// Repeats the preflight checks after a join: only now do the new members know the services and
 /// data of the cluster.
-pub(super) fn recheck_after_join(
+pub(super) fn rerun_preflight_after_join(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
-) -> Result<PlannedTransfers, Error> {
-    request_reports(hosts, options, ProtocolRevision::V0_7);
+) -> Result<PlannedDataTransfers, Error> {
+    request_preflight_reports(hosts, options, ProtocolRevision::V0_7);
     plan_and_check_data_transfers(
         hosts,
         project,
@@ -199,12 +202,12 @@ pub(super) fn recheck_after_join(
 
 /// Asks each host that supports at least this protocol `revision` to run the preflight checks for
 /// its part of the deploy.
-fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
+fn request_preflight_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
     let request = |host: &Host| {
-        Request::Check(options.stage_request(Stage {
+        Request::Check(options.stage_request(DeployStage {
             services: host.placement.clone(),
             subjects: options.services.clone(),
-            ..Stage::default()
+            ..DeployStage::default()
         }))
     };
     let is_recent = |host: &Host| host.description.revision >= revision;
@@ -217,7 +220,7 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
             compat::convert_legacy_report(&mut host.report);
         }
         if host.description.revision < ProtocolRevision::V0_8 {
-            compat::reword_force_hints(&mut host.report, options.fix_wording());
+            compat::reword_force_hints(&mut host.report, options.fix_advice_wording());
         }
     });
 }
@@ -231,7 +234,7 @@ fn plan_and_check_data_transfers(
     options: &UpOptions,
     mut failed_checks: Vec<FailedCheck>,
     state: &str,
-) -> Result<PlannedTransfers, Error> {
+) -> Result<PlannedDataTransfers, Error> {
     let plan = data::plan_data_transfers(&hosts.facts, project, options, &mut hosts.sessions);
     failed_checks.extend(plan.failed_checks);
     hosts.problems.extend(plan.problems);
@@ -247,7 +250,7 @@ fn plan_and_check_data_transfers(
         hosts.problems.push(check.into_problem(options));
     }
     hosts.print_problems_and_fail_on_error(&format!("{state}{hint}"))?;
-    Ok(PlannedTransfers {
+    Ok(PlannedDataTransfers {
         copies: plan.copies,
         moves: plan.moves,
     })

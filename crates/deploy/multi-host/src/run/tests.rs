@@ -195,7 +195,7 @@ const BROKEN_STATES: &[RunState] = &[
 
 fn is_status_quiet(world: &FakeCluster) -> bool {
     let mut statuses = world.hosts.iter().flat_map(|host| host.compare("", false));
-    statuses.all(|status| status.unexpected_difference().is_none())
+    statuses.all(|status| status.difference_unless_deploy_pending().is_none())
 }
 
 proptest! {

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use compose::{
-    options::{Stage, StageKind},
+    options::{DeployStage, DeployStageKind},
     output::StopFirstNotice,
     rules::verification::VerificationScope,
 };
 use deploy_state::ProjectRevision;
-use problem::{Error, Exit, Problem, ProblemCode};
+use problem::{CommandExitCode, Error, Problem, ProblemCode};
 
 use super::{
     hosts::{Hosts, prefix_error_with_host},
@@ -18,11 +18,11 @@ use super::{
     verify,
 };
 use crate::{
-    messages::{PendingHostWork, ProtocolRevision, Request},
+    messages::{ProtocolRevision, RemainingHostDeployWork, Request},
     plan::{
         JoinPlan, RunStep, UpOptions,
         already_failing::AlreadyFailingServices,
-        moves::{check_move_keeps_data_paths, image_warnings},
+        moves::{check_move_keeps_data_paths, image_mismatch_warnings},
         rollback::FailedRun,
         versions::VersionComparison,
     },
@@ -31,7 +31,7 @@ use crate::{
 
 /// The planned changes of one `sidecar up`.
 #[derive(Debug)]
-pub struct RunPlan {
+pub struct DeployRunPlan {
     pub revision: ProjectRevision,
     pub joining: JoinPlan,
     pub steps: Vec<RunStep>,
@@ -43,14 +43,14 @@ pub fn check_hosts_and_build_images(
     hosts: &mut Hosts,
     checkout: &Checkout,
     options: &UpOptions,
-) -> Result<RunPlan, Error> {
+) -> Result<DeployRunPlan, Error> {
     let PreflightResult {
         checksum,
         joining,
         transfers,
         versions,
         build_warnings,
-    } = preflight::run_all(hosts, checkout, options)?;
+    } = preflight::run_preflight_checks(hosts, checkout, options)?;
     hosts.call_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     // Attach the warning about missing build files to each build error, because the build output
     // has scrolled the warning off the screen.
@@ -60,30 +60,32 @@ pub fn check_hosts_and_build_images(
             .iter_mut()
             .filter(|error| error.code == Some(ProblemCode::BuildFailed))
         {
-            *error = error.clone().fix(warning.to_string());
+            *error = error.clone().with_remedy(warning.to_string());
         }
     }
     for host in &hosts.facts {
         hosts
             .problems
-            .extend(host.label_problems(&host.work.warnings));
+            .extend(host.tag_problems_with_host(&host.work.warnings));
     }
     hosts.print_problems_and_fail_on_error("no container was changed")?;
     for planned in transfers.moves.iter().filter(|_| options.deploy.move_data) {
-        hosts.problems.extend(image_warnings(planned, &hosts.facts));
+        hosts
+            .problems
+            .extend(image_mismatch_warnings(planned, &hosts.facts));
         let failed_checks = check_move_keeps_data_paths(planned, &hosts.facts).into_iter();
         hosts
             .problems
             .extend(failed_checks.map(|check| check.into_problem(&options.deploy)));
     }
     hosts.print_problems_and_fail_on_error("no container was changed")?;
-    show_notes(hosts);
+    print_pending_work_notes(hosts);
     let steps = transfers.into_run_steps(&hosts.facts, options);
     let revision = ProjectRevision {
         commit: options.commit.clone(),
         checksum: Some(checksum),
     };
-    Ok(RunPlan {
+    Ok(DeployRunPlan {
         revision,
         joining,
         steps,
@@ -92,8 +94,8 @@ pub fn check_hosts_and_build_images(
 }
 
 /// Prints each informational note once, for all hosts to which it applies.
-fn show_notes(hosts: &Hosts) {
-    let show = |text: &str, applies: &dyn Fn(&PendingHostWork) -> bool| {
+fn print_pending_work_notes(hosts: &Hosts) {
+    let show = |text: &str, applies: &dyn Fn(&RemainingHostDeployWork) -> bool| {
         let concerned = hosts.facts.iter().filter(|host| applies(&host.work));
         hosts.reporter.print_note(
             &Vec::from_iter(concerned.map(|host| &*host.destination)).join(", "),
@@ -116,7 +118,7 @@ fn show_notes(hosts: &Hosts) {
 /// the cluster's services and data.
 pub fn join_hosts_into_cluster(
     hosts: &mut Hosts,
-    RunPlan { joining, steps, .. }: &mut RunPlan,
+    DeployRunPlan { joining, steps, .. }: &mut DeployRunPlan,
     project: &str,
     options: &UpOptions,
 ) -> Result<(), Error> {
@@ -135,12 +137,12 @@ pub fn join_hosts_into_cluster(
         }
     }
     // Each host responds only once its restarted agent is ready.
-    hosts.refresh_descriptions();
+    hosts.refresh_host_descriptions();
     hosts.print_problems_and_fail_on_error("no container was changed")?;
     if joining.joiners.is_empty() {
         return Ok(());
     }
-    let transfers = preflight::recheck_after_join(hosts, project, options)?;
+    let transfers = preflight::rerun_preflight_after_join(hosts, project, options)?;
     *steps = transfers.into_run_steps(&hosts.facts, options);
     Ok(())
 }
@@ -153,12 +155,12 @@ pub fn join_hosts_into_cluster(
 /// returned afterwards.
 pub fn run(
     hosts: &mut Hosts,
-    RunPlan {
+    DeployRunPlan {
         revision,
         steps,
         versions,
         ..
-    }: &RunPlan,
+    }: &DeployRunPlan,
     options: &UpOptions,
 ) -> Result<(), Error> {
     verify::record_desired_state(hosts, revision)?;
@@ -170,19 +172,19 @@ pub fn run(
         options,
     )?;
     if deferred.is_none() && options.services.is_empty() {
-        send_finish_requests(hosts, options)?;
+        send_final_stage_requests(hosts, options)?;
     }
     if !failing.is_empty() {
         // Give the other services their full timeout, so that the final summary can report on them.
-        verify::wait_until_stable(hosts, VerificationScope::Placed, options)?;
+        verify::wait_until_services_stable(hosts, VerificationScope::Placed, options)?;
     }
     let outcome = deferred.map_or_else(
-        || verify::wait_until_stable(hosts, VerificationScope::All, options),
+        || verify::wait_until_services_stable(hosts, VerificationScope::All, options),
         Err,
     );
     if let Err(error) = outcome {
         let statuses = verify::last_reported_statuses(&hosts.facts);
-        if error.exit == Exit::Unhealthy && failing.other_services_succeeded(&statuses) {
+        if error.exit == CommandExitCode::Unhealthy && failing.other_services_succeeded(&statuses) {
             return Err(error.prepend_to_remedy("the other services were deployed"));
         }
         return Err(error);
@@ -202,11 +204,11 @@ fn run_steps(
 ) -> Result<Option<Error>, Error> {
     let mut deferred: Option<Error> = None;
     for (position, step) in steps.iter().enumerate() {
-        if failing.should_skip(step) {
+        if failing.should_skip_step_after_failure(step) {
             continue;
         }
-        let checked = verification_scope_before(step).map_or(Ok(()), |scope| {
-            verify::wait_until_stable(hosts, scope, options)
+        let checked = services_to_verify_before_step(step).map_or(Ok(()), |scope| {
+            verify::wait_until_services_stable(hosts, scope, options)
         });
         let failed = checked.is_ok().then_some(step);
         let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) else {
@@ -217,7 +219,7 @@ fn run_steps(
             (hosts.reporter.problem)(*earlier.problem);
         }
         if failed.is_some()
-            && error.exit == Exit::Unhealthy
+            && error.exit == CommandExitCode::Unhealthy
             && failing.give_up_on_failing_service(step)
         {
             deferred = Some(error);
@@ -248,31 +250,33 @@ fn record_successful_deploy(hosts: &mut Hosts, versions: &VersionComparison, opt
             "variables",
             "cannot record this deploy for a later rollback",
         );
-        (hosts.reporter.problem)(warning.because(error));
+        (hosts.reporter.problem)(warning.with_cause(error));
     }
 }
 
 /// Returns the services to verify before a step that may retire old containers.
-fn verification_scope_before(step: &RunStep) -> Option<VerificationScope<'static>> {
+fn services_to_verify_before_step(step: &RunStep) -> Option<VerificationScope<'static>> {
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(_) => Some(VerificationScope::Crashes),
         RunStep::Release(stages) => match stages.first()?.1.kind {
-            StageKind::Start | StageKind::Check => None,
-            StageKind::Release => Some(VerificationScope::Crashes),
-            StageKind::Remove => Some(VerificationScope::Placed),
+            DeployStageKind::Start | DeployStageKind::Check => None,
+            DeployStageKind::Release => Some(VerificationScope::Crashes),
+            DeployStageKind::Remove => Some(VerificationScope::Placed),
         },
     }
 }
 
 fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<(), Error> {
-    hosts.interruption.set_step(Some(step), &hosts.facts);
+    hosts
+        .interruption
+        .set_current_deploy_step(Some(step), &hosts.facts);
     let outcome = match step {
         RunStep::Copy(planned) => {
             moves::copy_read_only_mount(hosts, planned).map_err(prefix_error_with_host)
         }
         RunStep::Move(planned) => {
-            moves::execute_move(hosts, planned).map_err(prefix_error_with_host)
+            moves::execute_data_move(hosts, planned).map_err(prefix_error_with_host)
         }
         RunStep::Release(stages) => {
             let requests = stages.iter().map(|(host, stage)| {
@@ -284,15 +288,17 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
             request_in_parallel(hosts, &requests.collect::<Vec<_>>())
         }
     };
-    hosts.interruption.set_step(None, &hosts.facts);
+    hosts
+        .interruption
+        .set_current_deploy_step(None, &hosts.facts);
     outcome
 }
 
-fn send_finish_requests(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
+fn send_final_stage_requests(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
     let last = hosts.facts.iter().map(|host| {
-        Request::Finish(options.stage_request(Stage {
+        Request::Finish(options.stage_request(DeployStage {
             services: host.placement.clone(),
-            ..Stage::default()
+            ..DeployStage::default()
         }))
     });
     let last: Vec<_> = last.enumerate().collect();

@@ -5,7 +5,8 @@
 use std::{thread, time::Instant};
 
 use compose::rules::verification::{
-    self, FailedContainer, StabilityVerification, VerificationScope, add_other_failures,
+    self, FailedContainer, StabilityVerification, VerificationScope,
+    add_other_failed_services_to_error,
 };
 use deploy_state::{ProjectRevision, ServiceStatus};
 use problem::Error;
@@ -34,7 +35,7 @@ pub(super) fn record_desired_state(
 }
 
 /// Waits until the services in `scope` run as they should on all hosts.
-pub(super) fn wait_until_stable(
+pub(super) fn wait_until_services_stable(
     hosts: &mut Hosts,
     scope: VerificationScope<'_>,
     options: &UpOptions,
@@ -59,7 +60,7 @@ pub(super) fn wait_until_stable(
             (hosts.reporter.line)(host, &format!("… {}: {}", subject.1, wait_reason.reason));
             waiting_for = Some(subject);
         }
-        thread::sleep(verification::VERIFY_INTERVAL);
+        thread::sleep(verification::STABILITY_POLL_INTERVAL);
     }
     if let Some((host, action)) = waiting_for {
         hosts.reporter.step_done(&host, began, &action);
@@ -69,25 +70,28 @@ pub(super) fn wait_until_stable(
 
 /// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows
 /// their logs.
-pub fn explain_failure(hosts: &mut Hosts, error: &mut Error) {
+pub fn add_other_failures_and_show_logs(hosts: &mut Hosts, error: &mut Error) {
     // Ignore errors: the summary covers the hosts that still respond.
     let _ = refresh_service_statuses(hosts);
-    for container in add_other_failures(error, &last_reported_statuses(&hosts.facts)) {
-        show_log(hosts, &container);
+    for container in
+        add_other_failed_services_to_error(error, &last_reported_statuses(&hosts.facts))
+    {
+        print_failed_container_log(hosts, &container);
     }
 }
 
-/// Prints the warnings of the last comparison, each after the log of its container.
+/// Prints a warning for each container that keeps restarting, according to the hosts' last status
+/// reports. The container's log comes before its warning.
 pub(super) fn show_restart_warnings(hosts: &mut Hosts) {
     for (warning, container) in
-        verification::restart_warnings(&last_reported_statuses(&hosts.facts))
+        verification::clean_exit_restart_loop_warnings(&last_reported_statuses(&hosts.facts))
     {
-        show_log(hosts, &container);
+        print_failed_container_log(hosts, &container);
         (hosts.reporter.problem)(warning);
     }
 }
 
-fn show_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
+fn print_failed_container_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
     let mut all = hosts.facts.iter().zip(&mut hosts.sessions);
     if let Some((host, session)) = all.find(|(host, _)| host.description.name == container.host) {
         let lines: Vec<String> = session

@@ -6,7 +6,7 @@ use problem::Error;
 
 use super::{
     containers,
-    data::ReceivedCopy,
+    data::ReceivedMountData,
     deployment::HostDeployment,
     machine::{MemberAgent, SessionContext},
 };
@@ -16,14 +16,14 @@ use super::{
 pub(super) async fn stop_moved_services_if_unwritten(
     machine: &SessionContext<impl MemberAgent>,
     deployment: &mut HostDeployment,
-    received: &[ReceivedCopy],
+    received: &[ReceivedMountData],
     names: &[String],
 ) -> Result<bool, Error> {
     let received: Vec<_> = received
         .iter()
         .filter(|received| names.contains(&received.mount.service))
         .collect();
-    let mut new = machine.containers(names).await?;
+    let mut new = machine.containers_of_services(names).await?;
     let may_have_writes = async || {
         // Unchanged files show that nothing was written, but only if the server has exited. A
         // running server may hold acknowledged writes in memory.
@@ -35,7 +35,8 @@ pub(super) async fn stop_moved_services_if_unwritten(
             let Ok(service) = deployment.service(&container.service) else {
                 return true;
             };
-            let has_served = may_have_served(&machine.agent, &service.qualified, container).await;
+            let has_served =
+                may_have_served_clients(&machine.agent, &service.qualified, container).await;
             if has_served.unwrap_or(true) {
                 return true;
             }
@@ -60,12 +61,12 @@ pub(super) async fn stop_moved_services_if_unwritten(
 
 /// Whether a container may have served clients. Even a container that was never healthy may have:
 /// while no instance passes its `healthcheck`, calls go to the instances that accept connections.
-async fn may_have_served(
+async fn may_have_served_clients(
     agent: &impl MemberAgent,
     service: &str,
     container: &LocalContainer,
 ) -> Result<bool, Error> {
-    let was_healthy = containers::has_meaningful_health_check(container)
+    let was_healthy = containers::health_check_proves_it_works(container)
         && agent
             .was_instance_recently_healthy(service, &container.id)
             .await?;

@@ -36,8 +36,8 @@ pub(super) async fn stop_containers(
         let was_killed = stopped["State"]["ExitCode"] == SIGKILL_EXIT_CODE && !is_intended;
         Ok((was_killed && container.has_writable_mount).then(|| {
             Problem::warning("data", format!("{name} did not stop in time and was killed (exit code {SIGKILL_EXIT_CODE})"))
-                .because("writes that it had not saved to disk are lost")
-                .fix("raise its `stop_grace_period`; if a shell starts the server, use `exec` so that it gets the signal")
+                .with_cause("writes that it had not saved to disk are lost")
+                .with_remedy("raise its `stop_grace_period`; if a shell starts the server, use `exec` so that it gets the signal")
         }))
     };
     let running = containers.iter().filter(|container| container.is_running);
@@ -66,7 +66,7 @@ pub(super) async fn start_containers(
 
 /// Whether passing the agent's health check shows that this container works. It does not for a
 /// background worker, which counts as healthy as soon as it starts.
-pub(super) fn has_meaningful_health_check(container: &LocalContainer) -> bool {
+pub(super) fn health_check_proves_it_works(container: &LocalContainer) -> bool {
     container.health != docker::HealthState::Unchecked
         || container
             .check_label
@@ -89,7 +89,7 @@ pub(super) fn accepts_unproxied_connections(container: &LocalContainer) -> bool 
 
 /// Returns the services that move to or from this host. Each service that leaves is paired with its
 /// current container.
-fn moving_services<'a>(
+fn services_moving_to_or_from_host<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
     let all = plan
@@ -104,7 +104,7 @@ pub(super) async fn images_of_moving_services(
     plan: &Plan<'_>,
 ) -> Vec<ServiceImage> {
     let mut images = Vec::new();
-    for (name, container) in moving_services(plan) {
+    for (name, container) in services_moving_to_or_from_host(plan) {
         let service = &plan.project.services[name];
         let (reference, id) = match container {
             _ if service.build.is_some() => continue,
@@ -129,14 +129,14 @@ pub(super) async fn images_of_moving_services(
 }
 
 /// The variables such as `PGDATA` of the services that leave this host or come to it.
-pub(super) async fn data_variables(
+pub(super) async fn data_dir_vars_of_moving_services(
     docker: &DockerClient,
     plan: &Plan<'_>,
 ) -> BTreeMap<String, BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
-    for (name, container) in moving_services(plan) {
+    for (name, container) in services_moving_to_or_from_host(plan) {
         let variables = match container {
-            None => image_check::data_path_variables(docker, plan.project, name).await,
+            None => image_check::data_directory_env_vars(docker, plan.project, name).await,
             Some(container) => container.path_variables.clone(),
         };
         all.insert(name.clone(), variables.into_iter().collect());

@@ -7,7 +7,7 @@ use std::{
 
 use compose::{
     errors::DockerErrorContext as _,
-    files::{DataCopyState, UnfinishedDataCopy, prefix_error_with_path, relative_path},
+    files::{FailedMoveCopyState, UnfinishedDataCopy, prefix_error_with_path, relative_path},
 };
 use docker::{DockerClient, EngineError};
 use problem::Error;
@@ -24,14 +24,14 @@ use crate::{
 };
 
 /// A volume or directory that this session has filled.
-pub(super) struct ReceivedCopy {
+pub(super) struct ReceivedMountData {
     pub(super) mount: DataMount,
     path: PathBuf,
     pub(super) checksum: String,
     fingerprint: String,
 }
 
-impl ReceivedCopy {
+impl ReceivedMountData {
     pub(super) fn is_unchanged(&self) -> bool {
         metadata_fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
     }
@@ -44,10 +44,10 @@ impl ReceivedCopy {
     ) -> io::Result<()> {
         let fingerprint = metadata_fingerprint(&self.path).unwrap_or_default();
         let is_changed = fingerprint != self.fingerprint;
-        record_copy(
+        record_data_copy_state(
             deployment,
             &self.mount,
-            DataCopyState {
+            FailedMoveCopyState {
                 fingerprint,
                 is_changed,
             },
@@ -76,7 +76,7 @@ pub(super) fn measure_mount(
     let is_of_project = relative_path(&root, path)
         .is_some_and(|path| deployment.upload.has_only_project_files(&path));
     usage.is_of_project = usage.has_data && is_of_project;
-    let mut left_by_move = directory.record.data_copy_state(&mount.source);
+    let mut left_by_move = directory.record.failed_move_copy_state(&mount.source);
     left_by_move
         .take_if(|copy| metadata_fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
     let is_unused_copy = left_by_move.as_ref().is_some_and(|copy| !copy.is_changed);
@@ -85,7 +85,7 @@ pub(super) fn measure_mount(
         usage.free_bytes += usage.used_bytes;
     } else if let Some(last_write) = usage.last_write {
         let backup = DataBackup::new(mount, path, &deployment.home, last_write);
-        usage.backup_command = Some(backup.command_for_user());
+        usage.backup_command = Some(backup.backup_command_to_display());
         if left_by_move.is_some() {
             usage.has_data = false;
             if usage.backup.insert(backup.plan()?).free_bytes.is_some() {
@@ -101,7 +101,7 @@ pub(super) async fn receive_copy(
     deployment: &mut HostDeployment,
     mount: DataMount,
     inbox: &SessionInput,
-) -> Result<ReceivedCopy, Error> {
+) -> Result<ReceivedMountData, Error> {
     // Install first, since the project's files may include a symlink that changes where the mount
     // points.
     deployment.install_uploaded_files()?;
@@ -128,7 +128,7 @@ pub(super) async fn receive_copy(
             mount.source
         )));
     }
-    record_unused_copy(deployment, &mount, &path)?;
+    mark_data_copy_overwritable(deployment, &mount, &path)?;
     if mount.is_volume() {
         let labels = Vec::from_iter(
             mount
@@ -143,8 +143,8 @@ pub(super) async fn receive_copy(
         path = mount_host_path(docker, &mount).await?;
     }
     let outcome = storage::receive_archive(&path, inbox);
-    let recorded = record_unused_copy(deployment, &mount, &path);
-    Ok(ReceivedCopy {
+    let recorded = mark_data_copy_overwritable(deployment, &mount, &path);
+    Ok(ReceivedMountData {
         mount,
         path,
         checksum: outcome?,
@@ -154,16 +154,16 @@ pub(super) async fn receive_copy(
 
 /// Records that the files at `path` are a copy that no service has used, so a later move may
 /// overwrite them if they are still unchanged. Returns their fingerprint.
-fn record_unused_copy(
+fn mark_data_copy_overwritable(
     deployment: &mut HostDeployment,
     mount: &DataMount,
     path: &Path,
 ) -> io::Result<String> {
     let fingerprint = metadata_fingerprint(path).unwrap_or_default();
-    record_copy(
+    record_data_copy_state(
         deployment,
         mount,
-        DataCopyState {
+        FailedMoveCopyState {
             fingerprint: fingerprint.clone(),
             is_changed: false,
         },
@@ -171,10 +171,10 @@ fn record_unused_copy(
     Ok(fingerprint)
 }
 
-fn record_copy(
+fn record_data_copy_state(
     deployment: &mut HostDeployment,
     mount: &DataMount,
-    state: DataCopyState,
+    state: FailedMoveCopyState,
 ) -> io::Result<()> {
     let mut directory = deployment.install_uploaded_files()?;
     let copy = UnfinishedDataCopy {
@@ -217,7 +217,7 @@ pub(super) async fn mount_host_path(
         .mountpoint
         .as_ref()
         .map(PathBuf::from)
-        .filter(|path| volume.is_plain_directory() && path.is_dir());
+        .filter(|path| volume.is_local_without_driver_options() && path.is_dir());
     path.ok_or_else(|| {
         io::Error::other(format!(
             "cannot copy the volume {name}, because it has a driver or driver options; copy its \

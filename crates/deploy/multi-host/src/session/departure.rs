@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use api_types::WaitOutcome;
 use catalog::HomeReason;
-use compose::{project::LocalContainer, rules::DataState};
-use problem::{Error, Exit};
+use compose::{project::LocalContainer, rules::ServiceDataPresence};
+use problem::{CommandExitCode, Error};
 
 use super::{
     containers,
@@ -23,7 +23,7 @@ const ROLLBACK_ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The services that this session has stopped in order to move their data to another host.
 #[derive(Default)]
-pub(super) struct DepartingServices(Vec<DepartingService>);
+pub(super) struct ServicesStoppedForMove(Vec<DepartingService>);
 
 struct DepartingService {
     name: String,
@@ -34,25 +34,25 @@ struct DepartingService {
     /// Whether the service is stateful. This is false if only a configuration file moves with the
     /// service, in which case the cluster records no home for it.
     is_stateful: bool,
-    home: HomeHandoverState,
+    home: DataHomeMoveState,
 }
 
 #[derive(PartialEq, Eq)]
-enum HomeHandoverState {
+enum DataHomeMoveState {
     ThisHost,
     /// The agent was asked to make this other host the home, and may have done so.
     Requested(String),
     Moved,
 }
 
-impl DepartingServices {
+impl ServicesStoppedForMove {
     pub(super) async fn stop(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         deployment: &HostDeployment,
         names: &[String],
     ) -> Result<(), Error> {
-        let mut running = machine.containers(names).await?;
+        let mut running = machine.containers_of_services(names).await?;
         running.retain(|container| container.is_running);
         for name in names {
             let service = deployment.service(name)?;
@@ -60,9 +60,9 @@ impl DepartingServices {
             self.0.push(DepartingService {
                 name: name.clone(),
                 qualified: service.qualified.clone(),
-                is_stateful: service.data != DataState::None,
+                is_stateful: service.data != ServiceDataPresence::None,
                 containers: own.cloned().collect(),
-                home: HomeHandoverState::ThisHost,
+                home: DataHomeMoveState::ThisHost,
             });
         }
         let warnings = containers::stop_containers(&machine.docker, &running).await?;
@@ -79,17 +79,17 @@ impl DepartingServices {
         for service in self
             .0
             .iter_mut()
-            .filter(|service| service.home == HomeHandoverState::ThisHost)
+            .filter(|service| service.home == DataHomeMoveState::ThisHost)
         {
             if !service.is_stateful {
-                service.home = HomeHandoverState::Moved;
+                service.home = DataHomeMoveState::Moved;
                 continue;
             }
-            service.home = HomeHandoverState::Requested(host.to_owned());
+            service.home = DataHomeMoveState::Requested(host.to_owned());
             let change = agent
                 .set_data_home(&service.qualified, host, HomeReason::Move, true)
                 .await?;
-            service.home = HomeHandoverState::Moved;
+            service.home = DataHomeMoveState::Moved;
             is_confirmed &= change.unconfirmed.iter().all(|other| other != host);
         }
         if !is_confirmed {
@@ -98,7 +98,7 @@ impl DepartingServices {
                  the move, so the moved services are still stopped; run the command again to \
                  start them"
             ))
-            .with_exit_code(Exit::Unconfirmed));
+            .with_exit_code(CommandExitCode::Unconfirmed));
         }
         Ok(())
     }
@@ -123,7 +123,7 @@ impl DepartingServices {
             }
             old.extend(service.containers);
         }
-        let present = machine.containers(names).await?;
+        let present = machine.containers_of_services(names).await?;
         let gone = old.extract_if(.., |container| {
             present.iter().all(|other| other.id != container.id)
         });
@@ -156,14 +156,14 @@ impl DepartingServices {
         let mut staying = Vec::new();
         for service in self.0 {
             let has_moved = match service.home {
-                HomeHandoverState::ThisHost => false,
-                HomeHandoverState::Requested(host) => {
+                DataHomeMoveState::ThisHost => false,
+                DataHomeMoveState::Requested(host) => {
                     let homes = machine.agent.homes().await?;
                     homes
                         .for_service(&service.qualified)
                         .is_some_and(|home| home.host == host)
                 }
-                HomeHandoverState::Moved => true,
+                DataHomeMoveState::Moved => true,
             };
             if !has_moved {
                 staying.extend(service.containers);

@@ -12,11 +12,11 @@ use compose::{
     compose_cli::OutputCache,
     deploy::{lock, logs},
     files::{
-        DeployPhase, Manifest, ProjectDirectory, ScratchDirectory, Upload,
-        content::{make_private_directory, quick_content_id},
+        Manifest, MountedFileUpdatePhase, ProjectDirectory, ScratchDirectory, Upload,
+        content::{blob_id_or_size, make_private_directory},
         scratch::MIRROR_SUBDIRECTORY,
     },
-    options::StageKind,
+    options::DeployStageKind,
 };
 use deploy_state::{DeployEvent, DesiredDeployState, ProjectRevision};
 use problem::Error;
@@ -26,13 +26,13 @@ use super::{
     description::PROJECTS_DIRECTORY,
     history,
     machine::{MemberAgent, SessionContext},
-    observation::HostSnapshot,
+    observation::ProjectStateSnapshot,
     preflight::PrepareResponse,
 };
 use crate::{
     messages::{
-        HostDescription, HostFile, HostReport, ImageHistory, PendingHostWork, Request, Service,
-        SessionOptions, compat::StageRequest,
+        HostDescription, HostOnlyEnvOrSecretFile, HostReport, ImageVariableHistory,
+        RemainingHostDeployWork, Request, Service, SessionOptions, compat::StageRequest,
     },
     transport::{Frame, SessionInput},
 };
@@ -64,7 +64,7 @@ pub(super) struct HostDeployment {
     /// [`Stage::outdated`](compose::options::Stage::outdated).
     outdated: Option<BTreeSet<String>>,
     /// The state of the host and the cluster just before the check.
-    preflight_snapshot: Option<HostSnapshot>,
+    preflight_snapshot: Option<ProjectStateSnapshot>,
     /// Whether the preflight checks found nothing to do on this host, and this session has changed
     /// nothing since.
     is_settled: bool,
@@ -108,7 +108,7 @@ impl HostDeployment {
         let view = upload.build_post_upload_preview()?;
         upload
             .scratch
-            .mirror_directory(&upload.directory.root.join(&session_options.base))?;
+            .mirror_directory_with_symlinks(&upload.directory.root.join(&session_options.base))?;
         Ok(Self {
             preflight_child: None,
             home: session_options.home.clone().into(),
@@ -136,15 +136,15 @@ impl HostDeployment {
         inbox: &SessionInput,
     ) -> Result<HostReport, Error> {
         self.is_settled = false;
-        self.preflight_snapshot = HostSnapshot::take(machine).await;
+        self.preflight_snapshot = ProjectStateSnapshot::take(machine).await;
         self.upload.commit.clone_from(&request.commit);
-        let request_frame = self.child_request(machine, request);
+        let request_frame = self.stage_process_request_frame(machine, request);
         let child = self.preflight_child.insert(spawn_deploy_child(
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
         inbox.terminate_child_on_close(child);
-        let mut report: HostReport = query_child(child, &request_frame)?
+        let mut report: HostReport = exchange_frame_with_deploy_child(child, &request_frame)?
             .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         let chosen: Vec<_> = report
@@ -162,7 +162,7 @@ impl HostDeployment {
                 .plan_file_changes(&report.mounts, &chosen, &running);
         }
         report.deletions = self.upload.paths_to_delete().collect();
-        report.dropped_includes = self.upload.dropped_include_paths();
+        report.dropped_includes = self.upload.no_longer_included_paths();
         report
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
@@ -176,8 +176,8 @@ impl HostDeployment {
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
-            .host_only_files()
-            .map(|(path, content)| HostFile {
+            .host_only_env_and_secret_files()
+            .map(|(path, content)| HostOnlyEnvOrSecretFile {
                 path: path.clone(),
                 content_id: content.id,
                 sender: sender(path).unwrap_or_default(),
@@ -190,14 +190,15 @@ impl HostDeployment {
     pub(super) fn prepare_images(
         &mut self,
         inbox: &SessionInput,
-    ) -> Result<PendingHostWork, Error> {
+    ) -> Result<RemainingHostDeployWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.copy_host_files_to_scratch()?;
         }
         let mut child = self.preflight_child.take().ok_or_else(|| {
             io::Error::other("protocol error: a build was requested before the preflight checks")
         })?;
-        let response = query_child(&mut child, &Frame::from_message(&Request::Prepare));
+        let response =
+            exchange_frame_with_deploy_child(&mut child, &Frame::from_message(&Request::Prepare));
         inbox.wait_for_child(child)?;
         let PrepareResponse {
             work,
@@ -218,7 +219,7 @@ impl HostDeployment {
         Ok(work)
     }
 
-    fn child_request(
+    fn stage_process_request_frame(
         &self,
         machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
@@ -234,7 +235,7 @@ impl HostDeployment {
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         variables: &[String],
-    ) -> ImageHistory {
+    ) -> ImageVariableHistory {
         self.is_history_requested = true;
         history::load_image_history(machine, &mut self.upload, variables).await
     }
@@ -298,7 +299,7 @@ impl HostDeployment {
         let next = |path: &PathBuf| self.view.join(path.strip_prefix(root).unwrap_or(path));
         paths
             .iter()
-            .map(|path| quick_content_id(&next(path)))
+            .map(|path| blob_id_or_size(&next(path)))
             .collect()
     }
 
@@ -308,7 +309,8 @@ impl HostDeployment {
         let view = self.upload.scratch.path.join(MIRROR_SUBDIRECTORY);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
-            return error.fix("add the missing file to your checkout, or create it on the host");
+            return error
+                .with_remedy("add the missing file to your checkout, or create it on the host");
         }
         error
     }
@@ -335,7 +337,8 @@ impl HostDeployment {
     ) -> Result<(), Error> {
         self.begin_deploy_for_legacy_client(machine, &request).await;
         let directory = self.install_uploaded_files()?;
-        if request.stage.kind == StageKind::Remove && self.still_has_nothing_to_do(machine).await {
+        if request.stage.kind == DeployStageKind::Remove && self.can_skip_final_stage(machine).await
+        {
             return Ok(());
         }
         self.is_settled = false;
@@ -345,7 +348,10 @@ impl HostDeployment {
         request.stage.is_tracked = self.is_tracked;
         let mut child = spawn_deploy_child(&directory.root, None)?;
         inbox.terminate_child_on_close(&child);
-        let response = query_child(&mut child, &self.child_request(machine, request));
+        let response = exchange_frame_with_deploy_child(
+            &mut child,
+            &self.stage_process_request_frame(machine, request),
+        );
         inbox.wait_for_child(child)?;
         self.compose_cache = response?.into_message()?;
         self.outdated = outdated;
@@ -354,10 +360,10 @@ impl HostDeployment {
 
     /// Whether the final stage can be skipped: the preflight checks found nothing to do, and
     /// neither the host nor the cluster has changed since.
-    async fn still_has_nothing_to_do(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
+    async fn can_skip_final_stage(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.preflight_snapshot.is_some()
-            && self.preflight_snapshot == HostSnapshot::take(machine).await
+            && self.preflight_snapshot == ProjectStateSnapshot::take(machine).await
     }
 
     pub(super) async fn finish_deploy(
@@ -370,11 +376,11 @@ impl HostDeployment {
         // Run a last stage, so that the override file is regenerated from the new files.
         if self.upload.has_unwritten_changes() || self.is_override_outdated {
             let mut last = request.clone();
-            last.stage.kind = StageKind::Remove;
+            last.stage.kind = DeployStageKind::Remove;
             self.run_stage(machine, last, inbox).await?;
         }
         self.install_uploaded_files()?
-            .update_mounted_files_for_phase(DeployPhase::Success, None)?;
+            .update_mounted_files_for_phase(MountedFileUpdatePhase::Success, None)?;
         if !self.is_history_requested {
             history::record_deploy_for_legacy_client(&self.upload, &self.compose_cache)?;
         }
@@ -385,7 +391,7 @@ impl HostDeployment {
                 .await;
         } else {
             agent
-                .report_commit(project, request.commit.as_deref())
+                .report_deployed_git_commit(project, request.commit.as_deref())
                 .await;
         }
         Ok(())
@@ -423,7 +429,7 @@ fn spawn_deploy_child(directory: &Path, scratch: Option<&Path>) -> io::Result<Ch
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
 }
 
-fn query_child(child: &mut Child, request_frame: &Frame) -> io::Result<Frame> {
+fn exchange_frame_with_deploy_child(child: &mut Child, request_frame: &Frame) -> io::Result<Frame> {
     let response = request_frame
         .write(child.stdin.as_mut().expect("it is piped"))
         .and_then(|()| Frame::read(child.stdout.as_mut().expect("it is piped")));

@@ -15,7 +15,7 @@ use discovery::docker::{
     project::{SERVICE_NAME_LABEL, STAND_IN_LABEL, STATEFUL_LABEL, STATEFUL_LABEL_COPY_VALUE},
 };
 use docker::{DockerClient, Filter};
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 
 use super::machine::{MemberAgent, SessionContext};
 use crate::messages::{Container, HostDescription, ProtocolRevision, SessionOptions};
@@ -72,7 +72,7 @@ pub(super) async fn describe_host(
     .display()
     .to_string();
     match agent.describe_membership(&mut host).await {
-        Err(error) if options.is_agent_optional && error.exit == Exit::Unreachable => {
+        Err(error) if options.is_agent_optional && error.exit == CommandExitCode::Unreachable => {
             host.name = sys::hostname();
         }
         outcome => outcome?,
@@ -132,7 +132,7 @@ fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<
         .map(Path::new)
         .filter(|present| present.try_exists().unwrap_or(true))
     else {
-        return Ok(default_directory(options));
+        return Ok(default_project_directory(options));
     };
     let root = present
         .ancestors()
@@ -149,7 +149,7 @@ fn project_directory(options: &SessionOptions, present: Option<&str>) -> Result<
                     options.base
                 ),
             )
-            .fix(
+            .with_remedy(
                 "put sidecar.yaml next to the Compose file, or run `sidecar deploy` once in the \
                  new directory on the host",
             )
@@ -170,7 +170,7 @@ fn find_leftover_project_directory(options: &SessionOptions) -> Option<String> {
     Some(found.display().to_string())
 }
 
-pub(super) fn default_directory(options: &SessionOptions) -> PathBuf {
+pub(super) fn default_project_directory(options: &SessionOptions) -> PathBuf {
     [&options.home, PROJECTS_DIRECTORY, &options.project]
         .iter()
         .collect()
@@ -185,7 +185,7 @@ pub(super) async fn check_upload_root_belongs_to_project(
     docker: &DockerClient,
 ) -> Result<(), Error> {
     let root = Path::new(&host.directory);
-    if options.base.is_empty() || root == default_directory(options) {
+    if options.base.is_empty() || root == default_project_directory(options) {
         return Ok(());
     }
     let mut containers = engine::list_all_containers(docker).await?;

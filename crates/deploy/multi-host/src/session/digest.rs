@@ -8,7 +8,7 @@ use compose::{
         Upload,
         content::{self, add_to_hash},
         relative_path,
-        tree::{may_be_data, walk_files},
+        tree::{name_may_be_service_data, walk_files},
     },
     project::contents::resolve_symlinks,
 };
@@ -28,7 +28,7 @@ pub(super) fn compute_mount_digest(path: &Path, upload: &Upload) -> io::Result<M
     let root = resolve_symlinks(path);
     let project = resolve_symlinks(&upload.directory.root);
     let is_wanted = |file: &Path| {
-        may_be_data(file)
+        name_may_be_service_data(file)
             && !relative_path(&project, file)
                 .is_some_and(|name| upload.is_path_controlled_by_uploads(&name))
     };

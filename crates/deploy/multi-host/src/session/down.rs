@@ -20,7 +20,7 @@ use docker::DockerClient;
 use problem::{Error, Problem};
 
 use super::{
-    description::default_directory,
+    description::default_project_directory,
     machine::{MemberAgent, SessionContext},
     removal::{ProjectRemoval, VolumeRemovalPolicy},
 };
@@ -52,7 +52,7 @@ impl HostTeardown {
         let services: Vec<_> = project
             .services
             .keys()
-            .map(|name| project.qualified_name(name))
+            .map(|name| project.cluster_wide_service_name(name))
             .collect();
         let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volume_declarations(
             options,
@@ -76,7 +76,7 @@ impl HostTeardown {
             );
             teardown
                 .warnings
-                .push(Problem::warning("down", what).because(error));
+                .push(Problem::warning("down", what).with_cause(error));
         }
         // The project prefix also matches services that are no longer in the Compose file.
         let is_own = |name: &String| {
@@ -88,7 +88,7 @@ impl HostTeardown {
         if let Ok(all) = agent.instances().await {
             let running = all
                 .into_iter()
-                .filter(|instance| is_own(&instance.name) && !instance.is_gone());
+                .filter(|instance| is_own(&instance.name) && !instance.is_tombstone());
             teardown
                 .members
                 .extend(running.map(|instance| instance.hostname));
@@ -111,7 +111,7 @@ impl HostTeardown {
         })
     }
 
-    pub(super) fn teardown(&self) -> &TeardownPlan {
+    pub(super) fn teardown_plan(&self) -> &TeardownPlan {
         &self.removal.teardown
     }
 
@@ -128,14 +128,14 @@ impl HostTeardown {
             let project = &machine.options.project;
             machine.agent.report_deploy_event(project, event).await;
         }
-        self.removal.remove_remaining_resources().await?;
+        self.removal.remove_stand_ins_networks_volumes().await?;
         let released = snapshots::unpin_images(&machine.docker).await;
         machine.console.warn_if_failed(released);
         if self.removes_volumes {
             self.shrink_placement_after_teardown(&machine.docker, &machine.options)
                 .await?;
         }
-        for service in &self.teardown().homes {
+        for service in &self.teardown_plan().homes {
             machine.agent.forget_home(service).await?;
         }
         Ok(())
@@ -163,13 +163,14 @@ impl HostTeardown {
         if let Some(ProjectSource { target, files, .. }) = &self.source
             && target.previous.is_some()
         {
-            target.replace_with(target.write_draft(
+            target.replace_with(target.write_temporary_copy(
                 &(placement.override_file_header() + "services: {}\n"),
                 files,
             )?)?;
         }
-        let is_default =
-            |directory: &String| Path::new(directory).starts_with(default_directory(options));
+        let is_default = |directory: &String| {
+            Path::new(directory).starts_with(default_project_directory(options))
+        };
         // Keep the stored placement while the project has a volume. Without it, other hosts would
         // mistake that volume for the current data of a project run by plain Compose.
         let has_volume = remaining

@@ -9,19 +9,19 @@ use compose::{
 };
 
 use super::machine::{MemberAgent, SessionContext};
-use crate::messages::ImageHistory;
+use crate::messages::ImageVariableHistory;
 
 pub(super) async fn load_image_history(
     machine: &SessionContext<impl MemberAgent>,
     upload: &mut Upload,
     variables: &[String],
-) -> ImageHistory {
+) -> ImageVariableHistory {
     let stored = upload.directory.record.all_stored_variables();
     let history = &mut upload.directory.record.history;
     let values = stored.values().filter(|(name, _)| variables.contains(name));
-    let mut images = ImageHistory {
+    let mut images = ImageVariableHistory {
         deploys: history.deploys.clone(),
-        ..ImageHistory::default()
+        ..ImageVariableHistory::default()
     };
     for (name, value) in values {
         // Version 0.7.0 stored values without their commits, so use the commit of the agent's last
@@ -41,7 +41,7 @@ pub(super) async fn load_image_history(
         }
         images.values.insert(name.clone(), value.clone());
     }
-    ImageHistory {
+    ImageVariableHistory {
         commits: history.commits.clone(),
         ..images
     }
@@ -68,11 +68,14 @@ pub(super) fn record_successful_deploy(
             .commits
             .clone_from(&upload.directory.record.history.commits);
     }
-    upload.store_variables(&mut directory.record);
+    upload.store_env_values_in_record(&mut directory.record);
     directory.record.compose_answers = compose_cache.entries_to_persist();
     directory.record.history.add_deploy(deploy);
     if is_complete {
-        directory.record.history.forget_unlisted_variables();
+        directory
+            .record
+            .history
+            .forget_variables_not_in_sidecar_yaml();
     }
     directory.save()
 }

@@ -11,20 +11,20 @@ use compose::{
     engine::volumes::volume_has_files_not_from_image,
     files::{
         self, ProjectDirectory,
-        content::{FileContent, HASHED_FILE_BYTES_MAX, quick_content_id},
+        content::{FileContentIdAndMode, HASHED_FILE_BYTES_MAX, blob_id_or_size},
         relative_path,
         scratch::MIRROR_SUBDIRECTORY,
-        tree::{is_placeholder, sample_data_entries},
+        tree::{is_gitkeep_like_file, sample_data_entries},
     },
     plan::Plan,
     project::{
-        FileState, MountRole, MountSource, ServiceMount, contents::resolve_symlinks,
+        MountFilesKind, MountRole, MountSource, ServiceMount, contents::resolve_symlinks,
         sections::unescape_dollars,
     },
 };
 use docker::DockerClient;
 
-use crate::messages::{DataMount, HostOwnedFiles, MountAccess, MountInput};
+use crate::messages::{DataMount, MountAccess, MountFilesReport, NonCheckoutFiles};
 
 /// Maximum number of files and directories that are read when inspecting one mount.
 const SCANNED_ENTRIES_PER_MOUNT_MAX: usize = 10_000;
@@ -49,7 +49,8 @@ impl<'a> MountInspector<'a> {
         view: &'a ProjectDirectory,
     ) -> io::Result<Self> {
         let view_prefix = scratch.join(MIRROR_SUBDIRECTORY);
-        let installed = ProjectDirectory::open(&strip_mirror_prefix(&view_prefix, &view.root))?;
+        let installed =
+            ProjectDirectory::open(&strip_scratch_mirror_prefix(&view_prefix, &view.root))?;
         Ok(Self {
             docker,
             plan,
@@ -60,7 +61,10 @@ impl<'a> MountInspector<'a> {
     }
 
     /// Returns the time at which a container first mounted this path of the project.
-    pub(super) fn first_mounted_at(&self, mount: &files::ProjectMount) -> Option<SystemTime> {
+    pub(super) fn first_mounted_at(
+        &self,
+        mount: &files::MountInProjectDirectory,
+    ) -> Option<SystemTime> {
         let source = MountSource::Path(resolve_symlinks(&self.installed.root.join(&mount.path)));
         let records = self
             .plan
@@ -73,7 +77,7 @@ impl<'a> MountInspector<'a> {
         Some(SystemTime::UNIX_EPOCH + age)
     }
 
-    pub(super) async fn inspect_all(&self) -> Vec<MountInput> {
+    pub(super) async fn inspect_all(&self) -> Vec<MountFilesReport> {
         let (plan, mut inputs) = (self.plan, Vec::new());
         for (name, service) in &plan.project.services {
             let is_in_use = plan.current_or_removed_container(name).is_some()
@@ -81,7 +85,7 @@ impl<'a> MountInspector<'a> {
             if !is_in_use && !plan.local.contains(name.as_str()) {
                 continue;
             }
-            let new = |target: &str, access| MountInput {
+            let new = |target: &str, access| MountFilesReport {
                 mount: DataMount {
                     service: name.clone(),
                     target: target.trim_end_matches('/').to_owned(),
@@ -89,17 +93,18 @@ impl<'a> MountInspector<'a> {
                 },
                 access,
                 is_in_use,
-                ..MountInput::default()
+                ..MountFilesReport::default()
             };
             for mount in service.volumes.iter().filter(|mount| {
                 !service.mount_exposes_host_system(mount, &self.installed.root)
                     && !plan.project.has_volume_driver(mount)
             }) {
-                let mut input = new(&mount.target, self.classify_access(name, mount));
+                let mut input = new(&mount.target, self.classify_mount_access(name, mount));
                 match &mount.real_source {
                     Some(MountSource::Path(_)) => {
                         let contents = plan.project.mount_contents(mount);
-                        input.is_written = contents.files == FileState::Data && contents.shows_use;
+                        input.is_written =
+                            contents.files == MountFilesKind::Data && contents.shows_use;
                         self.inspect_host_path_mount(&mut input, &mount.source);
                     }
                     Some(source @ MountSource::Volume(volume))
@@ -123,7 +128,7 @@ impl<'a> MountInspector<'a> {
         inputs
     }
 
-    fn classify_access(&self, name: &str, mount: &ServiceMount) -> MountAccess {
+    fn classify_mount_access(&self, name: &str, mount: &ServiceMount) -> MountAccess {
         let project = self.plan.project;
         let active = project
             .services
@@ -138,8 +143,9 @@ impl<'a> MountInspector<'a> {
                 MountAccess::Config
             }
             MountRole::ReadOnly
-                if writable
-                    .any(|other| !other.is_source && project.share_local_files(mount, other)) =>
+                if writable.any(|other| {
+                    !other.is_source && project.mounts_share_host_local_files(mount, other)
+                }) =>
             {
                 MountAccess::Data
             }
@@ -147,7 +153,7 @@ impl<'a> MountInspector<'a> {
         }
     }
 
-    async fn inspect_volume(&self, input: &mut MountInput, volume: &str) {
+    async fn inspect_volume(&self, input: &mut MountFilesReport, volume: &str) {
         volume.clone_into(&mut input.mount.source);
         let container = self.plan.current_or_removed_container(&input.mount.service);
         let image = container.map(|container| &*container.image_id);
@@ -155,14 +161,15 @@ impl<'a> MountInspector<'a> {
             && volume_has_files_not_from_image(self.docker, volume, image, &input.mount.target)
                 .await;
         input.host_files = if has_files {
-            HostOwnedFiles::Some(None)
+            NonCheckoutFiles::Some(None)
         } else {
-            HostOwnedFiles::None
+            NonCheckoutFiles::None
         };
     }
 
-    fn inspect_host_path_mount(&self, input: &mut MountInput, declared: &str) {
-        let path = strip_mirror_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
+    fn inspect_host_path_mount(&self, input: &mut MountFilesReport, declared: &str) {
+        let path =
+            strip_scratch_mirror_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
         input.mount.source = path.display().to_string();
         input.project_path = relative_path(&self.installed.root, &path);
         let next = input
@@ -176,16 +183,16 @@ impl<'a> MountInspector<'a> {
                 .resolve_link(inner)
                 .unwrap_or_else(|| inner.clone());
             input.is_sent = !input.is_missing
-                && manifest
-                    .entries_in(&real)
-                    .any(|entry| entry.path == real || !is_placeholder(Path::new(&entry.path)));
+                && manifest.entries_in(&real).any(|entry| {
+                    entry.path == real || !is_gitkeep_like_file(Path::new(&entry.path))
+                });
         }
         input.host_files = match input.access {
-            _ if input.is_missing || self.is_unfinished_copy(input) => HostOwnedFiles::None,
-            MountAccess::Data => HostOwnedFiles::Unknown,
+            _ if input.is_missing || self.is_unfinished_copy(input) => NonCheckoutFiles::None,
+            MountAccess::Data => NonCheckoutFiles::Unknown,
             // This mount contains the whole project directory, and with it the files of all other
             // services.
-            _ if self.installed.root.starts_with(&path) => HostOwnedFiles::Unknown,
+            _ if self.installed.root.starts_with(&path) => NonCheckoutFiles::Unknown,
             MountAccess::ReadOnly | MountAccess::Config => {
                 self.classify_host_owned_files(&path, input.access)
             }
@@ -193,7 +200,7 @@ impl<'a> MountInspector<'a> {
         let container = self.plan.current_or_removed_container(&input.mount.service);
         if input.is_in_use
             && input.access == MountAccess::Config
-            && let HostOwnedFiles::Some(_) = input.host_files
+            && let NonCheckoutFiles::Some(_) = input.host_files
             && let Ok(file) = path.metadata()
             && file.is_file()
         {
@@ -206,18 +213,18 @@ impl<'a> MountInspector<'a> {
             .filter(|previous| {
                 resolve_symlinks(Path::new(previous)) != resolve_symlinks(&path)
                     && self.classify_host_owned_files(Path::new(previous), MountAccess::ReadOnly)
-                        != HostOwnedFiles::None
+                        != NonCheckoutFiles::None
             });
         input.previous_source = previous.cloned();
     }
 
-    fn is_unfinished_copy(&self, input: &MountInput) -> bool {
+    fn is_unfinished_copy(&self, input: &MountFilesReport) -> bool {
         let mut copies = self.installed.record.copies.iter();
         !input.is_in_use
             && copies.any(|copy| Path::new(&input.mount.source).starts_with(&copy.source))
     }
 
-    fn classify_host_owned_files(&self, path: &Path, access: MountAccess) -> HostOwnedFiles {
+    fn classify_host_owned_files(&self, path: &Path, access: MountAccess) -> NonCheckoutFiles {
         let (real, root) = (
             resolve_symlinks(path),
             resolve_symlinks(&self.installed.root),
@@ -239,32 +246,32 @@ impl<'a> MountInspector<'a> {
                         && !is_from_checkout(&file) =>
                 {
                     if metadata.len() > HASHED_FILE_BYTES_MAX {
-                        return HostOwnedFiles::Some(None);
+                        return NonCheckoutFiles::Some(None);
                     }
                     own.push(file);
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return HostOwnedFiles::Some(None);
+                    return NonCheckoutFiles::Some(None);
                 }
                 _ => {}
             }
             if own.len() > HASHED_FILES_PER_MOUNT_MAX {
-                return HostOwnedFiles::Some(None);
+                return NonCheckoutFiles::Some(None);
             }
         }
         if own.is_empty() {
             // A special file, such as a socket, is specific to its host and is not compared.
             return if real.is_dir() || real.is_file() || !real.exists() {
-                HostOwnedFiles::None
+                NonCheckoutFiles::None
             } else {
-                HostOwnedFiles::Unknown
+                NonCheckoutFiles::Unknown
             };
         }
         own.sort();
         let lines = own
             .iter()
-            .map(|file| Some(relative_path(&real, file)? + &quick_content_id(file)?));
-        HostOwnedFiles::Some(
+            .map(|file| Some(relative_path(&real, file)? + &blob_id_or_size(file)?));
+        NonCheckoutFiles::Some(
             lines
                 .collect::<Option<String>>()
                 .map(|text| sys::fnv1a(text.bytes())),
@@ -283,7 +290,8 @@ impl<'a> MountInspector<'a> {
         let was_sent = old.manifest.entry(name).is_some();
         if was_sent
             && may_be_written
-            && let Ok(Some(found)) = FileContent::from_path(&self.installed.root.join(name))
+            && let Ok(Some(found)) =
+                FileContentIdAndMode::from_path(&self.installed.root.join(name))
         {
             return old.was_content_uploaded(name, &found)
                 || new
@@ -294,7 +302,7 @@ impl<'a> MountInspector<'a> {
     }
 }
 
-fn strip_mirror_prefix(prefix: &Path, path: &Path) -> PathBuf {
+fn strip_scratch_mirror_prefix(prefix: &Path, path: &Path) -> PathBuf {
     Path::new("/")
         .join(path.strip_prefix(prefix).unwrap_or(path))
         .components()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api_types::{Homes, Instance, WaitResponse};
+use api_types::{Homes, Instance, InstanceWaitResponse};
 use compose::{console::Console, engine, preparation::ClusterClient, project::LocalContainer};
 use deploy_state::{DeployEvent, DesiredDeployState, ServiceStatus};
 use docker::DockerClient;
@@ -25,7 +25,11 @@ pub trait MemberAgent: ClusterClient {
     /// Whether a proxy has routed calls to a local instance.
     async fn has_instance_received_calls(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<WaitResponse, Error>;
+    async fn wait_until_routed(
+        &self,
+        id: &str,
+        timeout: Duration,
+    ) -> Result<InstanceWaitResponse, Error>;
     /// Records this host's desired state. Returns whether the agent did so; a failure is only
     /// printed.
     async fn begin_deploy(&self, project: &str, desired_state: DesiredDeployState) -> bool;
@@ -34,7 +38,7 @@ pub trait MemberAgent: ClusterClient {
     async fn report_deploy_event(&self, project: &str, event: DeployEvent);
     /// Reports the commit of a finished deploy. An agent with version 0.6.0 records nothing else
     /// about a deploy.
-    async fn report_commit(&self, project: &str, commit: Option<&str>);
+    async fn report_deployed_git_commit(&self, project: &str, commit: Option<&str>);
     /// Compares this host's services with their desired state.
     async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }
@@ -49,7 +53,10 @@ pub(super) struct SessionContext<M> {
 
 impl<M> SessionContext<M> {
     /// The containers of some services, without stand-ins.
-    pub(super) async fn containers(&self, names: &[String]) -> Result<Vec<LocalContainer>, Error> {
+    pub(super) async fn containers_of_services(
+        &self,
+        names: &[String],
+    ) -> Result<Vec<LocalContainer>, Error> {
         let mut containers =
             engine::list_project_containers(&self.docker, &self.options.project).await?;
         containers.retain(|container| !container.is_stand_in && names.contains(&container.service));

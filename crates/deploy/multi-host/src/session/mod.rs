@@ -36,13 +36,13 @@ use std::{
 
 use compose::{console::Console, deploy::lock, files::privileged::sudo_self_command};
 use deploy_state::ServiceStatus;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use serde::Serialize;
 
 pub use self::deployment::StageProcessRequest;
 use self::{
-    data::ReceivedCopy,
-    departure::DepartingServices,
+    data::ReceivedMountData,
+    departure::ServicesStoppedForMove,
     deployment::HostDeployment,
     down::HostTeardown,
     logs::LogFollowers,
@@ -53,7 +53,7 @@ use crate::{
     messages::{DataMount, HostDescription, Request, SessionOptions},
     transport::{
         Frame, SessionInput,
-        frames::{HELLO_PREFIX, PROTOCOL_VERSION},
+        frames::{HELLO_LINE_PREFIX, PROTOCOL_VERSION},
     },
 };
 
@@ -63,8 +63,8 @@ use crate::{
 struct SessionState {
     description: HostDescription,
     deployment: Option<HostDeployment>,
-    departures: DepartingServices,
-    received: Vec<ReceivedCopy>,
+    departures: ServicesStoppedForMove,
+    received: Vec<ReceivedMountData>,
     probe: Option<SharedStorageProbe>,
     down: Option<HostTeardown>,
     followers: Option<LogFollowers>,
@@ -77,11 +77,11 @@ pub async fn run(
     encoded_options: &str,
     agent: impl MemberAgent,
     console: Console,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     // Another session has delegated a single file operation to root.
     if let Ok(operation) = sys::json::decode(encoded_options) {
         compose::files::perform_operation(&operation, &mut io::stdin())?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let mut machine = SessionContext {
         options: SessionOptions::decode(encoded_options)?,
@@ -91,7 +91,7 @@ pub async fn run(
     };
     let opened = privileges::describe_host_or_escalate(&mut machine).await;
     if machine.options.docker.is_empty() || machine.options.marks_output {
-        writeln!(io::stdout(), "\n{HELLO_PREFIX}{PROTOCOL_VERSION}")?;
+        writeln!(io::stdout(), "\n{HELLO_LINE_PREFIX}{PROTOCOL_VERSION}")?;
     }
     if !machine.options.docker.is_empty() {
         opened?;
@@ -104,7 +104,7 @@ pub async fn run(
             .map_or_else(Frame::from_error, Frame::from_message),
     );
     let Ok(description) = opened else {
-        return Ok(Exit::No);
+        return Ok(CommandExitCode::No);
     };
     let inbox = SessionInput::from_stdin();
     let mut state = SessionState {
@@ -120,7 +120,7 @@ pub async fn run(
         reply(&response.unwrap_or_else(|error| Frame::from_error(&error)));
     }
     state.departures.restart_unmoved_services(&machine).await?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Sends a response. Errors are ignored: if the connection is closed, the next read ends the
@@ -278,7 +278,7 @@ impl SessionState {
                 declarations,
             } => {
                 let down = HostTeardown::plan(machine, host, removes_volumes, declarations).await?;
-                return Ok(Frame::from_message(self.down.insert(down).teardown()));
+                return Ok(Frame::from_message(self.down.insert(down).teardown_plan()));
             }
             Request::RemoveServices(names) => {
                 let warnings = down?.removal.remove_services(&names).await?;

@@ -9,7 +9,7 @@ use compose::engine::project_label;
 use super::machine::{MemberAgent, SessionContext};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct HostSnapshot {
+pub(super) struct ProjectStateSnapshot {
     /// The IDs of the project's containers, each with whether it is stopped.
     containers: BTreeSet<(String, bool)>,
     instances: BTreeSet<String>,
@@ -17,7 +17,7 @@ pub(super) struct HostSnapshot {
     homes: BTreeSet<(String, String)>,
 }
 
-impl HostSnapshot {
+impl ProjectStateSnapshot {
     /// Captures the current state. Returns `None` if Docker or the agent does not respond.
     pub(super) async fn take(machine: &SessionContext<impl MemberAgent>) -> Option<Self> {
         let label = project_label(&machine.options.project);
@@ -59,10 +59,10 @@ fn instance_routing_summary(instance: &Instance) -> Option<String> {
     let has_data = instance
         .project
         .as_ref()
-        .filter(|_| !instance.is_removed())?
+        .filter(|_| !instance.is_removed_by_live_host())?
         .data;
     let ports = instance
-        .named_ports()
+        .private_ports_behind_stand_ins()
         .map(|port| format!("{}/{} {}", port.port, port.kind, port.observed));
     Some(format!(
         "{name} {hostname} {down} {mode} {has_data} {:?}",

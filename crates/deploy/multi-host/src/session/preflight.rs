@@ -7,7 +7,7 @@ use compose::{
     compose_cli::OutputCache,
     console::Console,
     data::{data_warnings::find_data_warnings, homes::record_forced_duplicate_services},
-    deploy::{Release, effects::ProgressReporter, images, inspect, logs},
+    deploy::{ProjectReleaseOnHost, effects::ProgressReporter, images, inspect, logs},
     engine::image,
     image_check,
     invocation::Invocation,
@@ -16,12 +16,12 @@ use compose::{
     preparation::{ClusterClient, PlanInputs, ProjectSource},
 };
 use deploy_state::DesiredDeployState;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use serde::{Deserialize, Serialize};
 
 use super::{containers, inputs::MountInspector, preview, report};
 use crate::{
-    messages::{HostReport, PendingHostWork, Request},
+    messages::{HostReport, RemainingHostDeployWork, Request},
     name,
     transport::Frame,
 };
@@ -30,7 +30,7 @@ use crate::{
 /// The session passes only `work` on to the laptop.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct PrepareResponse {
-    pub(super) work: PendingHostWork,
+    pub(super) work: RemainingHostDeployWork,
     pub(super) goal: DesiredDeployState,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,
@@ -50,7 +50,7 @@ pub async fn run(
     agent: &impl ClusterClient,
     progress: &dyn ProgressReporter,
     console: Console,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let options = &invocation.options;
     let mut source = ProjectSource::find(invocation).await?;
     let directory = source.sent.clone().ok_or_else(|| {
@@ -60,7 +60,7 @@ pub async fn run(
         )
     })?;
     if !options.no_build {
-        preview::check_build_contexts(scratch, &directory, &source.project)?;
+        preview::require_build_contexts_in_project(scratch, &directory, &source.project)?;
     }
     let reads_override = source.files.is_read_by_default(&source.target);
     let other_name = name::plain_compose_project_warning(
@@ -91,14 +91,17 @@ pub async fn run(
     // stage has to run even if no container changes.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
-    failed_checks.retain(|check| !plan.previous.is_check_overridden(&check.id));
+    failed_checks.retain(|check| !plan.previous.was_failed_check_forced(&check.id));
     failed_checks.extend(find_data_warnings(&plan));
-    let other_files = plan.previous.changed_files_warning(&files).map(|warning| {
-        warning.fix(
-            "if that is a mistake, list the previous files under `files` and `env_files` in \
+    let other_files = plan
+        .previous
+        .changed_compose_files_warning(&files)
+        .map(|warning| {
+            warning.with_remedy(
+                "if that is a mistake, list the previous files under `files` and `env_files` in \
              sidecar.yaml",
-        )
-    });
+            )
+        });
     let named = invocation.stage().map_or(&[][..], |stage| &stage.subjects);
     let is_named = |name: &str| named.is_empty() || named.iter().any(|other| other == name);
     let deployed = plan
@@ -109,7 +112,7 @@ pub async fn run(
         .into_iter()
         .chain(other_name)
         .chain(other_files)
-        .chain(deployed.filter_map(|name| notes::lost_settings_warning(&plan, name)));
+        .chain(deployed.filter_map(|name| notes::lost_env_or_image_warning(&plan, name)));
     failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
     record_forced_duplicate_services(&mut plan);
     mark_stand_ins_for_recreation(&mut plan, options.renew_stand_ins);
@@ -123,7 +126,7 @@ pub async fn run(
     }))?;
     Frame::read(&mut io::stdin())?.into_message::<Request>()?;
 
-    let release = Release {
+    let release = ProjectReleaseOnHost {
         plan: &plan,
         project: &meant,
     };
@@ -140,7 +143,7 @@ pub async fn run(
         console,
     )
     .await?;
-    let mut changes = inspect::collect_changes(&engine, &release, options).await?;
+    let mut changes = inspect::collect_deploy_changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Move the containers named by `--recreate` from `outdated` to `work.restarted`. Otherwise
     // every stage would recreate them again.
@@ -157,7 +160,8 @@ pub async fn run(
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::images_of_moving_services(&facts.source.docker, &plan).await;
-    work.data_variables = containers::data_variables(&facts.source.docker, &plan).await;
+    work.data_variables =
+        containers::data_dir_vars_of_moving_services(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
     work.stops = release.services_stopped_before_start(&steps);
     work.stops.retain(|stop| is_named(&stop.service));
@@ -166,7 +170,7 @@ pub async fn run(
         || has_overrides
         || changes.has_interrupted_deploy_state();
     let secrets = logs::collect_secrets(plan.project);
-    let notes = notes::notes_for_up(&plan, is_named);
+    let notes = notes::notes_for_up_command(&plan, is_named);
     work.warnings.extend(notes.warnings);
     work.notes = notes.routine;
     let prepared = PrepareResponse {
@@ -178,7 +182,7 @@ pub async fn run(
         is_settled: !has_work && facts.is_plan_already_applied(plan, &override_text),
     };
     send_response(&Frame::from_message(&prepared))?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn send_response(frame: &Frame) -> Result<(), Error> {

@@ -12,7 +12,7 @@ use std::{
 
 use compose::{
     files::{
-        ProjectDirectory, ProjectMount,
+        MountInProjectDirectory, ProjectDirectory,
         scratch::{FILES_SUBDIRECTORY, MIRROR_SUBDIRECTORY},
     },
     preparation::ProjectSource,
@@ -27,10 +27,10 @@ pub(super) fn replace_with_preview(
     scratch: &Path,
     directory: &ProjectDirectory,
     source: &mut ProjectSource,
-) -> Result<Vec<ProjectMount>, Error> {
+) -> Result<Vec<MountInProjectDirectory>, Error> {
     let (project, files) = (&mut source.project, &mut source.files);
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
-    rewrite_mirror_paths(&mut document, scratch, &directory.root);
+    rewrite_scratch_mirror_paths(&mut document, scratch, &directory.root);
     let document = document.to_string();
 
     let mounts = project.mounts_in_project_directory(directory);
@@ -74,27 +74,27 @@ pub(super) fn replace_with_preview(
 /// host's file system. Build paths are redirected to the uploaded files, and other paths to the
 /// host's real paths. `root` is the project directory in the mirror. The paths of secrets are left
 /// in the mirror, so that a build finds the newly uploaded secrets.
-fn rewrite_mirror_paths(document: &mut Value, scratch: &Path, root: &Path) {
+fn rewrite_scratch_mirror_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
     let view = escaped(&scratch.join(MIRROR_SUBDIRECTORY));
     for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
         if let Some(build) = service.get_mut("build") {
-            replace_in(
+            replace_in_json_strings(
                 build,
                 &escaped(root),
                 &escaped(&scratch.join(FILES_SUBDIRECTORY)),
             );
         }
-        replace_in(service, &view, "");
+        replace_in_json_strings(service, &view, "");
     }
     if let Some(volumes) = document.get_mut("volumes") {
-        replace_in(volumes, &view, "");
+        replace_in_json_strings(volumes, &view, "");
     }
 }
 
 /// Fails if a build context lies outside the project, where it would use whatever files the host
 /// happens to have. `directory` is the mirrored project directory in which `project` was read.
-pub(super) fn check_build_contexts(
+pub(super) fn require_build_contexts_in_project(
     scratch: &Path,
     directory: &ProjectDirectory,
     project: &Project,
@@ -107,8 +107,8 @@ pub(super) fn check_build_contexts(
                 "files",
                 format!("cannot upload the build context of {name}"),
             )
-            .because("it is outside the directory of sidecar.yaml")
-            .fix(
+            .with_cause("it is outside the directory of sidecar.yaml")
+            .with_remedy(
                 "move sidecar.yaml to a directory that contains both the context and the Compose \
                  file, and list that file under `files`",
             );
@@ -118,13 +118,15 @@ pub(super) fn check_build_contexts(
     Ok(())
 }
 
-fn replace_in(value: &mut Value, old: &str, new: &str) {
+fn replace_in_json_strings(value: &mut Value, old: &str, new: &str) {
     match value {
         Value::String(text) => *text = text.replace(old, new),
-        Value::Array(items) => items.iter_mut().for_each(|item| replace_in(item, old, new)),
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|item| replace_in_json_strings(item, old, new)),
         Value::Object(keys) => keys
             .values_mut()
-            .for_each(|item| replace_in(item, old, new)),
+            .for_each(|item| replace_in_json_strings(item, old, new)),
         _ => {}
     }
 }

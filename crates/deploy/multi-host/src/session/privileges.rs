@@ -58,9 +58,9 @@ pub(super) fn require_sudo(purpose: &str) -> Result<(), Error> {
                 "the SSH user needs root {purpose}, but sudo is missing or asks for a password"
             ),
         )
-        .because(error);
+        .with_cause(error);
         problem
-            .fix("log in as root, or allow `sudo sidecar` without a password")
+            .with_remedy("log in as root, or allow `sudo sidecar` without a password")
             .into()
     })
 }

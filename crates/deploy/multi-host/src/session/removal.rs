@@ -12,9 +12,10 @@ use compose::{
         run_stop_hooks,
     },
     errors::DockerErrorContext as _,
-    project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
+    project::{DataMountRecord, LocalContainer, MountSource, Project, SavedContainerMetadata},
     rules::teardown::{
-        KeepReason, VolumeAction, VolumeDeclarations, VolumeFacts, decide_volume_deletion,
+        VolumeDeclarations, VolumeFacts, VolumeKeepReason, VolumeTeardownAction,
+        decide_volume_deletion,
     },
 };
 use discovery::{
@@ -100,7 +101,7 @@ impl ProjectRemoval {
         };
         for description in &described {
             let container = LocalContainer::new(name, description);
-            let needs_container = |record: &&MountRecord| match record.source {
+            let needs_container = |record: &&DataMountRecord| match record.source {
                 MountSource::Volume(_) => false,
                 MountSource::Anonymous(_) => matches!(volumes, VolumeRemovalPolicy::Keep),
                 MountSource::Path(_) => !knows_directory,
@@ -115,7 +116,7 @@ impl ProjectRemoval {
             }
             removal.plan_container_removal(container);
         }
-        for description in forwarder::list_for_project(docker, name).await? {
+        for description in forwarder::list_project_forwarders(docker, name).await? {
             let mut container = LocalContainer::new(name, &description);
             container.is_stand_in = true;
             removal.plan_container_removal(container);
@@ -143,9 +144,9 @@ impl ProjectRemoval {
     fn keep_container_stopped_and_warn(
         &mut self,
         container: &LocalContainer,
-        record: &MountRecord,
+        record: &DataMountRecord,
     ) {
-        let MountRecord {
+        let DataMountRecord {
             service,
             path,
             source,
@@ -158,9 +159,9 @@ impl ProjectRemoval {
         let warning = Problem::warning("data", what);
         self.teardown.warnings.push(match source {
             MountSource::Path(_) => warning
-                .because(format!("without that container, a later `sidecar up` would not find the data in {source}"))
-                .fix("to remove it, deploy the project once with `sidecar up`"),
-            _ => warning.because(format!("{service} has an anonymous volume at {path}, which Compose finds only through that \
+                .with_cause(format!("without that container, a later `sidecar up` would not find the data in {source}"))
+                .with_remedy("to remove it, deploy the project once with `sidecar up`"),
+            _ => warning.with_cause(format!("{service} has an anonymous volume at {path}, which Compose finds only through that \
                  container")),
         });
         self.kept.insert(container.name.clone());
@@ -234,7 +235,7 @@ impl ProjectRemoval {
             };
             // Skip unrelated volumes early. A host may have thousands of volumes, and finding the
             // containers that use one takes a Docker request.
-            if decide_volume_deletion(&self.name, facts, files) == VolumeAction::Unrelated {
+            if decide_volume_deletion(&self.name, facts, files) == VolumeTeardownAction::Unrelated {
                 continue;
             }
             let users = inspect_containers(&self.docker, &[Filter::MountAt(name)]).await?;
@@ -243,12 +244,12 @@ impl ProjectRemoval {
                 .map(ContainerInspect::name)
                 .find(|user| self.container_survives_removal(user));
             match decide_volume_deletion(&self.name, facts, files) {
-                VolumeAction::Delete => self.teardown.volumes.push(volume.name),
-                VolumeAction::Keep(reason) => self
+                VolumeTeardownAction::Delete => self.teardown.volumes.push(volume.name),
+                VolumeTeardownAction::Keep(reason) => self
                     .teardown
                     .warnings
                     .push(kept_volume_warning(name, reason)),
-                VolumeAction::Unrelated => {}
+                VolumeTeardownAction::Unrelated => {}
             }
         }
         Ok(())
@@ -274,7 +275,7 @@ impl ProjectRemoval {
         let mut errors = Vec::from_iter(self.save_stopped_container_facts(names).await.err());
         for container in &containers {
             if self.kept.contains(&container.name) {
-                errors.extend(self.suspend_restarts(container).await.err());
+                errors.extend(self.disable_restart_on_boot(container).await.err());
             } else {
                 self.remove_container(container).await?;
             }
@@ -293,10 +294,10 @@ impl ProjectRemoval {
         });
         let store = PlacementStore::open(&self.docker, &self.name).await?;
         store
-            .save_container_facts(
+            .save_container_metadata(
                 stopped
                     .into_iter()
-                    .map(SavedContainer::from_container)
+                    .map(SavedContainerMetadata::from_container)
                     .collect(),
             )
             .await
@@ -304,7 +305,7 @@ impl ProjectRemoval {
 
     /// Changes a stopped container's restart policy so that it stays stopped when the Docker daemon
     /// restarts. The next deploy restores the original policy.
-    async fn suspend_restarts(&self, container: &LocalContainer) -> Result<(), Error> {
+    async fn disable_restart_on_boot(&self, container: &LocalContainer) -> Result<(), Error> {
         let Some(policy) = container.restart_policy.without_restart_on_boot() else {
             return Ok(());
         };
@@ -316,7 +317,7 @@ impl ProjectRemoval {
     }
 
     /// Removes the stand-ins, which have no callers any more, and then the networks and volumes.
-    pub(super) async fn remove_remaining_resources(&self) -> Result<(), Error> {
+    pub(super) async fn remove_stand_ins_networks_volumes(&self) -> Result<(), Error> {
         for stand_in in self
             .containers
             .iter()
@@ -350,7 +351,7 @@ impl ProjectRemoval {
 }
 
 /// Warns that a volume of the project is kept, since the user may expect it to be deleted.
-fn kept_volume_warning(name: &str, reason: KeepReason<'_>) -> Problem {
+fn kept_volume_warning(name: &str, reason: VolumeKeepReason<'_>) -> Problem {
     let warning = |cause: &str| {
         Problem::warning(
             "down",
@@ -358,13 +359,15 @@ fn kept_volume_warning(name: &str, reason: KeepReason<'_>) -> Problem {
         )
     };
     match reason {
-        KeepReason::External => warning("your Compose file or the deployed one calls it external"),
-        KeepReason::MaybeExternal => {
+        VolumeKeepReason::External => {
+            warning("your Compose file or the deployed one calls it external")
+        }
+        VolumeKeepReason::MaybeExternal => {
             warning("a Compose file with invalid YAML or an unset variable may call it external")
         }
-        KeepReason::UsedBy(user) => warning(&format!("the container {user} uses it")),
-        KeepReason::Undeclared => warning("no readable Compose file declares it")
-            .fix("if you no longer need it, run this on the host")
+        VolumeKeepReason::UsedBy(user) => warning(&format!("the container {user} uses it")),
+        VolumeKeepReason::Undeclared => warning("no readable Compose file declares it")
+            .with_remedy("if you no longer need it, run this on the host")
             .with_command(format!("docker volume rm {}", shell_quote(name))),
     }
 }

@@ -2,14 +2,14 @@
 
 use compose::{
     data::{hazards, local::current_mount_records},
-    deploy::{DeployStep, Release},
+    deploy::{DeployStep, ProjectReleaseOnHost},
     plan::Plan,
     project::{MountRole, MountSource, Project},
-    rules::{DataState, ServiceAction},
+    rules::{ServiceDataPresence, ServiceDeployAction},
 };
 use docker::is_for_logs_or_sockets;
 
-use crate::messages::{self, HostReport, PendingHostWork, Service};
+use crate::messages::{self, HostReport, RemainingHostDeployWork, Service};
 
 pub(super) fn host_report_from_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
@@ -18,7 +18,7 @@ pub(super) fn host_report_from_plan(plan: &Plan<'_>) -> HostReport {
         report.services.push(service_report(plan, name, data));
         let running = plan
             .remote_instances(name)
-            .filter(|instance| !instance.is_gone());
+            .filter(|instance| !instance.is_tombstone());
         report
             .other_hosts
             .extend(running.map(|instance| instance.hostname.clone()));
@@ -26,7 +26,7 @@ pub(super) fn host_report_from_plan(plan: &Plan<'_>) -> HostReport {
     report
 }
 
-fn service_report(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
+fn service_report(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Service {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let has_same_files = |other: &str| {
         let mut theirs = project.services[other].volumes.iter();
@@ -34,7 +34,7 @@ fn service_report(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
             service
                 .volumes
                 .iter()
-                .any(|own| project.share_local_files(own, theirs))
+                .any(|own| project.mounts_share_host_local_files(own, theirs))
         })
     };
     let is_required = plan.local.iter().any(|local| {
@@ -44,7 +44,7 @@ fn service_report(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
                 .any(|required| required == name)
     });
     Service {
-        qualified: project.qualified_name(name),
+        qualified: project.cluster_wide_service_name(name),
         is_active: (service.is_enabled_by_profiles() || is_required) && service.replicas() > 0,
         is_job: project.is_job(name),
         is_local: plan.local.contains(name) && plan.is_part_of_running_project(name),
@@ -88,8 +88,8 @@ fn other_services_matching(
         .collect()
 }
 
-fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::DataMount> {
-    let records = if data == DataState::Here {
+fn data_mounts(plan: &Plan<'_>, name: &str, data: ServiceDataPresence) -> Vec<messages::DataMount> {
+    let records = if data == ServiceDataPresence::Here {
         current_mount_records(plan, name)
     } else {
         Vec::new()
@@ -127,17 +127,17 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::Da
 }
 
 pub(super) fn pending_work_from_steps(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     steps: &[DeployStep<'_>],
-) -> PendingHostWork {
+) -> RemainingHostDeployWork {
     let (placement, previous) = (&release.plan.placement, &release.plan.previous);
     let has_more = placement.services != previous.services
         || placement.profiles != previous.profiles
         || !release.plan.restart_policies_to_restore().is_empty();
-    let mut work = PendingHostWork {
+    let mut work = RemainingHostDeployWork {
         has_more,
         is_override_outdated: placement.sets_name != previous.sets_name,
-        ..PendingHostWork::default()
+        ..RemainingHostDeployWork::default()
     };
     // If this deploy stops an orphan to make way for a renamed service, count the start as a
     // replacement, because the orphan must be restored if the new service fails.
@@ -147,20 +147,20 @@ pub(super) fn pending_work_from_steps(
     for step in steps {
         let names = step.services();
         let action = match step {
-            DeployStep::Start(_) if !retires => ServiceAction::Start,
-            DeployStep::Check(_) => ServiceAction::Check,
-            DeployStep::Job(_) => ServiceAction::Run,
+            DeployStep::Start(_) if !retires => ServiceDeployAction::Start,
+            DeployStep::Check(_) => ServiceDeployAction::Check,
+            DeployStep::Job(_) => ServiceDeployAction::Run,
             DeployStep::Start(_)
             | DeployStep::Replace(_)
             | DeployStep::Retire(_)
-            | DeployStep::Remove { .. } => ServiceAction::Replace,
+            | DeployStep::Remove { .. } => ServiceDeployAction::Replace,
         };
         if matches!(step, DeployStep::Remove { service, .. } if !release.project.services.contains_key(*service))
         {
             work.orphans.push(names[0].to_owned());
         }
         for name in names {
-            match release.owning_service(name) {
+            match release.service_owning_override_entry(name) {
                 Some(owner) if work.actions.iter().any(|(known, _)| known == owner) => {}
                 Some(owner) => work.actions.push((owner.to_owned(), action)),
                 None => work.has_more = true,

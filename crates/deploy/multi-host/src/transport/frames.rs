@@ -15,7 +15,7 @@ use crate::messages::SessionOptions;
 
 /// The start of the hello line, which precedes a session's first frame. The login shell may print
 /// other lines before it.
-pub const HELLO_PREFIX: &str = "sidecar session ";
+pub const HELLO_LINE_PREFIX: &str = "sidecar session ";
 /// The protocol version, which ends the hello line. It changes when the messages of two versions
 /// become incompatible.
 pub const PROTOCOL_VERSION: &str = "1";
@@ -34,11 +34,11 @@ pub enum Frame {
 
 impl Frame {
     pub fn from_message(message: &impl Serialize) -> Self {
-        Self::Message(json::encode_text(message))
+        Self::Message(json::encode_to_string(message))
     }
 
     pub fn from_error(error: &Error) -> Self {
-        Self::Error(json::encode_text(error))
+        Self::Error(json::encode_to_string(error))
     }
 
     pub fn write(&self, pipe: &mut dyn Write) -> io::Result<()> {
@@ -123,7 +123,7 @@ pub fn forward_stream(
 
 impl SessionOptions {
     pub fn encode(&self) -> String {
-        BASE64URL_NOPAD.encode(json::encode_text(self).as_bytes())
+        BASE64URL_NOPAD.encode(json::encode_to_string(self).as_bytes())
     }
 
     pub fn decode(encoded: &str) -> Result<Self, Error> {

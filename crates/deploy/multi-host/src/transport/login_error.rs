@@ -16,7 +16,7 @@ const UNREACHABLE_HOST_MESSAGES: [&str; 4] = [
 /// Explains why `ssh` exited before the session began.
 pub(crate) fn explain_login_failure(destination: &str, code: Option<i32>, stderr: &str) -> Problem {
     let failed =
-        |what: String| Problem::failed(destination, what).because(stderr.trim_end_matches('.'));
+        |what: String| Problem::failed(destination, what).with_cause(stderr.trim_end_matches('.'));
     match code {
         Some(255) | None => add_suggested_fix(
             failed(format!("cannot log in to {destination}")),
@@ -24,8 +24,8 @@ pub(crate) fn explain_login_failure(destination: &str, code: Option<i32>, stderr
             stderr,
         ),
         Some(126 | 127) => failed(format!("sidecar is not installed on {destination}"))
-            .fix(format!("install the sidecar package on {destination}")),
-        Some(_) => failed(format!("cannot run sidecar on {destination}")).fix(format!(
+            .with_remedy(format!("install the sidecar package on {destination}")),
+        Some(_) => failed(format!("cannot run sidecar on {destination}")).with_remedy(format!(
             "install the full build of sidecar 0.6.0 or later on {destination}"
         )),
     }
@@ -37,38 +37,42 @@ fn add_suggested_fix(problem: Problem, destination: &str, stderr: &str) -> Probl
     let is_unresolved = stderr.contains("Could not resolve hostname");
     if has_port(destination) && (is_unresolved || stderr.contains("invalid characters")) {
         problem
-            .because("ssh does not accept HOST:PORT")
-            .fix(format!(
+            .with_cause("ssh does not accept HOST:PORT")
+            .with_remedy(format!(
                 "write the host as ssh://{destination} in sidecar.yaml"
             ))
     } else if let Some(name) = host_with_changed_key(stderr) {
         problem
-            .because(
+            .with_cause(
                 "its SSH host key has changed, so the host was reinstalled or someone is \
                  intercepting the connection",
             )
-            .fix("only if you expected the change, remove the old key and accept the new one")
+            .with_remedy(
+                "only if you expected the change, remove the old key and accept the new one",
+            )
             .with_command(format!("ssh-keygen -R {} && {login}", shell_quote(name)))
     } else if stderr.contains("Host key verification failed") {
         problem
-            .fix("log in once to check the host's fingerprint and add it to ~/.ssh/known_hosts")
+            .with_remedy(
+                "log in once to check the host's fingerprint and add it to ~/.ssh/known_hosts",
+            )
             .with_command(login)
     } else if stderr.contains("Permission denied (")
         || stderr.contains("Too many authentication failures")
     {
         problem
-            .fix(
+            .with_remedy(
                 "check the user name in sidecar.yaml (USER@HOST), and that your SSH key is loaded \
                  and in that user's authorized_keys; test it with",
             )
             .with_command(login)
     } else if is_unresolved {
-        problem.fix(format!(
+        problem.with_remedy(format!(
             "check the host's name in sidecar.yaml and ~/.ssh/config; if the host no longer \
              exists, add --skip {word}"
         ))
     } else if stderr.contains("Connection refused") {
-        problem.fix(
+        problem.with_remedy(
             "start sshd on the host; if it uses another port, write the host as \
              ssh://USER@HOST:PORT in sidecar.yaml",
         )
@@ -76,13 +80,13 @@ fn add_suggested_fix(problem: Problem, destination: &str, stderr: &str) -> Probl
         .iter()
         .any(|text| stderr.contains(text))
     {
-        problem.fix(format!(
+        problem.with_remedy(format!(
             "check the address and your network; if the host is down, add --skip {word} to \
              continue without it"
         ))
     } else {
         problem
-            .fix("find the cause with")
+            .with_remedy("find the cause with")
             .with_command(format!("ssh -v {word}"))
     }
 }

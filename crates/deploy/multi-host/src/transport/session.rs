@@ -66,7 +66,7 @@ impl Session {
         self.connection.read().map_err(|_| {
             let problem = Problem::failed(&self.destination, "the SSH connection was lost");
             problem
-                .fix("run the command again to finish what was interrupted")
+                .with_remedy("run the command again to finish what was interrupted")
                 .into()
         })
     }

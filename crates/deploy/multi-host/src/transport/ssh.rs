@@ -22,7 +22,7 @@ use sys::{
 };
 
 use super::{
-    frames::{Frame, HEARTBEAT_INTERVAL, HELLO_PREFIX, PROTOCOL_VERSION},
+    frames::{Frame, HEARTBEAT_INTERVAL, HELLO_LINE_PREFIX, PROTOCOL_VERSION},
     login_error,
     session::{Connection, InputCloser, Session},
     ssh_config::SshConfig,
@@ -114,12 +114,12 @@ impl Write for BlockingStdout {
     }
 }
 
-struct Hello {
+struct SessionHelloLine {
     protocol: String,
     has_banner: bool,
 }
 
-fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
+fn read_hello(output: &mut dyn BufRead) -> Option<SessionHelloLine> {
     let mut has_banner = false;
     for number in 0..LINES_BEFORE_HELLO_MAX {
         let mut line = Vec::new();
@@ -128,8 +128,8 @@ fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
             .read_until(b'\n', &mut line)
             .ok()
             .filter(|length| *length > 0)?;
-        if let Some(protocol) = String::from_utf8_lossy(&line).strip_prefix(HELLO_PREFIX) {
-            return Some(Hello {
+        if let Some(protocol) = String::from_utf8_lossy(&line).strip_prefix(HELLO_LINE_PREFIX) {
+            return Some(SessionHelloLine {
                 protocol: protocol.trim_end().to_owned(),
                 has_banner,
             });
@@ -205,8 +205,8 @@ impl SshConnection {
             .stderr(Stdio::piped());
         let mut ssh = ssh.spawn().map_err(|error| {
             Problem::failed(destination, "cannot run ssh")
-                .because(error)
-                .fix("install the OpenSSH client on your machine")
+                .with_cause(error)
+                .with_remedy("install the OpenSSH client on your machine")
         })?;
         let input = Arc::new(Mutex::new(ssh.stdin.take()));
         let output = BufReader::new(ssh.stdout.take().expect("it is piped"));
@@ -241,7 +241,7 @@ impl SshConnection {
     fn await_hello(mut self) -> Result<Session, Error> {
         match read_hello(&mut self.output) {
             None => Err(self.wait_and_explain_login_failure().into()),
-            Some(Hello { protocol, .. }) if protocol != PROTOCOL_VERSION => {
+            Some(SessionHelloLine { protocol, .. }) if protocol != PROTOCOL_VERSION => {
                 let problem = Problem::failed(
                     &self.destination,
                     format!(
@@ -249,14 +249,14 @@ impl SshConnection {
                         self.destination
                     ),
                 )
-                .because(format!(
+                .with_cause(format!(
                     "expected protocol version {PROTOCOL_VERSION}, got {protocol}"
                 ));
                 Err(problem
-                    .fix("install the same version on your machine and on all hosts")
+                    .with_remedy("install the same version on your machine and on all hosts")
                     .into())
             }
-            Some(Hello { has_banner, .. }) => {
+            Some(SessionHelloLine { has_banner, .. }) => {
                 *lock(&self.login_lines) = None;
                 Ok(Session {
                     destination: self.destination.clone(),

@@ -31,7 +31,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Now, Timestamp};
+use catalog::{Timestamp, WallAndMonotonicTime};
 use sys::text::pluralize;
 
 /// This host's clock is not corrected while it is within this offset of the cluster's time. The
@@ -42,7 +42,7 @@ pub const CLOCK_OFFSET_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 pub const TRACKED_PEER_CLOCKS_MAX: usize = 64;
 /// Number of clocks, including this host's, that are needed to decide on a correction. A smaller
 /// cluster needs the clocks of all its members.
-const CLOCK_QUORUM: usize = 5;
+const CLOCKS_NEEDED_FOR_CORRECTION: usize = 5;
 /// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
 const CLOCK_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time between two readings of the clocks. Regular readings are needed so that a much
@@ -68,7 +68,7 @@ const TOLERATED_BACKWARD_STEP_NANOS: Nanos = 5_000_000_000;
 #[derive(Debug, Clone, Copy)]
 pub struct ClockReading {
     /// The current time, within [`CLOCK_OFFSET_TOLERANCE`] of the cluster's.
-    pub now: Now,
+    pub now: WallAndMonotonicTime,
     /// Offset from `now` to the cluster's time, against which peers' timestamps are validated.
     pub offset_to_cluster: ClockOffset,
     /// Whether the cluster's time, as seen here, has gone back since the last reading. Also set for
@@ -88,7 +88,7 @@ pub struct ClockOffset(Nanos);
 impl ClockOffset {
     /// Converts `time` from the source clock to the target clock by adding this offset.
     #[must_use]
-    pub fn translate(self, time: Timestamp) -> Timestamp {
+    pub fn add_to_timestamp(self, time: Timestamp) -> Timestamp {
         Timestamp::from_unix_nanos(time.as_unix_nanos().saturating_add(self.0))
     }
 
@@ -145,12 +145,12 @@ impl MonotonicClock {
 impl ClusterClock {
     /// Sets the total time that the machine has been suspended since the agent started. The caller
     /// must supply this because `Instant` does not advance during a suspend.
-    pub fn set_suspended_total(&mut self, total: Duration) {
+    pub fn set_total_suspended_time(&mut self, total: Duration) {
         self.monotonic.suspended = self.monotonic.suspended.max(total);
     }
 
     /// Adds a sample: the peer's wall clock showed `theirs` at `now`.
-    pub fn add_sample(&mut self, peer: &str, theirs: Timestamp, now: Instant) {
+    pub fn add_peer_clock_sample(&mut self, peer: &str, theirs: Timestamp, now: Instant) {
         let received_at = self.monotonic.elapsed_at(now);
         if received_at < self.samples_ignored_until {
             return;
@@ -205,7 +205,8 @@ impl ClusterClock {
         whole_seconds(self.correction)
     }
 
-    /// When [`ClusterClock::read`] must next be called; `None` before the first call.
+    /// When [`ClusterClock::read_corrected_time`] must next be called; `None` before the first
+    /// call.
     pub fn next_deadline(&self) -> Option<Instant> {
         let mut next = self.monotonic.last + CLOCK_READ_INTERVAL_MAX;
         if let Some(disputed_since) = self
@@ -221,7 +222,11 @@ impl ClusterClock {
     /// Turns `own`, a reading of this host's clocks, into the corrected time, and reports clock
     /// jumps and pauses. `agents` is the number of cluster members, including this host and any Go
     /// Sidecars.
-    pub fn read(&mut self, own: Now, agents: usize) -> ClockReading {
+    pub fn read_corrected_time(
+        &mut self,
+        own: WallAndMonotonicTime,
+        agents: usize,
+    ) -> ClockReading {
         self.monotonic.base.get_or_insert(own.monotonic);
         let at = self.monotonic.elapsed_at(own.monotonic);
         let gap = at.saturating_sub(self.monotonic.last);
@@ -231,7 +236,7 @@ impl ClusterClock {
             self.samples_ignored_until = at + SAMPLE_IGNORE_TIME_AFTER_PAUSE;
         }
         let zero = own.wall.as_unix_nanos() - duration_to_nanos(at);
-        self.update_correction(zero, at, agents);
+        self.recompute_clock_correction(zero, at, agents);
 
         let cluster = zero.saturating_add(self.correction);
         let reference = *self.zero_at_last_jump.get_or_insert(cluster);
@@ -256,7 +261,7 @@ impl ClusterClock {
         let wall = Timestamp::from_unix_nanos(cluster.saturating_add(duration_to_nanos(at)));
         let monotonic = own.monotonic;
         ClockReading {
-            now: Now { wall, monotonic },
+            now: WallAndMonotonicTime { wall, monotonic },
             offset_to_cluster: ClockOffset(exact - cluster),
             went_back: back,
             jump: moved,
@@ -266,7 +271,7 @@ impl ClusterClock {
 
     /// Recomputes the correction of this host's clock from the peers' clocks. `own` is this host's
     /// uncorrected wall-clock time at the zero point of the monotonic clock.
-    fn update_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
+    fn recompute_clock_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
         if self.peers.is_empty() {
             // No peer clocks are known, so keep the last correction. Drop it only if this host's
             // wall clock has jumped since it was last compared with the peers' clocks.
@@ -284,7 +289,8 @@ impl ClusterClock {
             .collect();
         let current = own.saturating_add(self.correction);
         let far = |clock: &Nanos| (clock - current).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS;
-        let disputed = clocks.iter().any(far) && clocks.len() + 1 < agents.min(CLOCK_QUORUM);
+        let disputed =
+            clocks.iter().any(far) && clocks.len() + 1 < agents.min(CLOCKS_NEEDED_FOR_CORRECTION);
         if !disputed {
             self.disputed_since = None;
         } else if at < *self.disputed_since.get_or_insert(at) + CLOCK_QUORUM_TIMEOUT {
@@ -321,13 +327,13 @@ fn whole_seconds(nanos: Nanos) -> i64 {
 
 /// Formats a duration, given in seconds, in a unit that suits its size.
 pub fn humanize_seconds(seconds: u64) -> String {
-    const UNITS: [(u64, &str); 4] = [
+    const DURATION_UNITS: [(u64, &str); 4] = [
         (365 * 86_400, "years"),
         (86_400, "days"),
         (3_600, "hours"),
         (60, "minutes"),
     ];
-    let fits = UNITS.iter().find(|(unit, _)| seconds >= 2 * unit);
+    let fits = DURATION_UNITS.iter().find(|(unit, _)| seconds >= 2 * unit);
     fits.map_or_else(
         || pluralize(seconds, "second"),
         |(unit, word)| format!("{}.{} {word}", seconds / unit, seconds % unit * 10 / unit),
@@ -337,11 +343,11 @@ pub fn humanize_seconds(seconds: u64) -> String {
 /// Builds the problem reported when this host's clock differs from other hosts' clocks.
 pub fn clock_skew_problem(summary: String) -> problem::Problem {
     problem::Problem::failed("clock", summary)
-        .because(
+        .with_cause(
             "this clock or the other hosts' clocks are not synchronized; \
              agents use the cluster's time",
         )
-        .fix("synchronize it with NTP (systemd-timesyncd, or chronyc makestep)")
+        .with_remedy("synchronize it with NTP (systemd-timesyncd, or chronyc makestep)")
         .with_command("sudo timedatectl set-ntp true")
 }
 

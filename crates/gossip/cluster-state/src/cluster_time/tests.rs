@@ -7,9 +7,9 @@ const MINUTE: i64 = 60;
 
 /// Reads the clocks `at` seconds into the test, on a host with a wall clock that is off by `error`
 /// seconds.
-fn own(base: Instant, at: u64, error: i64) -> Now {
+fn own(base: Instant, at: u64, error: i64) -> WallAndMonotonicTime {
     let at = Duration::from_secs(at);
-    Now {
+    WallAndMonotonicTime {
         wall: wall(at, error),
         monotonic: base + at,
     }
@@ -45,13 +45,13 @@ impl Host {
 
     fn read(&mut self) -> ClockReading {
         self.clock
-            .read(own(self.base, self.at, self.error), self.agents)
+            .read_corrected_time(own(self.base, self.at, self.error), self.agents)
     }
 
     fn sample(&mut self, peer: &str, error: i64) -> ClockReading {
         let now = own(self.base, self.at, self.error).monotonic;
         let theirs = wall(Duration::from_secs(self.at), error);
-        self.clock.add_sample(peer, theirs, now);
+        self.clock.add_peer_clock_sample(peer, theirs, now);
         self.read()
     }
 
@@ -170,12 +170,12 @@ fn suspend_is_a_pause_and_not_a_clock_step() {
     assert_eq!(host.read().paused, None);
     // The monotonic clock stopped, the wall clock did not.
     let slept = Duration::from_secs(4 * 3600);
-    host.clock.set_suspended_total(slept);
-    let now = Now {
+    host.clock.set_total_suspended_time(slept);
+    let now = WallAndMonotonicTime {
         wall: wall(slept + Duration::from_secs(61), 0),
         monotonic: own(host.base, 61, 0).monotonic,
     };
-    let reading = host.clock.read(now, 3);
+    let reading = host.clock.read_corrected_time(now, 3);
     assert_eq!(reading.jump, None);
     assert_eq!(reading.paused, Some(slept + Duration::from_secs(1)));
     assert_eq!(reading.now.wall, now.wall);

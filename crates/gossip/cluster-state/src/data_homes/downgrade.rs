@@ -10,7 +10,7 @@ use std::time::Duration;
 use catalog::{Home, Service};
 
 /// The Docker daemon reports a container's creation time in whole seconds.
-pub(super) const CREATION_TIME_RESOLUTION: Duration = Duration::from_secs(1);
+pub(super) const CONTAINER_CREATED_TIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// Returns the instance on another host that has replaced the home's instance. `records` are the
 /// service's records.
@@ -32,7 +32,7 @@ pub(super) fn find_replacement_instance<'a>(
         .filter(|record| record.hostname == host)
         .map(|record| record.updated);
     let last_use = ends.fold(home.decision().since, Ord::max);
-    (is_alone && first.created.plus(CREATION_TIME_RESOLUTION) > last_use).then_some(first)
+    (is_alone && first.created.plus(CONTAINER_CREATED_TIME_RESOLUTION) > last_use).then_some(first)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! | sending | all have responded or timed out, and no decision is pending, or the table cannot hold it | finished |
 //! | storing | the write has finished | fetching, from all members |
 //!
-//! Several exchanges may use one [`HomesTable`] at a time, since merges commute.
+//! Several exchanges may use one [`DataHomesTable`] at a time, since merges commute.
 
 use std::{mem, sync::Arc};
 
@@ -16,8 +16,8 @@ use catalog::{HomeError, Homes};
 use memberlist::Member;
 
 use super::{
-    observation::HomesContext,
-    table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
+    observation::DataHomesClusterSnapshot,
+    table::{DataHomeChange, DataHomesTable, HomesQuery, HomesResponse},
 };
 
 /// The I/O that a [`HomesTableExchange`] needs its driver to perform next.
@@ -46,7 +46,7 @@ enum ExchangeStage {
 pub struct HomesTableExchange {
     stage: ExchangeStage,
     /// The operator's decision, until it has been recorded in the table.
-    decision: Option<HomeDecision>,
+    decision: Option<DataHomeChange>,
     unanswered: Vec<String>,
     has_failed_to_store: bool,
 }
@@ -54,8 +54,8 @@ pub struct HomesTableExchange {
 impl HomesTableExchange {
     pub(super) fn with_members(
         members: Vec<Member>,
-        table: &HomesTable,
-        context: &HomesContext,
+        table: &DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) -> Self {
         Self {
             stage: ExchangeStage::Fetching(members, table.table_to_share(context)),
@@ -66,10 +66,10 @@ impl HomesTableExchange {
     }
 
     /// Starts an exchange with all members, during which this host records `decision`.
-    pub fn with_decision(
-        decision: HomeDecision,
-        table: &HomesTable,
-        context: &HomesContext,
+    pub fn with_home_change_to_record(
+        decision: DataHomeChange,
+        table: &DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) -> Self {
         Self {
             decision: Some(decision),
@@ -101,8 +101,8 @@ impl HomesTableExchange {
     pub fn handle_responses(
         &mut self,
         results: Vec<(Member, Option<HomesResponse>)>,
-        table: &mut HomesTable,
-        context: &HomesContext,
+        table: &mut DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) {
         let mut responses = Vec::new();
         for (member, response) in results {
@@ -130,8 +130,8 @@ impl HomesTableExchange {
     pub fn handle_store_result(
         &mut self,
         is_stored: bool,
-        table: &HomesTable,
-        context: &HomesContext,
+        table: &DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) {
         self.has_failed_to_store = !is_stored;
         self.stage = ExchangeStage::Fetching(
@@ -142,8 +142,8 @@ impl HomesTableExchange {
 
     fn record_decision_or_finish(
         &mut self,
-        table: &mut HomesTable,
-        context: &HomesContext,
+        table: &mut DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) -> ExchangeStage {
         let mut unconfirmed = mem::take(&mut self.unanswered);
         if let Some(decision) = self.decision.take() {

@@ -22,15 +22,15 @@ use rand_pcg::Pcg64Mcg;
 
 use super::{
     exchange::HomesTableExchange,
-    observation::HomesContext,
+    observation::DataHomesClusterSnapshot,
     problems::{homes_table_full_problem, homes_unsupported_problem, unconfirmed_homes_problem},
     sync_schedule::SyncSchedule,
-    table::{HomesTable, services_without_home},
+    table::{DataHomesTable, services_without_home},
 };
 
 /// Schedules this agent's rounds of syncing the homes table with peers.
 #[derive(Debug)]
-pub struct HomeSync {
+pub struct HomesTableSyncMachine {
     rounds: SyncSchedule,
     rng: Pcg64Mcg,
     /// Number of peers contacted in the current round; `None` between rounds.
@@ -44,7 +44,7 @@ pub struct HomeSync {
     unrecorded_moves: Vec<(String, String)>,
 }
 
-impl HomeSync {
+impl HomesTableSyncMachine {
     /// Creates the state machine, with the first round due immediately.
     pub fn new(seed: u64, now: Instant) -> Self {
         Self {
@@ -58,17 +58,17 @@ impl HomeSync {
         }
     }
 
-    /// Time of the next call to [`HomeSync::handle_timeout`].
+    /// Time of the next call to [`HomesTableSyncMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.rounds.due.filter(|_| self.round_peer_count.is_none())
     }
 
     /// Starts a sync round if one is due, and returns the table exchange for the caller to run.
-    /// Pass the exchange's result to [`HomeSync::handle_exchange_result`].
+    /// Pass the exchange's result to [`HomesTableSyncMachine::handle_exchange_result`].
     pub fn handle_timeout(
         &mut self,
-        table: &HomesTable,
-        context: &HomesContext,
+        table: &DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) -> Option<HomesTableExchange> {
         if context.now.monotonic < self.poll_timeout()? {
             return None;
@@ -81,13 +81,13 @@ impl HomeSync {
         Some(HomesTableExchange::with_members(partners, table, context))
     }
 
-    /// Ends a round. Call [`HomeSync::start_round_early_if_needed`] next, to process changes made
-    /// during the round.
+    /// Ends a round. Call [`HomesTableSyncMachine::start_round_early_if_needed`] next, to process
+    /// changes made during the round.
     pub fn handle_exchange_result(
         &mut self,
         unconfirmed: &[String],
-        table: &mut HomesTable,
-        context: &HomesContext,
+        table: &mut DataHomesTable,
+        context: &DataHomesClusterSnapshot,
     ) {
         let Some(partners) = self.round_peer_count.take() else {
             return;
@@ -113,7 +113,11 @@ impl HomeSync {
 
     /// Handles a change to the homes table, the member list or the catalog, starting a round early
     /// if needed.
-    pub fn start_round_early_if_needed(&mut self, table: &HomesTable, context: &HomesContext) {
+    pub fn start_round_early_if_needed(
+        &mut self,
+        table: &DataHomesTable,
+        context: &DataHomesClusterSnapshot,
+    ) {
         if self.round_peer_count.is_some() {
             return;
         }
@@ -138,7 +142,7 @@ impl HomeSync {
         &self,
         homes: &Homes,
         lost: &[LostMember],
-        context: &HomesContext,
+        context: &DataHomesClusterSnapshot,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
         let older = context.agents_without_home_support();
@@ -162,7 +166,11 @@ impl HomeSync {
     }
 
     /// Whether other hosts could have moved a service's data without this host knowing.
-    fn may_have_missed_data_move(&self, lost: &[LostMember], context: &HomesContext) -> bool {
+    fn may_have_missed_data_move(
+        &self,
+        lost: &[LostMember],
+        context: &DataHomesClusterSnapshot,
+    ) -> bool {
         if !context.peers_supporting_homes().is_empty() {
             return !self.has_any_response;
         }

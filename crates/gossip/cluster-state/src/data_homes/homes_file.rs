@@ -5,14 +5,14 @@ use std::{net::IpAddr, ops::Range};
 
 use catalog::{Homes, Timestamp};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile};
+use sys::files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile};
 
 pub(crate) const HOMES_FILE: StateFile = StateFile {
     name: "homes.json",
     version: 1,
     // Fits a full table with names of maximum length.
     bytes_max: 8 << 20,
-    kind: OldCopyPolicy::Plain,
+    kind: StaleOrCorruptFilePolicy::Plain,
     consequence_if_lost: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 
@@ -23,12 +23,12 @@ pub struct StoredHomes {
     pub homes: Homes,
     /// The host and cluster for which the table is valid.
     #[serde(flatten)]
-    pub origin: TableOwner,
+    pub origin: HomesTableHostAndCluster,
 }
 
 /// The host and cluster for which a stored homes table is valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TableOwner {
+pub struct HomesTableHostAndCluster {
     /// The name that this host has in the table.
     pub(crate) host: String,
     pub(crate) address: Option<IpAddr>,
@@ -63,9 +63,9 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         .load_json(HOMES_FILE)
         .filter(is_own)
         .unwrap_or_else(|| StoredHomes {
-            origin: TableOwner {
+            origin: HomesTableHostAndCluster {
                 host: name.to_owned(),
-                ..TableOwner::default()
+                ..HomesTableHostAndCluster::default()
             },
             ..StoredHomes::default()
         });

@@ -3,8 +3,8 @@
 //!
 //! A home that starts at a new address has either moved or is a copy. It is a copy if an agent with
 //! the same name responds at the former address. The original may be booting too, so the host keeps
-//! asking for [`ORIGINAL_SEARCH_TIMEOUT`]. The homes file keeps the former address during that
-//! time, so that a copy does not become a home even if cloud-init renames it.
+//! asking for [`CLONE_ORIGINAL_SEARCH_TIMEOUT`]. The homes file keeps the former address during
+//! that time, so that a copy does not become a home even if cloud-init renames it.
 //!
 //! A copy does not join the cluster, because it would take over the host name as soon as the
 //! original restarts. It only tells the members that it exists. The containers on a copy use the
@@ -16,8 +16,8 @@ use std::{
 };
 
 use memberlist::Handle;
-use problem::{Problem, Reporter};
-use routes::DATA_PROBLEM_COMPONENT;
+use problem::{Problem, ProblemReporter};
+use routes::DATA_AT_RISK_PROBLEM_COMPONENT;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -29,8 +29,8 @@ use crate::peer_query::{self, QueryTopic};
 /// How long a host that starts at a new address keeps looking for its original at the former
 /// address. A machine that appears there even later is probably the one with outdated data, for
 /// example because this host was restored from a backup.
-const ORIGINAL_SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
-const ORIGINAL_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+const CLONE_ORIGINAL_SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
+const CLONE_ORIGINAL_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const CLONE_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a member keeps reporting a cloned machine as a problem after the clone last announced
 /// itself.
@@ -42,7 +42,7 @@ const CLONE_ANNOUNCE_MEMBERS_MAX: usize = 20;
 /// Query that detects cloned machines. It carries the sender's name and address, and the response
 /// says whether the receiver is the original machine of that name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct MachineCopyQuery {
+pub struct ClonedMachineQuery {
     /// The sender's name. Must come first: the first JSON key selects the [`QueryTopic`].
     #[serde(rename = "namesake")]
     pub name: String,
@@ -52,16 +52,20 @@ pub struct MachineCopyQuery {
     pub is_copy: bool,
 }
 
-impl peer_query::PeerQuery for MachineCopyQuery {
+impl peer_query::PeerQuery for ClonedMachineQuery {
     const TOPIC: QueryTopic = QueryTopic::MachineCopy;
     const TIMEOUT: Duration = Duration::from_secs(2);
     type Response = bool;
 }
 
-impl MachineCopyQuery {
+impl ClonedMachineQuery {
     /// Returns whether this host is the original of `other`. If `other` is a copy, it is sent to
-    /// `copies_tx` for [`report_machine_copies`].
-    pub fn respond(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
+    /// `copies_tx` for [`report_cloned_machine_problems`].
+    pub fn is_original_and_report_clone(
+        &self,
+        other: Self,
+        copies_tx: &watch::Sender<Option<Self>>,
+    ) -> bool {
         // Compare the addresses too: a host with several addresses may have sent this query to
         // itself, at its former address.
         let is_original = !self.is_copy && other.name == self.name && other.address != self.address;
@@ -80,20 +84,20 @@ impl MachineCopyQuery {
     }
 
     /// Retries [`Self::original_machine_responds_at`] until it succeeds or
-    /// [`ORIGINAL_SEARCH_TIMEOUT`] has passed.
-    pub async fn wait_for_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
+    /// [`CLONE_ORIGINAL_SEARCH_TIMEOUT`] has passed.
+    pub async fn wait_for_original_machine_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         let found = async {
             while !self.original_machine_responds_at(gossip, address).await {
-                sleep(ORIGINAL_SEARCH_INTERVAL).await;
+                sleep(CLONE_ORIGINAL_PROBE_INTERVAL).await;
             }
         };
-        timeout(ORIGINAL_SEARCH_TIMEOUT, found).await.is_ok()
+        timeout(CLONE_ORIGINAL_SEARCH_TIMEOUT, found).await.is_ok()
     }
 
     /// Reports that this machine is a copy, both locally and to `members`. Never returns.
-    pub async fn keep_announcing_clone(self, gossip: Handle, members: Vec<SocketAddr>) {
-        let mut reporter = Reporter::default();
-        reporter.set([self.cloned_machine_problem()]);
+    pub async fn keep_reporting_self_as_clone(self, gossip: Handle, members: Vec<SocketAddr>) {
+        let mut reporter = ProblemReporter::default();
+        reporter.replace_problems([self.cloned_machine_problem()]);
         loop {
             for member in members.iter().take(CLONE_ANNOUNCE_MEMBERS_MAX) {
                 self.original_machine_responds_at(&gossip, *member).await;
@@ -104,10 +108,10 @@ impl MachineCopyQuery {
 
     fn cloned_machine_problem(&self) -> Problem {
         let Self { name, address, .. } = self;
-        Problem::failed(DATA_PROBLEM_COMPONENT, format!("the machine at {address} is a copy of {name}"))
-            .because("it started while the original machine was running, so its data \
+        Problem::failed(DATA_AT_RISK_PROBLEM_COMPONENT, format!("the machine at {address} is a copy of {name}"))
+            .with_cause("it started while the original machine was running, so its data \
                       may be outdated; it is kept out of the cluster")
-            .fix(format!(
+            .with_remedy(format!(
                 "shut down the copy, or give it another host name; only if it is to replace {name} for good, \
                  stop its agent, delete homes.json in its state directory, and start the agent"
             ))
@@ -115,18 +119,20 @@ impl MachineCopyQuery {
 }
 
 /// Reports the most recent machine copy as a problem, for as long as it keeps sending notices.
-pub async fn report_machine_copies(mut copies_rx: watch::Receiver<Option<MachineCopyQuery>>) {
-    let mut reporter = Reporter::default();
+pub async fn report_cloned_machine_problems(
+    mut copies_rx: watch::Receiver<Option<ClonedMachineQuery>>,
+) {
+    let mut reporter = ProblemReporter::default();
     loop {
         match timeout(CLONE_PROBLEM_TTL, copies_rx.changed()).await {
-            Ok(Ok(())) => reporter.set(
+            Ok(Ok(())) => reporter.replace_problems(
                 copies_rx
                     .borrow()
                     .as_ref()
-                    .map(MachineCopyQuery::cloned_machine_problem),
+                    .map(ClonedMachineQuery::cloned_machine_problem),
             ),
             Ok(Err(_)) => return,
-            Err(_) => reporter.set(None),
+            Err(_) => reporter.replace_problems(None),
         }
     }
 }
@@ -137,7 +143,7 @@ mod tests {
 
     #[test]
     fn only_another_machine_with_the_name_is_the_original() {
-        let host = |name: &str, last: u8, is_copy| MachineCopyQuery {
+        let host = |name: &str, last: u8, is_copy| ClonedMachineQuery {
             name: name.to_owned(),
             address: [10, 0, 0, last].into(),
             is_copy,
@@ -149,7 +155,8 @@ mod tests {
             (host("db", 1, true), false),
         ] {
             assert_eq!(
-                answering.respond(host("db", 2, false), &watch::Sender::default()),
+                answering
+                    .is_original_and_report_clone(host("db", 2, false), &watch::Sender::default()),
                 expected,
                 "{answering:?}"
             );

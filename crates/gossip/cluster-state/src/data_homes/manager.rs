@@ -8,18 +8,18 @@ use std::{
 
 use catalog::{HomeError, HomeReason, Homes, LocalHost};
 use memberlist::Handle;
-use problem::{Problem, Reporter};
-use routes::RoutingView;
+use problem::{Problem, ProblemReporter};
+use routes::CatalogWithRoutes;
 use sys::{files::state_file::StateDirectory, lock, task::sleep_until_or_forever};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     exchange::{Action, HomesTableExchange},
-    home_sync::HomeSync,
+    home_sync::HomesTableSyncMachine,
     homes_file::{HOMES_FILE, StoredHomes},
-    observation::HomesContext,
-    table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
+    observation::DataHomesClusterSnapshot,
+    table::{DataHomeChange, DataHomesTable, HomesQuery, HomesResponse},
 };
 use crate::{peer_query, readiness, writer::now};
 
@@ -27,10 +27,10 @@ use crate::{peer_query, readiness, writer::now};
 #[derive(Debug, Clone)]
 pub struct HomeManager {
     gossip: Handle,
-    views_rx: watch::Receiver<Arc<RoutingView>>,
+    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     host_tx: watch::Sender<LocalHost>,
     directory: StateDirectory,
-    table: Arc<Mutex<HomesTable>>,
+    table: Arc<Mutex<DataHomesTable>>,
     /// The file's contents. Locked during a write, so that an older table never overwrites a newer
     /// one.
     stored: Arc<tokio::sync::Mutex<StoredHomes>>,
@@ -41,12 +41,12 @@ impl HomeManager {
     /// has synced the table with peers.
     pub fn new(
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<RoutingView>>,
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
         host_tx: watch::Sender<LocalHost>,
         directory: StateDirectory,
         stored: StoredHomes,
     ) -> Self {
-        let table = HomesTable::new(stored.clone());
+        let table = DataHomesTable::new(stored.clone());
         host_tx.send_modify(|host| {
             host.homes = table.homes().clone();
             host.awaits_homes = true;
@@ -85,16 +85,16 @@ impl HomeManager {
         reason: HomeReason,
         client: Option<IpAddr>,
     ) -> Result<Vec<String>, HomeError> {
-        let decision = HomeDecision {
+        let decision = DataHomeChange {
             service: service.to_owned(),
             host: host.map(str::to_owned),
             reason,
             client,
         };
         let exchange = self.update_and_publish_table(|table, context| {
-            HomesTableExchange::with_decision(decision, table, context)
+            HomesTableExchange::with_home_change_to_record(decision, table, context)
         });
-        self.run_exchange(exchange).await
+        self.run_homes_table_exchange(exchange).await
     }
 
     /// Syncs the homes table with the hosts that hold service data. Returns those hosts that are
@@ -112,7 +112,9 @@ impl HomeManager {
         let exchange = self.update_and_publish_table(|table, context| {
             HomesTableExchange::with_members(members, table, context)
         });
-        self.run_exchange(exchange).await.unwrap_or_default()
+        self.run_homes_table_exchange(exchange)
+            .await
+            .unwrap_or_default()
     }
 
     /// Names of the members whose agent version is too old to support homes.
@@ -145,11 +147,11 @@ impl HomeManager {
         self.store_table().await;
     }
 
-    fn current_context(&self) -> HomesContext {
+    fn current_context(&self) -> DataHomesClusterSnapshot {
         let view = self.views_rx.borrow().clone();
         let members = self.gossip.watch_members().borrow().clone();
         let address = self.host_tx.borrow().address;
-        HomesContext {
+        DataHomesClusterSnapshot {
             view,
             members,
             address,
@@ -162,7 +164,7 @@ impl HomeManager {
     /// publishing, so that an older table is never published after a newer one.
     fn update_and_publish_table<T>(
         &self,
-        step: impl FnOnce(&mut HomesTable, &HomesContext) -> T,
+        step: impl FnOnce(&mut DataHomesTable, &DataHomesClusterSnapshot) -> T,
     ) -> T {
         let mut table = lock(&self.table);
         let result = step(&mut table, &self.current_context());
@@ -196,7 +198,7 @@ impl HomeManager {
 
     /// Drives `exchange` to completion and returns the result of its [`Action::Finish`]. Only an
     /// exchange with a decision can fail.
-    async fn run_exchange(
+    async fn run_homes_table_exchange(
         &self,
         mut exchange: HomesTableExchange,
     ) -> Result<Vec<String>, HomeError> {
@@ -232,13 +234,16 @@ impl HomeManager {
         if !readiness::wait_for_first_join(&mut views_rx).await {
             return;
         }
-        let mut home_sync = HomeSync::new(seed, now().monotonic);
-        let mut reporter = Reporter::default();
+        let mut home_sync = HomesTableSyncMachine::new(seed, now().monotonic);
+        let mut reporter = ProblemReporter::default();
         loop {
             if let Some(exchange) = self
                 .update_and_publish_table(|table, context| home_sync.handle_timeout(table, context))
             {
-                let unconfirmed = self.run_exchange(exchange).await.unwrap_or_default();
+                let unconfirmed = self
+                    .run_homes_table_exchange(exchange)
+                    .await
+                    .unwrap_or_default();
                 self.update_and_publish_table(|table, context| {
                     home_sync.handle_exchange_result(&unconfirmed, table, context);
                 });
@@ -247,11 +252,11 @@ impl HomeManager {
             }
             members_rx.mark_unchanged();
             let view = views_rx.borrow().clone();
-            reporter.set(self.problems(&home_sync).await);
+            reporter.replace_problems(self.problems(&home_sync).await);
             self.update_and_publish_table(|table, context| {
                 home_sync.start_round_early_if_needed(table, context);
             });
-            let is_changed = |next: &Arc<RoutingView>| {
+            let is_changed = |next: &Arc<CatalogWithRoutes>| {
                 !Arc::ptr_eq(&next.host.homes, &view.host.homes)
                     || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
                     || !next.catalog.departed.ptr_eq(&view.catalog.departed)
@@ -266,7 +271,7 @@ impl HomeManager {
         }
     }
 
-    async fn problems(&self, home_sync: &HomeSync) -> Vec<Problem> {
+    async fn problems(&self, home_sync: &HomesTableSyncMachine) -> Vec<Problem> {
         let (homes, context) = (self.homes(), self.current_context());
         let needs_lost = !homes.is_empty() && context.peers_supporting_homes().is_empty();
         let lost = if needs_lost {

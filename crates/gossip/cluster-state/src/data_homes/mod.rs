@@ -7,9 +7,9 @@
 //! Such a round runs soon after startup, after a change and after a member joins, and then less and
 //! less often. A cluster without homes sends nothing after startup.
 //!
-//! [`HomeSync`] schedules those rounds. A [`HomesTableExchange`] runs one round, or one operator's
-//! decision, on the host's [`HomesTable`]. These three are pure; [`HomeManager`] performs their
-//! I/O.
+//! [`HomesTableSyncMachine`] schedules those rounds. A [`HomesTableExchange`] runs one round, or
+//! one operator's decision, on the host's [`DataHomesTable`]. These three are pure; [`HomeManager`]
+//! performs their I/O.
 
 mod downgrade;
 mod exchange;
@@ -24,11 +24,11 @@ mod table;
 
 pub use self::{
     exchange::{Action, HomesTableExchange},
-    home_sync::HomeSync,
+    home_sync::HomesTableSyncMachine,
     manager::HomeManager,
-    observation::HomesContext,
+    observation::DataHomesClusterSnapshot,
     problems::homes_unsupported_problem,
-    table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
+    table::{DataHomeChange, DataHomesTable, HomesQuery, HomesResponse},
 };
 
 #[cfg(test)]

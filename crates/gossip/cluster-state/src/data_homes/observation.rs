@@ -2,17 +2,17 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use catalog::Now;
+use catalog::WallAndMonotonicTime;
 use memberlist::Member;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 use crate::member_meta::{self, Feature, Kind, MemberMeta};
 
 /// The host and cluster state passed with each input to the homes state machines.
 #[derive(Debug)]
-pub struct HomesContext {
+pub struct DataHomesClusterSnapshot {
     /// The catalog and the routes, which may still be based on an older homes table.
-    pub view: Arc<RoutingView>,
+    pub view: Arc<CatalogWithRoutes>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The advertised address of this host.
@@ -20,10 +20,10 @@ pub struct HomesContext {
     /// Whether this host has left gossip because peers cannot connect to it.
     pub is_detached: bool,
     /// The current time.
-    pub now: Now,
+    pub now: WallAndMonotonicTime,
 }
 
-impl HomesContext {
+impl DataHomesClusterSnapshot {
     pub(super) fn hostname(&self) -> &str {
         &self.view.catalog.hostname
     }

@@ -4,14 +4,14 @@
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
 use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, Service};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::{
     downgrade,
-    homes_file::{StoredHomes, TableOwner},
-    observation::{HomesContext, supports_homes},
+    homes_file::{HomesTableHostAndCluster, StoredHomes},
+    observation::{DataHomesClusterSnapshot, supports_homes},
 };
 use crate::peer_query::{self, QueryTopic};
 
@@ -42,7 +42,7 @@ pub struct HomesResponse {
 
 /// A decision about which host holds a service's data (its home).
 #[derive(Debug)]
-pub struct HomeDecision {
+pub struct DataHomeChange {
     /// The service's name, such as `shop/db`.
     pub service: String,
     /// The host that now holds the service's data; `None` to record that no host does.
@@ -56,17 +56,17 @@ pub struct HomeDecision {
 /// The table of data homes (which host holds each service's data), with the host and the cluster
 /// for which it is valid.
 #[derive(Debug)]
-pub struct HomesTable {
+pub struct DataHomesTable {
     homes: Arc<Homes>,
-    pub(super) origin: TableOwner,
+    pub(super) origin: HomesTableHostAndCluster,
 }
 
-impl HomesTable {
+impl DataHomesTable {
     /// Creates the table from what the previous agent process stored.
     pub fn new(StoredHomes { homes, origin }: StoredHomes) -> Self {
         Self {
             homes: Arc::new(homes),
-            origin: TableOwner {
+            origin: HomesTableHostAndCluster {
                 stopped: None,
                 ..origin
             },
@@ -86,7 +86,7 @@ impl HomesTable {
         stored: &StoredHomes,
         address: Option<IpAddr>,
     ) -> Option<StoredHomes> {
-        let origin = TableOwner {
+        let origin = HomesTableHostAndCluster {
             address: self.origin.former_address.or(address),
             ..self.origin.clone()
         };
@@ -99,7 +99,11 @@ impl HomesTable {
     }
 
     /// Responds to another agent's query, after merging the table that it contains, if any.
-    pub fn handle_query(&mut self, query: &HomesQuery, context: &HomesContext) -> HomesResponse {
+    pub fn handle_query(
+        &mut self,
+        query: &HomesQuery,
+        context: &DataHomesClusterSnapshot,
+    ) -> HomesResponse {
         if let Some(theirs) = &query.homes {
             self.merge_peer_table(theirs, context);
         }
@@ -110,7 +114,7 @@ impl HomesTable {
 
     /// Returns the table to share with peers. A host that has moved here from another cluster
     /// shares an empty table until it has received its new peers' table.
-    pub(super) fn table_to_share(&self, context: &HomesContext) -> Arc<Homes> {
+    pub(super) fn table_to_share(&self, context: &DataHomesClusterSnapshot) -> Arc<Homes> {
         if self.origin.cluster == context.cluster_id() {
             self.homes.clone()
         } else {
@@ -120,7 +124,7 @@ impl HomesTable {
 
     /// Merges a peer's table into the local one. If this host has moved here from another cluster,
     /// the peer's table replaces the local one instead.
-    pub(super) fn merge_peer_table(&mut self, theirs: &Homes, context: &HomesContext) {
+    pub(super) fn merge_peer_table(&mut self, theirs: &Homes, context: &DataHomesClusterSnapshot) {
         let (mut homes, cluster) = (Homes::clone(&self.homes), context.cluster_id());
         if self.origin.cluster == cluster {
             homes.merge(theirs);
@@ -133,8 +137,8 @@ impl HomesTable {
 
     pub(super) fn record_decision(
         &mut self,
-        decision: &HomeDecision,
-        context: &HomesContext,
+        decision: &DataHomeChange,
+        context: &DataHomesClusterSnapshot,
     ) -> Result<(), HomeError> {
         if self.homes.is_empty() {
             self.origin.cluster = context.cluster_id();
@@ -163,7 +167,7 @@ impl HomesTable {
     }
 
     /// Records the data homes that can be determined without an operator.
-    pub(super) fn record_inferred_homes(&mut self, context: &HomesContext) {
+    pub(super) fn record_inferred_homes(&mut self, context: &DataHomesClusterSnapshot) {
         self.apply_host_rename(context);
         for (service, host) in self.find_moves_by_old_agents(context) {
             self.record_home_unless_full(service, host, HomeReason::Move, context);
@@ -178,9 +182,9 @@ impl HomesTable {
         service: String,
         host: String,
         reason: HomeReason,
-        context: &HomesContext,
+        context: &DataHomesClusterSnapshot,
     ) {
-        let decision = HomeDecision {
+        let decision = DataHomeChange {
             service,
             host: Some(host),
             reason,
@@ -191,7 +195,7 @@ impl HomesTable {
 
     /// After this host is renamed, updates the entries that name it as a service's home, since its
     /// volumes stay with it.
-    fn apply_host_rename(&mut self, context: &HomesContext) {
+    fn apply_host_rename(&mut self, context: &DataHomesClusterSnapshot) {
         let own = context.hostname();
         let former = mem::replace(&mut self.origin.host, own.to_owned());
         let former_name_owner = context.member(&former);
@@ -216,7 +220,10 @@ impl HomesTable {
 
     /// Returns the services whose data was moved by an agent too old to update the homes table,
     /// each with its new host. See [`downgrade`].
-    pub(super) fn find_moves_by_old_agents(&self, context: &HomesContext) -> Vec<(String, String)> {
+    pub(super) fn find_moves_by_old_agents(
+        &self,
+        context: &DataHomesClusterSnapshot,
+    ) -> Vec<(String, String)> {
         let (homes, view, older) = (
             &self.homes,
             &context.view,
@@ -231,8 +238,9 @@ impl HomesTable {
             return Vec::new();
         }
         let all = || view.catalog.services().map(AsRef::as_ref);
-        let copies =
-            all().filter(|record| !record.is_tombstone() && homes.excludes_from_routing(record));
+        let copies = all().filter(|record| {
+            !record.is_tombstone() && homes.is_data_instance_away_from_home(record)
+        });
         let moves = copies.filter_map(|copy: &Service| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
             let successor = downgrade::find_replacement_instance(homes.get(&copy.name)?, &records)?;
@@ -241,7 +249,9 @@ impl HomesTable {
             // `sidecar up` on the wrong host.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
-                (time.start.minus(downgrade::CREATION_TIME_RESOLUTION)..time.end)
+                (time
+                    .start
+                    .minus(downgrade::CONTAINER_CREATED_TIME_RESOLUTION)..time.end)
                     .contains(&successor.created)
             } else {
                 older.contains(&successor.hostname)
@@ -251,7 +261,7 @@ impl HomesTable {
         moves.collect()
     }
 
-    fn record_missing_homes(&mut self, context: &HomesContext) {
+    fn record_missing_homes(&mut self, context: &DataHomesClusterSnapshot) {
         for (service, host) in services_without_home(&context.view, &self.homes) {
             // Skip hosts with an older agent: its `sidecar compose` would move the data without
             // updating the homes table.
@@ -273,7 +283,10 @@ impl HomesTable {
 
 /// Returns the services with data that have no recorded home, each with the host that it is
 /// currently routed to.
-pub(super) fn services_without_home(view: &RoutingView, homes: &Homes) -> Vec<(String, String)> {
+pub(super) fn services_without_home(
+    view: &CatalogWithRoutes,
+    homes: &Homes,
+) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
     // Check the view's own homes table too. If an operator has just cleared a service's home, the
     // view's routes still name the old host, which must not be recorded again.

@@ -5,21 +5,21 @@ use std::{cmp::Reverse, time::Duration};
 
 use catalog::{DepartedHost, DepartureKind, Timestamp, json};
 use memberlist::LostMember;
-use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile};
+use sys::files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile};
 
 use crate::join::known_members::KnownMembers;
 
 /// Maximum total size of the instance records in the file, and in a response to a peer.
 const STORED_INSTANCES_BYTES_MAX: usize = 2 << 20;
 
-pub(crate) const DEPARTURES_FILE: StateFile = StateFile {
+pub(crate) const DEPARTED_HOSTS_FILE: StateFile = StateFile {
     name: "departed.json",
     // Version 1 is a JSON list, which has no place for a version number. A later version must be an
     // object.
     version: 1,
     // `STORED_INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
     bytes_max: 3 << 20,
-    kind: OldCopyPolicy::Plain,
+    kind: StaleOrCorruptFilePolicy::Plain,
     consequence_if_lost: "the agent knows the services of dead hosts only from other agents",
 };
 
@@ -32,7 +32,7 @@ pub fn load(
     if !members.is_same_host {
         return Vec::new();
     }
-    let stored = directory.load_json(DEPARTURES_FILE);
+    let stored = directory.load_json(DEPARTED_HOSTS_FILE);
     reconcile_with_stored_members(stored.unwrap_or_default(), &members.lost_members(), now)
 }
 
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_round_trips(DEPARTURES_FILE, |directory| {
-            encode(directory.load_json(DEPARTURES_FILE).unwrap())
+        sys::release_fixtures::assert_state_round_trips(DEPARTED_HOSTS_FILE, |directory| {
+            encode(directory.load_json(DEPARTED_HOSTS_FILE).unwrap())
         });
     }
 }

@@ -18,7 +18,7 @@ use catalog::{DepartedHost, DepartureKind, Snapshot, Timestamp};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use serde::{Deserialize, Serialize};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::{
@@ -27,7 +27,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::departures_file::DEPARTURES_FILE;
+use self::departures_file::DEPARTED_HOSTS_FILE;
 use crate::{
     member_meta::{self, Feature, Kind, MemberMeta},
     peer_query::{self, QueryTopic},
@@ -46,7 +46,7 @@ const MEMBER_REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Average number of agents that ask a dead host's predecessor about the death. The predecessor is
 /// the member before the dead host in name order, and has probed that host most often. More queries
 /// would exhaust the predecessor's connections.
-const PREDECESSOR_QUERIES_PER_DEATH: f64 = 32.0;
+const AGENTS_ASKING_PREDECESSOR_PER_DEATH: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct DepartedHostsSync {
     /// Gossip handle, used to query peers.
     pub gossip: Handle,
     /// The published view, whose catalog contains the departed hosts.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Sends commands to the catalog writer task. Weak, because that task exits when its last
     /// sender is dropped.
     pub commands_tx: mpsc::WeakSender<WriterCommand>,
@@ -162,7 +162,7 @@ impl DepartedHostsSync {
             .await;
         let mut views_rx = self.views_rx.clone();
         let is_applied =
-            |view: &Arc<RoutingView>| !dead_host_names(&view.catalog).contains(&dead.name);
+            |view: &Arc<CatalogWithRoutes>| !dead_host_names(&view.catalog).contains(&dead.name);
         let applied = timeout(DEPARTURES_QUERY_TIMEOUT, views_rx.wait_for(is_applied))
             .await
             .is_ok();
@@ -186,17 +186,22 @@ impl DepartedHostsSync {
         };
         tokio::join!(
             shutdown.run_until_cancelled(exchange),
-            self.store_changes(&directory, &shutdown)
+            self.persist_departed_hosts(&directory, &shutdown)
         );
     }
 
-    async fn store_changes(&self, directory: &StateDirectory, shutdown: &CancellationToken) {
+    async fn persist_departed_hosts(
+        &self,
+        directory: &StateDirectory,
+        shutdown: &CancellationToken,
+    ) {
         let mut views_rx = self.views_rx.clone();
         let mut stored = Snapshot::empty("", "").departed;
         let mut is_running = true;
         while is_running {
             let next_change = async {
-                let is_changed = |view: &Arc<RoutingView>| !view.catalog.departed.ptr_eq(&stored);
+                let is_changed =
+                    |view: &Arc<CatalogWithRoutes>| !view.catalog.departed.ptr_eq(&stored);
                 let has_writer = views_rx.wait_for(is_changed).await.is_ok();
                 sleep(SYNC_DELAY_AFTER_CHANGE).await;
                 has_writer
@@ -206,7 +211,7 @@ impl DepartedHostsSync {
             if current != stored {
                 let hosts = Vec::from_iter(current.values().map(|host| DepartedHost::clone(host)));
                 let content = run_blocking_work(move || departures_file::encode(hosts)).await;
-                directory.save_async(DEPARTURES_FILE, content).await;
+                directory.save_async(DEPARTED_HOSTS_FILE, content).await;
             }
             stored = current;
         }
@@ -239,7 +244,7 @@ impl DepartedHostsSync {
             }
             compared = dead;
             let mut checked = snapshot.departed.clone();
-            let has_other_deaths = |view: &Arc<RoutingView>| {
+            let has_other_deaths = |view: &Arc<CatalogWithRoutes>| {
                 // Skip views in which the departed hosts are unchanged; most views differ only in
                 // their service records.
                 if view.catalog.departed.ptr_eq(&checked) {
@@ -364,7 +369,7 @@ fn choose_sync_peer(
             && MemberMeta::parse(&member.meta).supports(Feature::Departures)
     });
     if let Some(dead) = new_death
-        && rng.random::<f64>() * (agents.len() as f64) < PREDECESSOR_QUERIES_PER_DEATH
+        && rng.random::<f64>() * (agents.len() as f64) < AGENTS_ASKING_PREDECESSOR_PER_DEATH
     {
         let before = agents.iter().rfind(|member| member.name < *dead);
         return before.or_else(|| agents.last()).cloned();

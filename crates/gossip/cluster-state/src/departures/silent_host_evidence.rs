@@ -11,7 +11,7 @@ use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 use catalog::{Protocol, Service, SilentHost};
 use futures_util::future::join_all;
 use net::half_open;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep_until, timeout},
@@ -20,18 +20,18 @@ use tokio::{
 use crate::{departures::DepartedHostsSync, writer::WriterCommand};
 
 /// Minimum interval between probes, and the connect timeout for the gossip port.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const DEAD_HOST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of dead hosts to probe. Any further dead hosts get the full grace period.
-const PROBED_HOSTS_MAX: usize = 64;
+const PROBED_DEAD_HOSTS_MAX: usize = 64;
 
 /// Probes the dead hosts that are still in their grace period, until the catalog writer task exits.
 pub async fn probe_silent_hosts(departures: DepartedHostsSync, is_expelled: impl Fn(&str) -> bool) {
     let mut views_rx = departures.views_rx.clone();
-    let has_silent = |view: &Arc<RoutingView>| !view.catalog.silent.is_empty();
+    let has_silent = |view: &Arc<CatalogWithRoutes>| !view.catalog.silent.is_empty();
     while views_rx.wait_for(has_silent).await.is_ok() {
         let silent = views_rx.borrow().catalog.silent.clone();
         let members = departures.gossip.members();
-        let deadline = Instant::now() + PROBE_INTERVAL;
+        let deadline = Instant::now() + DEAD_HOST_PROBE_INTERVAL;
         let mut tests = Vec::new();
         for (name, host) in silent.iter() {
             let mut others = members.iter().filter(|member| *member.name != **name);
@@ -39,7 +39,7 @@ pub async fn probe_silent_hosts(departures: DepartedHostsSync, is_expelled: impl
                 departures
                     .send_command(WriterCommand::EndGracePeriod(name.clone()))
                     .await;
-            } else if tests.len() < PROBED_HOSTS_MAX {
+            } else if tests.len() < PROBED_DEAD_HOSTS_MAX {
                 tests.push(end_grace_period_if_no_agent(
                     &departures,
                     name.clone(),
@@ -69,12 +69,12 @@ async fn is_machine_up_without_agent(host: &SilentHost) -> bool {
     // one that only drops gossip traffic.
     let serves = match instance_endpoint_to_probe(host) {
         Some(port) => matches!(
-            timeout(PROBE_INTERVAL / 2, half_open::probe(port)).await,
+            timeout(DEAD_HOST_PROBE_INTERVAL / 2, half_open::probe(port)).await,
             Ok(Ok(()))
         ),
         None => false,
     };
-    match timeout(PROBE_INTERVAL, TcpStream::connect(host.address)).await {
+    match timeout(DEAD_HOST_PROBE_INTERVAL, TcpStream::connect(host.address)).await {
         Ok(Ok(_)) => false,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => true,
         Ok(Err(_)) | Err(_) => serves,

@@ -31,13 +31,16 @@ use std::{
 use sys::backoff::Backoff;
 
 use super::{
-    observation::{AttachmentContext, GossipProbeCounts, TesterPeer},
+    observation::{GossipAndCatalogSnapshot, GossipProbeCounts, ReachabilityTestPeer},
     path_search::PathSearchSchedule,
 };
 use crate::{
-    attachment_state::Attachment::{self, Detached, Member, PartlyReachable, SeemsUnreachable},
+    attachment_state::GossipAttachmentState::{
+        self, Detached, Member, PartlyReachable, SeemsUnreachable,
+    },
     reachability::{
-        AnnouncedEndpoint, ReachReport, ReachReportsByPeer, announced_endpoints, has_instances,
+        AnnouncedEndpoint, ReachReportsByPeer, ReachabilityTestReport, announced_endpoints,
+        has_instances,
     },
 };
 
@@ -52,7 +55,7 @@ const REACH_TEST_INTERVAL: Duration = Duration::from_secs(90);
 const REACH_TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers asked for a reachability test after a change or a failure. A routine round asks
 /// only one, and the rounds before detaching ask [`PEERS_TO_ASK_BEFORE_DETACH`].
-const TESTERS_PER_ROUND: usize = 3;
+const PEERS_PER_REACHABILITY_ROUND: usize = 3;
 const PEERS_TO_ASK_BEFORE_DETACH: usize = 8;
 /// How long all reachability tests must fail before a previously reachable host detaches (leaves
 /// gossip). A host that no peer has reached yet detaches after two failed tests.
@@ -72,12 +75,12 @@ const REACHED_BY_PEERS_MAX: usize = 256;
 pub enum Action {
     /// Ask a peer for a reachability test, and pass the result to
     /// [`AttachmentMachine::handle_reach_report`], even after a timeout.
-    Ask(TesterPeer, ReachTestPurpose),
+    Ask(ReachabilityTestPeer, ReachTestPurpose),
     /// Fetch catalog changes from these members by preference, because their gossip does not reach
     /// this host.
     Follow(Vec<SocketAddr>),
     /// Notify gossip and the follower of the new attachment state.
-    Change(Attachment),
+    Change(GossipAttachmentState),
     /// Exchange member tables with a host that can reach this one.
     Join(SocketAddr),
     /// Publish these reachability reports, replacing the previous ones.
@@ -97,7 +100,7 @@ pub enum ReachTestPurpose {
 /// The gossip address and instance endpoints that peers test in a round. If they change, the next
 /// round starts early.
 #[derive(Debug, PartialEq, Eq)]
-struct ReachTestTargets {
+struct ReachabilityTestAddresses {
     address: SocketAddr,
     endpoints: BTreeSet<AnnouncedEndpoint>,
     has_instances: bool,
@@ -106,26 +109,26 @@ struct ReachTestTargets {
 /// A round of reachability tests that is still waiting for the peers' reports.
 #[derive(Debug)]
 struct ReachTestRound {
-    peers: Vec<TesterPeer>,
+    peers: Vec<ReachabilityTestPeer>,
     /// Whether the round asks only a single peer, to confirm the last result.
     is_routine: bool,
     outstanding: usize,
     reports: ReachReportsByPeer,
 }
 
-/// State machine that derives this host's [`Attachment`] from reachability tests.
+/// State machine that derives this host's [`GossipAttachmentState`] from reachability tests.
 #[derive(Debug)]
 pub struct AttachmentMachine {
-    attachment: Attachment,
+    attachment: GossipAttachmentState,
     since: Instant,
-    context: AttachmentContext,
+    context: GossipAndCatalogSnapshot,
     context_updated_at: Instant,
     stale_since: Option<Instant>,
 
     round: Option<ReachTestRound>,
     round_number: usize,
     /// The addresses that the last round of reachability tests covered.
-    tested: Option<ReachTestTargets>,
+    tested: Option<ReachabilityTestAddresses>,
     counts_at_last_round: GossipProbeCounts,
     reports: ReachReportsByPeer,
     round_ended: Instant,
@@ -144,7 +147,7 @@ pub struct AttachmentMachine {
 
 impl AttachmentMachine {
     /// Creates the state machine in the `Member` state.
-    pub fn new(context: AttachmentContext, now: Instant) -> Self {
+    pub fn new(context: GossipAndCatalogSnapshot, now: Instant) -> Self {
         Self {
             attachment: Member,
             since: now,
@@ -169,7 +172,7 @@ impl AttachmentMachine {
     }
 
     /// The current attachment state.
-    pub fn attachment(&self) -> Attachment {
+    pub fn attachment(&self) -> GossipAttachmentState {
         self.attachment
     }
 
@@ -188,10 +191,10 @@ impl AttachmentMachine {
 
     /// Takes in the current gossip and catalog state, and starts the reachability tests that are
     /// due.
-    pub fn handle_timeout(&mut self, context: AttachmentContext, now: Instant) {
+    pub fn handle_timeout(&mut self, context: GossipAndCatalogSnapshot, now: Instant) {
         let was_contacted = context.counts.exchanges != self.context.counts.exchanges;
         self.update_context(context, now);
-        if self.attachment == Detached && self.must_rejoin_gossip(was_contacted, now) {
+        if self.attachment == Detached && self.must_rejoin_without_reach_test(was_contacted, now) {
             self.force_attachment(Member, now);
         } else if self.round.is_none() {
             self.start_test_round_if_due(now);
@@ -208,12 +211,13 @@ impl AttachmentMachine {
     /// Handles the result of an [`Action::Ask`]; `None` if the peer did not respond.
     pub fn handle_reach_report(
         &mut self,
-        peer: TesterPeer,
+        peer: ReachabilityTestPeer,
         purpose: ReachTestPurpose,
-        report: Option<ReachReport>,
+        report: Option<ReachabilityTestReport>,
         now: Instant,
     ) {
-        let report = report.filter(|report| self.context.is_report_valid(&peer, report));
+        let report =
+            report.filter(|report| self.context.is_report_from_peer_about_us(&peer, report));
         match (purpose, &mut self.round) {
             (ReachTestPurpose::Round(number), Some(round)) if number == self.round_number => {
                 round.outstanding -= 1;
@@ -224,14 +228,16 @@ impl AttachmentMachine {
             }
             (ReachTestPurpose::Round(_), _) => {}
             (ReachTestPurpose::Search, _) => {
-                if let Some(report) = report.filter(ReachReport::is_success) {
+                if let Some(report) =
+                    report.filter(ReachabilityTestReport::has_reached_gossip_address)
+                {
                     self.handle_path_found(&peer, &report, now);
                 }
             }
         }
     }
 
-    fn update_context(&mut self, context: AttachmentContext, now: Instant) {
+    fn update_context(&mut self, context: GossipAndCatalogSnapshot, now: Instant) {
         if context.address != self.context.address {
             self.reached_by.clear();
             self.reports.clear();
@@ -246,7 +252,7 @@ impl AttachmentMachine {
     }
 
     /// Whether a detached host must rejoin gossip without a successful test.
-    fn must_rejoin_gossip(&self, was_contacted: bool, now: Instant) -> bool {
+    fn must_rejoin_without_reach_test(&self, was_contacted: bool, now: Instant) -> bool {
         match self.stale_since {
             Some(since) => {
                 was_contacted || now >= since.max(self.since) + STALE_CATALOG_REJOIN_DELAY
@@ -259,7 +265,12 @@ impl AttachmentMachine {
     }
 
     /// Joins a host that reached this one during a path search.
-    fn handle_path_found(&mut self, peer: &TesterPeer, report: &ReachReport, now: Instant) {
+    fn handle_path_found(
+        &mut self,
+        peer: &ReachabilityTestPeer,
+        report: &ReachabilityTestReport,
+        now: Instant,
+    ) {
         if self.path_carries_no_service(&peer.name, report) {
             return;
         }
@@ -272,7 +283,7 @@ impl AttachmentMachine {
 
     /// Sets the attachment state directly, without a round of reachability tests, and discards the
     /// results of earlier rounds.
-    fn force_attachment(&mut self, attachment: Attachment, now: Instant) {
+    fn force_attachment(&mut self, attachment: GossipAttachmentState, now: Instant) {
         self.round = None;
         self.tested = None;
         self.reports.clear();
@@ -283,7 +294,7 @@ impl AttachmentMachine {
 
     fn start_test_round_if_due(&mut self, now: Instant) {
         let catalog = &self.context.catalog;
-        let targets = Some(ReachTestTargets {
+        let targets = Some(ReachabilityTestAddresses {
             address: self.context.address,
             endpoints: announced_endpoints(catalog, &catalog.hostname),
             has_instances: self.context.this_host_has_instances(),
@@ -321,20 +332,20 @@ impl AttachmentMachine {
     }
 
     /// Returns the peers for the next round. Equally suitable members are used round-robin.
-    fn choose_peers_for_test_round(&self, is_routine: bool) -> Vec<TesterPeer> {
+    fn choose_peers_for_test_round(&self, is_routine: bool) -> Vec<ReachabilityTestPeer> {
         let mut peers = Vec::from_iter(
             self.context
-                .reachability_testers(self.attachment == Detached),
+                .peers_to_ask_for_reach_test(self.attachment == Detached),
         );
         let first = self.round_number.checked_rem(peers.len());
         peers.rotate_left(first.unwrap_or_default());
-        let is_needed = |peer: &TesterPeer| {
+        let is_needed = |peer: &ReachabilityTestPeer| {
             self.context.this_host_has_instances()
                 || has_instances(&self.context.catalog, &peer.name)
         };
         let count = match self.attachment {
             Member if is_routine => 1,
-            Member => TESTERS_PER_ROUND,
+            Member => PEERS_PER_REACHABILITY_ROUND,
             // Re-ask one peer whose last test failed and one whose last test succeeded. The results
             // then stay mixed, and the host stays partly reachable while the fault lasts.
             PartlyReachable => {
@@ -346,7 +357,7 @@ impl AttachmentMachine {
                         peers[..=at].rotate_right(1);
                     }
                 }
-                TESTERS_PER_ROUND
+                PEERS_PER_REACHABILITY_ROUND
             }
             // Prefer peers that are likely to connect, and whose success would keep this host in
             // gossip.
@@ -354,7 +365,7 @@ impl AttachmentMachine {
                 peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
                 PEERS_TO_ASK_BEFORE_DETACH
             }
-            Detached if self.context.this_host_has_instances() => TESTERS_PER_ROUND,
+            Detached if self.context.this_host_has_instances() => PEERS_PER_REACHABILITY_ROUND,
             // A detached host without instances, such as a laptop, may stay detached permanently.
             // Ask only one peer, to keep its rounds cheap.
             Detached => {
@@ -375,11 +386,15 @@ impl AttachmentMachine {
             return self.start_test_round(false, now);
         }
         self.replace_reach_reports(round.reports);
-        let (before, next) = (self.attachment, self.next_attachment(has_asked, now));
+        let (before, next) = (
+            self.attachment,
+            self.attachment_from_reach_reports(has_asked, now),
+        );
         // A host that is still in gossip misses only the changes of the peers that cannot reach it,
         // so it fetches from those. A detached host may fetch from any member.
-        let has_failed =
-            |peer: &&TesterPeer| next != Detached && self.peer_could_connect(peer) == Some(false);
+        let has_failed = |peer: &&ReachabilityTestPeer| {
+            next != Detached && self.peer_could_connect(peer) == Some(false)
+        };
         let unreaching = round.peers.iter().filter(has_failed);
         let unreaching = unreaching.map(|peer| peer.address).collect();
         self.actions.push_back(Action::Follow(unreaching));
@@ -412,7 +427,9 @@ impl AttachmentMachine {
     fn reports_match_last_result(&self, reports: &ReachReportsByPeer) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();
-        reports.any(|report| report.is_success() && report.instances.is_empty() == has_none)
+        reports.any(|report| {
+            report.has_reached_gossip_address() && report.instances.is_empty() == has_none
+        })
     }
 
     fn has_unreachable_instances(&self) -> bool {
@@ -439,10 +456,14 @@ impl AttachmentMachine {
         let has_peers = self.context.members.len() > 1;
         if self.reports.is_empty() && is_one_way && has_peers {
             let reason = "members answer this host, and none of their pings arrives";
-            let report = ReachReport::new(self.context.address, Some(reason.to_owned()), None);
+            let report =
+                ReachabilityTestReport::new(self.context.address, Some(reason.to_owned()), None);
             self.reports.insert("all members".to_owned(), report);
         }
-        for (peer, report) in reports.iter().filter(|(_, report)| report.is_success()) {
+        for (peer, report) in reports
+            .iter()
+            .filter(|(_, report)| report.has_reached_gossip_address())
+        {
             if self.path_carries_no_service(peer, report) {
                 self.reports.remove(peer);
             } else {
@@ -452,8 +473,10 @@ impl AttachmentMachine {
     }
 
     /// Returns whether a peer could connect in the last round, if it has reported.
-    fn peer_could_connect(&self, peer: &TesterPeer) -> Option<bool> {
-        self.reports.get(&peer.name).map(ReachReport::is_success)
+    fn peer_could_connect(&self, peer: &ReachabilityTestPeer) -> Option<bool> {
+        self.reports
+            .get(&peer.name)
+            .map(ReachabilityTestReport::has_reached_gossip_address)
     }
 
     fn remember_peer_reached_us(&mut self, peer: &str) {
@@ -470,9 +493,9 @@ impl AttachmentMachine {
     /// that does have instances has never reached this host. Without this rule, laptops behind one
     /// NAT would reach each other, and so would stay in a cluster that declares them dead over and
     /// over.
-    fn path_carries_no_service(&self, peer: &str, report: &ReachReport) -> bool {
-        let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
-            !report.is_success()
+    fn path_carries_no_service(&self, peer: &str, report: &ReachabilityTestReport) -> bool {
+        let is_beyond_nat = |(name, report): (&String, &ReachabilityTestReport)| {
+            !report.has_reached_gossip_address()
                 && !self.reached_by.contains(name)
                 && self.context.is_from_host_with_instances(name, report)
         };
@@ -484,9 +507,19 @@ impl AttachmentMachine {
 
     /// Returns the attachment state that follows from the stored reachability reports. `has_asked`
     /// tells whether the last round asked any peer.
-    fn next_attachment(&self, has_asked: bool, now: Instant) -> Attachment {
-        let has_success = self.reports.values().any(ReachReport::is_success);
-        let has_failure = !self.reports.values().all(ReachReport::is_success);
+    fn attachment_from_reach_reports(
+        &self,
+        has_asked: bool,
+        now: Instant,
+    ) -> GossipAttachmentState {
+        let has_success = self
+            .reports
+            .values()
+            .any(ReachabilityTestReport::has_reached_gossip_address);
+        let has_failure = !self
+            .reports
+            .values()
+            .all(ReachabilityTestReport::has_reached_gossip_address);
         let may_be_detached = !self.context.this_host_has_instances() || self.is_one_way;
         let is_outage_long_enough =
             self.reached_by.is_empty() || now >= self.since + OUTAGE_BEFORE_DETACH_MIN;
@@ -504,7 +537,7 @@ impl AttachmentMachine {
         }
     }
 
-    fn set_attachment(&mut self, next: Attachment, now: Instant) {
+    fn set_attachment(&mut self, next: GossipAttachmentState, now: Instant) {
         if next == self.attachment {
             return;
         }

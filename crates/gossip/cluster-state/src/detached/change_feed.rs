@@ -16,12 +16,12 @@ use bytes::Bytes;
 use catalog::{InstanceDiff, Service, Snapshot, json};
 use futures_util::future::BoxFuture;
 use memberlist::Handle;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::lock;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    sync::anti_entropy::{FeedPosition, Message, MessageHeader},
+    sync::anti_entropy::{ChangeFeedPosition, Message, MessageHeader},
     writer::now,
 };
 
@@ -38,7 +38,7 @@ const RETAINED_BASE_SNAPSHOTS_MAX: usize = 32;
 /// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
 pub struct ChangeFeed {
-    view_rx: watch::Receiver<Arc<RoutingView>>,
+    view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// The gossip handle; set once gossip has started.
     gossip: OnceLock<Handle>,
     long_poll_permits: Semaphore,
@@ -48,7 +48,7 @@ pub struct ChangeFeed {
 
 impl ChangeFeed {
     /// Creates a feed that serves the catalog published on `view_rx`.
-    pub fn new(view_rx: watch::Receiver<Arc<RoutingView>>) -> Self {
+    pub fn new(view_rx: watch::Receiver<Arc<CatalogWithRoutes>>) -> Self {
         Self {
             view_rx,
             gossip: OnceLock::new(),
@@ -65,8 +65,8 @@ impl ChangeFeed {
 
     /// If `request` is a follower's long poll, returns a future that waits for a change or a
     /// timeout. See [`memberlist::Delegate::long_poll_wait`].
-    pub(crate) fn hold_long_poll(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
-        let position = FeedPosition::from_request(request)?;
+    pub(crate) fn wait_if_long_poll(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
+        let position = ChangeFeedPosition::from_request(request)?;
         Some(Box::pin(async move {
             // Do not reply while this agent is still starting: the follower would mistake the
             // incomplete catalog for the whole cluster's.
@@ -84,7 +84,7 @@ impl ChangeFeed {
         }))
     }
 
-    async fn wait_for_change(&self, gossip: &Handle, position: FeedPosition) {
+    async fn wait_for_change(&self, gossip: &Handle, position: ChangeFeedPosition) {
         let mut view_rx = self.view_rx.clone();
         let (mut members_rx, mut keys_rx) = (gossip.watch_members(), gossip.watch_key_changes());
         loop {
@@ -103,7 +103,7 @@ impl ChangeFeed {
 
     /// Returns the reply to a follower at `position`. If a member table accompanies the reply, the
     /// follower computes that table's digest itself.
-    pub(crate) fn reply(&self, position: FeedPosition) -> Option<Bytes> {
+    pub(crate) fn encode_reply_for_position(&self, position: ChangeFeedPosition) -> Option<Bytes> {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
         let base = remember_and_find_base_snapshot(&mut lock(&self.served), &catalog, position);
@@ -117,7 +117,7 @@ impl ChangeFeed {
 pub fn build_feed_update(
     base: Option<&Snapshot>,
     catalog: &Snapshot,
-    position: FeedPosition,
+    position: ChangeFeedPosition,
 ) -> Message {
     let changed = base.and_then(|base| changed_records(base, catalog));
     let is_whole = changed.is_none();
@@ -128,7 +128,7 @@ pub fn build_feed_update(
             catalog
                 .hosts
                 .values()
-                .flat_map(|host| host.records_as_written()),
+                .flat_map(|host| host.records_as_announced()),
         )
     };
     let records = changed.unwrap_or_else(all).into_iter();
@@ -140,8 +140,8 @@ pub fn build_feed_update(
     }
 }
 
-fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosition {
-    FeedPosition {
+fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> ChangeFeedPosition {
+    ChangeFeedPosition {
         root: catalog.digest.root_hash(),
         version: catalog.version,
         members,
@@ -155,7 +155,7 @@ fn feed_position(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPosit
 fn remember_and_find_base_snapshot(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,
-    position: FeedPosition,
+    position: ChangeFeedPosition,
 ) -> Option<Arc<Snapshot>> {
     if served
         .front()
@@ -182,7 +182,7 @@ fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a
         match after {
             // Send the record as its host announced it. The follower derives the tombstones of a
             // dead host itself, from the member table.
-            Some(after) => records.extend(current.record_as_written(&after.hostname, &after.id)),
+            Some(after) => records.extend(current.record_as_announced(&after.hostname, &after.id)),
             None if before.is_some_and(|before| !before.is_tombstone()) => return None,
             None => {}
         }
@@ -192,7 +192,7 @@ fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a
 
 #[cfg(test)]
 mod tests {
-    use catalog::{CatalogState, ExpiryPolicy, RecordAuthor};
+    use catalog::{CatalogState, RecordAuthor, RecordExpiryPolicy};
 
     use super::*;
 
@@ -209,21 +209,22 @@ mod tests {
     #[test]
     fn follower_gets_only_the_records_that_have_changed() {
         let mut state = CatalogState::new("a", "lab");
-        state.mark_member_up("b", ExpiryPolicy::Membership, now());
+        state.mark_member_up("b", RecordExpiryPolicy::Membership, now());
         for id in ["kept", "removed"] {
             put(&mut state, id, 0);
         }
         let (mut served, first) = (VecDeque::new(), Arc::new(state.snapshot().clone()));
         assert!(
-            remember_and_find_base_snapshot(&mut served, &first, FeedPosition::default()).is_none()
+            remember_and_find_base_snapshot(&mut served, &first, ChangeFeedPosition::default())
+                .is_none()
         );
 
         put(&mut state, "removed", 1);
         put(&mut state, "new", 0);
         let second = Arc::new(state.snapshot().clone());
-        let position = FeedPosition {
+        let position = ChangeFeedPosition {
             root: first.digest.root_hash(),
-            ..FeedPosition::default()
+            ..ChangeFeedPosition::default()
         };
         let base = remember_and_find_base_snapshot(&mut served, &second, position).unwrap();
         let changed = changed_records(&base, &second).unwrap();
@@ -232,7 +233,7 @@ mod tests {
 
         state.mark_member_down("b", now());
         assert_eq!(changed_records(&second, state.snapshot()), Some(Vec::new()));
-        state.forget_other_hosts("a", now());
+        state.remove_records_of_other_hosts("a", now());
         assert_eq!(changed_records(&second, state.snapshot()), None);
     }
 }

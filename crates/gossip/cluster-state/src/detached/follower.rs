@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use memberlist::{Handle, PeerRequestError, PeerRequestErrorKind};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::{backoff::Backoff, lock};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -31,22 +31,22 @@ use tracing::debug;
 
 use crate::detached::source_selection::{FetchProtocol, SourceCandidates, SourceSelector};
 use crate::{
-    attachment_state::Attachment,
+    attachment_state::GossipAttachmentState,
     detached::change_feed::LONG_POLL_TIMEOUT,
-    join::{KeyRenewal, KeyRenewalOutcome},
+    join::{GossipKeyFetcher, KeyRenewalOutcome},
     member_meta,
     peer_query::{malformed_response_error, timeout_error},
-    sync::anti_entropy::{FeedPosition, MemberTableComparison, Message, MessageHeader},
+    sync::anti_entropy::{ChangeFeedPosition, MemberTableComparison, Message, MessageHeader},
     writer::{WriterCommand, now, suspend::time_since_boot},
 };
 
 /// Extra time allowed for a reply, on top of the long-poll timeout. Only by timing out does this
 /// host notice an unresponsive member, or a NAT that has dropped the connection.
-const POLL_REPLY_GRACE: Duration = Duration::from_secs(3);
+const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a reply that may contain the whole catalog.
 const FULL_CATALOG_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for failing over to another member before the catalog counts as stale.
-const SOURCE_FAILOVER_GRACE: Duration = Duration::from_secs(1);
+const POLLED_MEMBER_FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Interval between polls of a member that can only send its whole state. It is half of Go
 /// Sidecar's default exchange interval, so that a record's refresh arrives before the record
 /// expires.
@@ -59,7 +59,7 @@ const FULL_RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const POLL_DELAY_AFTER_CHANGES: Duration = Duration::from_millis(50);
 const POLL_DELAY_PER_MEMBER: Duration = Duration::from_millis(3);
 /// How often to fetch gossip keys from members that do not report key changes, in seconds.
-const KEY_FETCH_INTERVAL_SECONDS: u64 = 60;
+const GOSSIP_KEY_FETCH_INTERVAL_SECONDS: u64 = 60;
 /// Backoff after failed requests.
 const FAILED_POLL_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
@@ -72,18 +72,18 @@ pub struct CatalogFollower {
     /// This host's gossip handle.
     pub gossip: Handle,
     /// The published view, which contains the catalog.
-    pub view_rx: watch::Receiver<Arc<RoutingView>>,
+    pub view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// This host's advertised address. Open connections do not survive a change of it.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Whether this host takes part in gossip, and how well peers can reach it.
-    pub attachment_rx: watch::Receiver<Attachment>,
+    pub attachment_rx: watch::Receiver<GossipAttachmentState>,
     /// Members that cannot connect to this host.
     pub unreaching_rx: watch::Receiver<Vec<SocketAddr>>,
     /// Sends the fetched records to the catalog writer.
     pub commands_tx: mpsc::Sender<WriterCommand>,
     /// Fetches newer gossip keys. This host must fetch them itself, because no member can connect
     /// to it.
-    pub keys: Option<Box<dyn KeyRenewal>>,
+    pub keys: Option<Box<dyn GossipKeyFetcher>>,
     /// Publishes whether the catalog is current.
     pub is_current_tx: watch::Sender<bool>,
 }
@@ -101,9 +101,9 @@ struct FollowedMember {
     protocol: FetchProtocol,
     /// This host's position in the member's change feed. The position has no version until the
     /// first reply, so that the member answers the first request immediately.
-    position: FeedPosition,
-    /// The member's key change counter ([`FeedPosition::keys`]) when this host last fetched the
-    /// gossip keys from it.
+    position: ChangeFeedPosition,
+    /// The member's key change counter ([`ChangeFeedPosition::keys`]) when this host last fetched
+    /// the gossip keys from it.
     keys_fetched: Option<u64>,
     /// Number of consecutive replies after which this host's catalog differed from the member's. A
     /// single mismatch is normal, because the member table may be ahead of the records.
@@ -117,7 +117,7 @@ impl CatalogFollower {
         let mut attachment_rx = self.attachment_rx.clone();
         let current_until = Mutex::default();
         loop {
-            let is_reached = *attachment_rx.borrow_and_update() == Attachment::Member;
+            let is_reached = *attachment_rx.borrow_and_update() == GossipAttachmentState::Member;
             self.publish_catalog_freshness(*lock(&current_until));
             tokio::select! {
                 changed = attachment_rx.changed() => if changed.is_err() { return },
@@ -128,12 +128,12 @@ impl CatalogFollower {
     }
 
     fn is_detached(&self) -> bool {
-        *self.attachment_rx.borrow() == Attachment::Detached
+        *self.attachment_rx.borrow() == GossipAttachmentState::Detached
     }
 
     /// Returns the root hash that a member's catalog digest would have if that member had the same
     /// records as this host.
-    fn expected_digest_root(&self) -> u64 {
+    fn expected_member_root_hash(&self) -> u64 {
         let catalog = self.view_rx.borrow().catalog.clone();
         match self.is_detached() {
             true => catalog.digest_root_of_other_hosts(),
@@ -164,14 +164,14 @@ impl CatalogFollower {
             let chosen = selector.choose(self.source_candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
                 let mut source =
-                    FollowedMember::new(address, protocol, self.expected_digest_root());
+                    FollowedMember::new(address, protocol, self.expected_member_root_hash());
                 loop {
                     let step =
                         self.poll_member_once(&mut source, current_until, &mut resync_not_before);
                     if let Err(error) = step.await {
                         debug!(member = %address, %error, "cannot fetch changes");
                         if error.suggests_key_mismatch() {
-                            self.fetch_keys(address).await;
+                            self.fetch_gossip_keys(address).await;
                         }
                         break;
                     }
@@ -217,7 +217,7 @@ impl CatalogFollower {
         }
         self.fetch_keys_if_changed(source).await;
         let delay = self.next_poll_delay(source, before, asked_at);
-        source.request_full_resync_if_due(is_same, resync_not_before);
+        source.request_full_resync_on_mismatch(is_same, resync_not_before);
         sleep_until_uptime(time_since_boot() + delay).await;
         Ok(())
     }
@@ -226,7 +226,7 @@ impl CatalogFollower {
     /// poll tries again.
     async fn fetch_keys_if_changed(&self, source: &mut FollowedMember) {
         let keys = Some(source.position.keys);
-        if source.keys_fetched != keys && self.fetch_keys(source.address).await {
+        if source.keys_fetched != keys && self.fetch_gossip_keys(source.address).await {
             source.keys_fetched = keys;
         }
     }
@@ -236,7 +236,7 @@ impl CatalogFollower {
     fn next_poll_delay(
         &self,
         source: &FollowedMember,
-        before: FeedPosition,
+        before: ChangeFeedPosition,
         asked_at: Duration,
     ) -> Duration {
         if source.protocol != FetchProtocol::Feed || source.position == before {
@@ -259,7 +259,7 @@ impl CatalogFollower {
     ) -> Result<Bytes, PeerRequestError> {
         let within = match source.position.version {
             0 => FULL_CATALOG_REPLY_TIMEOUT,
-            _ => LONG_POLL_TIMEOUT + POLL_REPLY_GRACE,
+            _ => LONG_POLL_TIMEOUT + LONG_POLL_EXTRA_TIMEOUT,
         };
         let mut advertise_rx = self.advertise_rx.clone();
         advertise_rx.mark_unchanged();
@@ -284,7 +284,7 @@ impl CatalogFollower {
             source.position,
         );
         if source.protocol == FetchProtocol::Roots {
-            let (records, members) = (self.expected_digest_root(), Some(position.members));
+            let (records, members) = (self.expected_member_root_hash(), Some(position.members));
             let root = Message::Root { records, members }.encode(&head);
             let (reply, _) = self.gossip.fetch_state(source.address, root).await?;
             let members = MemberTableComparison::Same;
@@ -320,7 +320,7 @@ impl CatalogFollower {
     }
 
     /// Fetches the gossip keys from `member`. Returns whether this host now has them.
-    async fn fetch_keys(&self, member: SocketAddr) -> bool {
+    async fn fetch_gossip_keys(&self, member: SocketAddr) -> bool {
         match &self.keys {
             Some(keys) => matches!(keys.renew(vec![member]).await, KeyRenewalOutcome::Renewed),
             None => true,
@@ -333,9 +333,9 @@ impl FollowedMember {
         Self {
             address,
             protocol,
-            position: FeedPosition {
+            position: ChangeFeedPosition {
                 root,
-                ..FeedPosition::default()
+                ..ChangeFeedPosition::default()
             },
             keys_fetched: None,
             mismatches: 0,
@@ -355,13 +355,17 @@ impl FollowedMember {
     fn catalog_fresh_until(&self, asked_at: Duration) -> Duration {
         // Estimate when the member produced the reply. The time is capped, because a long transfer
         // or a suspend before the merge would make old content look new.
-        let answered = time_since_boot().min(asked_at + LONG_POLL_TIMEOUT + POLL_REPLY_GRACE);
-        answered + self.idle_reply_interval() + POLL_REPLY_GRACE + SOURCE_FAILOVER_GRACE
+        let answered =
+            time_since_boot().min(asked_at + LONG_POLL_TIMEOUT + LONG_POLL_EXTRA_TIMEOUT);
+        answered
+            + self.idle_reply_interval()
+            + LONG_POLL_EXTRA_TIMEOUT
+            + POLLED_MEMBER_FAILOVER_GRACE
     }
 
     /// Makes the next request ask for all records if the two catalogs have differed twice in a row.
     /// Does nothing before the time `resync_not_before`.
-    fn request_full_resync_if_due(&mut self, is_same: bool, resync_not_before: &mut Duration) {
+    fn request_full_resync_on_mismatch(&mut self, is_same: bool, resync_not_before: &mut Duration) {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
         if self.mismatches > 1 && time_since_boot() >= *resync_not_before {
             *resync_not_before = time_since_boot() + FULL_RESYNC_INTERVAL_MIN;
@@ -387,7 +391,7 @@ impl FollowedMember {
                 )),
             ) => {
                 let members = self.position.members;
-                self.position = FeedPosition {
+                self.position = ChangeFeedPosition {
                     members,
                     ..position
                 };
@@ -395,7 +399,8 @@ impl FollowedMember {
             }
             // An agent that was suspended for too long sends an empty state.
             (FetchProtocol::Roots | FetchProtocol::WholeState, _) if !state.is_empty() => {
-                self.position.keys = time_since_boot().as_secs() / KEY_FETCH_INTERVAL_SECONDS;
+                self.position.keys =
+                    time_since_boot().as_secs() / GOSSIP_KEY_FETCH_INTERVAL_SECONDS;
                 Ok(true)
             }
             _ => Err(malformed_response_error()),

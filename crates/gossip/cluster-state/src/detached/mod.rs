@@ -18,6 +18,6 @@ mod tests;
 
 pub use self::{
     attachment_machine::{Action, AttachmentMachine, ReachTestPurpose},
-    observation::{AttachmentContext, GossipProbeCounts, TesterPeer},
+    observation::{GossipAndCatalogSnapshot, GossipProbeCounts, ReachabilityTestPeer},
     reach_prober::ReachProber,
 };

@@ -2,12 +2,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use catalog::{ExpiryPolicy, MemberKind, Snapshot};
+use catalog::{MemberImplementation, RecordExpiryPolicy, Snapshot};
 use memberlist::{LostMember, Member};
 
 use crate::{
     member_meta::{Feature, MemberMeta},
-    reachability::{ReachReport, ReachTester, has_instances},
+    reachability::{ReachabilityReportSender, ReachabilityTestReport, has_instances},
 };
 
 /// Number of probes that peers must acknowledge, while none of their pings arrives, before this
@@ -17,7 +17,7 @@ const ONE_WAY_PATH_ACKS_MIN: u64 = 20;
 
 /// A snapshot of this host's gossip and catalog state.
 #[derive(Debug, Clone)]
-pub struct AttachmentContext {
+pub struct GossipAndCatalogSnapshot {
     /// The advertised gossip address.
     pub address: SocketAddr,
     /// This host's current catalog snapshot.
@@ -34,7 +34,7 @@ pub struct AttachmentContext {
 
 /// A host that is asked to test whether it can reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TesterPeer {
+pub struct ReachabilityTestPeer {
     /// The peer's name.
     pub name: String,
     /// The peer's gossip address.
@@ -55,14 +55,18 @@ pub struct GossipProbeCounts {
     pub exchanges: u64,
 }
 
-impl AttachmentContext {
+impl GossipAndCatalogSnapshot {
     pub(super) fn this_host_has_instances(&self) -> bool {
         has_instances(&self.catalog, &self.catalog.hostname)
     }
 
     /// Whether the sender of a report has instances. The report takes precedence over the catalog,
     /// which may list the sender as dead.
-    pub(super) fn is_from_host_with_instances(&self, peer: &str, report: &ReachReport) -> bool {
+    pub(super) fn is_from_host_with_instances(
+        &self,
+        peer: &str,
+        report: &ReachabilityTestReport,
+    ) -> bool {
         match &report.tester {
             Some(tester) => tester.has_instances,
             None => has_instances(&self.catalog, peer),
@@ -74,9 +78,13 @@ impl AttachmentContext {
     ///
     /// The sender is checked only if the peer is not a member. The address of a dead or departed
     /// member may have been reassigned, or that member may have moved to another cluster.
-    pub(super) fn is_report_valid(&self, peer: &TesterPeer, report: &ReachReport) -> bool {
-        let is_same_host = |tester: &ReachTester| {
-            let own = ReachTester::from_catalog(&self.catalog, &self.members);
+    pub(super) fn is_report_from_peer_about_us(
+        &self,
+        peer: &ReachabilityTestPeer,
+        report: &ReachabilityTestReport,
+    ) -> bool {
+        let is_same_host = |tester: &ReachabilityReportSender| {
+            let own = ReachabilityReportSender::describe_this_host(&self.catalog, &self.members);
             tester.name == peer.name && tester.shares_cluster_with(&own)
         };
         report.address == Some(self.address)
@@ -88,8 +96,8 @@ impl AttachmentContext {
     /// catalog may not list the member as departed yet.
     pub(super) fn lost_member_was_not_agent(&self, name: &str) -> bool {
         let kind = self.catalog.departed.get(name).and_then(|host| host.kind);
-        kind.is_some_and(|kind| kind != MemberKind::Ours)
-            || self.catalog.members.get(name) == Some(&ExpiryPolicy::Refresh)
+        kind.is_some_and(|kind| kind != MemberImplementation::Ours)
+            || self.catalog.members.get(name) == Some(&RecordExpiryPolicy::Refresh)
     }
 
     pub(super) fn is_member(&self, name: &str) -> bool {
@@ -100,10 +108,10 @@ impl AttachmentContext {
     /// Returns the members that can test whether this host is reachable. The list starts with the
     /// member that follows this host in name order, so that test requests are spread evenly over
     /// the cluster.
-    pub(super) fn reachability_testers(
+    pub(super) fn peers_to_ask_for_reach_test(
         &self,
         is_detached: bool,
-    ) -> impl Iterator<Item = TesterPeer> {
+    ) -> impl Iterator<Item = ReachabilityTestPeer> {
         let us = &*self.catalog.hostname;
         let first = self.members.partition_point(|member| *member.name < *us);
         let (before, after) = self.members.split_at(first);
@@ -113,14 +121,14 @@ impl AttachmentContext {
                 && meta.supports(Feature::ReachTests)
                 && (!is_detached || meta.supports(Feature::DetachedHosts))
         });
-        testers.map(|member| TesterPeer {
+        testers.map(|member| ReachabilityTestPeer {
             name: member.name.clone(),
             address: member.addr,
         })
     }
 
     pub(super) fn can_be_tested_while_detached(&self) -> bool {
-        self.reachability_testers(true).next().is_some()
+        self.peers_to_ask_for_reach_test(true).next().is_some()
     }
 }
 

@@ -7,10 +7,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::observation::{AttachmentContext, TesterPeer};
+use super::observation::{GossipAndCatalogSnapshot, ReachabilityTestPeer};
 
 /// Maximum number of hosts asked per search.
-const PEERS_PER_SEARCH_MAX: usize = 8;
+const PEERS_PER_PATH_SEARCH_MAX: usize = 8;
 /// Time between searches while this host is alone, has a stale catalog, or has instances that peers
 /// cannot reach. Otherwise [`PATH_SEARCH_INTERVAL`] applies.
 const URGENT_PATH_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
@@ -29,11 +29,11 @@ impl PathSearchSchedule {
     /// `is_reached` tells whether all members that were asked can connect to this host.
     pub(super) fn take_peers_due_for_test(
         &mut self,
-        context: &AttachmentContext,
+        context: &GossipAndCatalogSnapshot,
         is_reached: bool,
         now: Instant,
-    ) -> Vec<TesterPeer> {
-        let Some(interval) = search_interval(context, is_reached) else {
+    ) -> Vec<ReachabilityTestPeer> {
+        let Some(interval) = path_search_interval(context, is_reached) else {
             return Vec::new();
         };
         let mut lost = Vec::from_iter(&context.lost);
@@ -45,14 +45,14 @@ impl PathSearchSchedule {
         } else if elapsed < interval {
             return Vec::new();
         }
-        let lost = lost.into_iter().map(|lost| TesterPeer {
+        let lost = lost.into_iter().map(|lost| ReachabilityTestPeer {
             name: lost.name.clone(),
             address: lost.addr,
         });
         // While the catalog is stale, also ask the listed members: they may have detached since
         // this host last got the member table.
         let outdated = context
-            .reachability_testers(true)
+            .peers_to_ask_for_reach_test(true)
             .filter(|_| !context.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| {
@@ -60,7 +60,7 @@ impl PathSearchSchedule {
         });
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
-        peers.truncate(PEERS_PER_SEARCH_MAX);
+        peers.truncate(PEERS_PER_PATH_SEARCH_MAX);
         self.next = first + peers.len();
         self.last = Some(now);
         peers
@@ -68,7 +68,7 @@ impl PathSearchSchedule {
 }
 
 /// Returns the time between path searches, or `None` if this host has no reason to search.
-fn search_interval(context: &AttachmentContext, is_reached: bool) -> Option<Duration> {
+fn path_search_interval(context: &GossipAndCatalogSnapshot, is_reached: bool) -> Option<Duration> {
     let is_alone = context.members.len() == 1;
     if is_alone || !context.is_current || !is_reached && context.this_host_has_instances() {
         return Some(URGENT_PATH_SEARCH_INTERVAL);

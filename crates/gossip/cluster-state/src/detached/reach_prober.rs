@@ -8,27 +8,35 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::{sync::watch, time::sleep_until};
 use tracing::{debug, info};
 
 use super::{
     attachment_machine::{Action, AttachmentMachine, ReachTestPurpose},
-    observation::{AttachmentContext, GossipProbeCounts, TesterPeer},
+    observation::{GossipAndCatalogSnapshot, GossipProbeCounts, ReachabilityTestPeer},
 };
 use crate::{
-    attachment_state::Attachment,
+    attachment_state::GossipAttachmentState,
     member_meta, peer_query,
     reachability::{
-        ReachQuery, ReachReport, ReachReportsByPeer, has_instances,
+        ReachReportsByPeer, ReachabilityTestQuery, ReachabilityTestReport, has_instances,
         problems::adapt_for_detached_host, reachability_from_reports, unreachable_instances,
     },
     status::ClusterStatus,
 };
 
 /// Reachability test requests in flight, from the current test round and from path searches.
-type PendingTestRequests<'a> =
-    FuturesUnordered<BoxFuture<'a, (TesterPeer, ReachTestPurpose, Option<ReachReport>)>>;
+type PendingTestRequests<'a> = FuturesUnordered<
+    BoxFuture<
+        'a,
+        (
+            ReachabilityTestPeer,
+            ReachTestPurpose,
+            Option<ReachabilityTestReport>,
+        ),
+    >,
+>;
 
 /// Requests reachability tests from peers, and applies the results.
 #[derive(Debug)]
@@ -36,13 +44,13 @@ pub struct ReachProber {
     /// This host's gossip handle.
     pub gossip: memberlist::Handle,
     /// The published view, which contains the catalog.
-    pub view_rx: watch::Receiver<Arc<RoutingView>>,
+    pub view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// Address at which peers reach this host.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Publishes the reachability results.
     pub status_tx: watch::Sender<ClusterStatus>,
     /// Publishes the attachment state that follows from the reachability tests.
-    pub attachment_tx: watch::Sender<Attachment>,
+    pub attachment_tx: watch::Sender<GossipAttachmentState>,
     /// Publishes the members that cannot connect to this host.
     pub unreaching_tx: watch::Sender<Vec<SocketAddr>>,
     /// Whether the catalog of this host is current.
@@ -78,10 +86,10 @@ impl ReachProber {
         }
     }
 
-    async fn current_context(&self) -> AttachmentContext {
+    async fn current_context(&self) -> GossipAndCatalogSnapshot {
         let lost = self.gossip.lost_members().await;
         let stats = self.gossip.stats();
-        AttachmentContext {
+        GossipAndCatalogSnapshot {
             address: self.own_address(),
             catalog: self.view_rx.borrow().catalog.clone(),
             members: self.gossip.watch_members().borrow().clone(),
@@ -102,11 +110,15 @@ impl ReachProber {
 
     async fn request_reach_test(
         &self,
-        peer: TesterPeer,
+        peer: ReachabilityTestPeer,
         purpose: ReachTestPurpose,
-    ) -> (TesterPeer, ReachTestPurpose, Option<ReachReport>) {
+    ) -> (
+        ReachabilityTestPeer,
+        ReachTestPurpose,
+        Option<ReachabilityTestReport>,
+    ) {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        let query = ReachQuery {
+        let query = ReachabilityTestQuery {
             address: Some(self.own_address()),
             name: us.to_string(),
         };
@@ -117,15 +129,15 @@ impl ReachProber {
         (peer, purpose, report.ok())
     }
 
-    async fn apply_attachment(&self, attachment: Attachment) {
-        let is_detached = attachment == Attachment::Detached;
+    async fn apply_attachment(&self, attachment: GossipAttachmentState) {
+        let is_detached = attachment == GossipAttachmentState::Detached;
         self.gossip.set_detached(is_detached).await;
         let before = self.attachment_tx.send_replace(attachment);
         if is_detached {
             info!(
                 "leaving gossip, since other hosts cannot connect; fetching changes from a member instead"
             );
-        } else if before == Attachment::Detached {
+        } else if before == GossipAttachmentState::Detached {
             info!("joining gossip again");
         }
     }
@@ -143,7 +155,7 @@ impl ReachProber {
         let mut reachability =
             reachability_from_reports(reports, &catalog.hostname, self.own_address());
         let mut instances = unreachable_instances(reports);
-        if *self.attachment_tx.borrow() == Attachment::Detached {
+        if *self.attachment_tx.borrow() == GossipAttachmentState::Detached {
             let has_instances = has_instances(&catalog, &catalog.hostname);
             let problem = reachability.problem.take();
             reachability.problem =

@@ -8,17 +8,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{CatalogState, MemberKind, RecordAuthor, Snapshot, json};
+use catalog::{CatalogState, MemberImplementation, RecordAuthor, Snapshot, json};
 use memberlist::{
     ClusterId, ClusterIdAndSeedHash, LostMember, NodeState, wire::message::ProtocolVersions,
 };
 
 use super::*;
 use crate::{
-    attachment_state::Attachment::{self, *},
+    attachment_state::GossipAttachmentState::{self, *},
     departures::departures_file,
     member_meta::MemberMeta,
-    reachability::{ReachReport, ReachTester},
+    reachability::{ReachabilityReportSender, ReachabilityTestReport},
     writer::now,
 };
 
@@ -56,15 +56,18 @@ fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
     Arc::new(state.snapshot().clone())
 }
 
-fn tester(number: u8, cluster: &str, has_instances: bool) -> ReachTester {
-    ReachTester::from_catalog(&catalog(number, has_instances), &[member(number, cluster)])
+fn tester(number: u8, cluster: &str, has_instances: bool) -> ReachabilityReportSender {
+    ReachabilityReportSender::describe_this_host(
+        &catalog(number, has_instances),
+        &[member(number, cluster)],
+    )
 }
 
 /// The host n0 among its peers n1, n2 and so on. A peer without a report does not respond.
 struct Bench {
     decision: AttachmentMachine,
-    seen: AttachmentContext,
-    reports: BTreeMap<SocketAddr, ReachReport>,
+    seen: GossipAndCatalogSnapshot,
+    reports: BTreeMap<SocketAddr, ReachabilityTestReport>,
     joined: Vec<SocketAddr>,
     requests: usize,
 }
@@ -72,7 +75,7 @@ struct Bench {
 impl Bench {
     /// Creates a host without instances, whose peers all fail to connect to it.
     fn unreachable_for(peers: u8) -> Self {
-        let seen = AttachmentContext {
+        let seen = GossipAndCatalogSnapshot {
             address: address(0),
             catalog: catalog(0, false),
             members: Arc::new((0..=peers).map(|number| member(number, "a")).collect()),
@@ -99,7 +102,7 @@ impl Bench {
 
     fn fails(&mut self, peer: u8) {
         let (error, tester) = ("refused".to_owned(), tester(peer, "a", true));
-        let report = ReachReport::new(address(0), Some(error), Some(tester));
+        let report = ReachabilityTestReport::new(address(0), Some(error), Some(tester));
         self.reports.insert(address(peer), report);
     }
 
@@ -107,8 +110,8 @@ impl Bench {
         self.connects_as(peer, tester(peer, "a", true));
     }
 
-    fn connects_as(&mut self, peer: u8, tester: ReachTester) {
-        let report = ReachReport::new(address(0), None, Some(tester));
+    fn connects_as(&mut self, peer: u8, tester: ReachabilityReportSender) {
+        let report = ReachabilityTestReport::new(address(0), None, Some(tester));
         self.reports.insert(address(peer), report);
     }
 
@@ -122,7 +125,7 @@ impl Bench {
     }
 
     /// Returns the changes of the attachment in this time.
-    fn pass(&mut self, seconds: u64) -> Vec<Attachment> {
+    fn pass(&mut self, seconds: u64) -> Vec<GossipAttachmentState> {
         let end = self.decision.poll_timeout() + Duration::from_secs(seconds);
         let mut changes = Vec::new();
         while self.decision.poll_timeout() < end {
@@ -268,7 +271,10 @@ fn search_joins_only_the_lost_host_of_this_cluster() {
 
 #[test]
 fn search_never_asks_a_go_sidecar() {
-    for (kind, is_asked) in [(MemberKind::Ours, true), (MemberKind::Go, false)] {
+    for (kind, is_asked) in [
+        (MemberImplementation::Ours, true),
+        (MemberImplementation::Go, false),
+    ] {
         let mut bench = Bench::unreachable_for(0);
         bench.has_left(9);
         let mut departed = departures_file::from_lost_member(&bench.seen.lost[0], now().wall);

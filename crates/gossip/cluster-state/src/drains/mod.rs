@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Now, Timestamp};
+use catalog::{Timestamp, WallAndMonotonicTime};
 use problem::{Problem, ProblemCode};
 use serde::{Deserialize, Serialize};
 use sys::{backoff::Backoff, text::format_timestamp_millis};
@@ -85,8 +85,8 @@ impl HostDrain {
             None => "it is undrained".to_owned(),
         };
         Problem::warning("drain", "this host is drained")
-            .because(format!("its instances get no traffic until {end}"))
-            .fix("after the maintenance, run")
+            .with_cause(format!("its instances get no traffic until {end}"))
+            .with_remedy("after the maintenance, run")
             .with_command("sidecar undrain --host")
             .with_code(ProblemCode::HostDrained)
     }
@@ -105,7 +105,7 @@ struct ActiveDrain {
 }
 
 impl ActiveDrain {
-    fn new(until: Option<Timestamp>, now: Now) -> Self {
+    fn new(until: Option<Timestamp>, now: WallAndMonotonicTime) -> Self {
         let mut drain = Self {
             until,
             check_at: None,
@@ -117,7 +117,7 @@ impl ActiveDrain {
     }
 
     /// Time until the drain ends, if it has an end.
-    fn remaining(&self, now: Now) -> Option<Duration> {
+    fn remaining(&self, now: WallAndMonotonicTime) -> Option<Duration> {
         let until = self.until?;
         Some(match self.clock_settles_at {
             Some(at) if now.wall.since(until) > CLOCK_OFFSET_TOLERANCE => {
@@ -127,7 +127,7 @@ impl ActiveDrain {
         })
     }
 
-    fn schedule_expiry_check(&mut self, now: Now) {
+    fn schedule_expiry_check(&mut self, now: WallAndMonotonicTime) {
         self.check_at = self
             .remaining(now)
             .map(|time| now.monotonic + time.min(EXPIRY_CHECK_INTERVAL_MAX));
@@ -165,7 +165,7 @@ pub(super) struct Drains {
 
 impl Drains {
     /// Restores the drains in `kept`, which is `None` if the previous agent stored no file.
-    pub(super) fn new(kept: Option<Vec<Drain>>, now: Now) -> Self {
+    pub(super) fn new(kept: Option<Vec<Drain>>, now: WallAndMonotonicTime) -> Self {
         let mut drains = Self {
             active: BTreeMap::new(),
             host: None,
@@ -215,7 +215,12 @@ impl Drains {
     }
 
     /// Starts a drain, or changes its end time.
-    pub(super) fn start(&mut self, key: InstanceKey, until: Option<Timestamp>, now: Now) {
+    pub(super) fn start(
+        &mut self,
+        key: InstanceKey,
+        until: Option<Timestamp>,
+        now: WallAndMonotonicTime,
+    ) {
         self.pending_undrains.remove(&key);
         self.active.insert(key, ActiveDrain::new(until, now));
         self.changed = true;
@@ -227,13 +232,17 @@ impl Drains {
     }
 
     /// Starts or ends the drain of the whole host, or changes its end time.
-    pub(super) fn set_host_drain(&mut self, drain: Option<HostDrain>, now: Now) {
+    pub(super) fn set_host_drain(&mut self, drain: Option<HostDrain>, now: WallAndMonotonicTime) {
         self.host = drain.map(|drain| ActiveDrain::new(drain.until, now));
         self.changed = true;
     }
 
     /// Restores the stored drain of the whole host.
-    pub(super) fn restore_host_drain(&mut self, stored: Option<HostDrain>, now: Now) {
+    pub(super) fn restore_host_drain(
+        &mut self,
+        stored: Option<HostDrain>,
+        now: WallAndMonotonicTime,
+    ) {
         self.host = stored.map(|drain| ActiveDrain {
             clock_settles_at: Some(now.monotonic + STARTUP_CLOCK_SETTLE_TIME),
             ..ActiveDrain::new(drain.until, now)
@@ -241,7 +250,7 @@ impl Drains {
     }
 
     /// Whether the timeout of the host's drain has passed.
-    pub(super) fn is_host_drain_expired(&self, now: Now) -> bool {
+    pub(super) fn is_host_drain_expired(&self, now: WallAndMonotonicTime) -> bool {
         self.host.and_then(|drain| drain.remaining(now)) == Some(Duration::ZERO)
     }
 
@@ -261,7 +270,11 @@ impl Drains {
     }
 
     /// Restores the drain of a newly found instance that the cluster lists as draining.
-    pub(super) fn restore_from_record(&mut self, key: &InstanceKey, now: Now) {
+    pub(super) fn restore_drain_from_catalog_record(
+        &mut self,
+        key: &InstanceKey,
+        now: WallAndMonotonicTime,
+    ) {
         if self.restores_from_records
             && !self.has_drain(key)
             && !self.pending_undrains.contains_key(key)
@@ -289,7 +302,11 @@ impl Drains {
 
     /// Starts or repeats the two-step undrain (`Unknown`, then `Alive`). Returns `false` once all
     /// rounds are used up.
-    pub(super) fn start_undrain_attempt(&mut self, key: &InstanceKey, now: Now) -> bool {
+    pub(super) fn start_undrain_attempt(
+        &mut self,
+        key: &InstanceKey,
+        now: WallAndMonotonicTime,
+    ) -> bool {
         let entry = self
             .pending_undrains
             .entry(key.clone())
@@ -303,7 +320,7 @@ impl Drains {
     }
 
     /// Whether an undrained instance is in the first step, in which it is announced as `Unknown`.
-    pub(super) fn is_in_first_undrain_step(&self, key: &InstanceKey) -> bool {
+    pub(super) fn is_undraining_as_unknown(&self, key: &InstanceKey) -> bool {
         let entry = self.pending_undrains.get(key);
         entry.is_some_and(|entry| entry.step_until.is_some())
     }
@@ -312,7 +329,7 @@ impl Drains {
     /// instances that are due for the second undrain step (`Alive`).
     pub(super) fn advance_drains_and_undrains(
         &mut self,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
             drain.remaining(now) == Some(Duration::ZERO)
@@ -352,7 +369,7 @@ impl Drains {
     pub(super) fn handle_clock_jump(&mut self, moved: ClockOffset) {
         for drain in self.active.values_mut().chain(&mut self.host) {
             if let (Some(until), None) = (&mut drain.until, drain.clock_settles_at) {
-                *until = moved.translate(*until);
+                *until = moved.add_to_timestamp(*until);
                 self.changed = true;
             }
         }
@@ -401,7 +418,7 @@ mod tests {
         assert_eq!(drains.next_deadline(), Some(now(100).monotonic));
         assert_eq!(drains.advance_drains_and_undrains(now(100)).0, [key("1")]);
         // This drain has ended, so a record of the cluster does not restore it.
-        drains.restore_from_record(&key("1"), now(101));
+        drains.restore_drain_from_catalog_record(&key("1"), now(101));
         assert!(!drains.has_drain(&key("1")));
     }
 
@@ -423,7 +440,7 @@ mod tests {
         let look = drains.next_deadline().unwrap();
         assert!(look <= now(160).monotonic);
         // Two hours passed on the wall clock, one minute on the monotonic clock.
-        let woken = Now {
+        let woken = WallAndMonotonicTime {
             wall: now(8000).wall,
             monotonic: now(160).monotonic,
         };
@@ -436,7 +453,7 @@ mod tests {
         drains.end(&key("1"));
         let mut waits = Vec::new();
         while drains.start_undrain_attempt(&key("1"), now(0)) {
-            assert!(drains.is_in_first_undrain_step(&key("1")));
+            assert!(drains.is_undraining_as_unknown(&key("1")));
             let wait = drains.next_deadline().unwrap() - now(0).monotonic;
             waits.push(wait.as_secs());
             assert_eq!(
@@ -465,16 +482,16 @@ mod tests {
     fn stored_drain_keeps_its_end_despite_a_wrong_boot_clock() {
         let kept = stored("me", "1", Some(23_600));
         for wrong in [38_000, 2_000] {
-            let boot = Now {
+            let boot = WallAndMonotonicTime {
                 wall: now(wrong).wall,
                 ..now(20_000)
             };
             let mut clock = crate::cluster_time::ClusterClock::default();
-            clock.read(boot, 1);
+            clock.read_corrected_time(boot, 1);
             let mut drains = Drains::new(Some(vec![kept.clone()]), boot);
             drains.mark_instance_discovered(&key("1"));
             assert_eq!(drains.advance_drains_and_undrains(boot).0, []);
-            drains.handle_clock_jump(clock.read(now(20_005), 1).jump.unwrap());
+            drains.handle_clock_jump(clock.read_corrected_time(now(20_005), 1).jump.unwrap());
             assert_eq!(drains.advance_drains_and_undrains(now(23_599)).0, []);
             assert_eq!(
                 drains.advance_drains_and_undrains(now(23_600)).0,

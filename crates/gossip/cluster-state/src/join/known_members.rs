@@ -22,7 +22,9 @@ use std::{
 
 use memberlist::{ClusterId, ClusterIdAndSeedHash, Handle, LostMember, Member};
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile, was_written_by_other_host};
+use sys::files::state_file::{
+    StaleOrCorruptFilePolicy, StateDirectory, StateFile, was_written_by_other_host,
+};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +36,7 @@ const MEMBERS_FILE: StateFile = StateFile {
     version: 1,
     // Fits 768 members with names of maximum length.
     bytes_max: 384 << 10,
-    kind: OldCopyPolicy::Plain,
+    kind: StaleOrCorruptFilePolicy::Plain,
     consequence_if_lost: "the agent finds its cluster only by the seeds",
 };
 /// Maximum number of live members in the file; the same limit applies separately to failed members
@@ -140,7 +142,7 @@ impl KnownMembers {
 
     /// Takes over the previous agent's members from memory instead of from the file. Used by
     /// simulated hosts.
-    pub fn inherit_from(&mut self, previous: &Self) {
+    pub fn adopt_members_of_previous_agent(&mut self, previous: &Self) {
         self.adopt_valid_parts_of_file(&previous.written);
     }
 
@@ -174,7 +176,7 @@ impl KnownMembers {
 
     /// Returns the stored cluster ID and the hash of the seeds, which this host announces at
     /// startup.
-    pub fn membership(&self) -> ClusterIdAndSeedHash {
+    pub fn cluster_id_and_seed_hash(&self) -> ClusterIdAndSeedHash {
         let seeds = hash_seeds(&self.written.seeds);
         let stored = self
             .written
@@ -227,7 +229,7 @@ impl KnownMembers {
                 .await
                 .is_some();
             let members = members_rx.borrow_and_update().clone();
-            if self.update(&members, gossip.lost_members().await) {
+            if self.update_member_lists(&members, gossip.lost_members().await) {
                 state.save_json(MEMBERS_FILE, &self.written).await;
             }
             // Write the file without delay if the cluster ID changes, or if this host gains its
@@ -249,7 +251,7 @@ impl KnownMembers {
     }
 
     /// Updates the in-memory copy. Returns whether it changed and must be written.
-    pub fn update(&mut self, live: &[Member], lost: Vec<LostMember>) -> bool {
+    pub fn update_member_lists(&mut self, live: &[Member], lost: Vec<LostMember>) -> bool {
         // Keep the stored members while this host is alone under a new name or address: they may
         // not have been contacted yet.
         if live.len() <= 1 && lost.is_empty() && !self.is_same_host {
@@ -337,8 +339,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut stored = load(&directory, "one");
         assert_eq!(stored.lost_members(), []);
-        assert!(stored.update(&[], vec![lost("a", None), lost("b", Some(100))]));
-        assert!(!stored.update(&[], vec![lost("a", None), lost("b", Some(170))]));
+        assert!(stored.update_member_lists(&[], vec![lost("a", None), lost("b", Some(100))]));
+        assert!(!stored.update_member_lists(&[], vec![lost("a", None), lost("b", Some(170))]));
         write(directory.path(), &stored);
         let restored = load(&directory, "one").lost_members();
         assert_eq!(restored[0], lost("a", None));
@@ -355,7 +357,7 @@ mod tests {
             has_left: true,
             ..lost("b", Some(100))
         };
-        assert!(stored.update(&[], vec![lost("a", None), left]));
+        assert!(stored.update_member_lists(&[], vec![lost("a", None), left]));
         write(directory.path(), &stored);
         let restored = load(&directory, "one").lost_members();
         assert_eq!(restored[0], lost("a", None));
@@ -380,13 +382,13 @@ mod tests {
         let mut stored = load(directory, seed);
         let membership = ClusterIdAndSeedHash {
             cluster: ClusterId::parse(cluster),
-            ..stored.membership()
+            ..stored.cluster_id_and_seed_hash()
         };
         let mut meta = member_meta::MemberMeta::new("default");
         meta.membership = Some(membership);
         let meta = meta.encode().unwrap();
         let own = crate::test_cluster::member("me", 1, meta);
-        stored.update(&[own], vec![lost("a", None)]);
+        stored.update_member_lists(&[own], vec![lost("a", None)]);
         write(directory.path(), &stored);
     }
 
@@ -394,10 +396,16 @@ mod tests {
     fn corrected_seeds_restore_the_earlier_identity() {
         let directory = tempfile::tempdir().unwrap();
         store(&directory, "right", "a1");
-        assert_eq!(load(&directory, "wrong").membership().cluster, None);
+        assert_eq!(
+            load(&directory, "wrong").cluster_id_and_seed_hash().cluster,
+            None
+        );
         store(&directory, "wrong", "b2");
         let corrected = load(&directory, "right");
-        assert_eq!(corrected.membership().cluster, ClusterId::parse("a1"));
+        assert_eq!(
+            corrected.cluster_id_and_seed_hash().cluster,
+            ClusterId::parse("a1")
+        );
         assert_eq!(corrected.lost_members(), []);
         assert_eq!(corrected.outsiders, [lost("a", None).addr]);
     }
@@ -409,7 +417,10 @@ mod tests {
         for (name, host, members) in [("clone", 9, 0), ("me", 9, 2), ("renamed", 1, 2)] {
             let stored = load_at(&directory, "one", name, host);
             assert_eq!(
-                (stored.membership().cluster, stored.lost_members().len()),
+                (
+                    stored.cluster_id_and_seed_hash().cluster,
+                    stored.lost_members().len()
+                ),
                 (None, members),
                 "{name}"
             );

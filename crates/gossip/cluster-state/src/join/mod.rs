@@ -13,7 +13,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use memberlist::{JoinOutcome, Member};
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use rand::RngExt;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -30,11 +30,11 @@ const JOIN_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const JOIN_RETRY_DELAY_ALONE_MAX: Duration = Duration::from_secs(10);
 /// Maximum retry delay while there are other members and only some seeds are missing.
 pub const JOIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
-/// Backoff between join attempts; see [`next_retry_delay`].
+/// Backoff between join attempts; see [`next_join_retry_delay`].
 pub const JOIN_BACKOFF: Backoff = Backoff::new(JOIN_RETRY_DELAY_MIN, JOIN_RETRY_DELAY_MAX);
 
 /// Returns the delay before the next attempt. `is_complete` means that all seeds are joined.
-pub fn next_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
+pub fn next_join_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
     if is_complete {
         *backoff = Backoff::new(JOIN_RETRY_DELAY_MAX, JOIN_RETRY_DELAY_MAX);
     }
@@ -45,7 +45,7 @@ pub fn next_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool
 }
 
 /// Source of gossip keys for a host that its seeds reject.
-pub trait KeyRenewal: Send + Sync {
+pub trait GossipKeyFetcher: Send + Sync {
     /// Whether this host has no key yet or was expelled, so that every seed would reject it. A
     /// failed renewal then gives a reason for each seed.
     fn is_renewal_needed(&self) -> bool;
@@ -58,7 +58,7 @@ pub trait KeyRenewal: Send + Sync {
     fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, KeyRenewalOutcome>;
 }
 
-/// Result of [`KeyRenewal::renew`].
+/// Result of [`GossipKeyFetcher::renew`].
 #[derive(Debug)]
 pub enum KeyRenewalOutcome {
     /// This host has newer keys, so the seeds may accept it now.
@@ -86,11 +86,11 @@ pub struct SeedJoiner {
     seed_errors: BTreeMap<Seed, Problem>,
     /// The failing seeds that have rejected this host.
     rejecting_seeds: BTreeSet<Seed>,
-    reporter: Reporter,
+    reporter: ProblemReporter,
     /// Whether seeds were contacted before. The first attempt includes seeds that are members
     /// already: gossip may have announced them, but only an exchange brings their records.
     has_attempted: bool,
-    key_renewal: Option<Box<dyn KeyRenewal>>,
+    key_renewal: Option<Box<dyn GossipKeyFetcher>>,
 }
 
 impl fmt::Debug for SeedJoiner {
@@ -108,7 +108,7 @@ impl fmt::Debug for SeedJoiner {
 struct UnadvertisedAddresses(BTreeMap<SocketAddr, BTreeSet<String>>);
 
 impl UnadvertisedAddresses {
-    fn record(&mut self, address: SocketAddr, members: &[Member]) {
+    fn record_members_seen_via(&mut self, address: SocketAddr, members: &[Member]) {
         let names = members.iter().map(|member| member.name.clone());
         self.0.insert(address, names.collect());
     }
@@ -147,14 +147,14 @@ impl SeedJoiner {
             rejecting_seeds: BTreeSet::new(),
             has_attempted: false,
             own: BTreeSet::new(),
-            reporter: Reporter::default(),
+            reporter: ProblemReporter::default(),
             key_renewal: None,
         }
     }
 
     /// Adds a way to get newer gossip keys from seeds that reject this host.
     #[must_use]
-    pub fn with_key_renewal(self, key_renewal: Box<dyn KeyRenewal>) -> Self {
+    pub fn with_key_renewal(self, key_renewal: Box<dyn GossipKeyFetcher>) -> Self {
         let key_renewal = Some(key_renewal);
         Self {
             key_renewal,
@@ -222,7 +222,7 @@ impl SeedJoiner {
             }
             let complete = self.join_missing_seeds().await;
             let alone = self.gossip.members().len() <= 1;
-            delay = next_retry_delay(&mut backoff, complete, alone);
+            delay = next_join_retry_delay(&mut backoff, complete, alone);
         }
     }
 
@@ -246,8 +246,9 @@ impl SeedJoiner {
                 "seeds",
                 "this host cannot join a cluster until it has an address",
             );
-            self.reporter
-                .set([problem.fix("connect it to a network, or set SIDECAR_ADVERTISE_IP")]);
+            self.reporter.replace_problems([
+                problem.with_remedy("connect it to a network, or set SIDECAR_ADVERTISE_IP")
+            ]);
             return false;
         }
         // Forget addresses that a seed name no longer resolves to: they may be reassigned to
@@ -299,7 +300,7 @@ impl SeedJoiner {
             }
             let members = self.gossip.members();
             for (address, seed) in addresses {
-                self.aliases.record(address, &members);
+                self.aliases.record_members_seen_via(address, &members);
                 reached.insert(seed);
             }
             failures.retain(|seed, _| !reached.contains(seed));
@@ -367,8 +368,9 @@ impl SeedJoiner {
             .is_some_and(|keys| keys.is_expelled());
         let is_alone =
             !has_peers && !self.own.is_empty() && self.all_seeds_are_this_host() && !is_expelled;
-        self.reporter
-            .set(problems.chain(is_alone.then(|| self.seeds.no_peers_problem(has_lost_members))));
+        self.reporter.replace_problems(
+            problems.chain(is_alone.then(|| self.seeds.no_peers_problem(has_lost_members))),
+        );
     }
 
     fn is_own_address(&self, address: SocketAddr) -> bool {
@@ -436,11 +438,11 @@ mod tests {
         let three = members(&["a", "bb", "ccc"]);
         assert!(!aliases.is_member(second, &three));
         assert!(aliases.is_member(three[1].addr, &three));
-        aliases.record(second, &three);
+        aliases.record_members_seen_via(second, &three);
         assert!(aliases.is_member(second, &three));
         assert!(aliases.is_member(second, &members(&["a", "bb", "ccc", "dddd"])));
         assert!(!aliases.is_member(second, &members(&["a", "bb"])));
-        aliases.record(second, &members(&["a"]));
+        aliases.record_members_seen_via(second, &members(&["a"]));
         assert!(!aliases.is_member(second, &members(&["a"])), "alone");
     }
 }

@@ -147,9 +147,9 @@ impl Seeds {
             Uninvited | KeysNotStored | NameTaken => {
                 Problem::failed("seeds", "this host cannot join the cluster")
             }
-            _ => Problem::failed("seeds", format!("cannot join seed {seed}")).about(seed),
+            _ => Problem::failed("seeds", format!("cannot join seed {seed}")).with_subject(seed),
         };
-        let problem = problem.because(reason);
+        let problem = problem.with_cause(reason);
         let (variable, correct) = match self.line {
             Some(_) => (
                 "its join line",
@@ -163,60 +163,60 @@ impl Seeds {
             .replacement_instructions();
         match kind {
             _ if self.seed_uses_api_port(seed) && self.line.is_none() => problem
-                .fix(format!(
+                .with_remedy(format!(
                     "{port} is the port of the API, but seeds need the gossip port, {DEFAULT_GOSSIP_PORT} \
                      unless SIDECAR_BIND_PORT is set on {host}; restart the agent with"
                 ))
                 .with_command(self.format_with_gossip_ports()),
             Unresolved => problem
-                .fix(format!("{correct}, or add the name to DNS; to test the lookup"))
+                .with_remedy(format!("{correct}, or add the name to DNS; to test the lookup"))
                 .with_command(format!("getent hosts {}", shell_quote(host))),
-            Gossip(Unreachable | Timeout) => problem.fix(format!(
+            Gossip(Unreachable | Timeout) => problem.with_remedy(format!(
                 "start an agent on {host}, {correct}, or open the firewall \
                  for TCP and UDP port {port}"
             )),
             // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW without reading
             // them.
-            Gossip(Reset) => problem.fix("add this host to SIDECAR_GOSSIP_ALLOW on the seed"),
-            Gossip(Label) => problem.fix("set the same SIDECAR_GOSSIP_LABEL on both hosts"),
-            Gossip(OtherCluster) => problem.fix(format!(
+            Gossip(Reset) => problem.with_remedy("add this host to SIDECAR_GOSSIP_ALLOW on the seed"),
+            Gossip(Label) => problem.with_remedy("set the same SIDECAR_GOSSIP_LABEL on both hosts"),
+            Gossip(OtherCluster) => problem.with_remedy(format!(
                 "to move this host to the seed's cluster, list only hosts of that cluster in \
                  {variable} and restart the agent; otherwise {correct}"
             )),
-            SettingsMismatch => problem.fix("set the same values on both hosts"),
-            NameTaken => problem.fix(
+            SettingsMismatch => problem.with_remedy("set the same values on both hosts"),
+            NameTaken => problem.with_remedy(
                 "give this host another name, or set SIDECAR_NODE_NAME and restart its agent; \
                  if it replaces that member, stop the old member's agent",
             ),
             SeedInOtherCluster => problem
-                .fix(format!(
+                .with_remedy(format!(
                     "if {host} was reinstalled, run the following command on this host, and \
                      paste its output into `sidecar join` on {host}; if this host missed a key \
                      rotation, run it on {host}, and {replace}"
                 ))
                 .with_command("sudo sidecar invite"),
             KeysNotStored => problem
-                .fix("make that directory writable and persistent, or use the join line from `sidecar join-token`"),
+                .with_remedy("make that directory writable and persistent, or use the join line from `sidecar join-token`"),
             SeedExpelled | Uninvited => problem
-                .fix(format!("run this on a member, and {replace}"))
+                .with_remedy(format!("run this on a member, and {replace}"))
                 .with_command("sudo sidecar invite"),
             // The join line may come from `sidecar join-token` on a seed whose agent was never
             // restarted to use the new key.
             Gossip(_) if self.line.is_some() => problem
-                .fix(format!(
+                .with_remedy(format!(
                     "run this on {host}, which also activates a key that its agent does not \
                      use yet; if this host still cannot join, {replace}"
                 ))
                 .with_command("sudo sidecar invite"),
             // A seed does not respond to a host of another cluster.
-            Gossip(NoResponse | ClusterName) => problem.fix(format!(
+            Gossip(NoResponse | ClusterName) => problem.with_remedy(format!(
                 "set the same SIDECAR_CLUSTER_NAME ({cluster_name:?} on this host) and \
                  SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW on the seed"
             )),
-            Gossip(Encryption | Plaintext | Refused) => problem.fix(
+            Gossip(Encryption | Plaintext | Refused) => problem.with_remedy(
                 "set the same SIDECAR_GOSSIP_KEY, SIDECAR_GOSSIP_KEY_FILE or SIDECAR_JOIN on both hosts",
             ),
-            Gossip(Malformed | Unsupported | Local) => problem.fix("run `sidecar doctor` on that host"),
+            Gossip(Malformed | Unsupported | Local) => problem.with_remedy("run `sidecar doctor` on that host"),
         }
     }
 
@@ -226,8 +226,8 @@ impl Seeds {
         let problem = Problem::failed("seeds", "this host is alone");
         if has_lost_members {
             return problem
-                .because("the other cluster members left, died or are unreachable")
-                .fix(
+                .with_cause("the other cluster members left, died or are unreachable")
+                .with_remedy(
                     "start their agents or restore the network, and they rejoin \
                      automatically; if they are gone for good, add another host; to list the \
                      members",
@@ -236,12 +236,12 @@ impl Seeds {
         }
         let Some(line) = self.line else {
             return problem
-                .because("SIDECAR_SEEDS names only this host, and no other host is a member")
-                .fix("add another host to SIDECAR_SEEDS, or start the next host with this one as its seed");
+                .with_cause("SIDECAR_SEEDS names only this host, and no other host is a member")
+                .with_remedy("add another host to SIDECAR_SEEDS, or start the next host with this one as its seed");
         };
         problem
-            .because("its join line was made on this host, and no other host is a member")
-            .fix(format!(
+            .with_cause("its join line was made on this host, and no other host is a member")
+            .with_remedy(format!(
                 "start the next host with the same line; or, if the other hosts already form \
                  a cluster, run this on one of them, and {}",
                 line.replacement_instructions()

@@ -66,7 +66,10 @@ impl GrantTable {
             GrantorRequest::Lock { address, .. } => {
                 let has_capacity =
                     self.locks.len() < GRANTED_LOCKS_MAX || self.locks.contains_key(job);
-                if !(has_capacity && is_valid_name(job) && is_valid_name(host)) {
+                if !(has_capacity
+                    && is_valid_lock_or_host_name(job)
+                    && is_valid_lock_or_host_name(host))
+                {
                     return None;
                 }
                 let lock = GrantedLock {
@@ -119,7 +122,7 @@ impl GrantTable {
     }
 }
 
-fn is_valid_name(text: &str) -> bool {
+fn is_valid_lock_or_host_name(text: &str) -> bool {
     text.len() <= LOCK_OR_HOST_NAME_BYTES_MAX && !text.contains(char::is_control)
 }
 

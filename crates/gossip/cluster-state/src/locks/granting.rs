@@ -22,21 +22,21 @@ use tracing::warn;
 use super::grant_table::{GrantTable, GrantorRequest, GrantorResponse};
 
 /// Interval of [`GrantTable::tick`], and the timeout of a probe.
-pub(super) const LOCK_AGING_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const LOCK_EXPIRY_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An action that [`GrantorMachine`] asks its driver to perform.
+/// An action that [`LockGrantorStateMachine`] asks its driver to perform.
 #[derive(Debug)]
 pub enum Action {
-    /// Write [`GrantorMachine::table`] to disk before sending any response.
+    /// Write [`LockGrantorStateMachine::table`] to disk before sending any response.
     Store,
     /// Test whether the machine of this holder is up, and pass the result to
-    /// [`GrantorMachine::handle_holder_probe_result`].
+    /// [`LockGrantorStateMachine::handle_holder_probe_result`].
     Probe(String, SocketAddr),
 }
 
 /// State machine that grants locks and expires them.
 #[derive(Debug)]
-pub struct GrantorMachine {
+pub struct LockGrantorStateMachine {
     table: GrantTable,
     /// Time of the next one-second tick; `None` while there are no locks.
     tick_at: Option<Instant>,
@@ -47,7 +47,7 @@ pub struct GrantorMachine {
     actions: VecDeque<Action>,
 }
 
-impl GrantorMachine {
+impl LockGrantorStateMachine {
     /// Creates the state machine with the locks that the previous agent had granted.
     pub fn new(table: GrantTable, now: Instant) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl GrantorMachine {
         self.actions.pop_front()
     }
 
-    /// Time of the next call to [`GrantorMachine::handle_timeout`].
+    /// Time of the next call to [`LockGrantorStateMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.tick_at.filter(|_| self.outstanding_probes == 0)
     }
@@ -84,7 +84,7 @@ impl GrantorMachine {
         let response = self.table.apply_request(request);
         if self.table.len() != earlier {
             self.actions.push_back(Action::Store);
-            self.tick_at.get_or_insert(now + LOCK_AGING_INTERVAL);
+            self.tick_at.get_or_insert(now + LOCK_EXPIRY_TICK_INTERVAL);
         }
         response
     }
@@ -104,7 +104,7 @@ impl GrantorMachine {
         for (job, holder) in ended {
             warn!(job, holder, "a lock expired: its host no longer renews it");
         }
-        self.tick_at = (self.table.len() > 0).then(|| now + LOCK_AGING_INTERVAL);
+        self.tick_at = (self.table.len() > 0).then(|| now + LOCK_EXPIRY_TICK_INTERVAL);
         for (host, address) in self.table.holders_not_renewing() {
             if is_agent_down(&host, address, members, catalog) {
                 self.outstanding_probes += 1;

@@ -1,5 +1,5 @@
-//! Performs the I/O for [`GrantorMachine`]: stores the lock table, reads the clock, and probes
-//! holders' machines.
+//! Performs the I/O for [`LockGrantorStateMachine`]: stores the lock table, reads the clock, and
+//! probes holders' machines.
 
 use std::{
     io::ErrorKind,
@@ -10,9 +10,9 @@ use std::{
 
 use futures_util::future::join_all;
 use memberlist::Handle;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use sys::{
-    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
+    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
     lock,
     task::run_blocking_work,
 };
@@ -23,33 +23,36 @@ use tokio::{
 
 use super::{
     grant_table::{GrantorRequest, GrantorResponse},
-    granting::{Action, GrantorMachine, LOCK_AGING_INTERVAL},
+    granting::{Action, LOCK_EXPIRY_TICK_INTERVAL, LockGrantorStateMachine},
 };
 
 pub(super) const LOCKS_FILE: StateFile = StateFile {
     name: "locks.json",
     version: 1,
     bytes_max: 4 << 20,
-    kind: OldCopyPolicy::MustBeFresh,
+    kind: StaleOrCorruptFilePolicy::MustBeFresh,
     consequence_if_lost: "this host knows the locks of running jobs only once their hosts renew them",
 };
 
 /// The locks that this host grants. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Grantor {
+pub struct LockGrantor {
     /// The grantor's state machine. The mutex is held while the file is written, so use it only
     /// from blocking threads.
-    granting: Arc<Mutex<GrantorMachine>>,
+    granting: Arc<Mutex<LockGrantorStateMachine>>,
     directory: StateDirectory,
     changed: Arc<Notify>,
 }
 
-impl Grantor {
+impl LockGrantor {
     /// Loads the locks that the previous agent has granted. Blocks.
     pub fn load(directory: StateDirectory) -> Self {
         let table = directory.load_json(LOCKS_FILE).unwrap_or_default();
         Self {
-            granting: Arc::new(Mutex::new(GrantorMachine::new(table, Instant::now()))),
+            granting: Arc::new(Mutex::new(LockGrantorStateMachine::new(
+                table,
+                Instant::now(),
+            ))),
             directory,
             changed: Arc::default(),
         }
@@ -67,7 +70,7 @@ impl Grantor {
     pub async fn run_lock_expiry(
         self,
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<RoutingView>>,
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     ) {
         let mut results = Vec::new();
         loop {
@@ -97,11 +100,11 @@ impl Grantor {
     }
 
     /// Runs the state machine's pending actions: stores the lock table if it has changed, and
-    /// returns the holders to probe. Only [`GrantorMachine::handle_timeout`] produces probes.
-    /// Blocks.
+    /// returns the holders to probe. Only [`LockGrantorStateMachine::handle_timeout`] produces
+    /// probes. Blocks.
     fn store_table_and_take_probes(
         &self,
-        granting: &mut GrantorMachine,
+        granting: &mut LockGrantorStateMachine,
     ) -> Vec<(String, SocketAddr)> {
         let mut probes = Vec::new();
         while let Some(action) = granting.poll() {
@@ -124,7 +127,12 @@ impl Grantor {
 /// because gossip cannot tell a dead machine from one whose job and proxy keep running without the
 /// agent.
 async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
-    match timeout(LOCK_AGING_INTERVAL, gossip.open_app_connection(address)).await {
+    match timeout(
+        LOCK_EXPIRY_TICK_INTERVAL,
+        gossip.open_non_gossip_connection(address),
+    )
+    .await
+    {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
         Err(_) => false,
@@ -141,7 +149,7 @@ mod tests {
             assert_messages_round_trip, assert_state_round_trips, recorded_gossip_messages,
         };
         assert_state_round_trips(LOCKS_FILE, |directory| {
-            LOCKS_FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
+            LOCKS_FILE.encode(lock(&LockGrantor::load(directory.clone()).granting).table())
         });
         assert_messages_round_trip::<GrantorRequest>(recorded_gossip_messages("lock-question"));
         assert_messages_round_trip::<GrantorResponse>(recorded_gossip_messages("lock-answer"));

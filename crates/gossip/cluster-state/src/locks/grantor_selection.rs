@@ -9,22 +9,22 @@
 
 use std::collections::BTreeMap;
 
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 /// Number of members that are asked for every lock; these are the first members in name order. With
 /// three, at least one of them still knows about a lock after two members have joined or failed.
-const COMMON_GRANTOR_COUNT: usize = 3;
+const GRANTORS_ASKED_FOR_EVERY_LOCK: usize = 3;
 
 /// The hosts to ask for one lock, sorted by name. All hosts ask in this order, which prevents
 /// deadlocks between two hosts that want the same lock.
-pub(super) type Grantors = BTreeMap<String, GrantorRole>;
+pub(super) type LockGrantorRolesByHost = BTreeMap<String, ReasonToAskGrantor>;
 
 /// Whether each member supports locks, by name.
 pub(super) type LockSupportByMember = BTreeMap<String, bool>;
 
 /// Why a host is asked for a lock, and whether it must respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum GrantorRole {
+pub(super) enum ReasonToAskGrantor {
     /// The host has the data of this service, and must respond.
     Home(String),
     /// The host must respond. The common grantors have this role if there is no [`Self::Home`]
@@ -40,19 +40,22 @@ pub(super) enum GrantorRole {
 pub(super) fn choose_grantors<'a>(
     homes: impl IntoIterator<Item = (&'a str, &'a str)>,
     members: &LockSupportByMember,
-) -> Grantors {
-    let mut grantors = Grantors::new();
+) -> LockGrantorRolesByHost {
+    let mut grantors = LockGrantorRolesByHost::new();
     for (service, host) in homes {
         if members.get(host) != Some(&false) {
-            grantors.insert(host.to_owned(), GrantorRole::Home(service.to_owned()));
+            grantors.insert(
+                host.to_owned(),
+                ReasonToAskGrantor::Home(service.to_owned()),
+            );
         }
     }
     let role = match grantors.is_empty() {
-        true => GrantorRole::Required,
-        false => GrantorRole::Optional,
+        true => ReasonToAskGrantor::Required,
+        false => ReasonToAskGrantor::Optional,
     };
     let granting = members.iter().filter(|(_, grants)| **grants);
-    for (host, _) in granting.take(COMMON_GRANTOR_COUNT) {
+    for (host, _) in granting.take(GRANTORS_ASKED_FOR_EVERY_LOCK) {
         grantors.entry(host.clone()).or_insert_with(|| role.clone());
     }
     grantors
@@ -60,7 +63,10 @@ pub(super) fn choose_grantors<'a>(
 
 /// Returns the host that has a service's data, even if it is dead. A service now running without
 /// data has no home, even if it once had one.
-pub(super) fn data_home_of<'a>(view: &'a RoutingView, service: &str) -> Option<&'a str> {
+pub(super) fn host_with_service_data<'a>(
+    view: &'a CatalogWithRoutes,
+    service: &str,
+) -> Option<&'a str> {
     let Some(named) = view.routes.named.get(service) else {
         return view.host.homes.host_of(service);
     };
@@ -73,15 +79,15 @@ mod tests {
     use super::*;
 
     /// Members in capitals have old agents.
-    fn choose(homes: &[(&str, &str)], members: &str) -> Grantors {
+    fn choose(homes: &[(&str, &str)], members: &str) -> LockGrantorRolesByHost {
         let members = members.split(' ');
         let members = members.map(|name| (name.to_owned(), name == name.to_lowercase()));
         choose_grantors(homes.iter().copied(), &members.collect())
     }
 
-    fn required(grantors: &Grantors) -> Vec<&str> {
+    fn required(grantors: &LockGrantorRolesByHost) -> Vec<&str> {
         let hosts = grantors.iter();
-        let required = hosts.filter(|(_, role)| **role != GrantorRole::Optional);
+        let required = hosts.filter(|(_, role)| **role != ReasonToAskGrantor::Optional);
         required.map(|(host, _)| host.as_str()).collect()
     }
 

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use discovery::docker::jobs::Job;
+use discovery::docker::jobs::ComposeJobState;
 
 /// How long Compose has to start a job after its lock was granted. Compose normally starts the job
 /// within a second; the timeout covers a Compose command that was cancelled.
@@ -13,7 +13,7 @@ const DEPLOY_LOCK_TTL: Duration = Duration::from_secs(15);
 
 /// Tracks the job starts, or the deploy, for which the lock was granted.
 #[derive(Debug, Default)]
-pub(super) struct LockDemand {
+pub(super) struct LockGrantUsage {
     /// The value that [`Job::starts`] will have after the last granted start.
     expected_starts: u64,
     /// Deadline by which Compose must have started the job after the last grant.
@@ -35,10 +35,10 @@ pub(super) enum JobPhase {
     Idle,
 }
 
-impl LockDemand {
+impl LockGrantUsage {
     /// Records that the job's lock was granted. Several commands may run the job at once, so each
     /// grant adds one expected start of the job.
-    pub(super) fn record_grant(&mut self, job: &Job, now: Instant) {
+    pub(super) fn record_grant(&mut self, job: &ComposeJobState, now: Instant) {
         let is_start_pending = self.start_by.is_some_and(|end| now < end);
         let earlier = if is_start_pending {
             self.expected_starts
@@ -58,7 +58,7 @@ impl LockDemand {
         self.deploy_lock_until = None;
     }
 
-    pub(super) fn phase(&self, job: &Job, now: Instant) -> JobPhase {
+    pub(super) fn phase(&self, job: &ComposeJobState, now: Instant) -> JobPhase {
         let has_deploy_lock = self.deploy_lock_until.is_some_and(|end| now < end);
         match self.start_by.filter(|_| job.starts < self.expected_starts) {
             _ if job.is_running || has_deploy_lock => JobPhase::Running,
@@ -73,17 +73,17 @@ impl LockDemand {
 mod tests {
     use super::*;
 
-    fn job(starts: u64, is_running: bool) -> Job {
-        Job {
+    fn job(starts: u64, is_running: bool) -> ComposeJobState {
+        ComposeJobState {
             starts,
             is_running,
-            ..Job::default()
+            ..ComposeJobState::default()
         }
     }
 
     #[test]
     fn lock_is_needed_from_the_grant_to_the_end_of_the_job() {
-        let (mut demand, now) = (LockDemand::default(), Instant::now());
+        let (mut demand, now) = (LockGrantUsage::default(), Instant::now());
         demand.record_grant(&job(4, false), now);
         assert_eq!(demand.phase(&job(4, false), now), JobPhase::Starting);
         let much_later = now + 1000 * JOB_START_TIMEOUT;
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn start_that_never_came_does_not_prolong_a_later_grant() {
-        let (mut demand, now) = (LockDemand::default(), Instant::now());
+        let (mut demand, now) = (LockGrantUsage::default(), Instant::now());
         demand.record_grant(&job(0, false), now);
         let later = now + JOB_START_TIMEOUT;
         assert_eq!(demand.phase(&job(0, false), later), JobPhase::Abandoned);
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn two_grants_cover_two_starts() {
-        let (mut demand, now) = (LockDemand::default(), Instant::now());
+        let (mut demand, now) = (LockGrantUsage::default(), Instant::now());
         demand.record_grant(&job(0, false), now);
         demand.record_grant(&job(0, false), now);
         assert_eq!(demand.phase(&job(1, false), now), JobPhase::Starting);
@@ -112,7 +112,11 @@ mod tests {
 
     #[test]
     fn turn_lasts_until_its_end_or_the_last_renewal() {
-        let (mut demand, now, none) = (LockDemand::default(), Instant::now(), Job::default());
+        let (mut demand, now, none) = (
+            LockGrantUsage::default(),
+            Instant::now(),
+            ComposeJobState::default(),
+        );
         demand.grant_deploy_lock(now);
         assert_eq!(demand.phase(&none, now), JobPhase::Running);
         assert_eq!(demand.phase(&none, now + DEPLOY_LOCK_TTL), JobPhase::Idle);
@@ -127,7 +131,7 @@ mod tests {
 
     #[test]
     fn job_that_runs_without_a_grant_needs_the_lock() {
-        let phase = LockDemand::default().phase(&job(0, true), Instant::now());
+        let phase = LockGrantUsage::default().phase(&job(0, true), Instant::now());
         assert_eq!(phase, JobPhase::Running);
     }
 }

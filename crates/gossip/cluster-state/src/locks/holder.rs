@@ -1,5 +1,5 @@
-//! Performs the I/O for [`HolderMachine`]: observes the host, sends requests to grantors, and
-//! reports problems.
+//! Performs the I/O for [`LockHolderStateMachine`]: observes the host, sends requests to grantors,
+//! and reports problems.
 
 use std::{
     collections::HashMap,
@@ -7,18 +7,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use discovery::docker::jobs::Jobs;
+use discovery::docker::jobs::LocalComposeJobs;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use memberlist::Handle;
-use problem::{Problem, Reporter};
-use routes::RoutingView;
+use problem::{Problem, ProblemReporter};
+use routes::CatalogWithRoutes;
 use sys::task::{run_blocking_work, sleep_until_or_forever};
 use tokio::sync::{mpsc, watch};
 
 use super::{
     grant_table::{GrantorRequest, GrantorResponse},
-    grantor::Grantor,
-    holding::{Action, HolderMachine, HolderRequest},
+    grantor::LockGrantor,
+    holding::{Action, HolderRequest, LockHolderStateMachine},
     observation::LockContext,
 };
 use crate::peer_query::{self, QueryTopic};
@@ -31,19 +31,19 @@ pub struct LockHolder {
     /// Gossip handle, used to query other hosts.
     pub gossip: Handle,
     /// This host's own lock grantor, which is called directly instead of over the network.
-    pub own: Grantor,
+    pub own: LockGrantor,
     /// The published view, which says which hosts have each service's data.
-    pub views_rx: watch::Receiver<Arc<RoutingView>>,
+    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     /// The job containers on this host.
-    pub jobs_rx: watch::Receiver<Jobs>,
+    pub jobs_rx: watch::Receiver<LocalComposeJobs>,
 }
 
 impl LockHolder {
     /// Runs until the last sender of requests is dropped.
     pub async fn run(self, mut requests_rx: mpsc::Receiver<HolderRequest>) {
         let mut jobs_rx = self.jobs_rx.clone();
-        let mut holding = HolderMachine::new(&self.current_context());
-        let (mut reporters, mut overlaps) = (HashMap::new(), Reporter::default());
+        let mut holding = LockHolderStateMachine::new(&self.current_context());
+        let (mut reporters, mut overlaps) = (HashMap::new(), ProblemReporter::default());
         let mut in_flight = FuturesUnordered::new();
         let holder = &self;
         loop {
@@ -68,7 +68,7 @@ impl LockHolder {
                     Action::Report(lock, problems) => {
                         report_lock_problems(&mut reporters, lock, problems);
                     }
-                    Action::ReportOverlaps(problems) => overlaps.set(problems),
+                    Action::ReportOverlaps(problems) => overlaps.replace_problems(problems),
                 }
             }
         }
@@ -115,13 +115,16 @@ impl peer_query::PeerQuery for GrantorRequest {
 
 /// Reports the problems of one lock, and drops its reporter once there are none.
 fn report_lock_problems(
-    reporters: &mut HashMap<String, Reporter>,
+    reporters: &mut HashMap<String, ProblemReporter>,
     lock: String,
     problems: Vec<Problem>,
 ) {
     if !problems.is_empty() {
-        reporters.entry(lock).or_default().set(problems);
+        reporters
+            .entry(lock)
+            .or_default()
+            .replace_problems(problems);
     } else if let Some(mut reporter) = reporters.remove(&lock) {
-        reporter.set(problems);
+        reporter.replace_problems(problems);
     }
 }

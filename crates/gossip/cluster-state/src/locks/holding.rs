@@ -13,8 +13,8 @@
 //! | taking | the grantor was the last one, names another holder, or is required and does not respond | settling; the attempts get their outcome |
 //! | settling | all grantors have responded or timed out | resting; the lock is forgotten if nothing needs it |
 //!
-//! To settle is to renew the lock while there is a [`LockDemand`] for it, and otherwise to release
-//! it.
+//! To settle is to renew the lock while there is a [`LockGrantUsage`] for it, and otherwise to
+//! release it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -28,8 +28,8 @@ use tracing::{info, warn};
 
 use super::{
     grant_table::{GrantorRequest, GrantorResponse},
-    grantor_selection::{GrantorRole, Grantors},
-    hold_duration::{JOB_START_TIMEOUT, JobPhase, LockDemand},
+    grantor_selection::{LockGrantorRolesByHost, ReasonToAskGrantor},
+    hold_duration::{JOB_START_TIMEOUT, JobPhase, LockGrantUsage},
     observation::LockContext,
     problems::{
         concurrent_run_problem, deploy_lock_name, is_deploy_lock, lock_unavailable_problem,
@@ -41,7 +41,7 @@ use super::{
 const LOCK_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a job counts as waiting for its lock after the last attempt to acquire it. The job's
 /// lock container retries every second.
-const WAITING_JOB_TTL: Duration = Duration::from_secs(5);
+const JOB_WAITING_FOR_LOCK_TTL: Duration = Duration::from_secs(5);
 /// How often jobs that are not running are checked for the risk of running on two hosts at once.
 const IDLE_JOB_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a starting agent waits before it takes over the previous agent's locks. The jobs that
@@ -85,11 +85,11 @@ pub enum LockOutcome {
     Failed(Problem),
 }
 
-/// An action that [`HolderMachine`] asks its driver to perform.
+/// An action that [`LockHolderStateMachine`] asks its driver to perform.
 #[derive(Debug)]
 pub enum Action {
     /// Send a request to this grantor, which may be this host, and pass the result to
-    /// [`HolderMachine::handle_response`], even after a timeout.
+    /// [`LockHolderStateMachine::handle_response`], even after a timeout.
     Ask(String, GrantorRequest),
     /// Report these problems for this lock, replacing the previous ones.
     Report(String, Vec<Problem>),
@@ -99,7 +99,7 @@ pub enum Action {
 
 /// State machine for the locks that this host holds or wants.
 #[derive(Debug)]
-pub struct HolderMachine {
+pub struct LockHolderStateMachine {
     locks: BTreeMap<String, JobLock>,
     /// When to take over the previous agent's locks; `None` once that is done.
     inherit_at: Option<Instant>,
@@ -109,7 +109,7 @@ pub struct HolderMachine {
     actions: VecDeque<Action>,
 }
 
-impl HolderMachine {
+impl LockHolderStateMachine {
     /// Creates the state machine, with no locks held.
     pub fn new(context: &LockContext) -> Self {
         Self {
@@ -126,7 +126,7 @@ impl HolderMachine {
         self.actions.pop_front()
     }
 
-    /// Time of the next call to [`HolderMachine::handle_timeout`].
+    /// Time of the next call to [`LockHolderStateMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         let rounds = self.locks.values().filter_map(JobLock::next_round_at);
         rounds.chain(self.next_job_scan_at()).min()
@@ -148,7 +148,7 @@ impl HolderMachine {
         let lock = self.get_or_create_lock(&name, context.now);
         lock.requests.push(request);
         lock.is_due = true;
-        self.scan_jobs(context);
+        self.track_locks_of_local_jobs(context);
         self.begin_due_rounds(context);
     }
 
@@ -157,7 +157,7 @@ impl HolderMachine {
         for lock in self.locks.values_mut() {
             lock.is_due = true;
         }
-        self.scan_jobs(context);
+        self.track_locks_of_local_jobs(context);
         self.begin_due_rounds(context);
     }
 
@@ -167,7 +167,7 @@ impl HolderMachine {
             .next_job_scan_at()
             .is_some_and(|due| due <= context.now)
         {
-            self.scan_jobs(context);
+            self.track_locks_of_local_jobs(context);
         }
         self.begin_due_rounds(context);
     }
@@ -212,7 +212,7 @@ impl HolderMachine {
     /// Scans this host's job containers. Tracks the lock of each running job, even without a
     /// request, takes over the previous agent's locks when that is due, and warns about jobs that
     /// may run on two hosts at once.
-    fn scan_jobs(&mut self, context: &LockContext) {
+    fn track_locks_of_local_jobs(&mut self, context: &LockContext) {
         self.scanned_at = context.now;
         self.has_jobs = !context.jobs.existing.is_empty();
         for (name, job) in &context.jobs.by_name {
@@ -254,10 +254,10 @@ impl HolderMachine {
                 .next_round_at()
                 .is_some_and(|end| lock.is_due || end <= context.now)
             {
-                lock.begin_round(context, &mut self.actions);
+                lock.begin_lock_request_round(context, &mut self.actions);
             }
         }
-        self.locks.retain(|_, lock| lock.is_needed());
+        self.locks.retain(|_, lock| lock.has_lock_state_to_keep());
     }
 }
 
@@ -268,7 +268,7 @@ enum LockRoundStage {
         until: Instant,
     },
     /// Acquiring the lock from these grantors, one after the other.
-    Taking(Grantors),
+    Taking(LockGrantorRolesByHost),
     /// Renewing or releasing the lock at all grantors in parallel.
     Settling {
         outstanding: usize,
@@ -289,7 +289,7 @@ struct JobLock {
     /// Reply channels of the callers that are waiting for this round to acquire the lock.
     attempts: Vec<oneshot::Sender<LockOutcome>>,
     dependencies: Vec<String>,
-    demand: LockDemand,
+    demand: LockGrantUsage,
     /// Grantors that may have recorded this host as the holder.
     granted_by: BTreeSet<String>,
     /// Reason for the last unsuccessful attempt, and its time.
@@ -305,7 +305,7 @@ impl JobLock {
             requests: Vec::new(),
             attempts: Vec::new(),
             dependencies: Vec::new(),
-            demand: LockDemand::default(),
+            demand: LockGrantUsage::default(),
             granted_by: BTreeSet::new(),
             last_failure: None,
         }
@@ -318,15 +318,15 @@ impl JobLock {
         }
     }
 
-    fn is_needed(&self) -> bool {
+    fn has_lock_state_to_keep(&self) -> bool {
         self.next_round_at().is_none() || !self.granted_by.is_empty() || self.last_failure.is_some()
     }
 
-    fn begin_round(&mut self, context: &LockContext, actions: &mut VecDeque<Action>) {
+    fn begin_lock_request_round(&mut self, context: &LockContext, actions: &mut VecDeque<Action>) {
         self.is_due = false;
         self.apply_queued_requests();
         self.last_failure
-            .take_if(|(_, since)| context.now > *since + WAITING_JOB_TTL);
+            .take_if(|(_, since)| context.now > *since + JOB_WAITING_FOR_LOCK_TTL);
         let grantors = context.grantors(&self.dependencies);
         if self.attempts.is_empty() {
             return self.renew_or_release(grantors, context, actions);
@@ -364,7 +364,7 @@ impl JobLock {
     fn ask_next_grantor(
         &mut self,
         previous: Option<&str>,
-        grantors: Grantors,
+        grantors: LockGrantorRolesByHost,
         context: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
@@ -420,12 +420,12 @@ impl JobLock {
     fn failure_from_response(
         &self,
         grantor: &str,
-        role: &GrantorRole,
+        role: &ReasonToAskGrantor,
         other_holder: Result<Option<String>, String>,
         context: &LockContext,
     ) -> Option<LockOutcome> {
         Some(match (other_holder, role) {
-            (Ok(None), _) | (Err(_), GrantorRole::Optional) => return None,
+            (Ok(None), _) | (Err(_), ReasonToAskGrantor::Optional) => return None,
             (Ok(Some(other_holder)), _) => {
                 let (catalog, members) = (&context.view.catalog, context.lock_support_by_member());
                 LockOutcome::Held(waiting_for_lock_problem(
@@ -436,10 +436,10 @@ impl JobLock {
                     &members,
                 ))
             }
-            (Err(reason), GrantorRole::Required) => {
+            (Err(reason), ReasonToAskGrantor::Required) => {
                 self.failed_outcome(format!("{grantor}, which grants the lock, {reason}"))
             }
-            (Err(reason), GrantorRole::Home(service)) => self.failed_outcome(format!(
+            (Err(reason), ReasonToAskGrantor::Home(service)) => self.failed_outcome(format!(
                 "{grantor}, which has the data of {service}, {reason}"
             )),
         })
@@ -478,7 +478,7 @@ impl JobLock {
     /// without it.
     fn renew_or_release(
         &mut self,
-        grantors: Grantors,
+        grantors: LockGrantorRolesByHost,
         context: &LockContext,
         actions: &mut VecDeque<Action>,
     ) {
@@ -496,7 +496,7 @@ impl JobLock {
                 (grantors.into_keys().collect(), context.lock_request(job))
             }
             JobPhase::Abandoned | JobPhase::Idle => {
-                self.demand = LockDemand::default();
+                self.demand = LockGrantUsage::default();
                 let hosts = mem::take(&mut self.granted_by).into_iter().collect();
                 let (job, host) = (job.to_owned(), context.hostname().to_owned());
                 (hosts, GrantorRequest::Unlock { job, host })

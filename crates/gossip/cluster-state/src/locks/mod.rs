@@ -8,7 +8,7 @@
 //! the agent finds the job's container. Each grantor stores the locks that it has granted.
 //!
 //! - [`holding`] is the holder's state machine, and [`LockHolder`] performs its I/O.
-//! - [`granting`] is the grantor's state machine, and [`Grantor`] performs its I/O.
+//! - [`granting`] is the grantor's state machine, and [`LockGrantor`] performs its I/O.
 //! - The modules `grantor_selection` and `hold_duration` decide whom to ask, and for how long.
 //!
 //! A lock container starts only when all other dependencies of its job are met. A job that has its
@@ -35,7 +35,7 @@ mod problems;
 
 pub use self::{
     grant_table::{GrantTable, GrantorRequest, GrantorResponse},
-    grantor::Grantor,
+    grantor::LockGrantor,
     holder::LockHolder,
     holding::{HolderRequest, LockOutcome},
     observation::LockContext,

@@ -2,29 +2,31 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
-use discovery::docker::jobs::{Job, Jobs};
+use discovery::docker::jobs::{ComposeJobState, LocalComposeJobs};
 use memberlist::Member;
 use problem::Problem;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 use super::{
     grant_table::GrantorRequest,
-    grantor_selection::{self, Grantors, LockSupportByMember, data_home_of},
+    grantor_selection::{
+        self, LockGrantorRolesByHost, LockSupportByMember, host_with_service_data,
+    },
     problems::unlocked_job_warning,
 };
 use crate::member_meta::{Feature, MemberMeta};
 
-/// The host and cluster state passed with each input to [`super::holding::HolderMachine`].
+/// The host and cluster state passed with each input to [`super::holding::LockHolderStateMachine`].
 #[derive(Debug)]
 pub struct LockContext {
     /// The published view, which says which hosts have each service's data.
-    pub view: Arc<RoutingView>,
+    pub view: Arc<CatalogWithRoutes>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The gossip address of this host.
     pub address: SocketAddr,
     /// The job containers on this host.
-    pub jobs: Jobs,
+    pub jobs: LocalComposeJobs,
     /// The current time.
     pub now: Instant,
 }
@@ -34,7 +36,7 @@ impl LockContext {
         &self.view.catalog.hostname
     }
 
-    pub(super) fn job(&self, name: &str) -> Job {
+    pub(super) fn job(&self, name: &str) -> ComposeJobState {
         self.jobs.by_name.get(name).cloned().unwrap_or_default()
     }
 
@@ -60,10 +62,14 @@ impl LockContext {
         members
     }
 
-    pub(super) fn grantors(&self, dependencies: &[String]) -> Grantors {
+    pub(super) fn grantors(&self, dependencies: &[String]) -> LockGrantorRolesByHost {
         let homes = dependencies.iter();
-        let homes = homes
-            .filter_map(|service| Some((service.as_str(), data_home_of(&self.view, service)?)));
+        let homes = homes.filter_map(|service| {
+            Some((
+                service.as_str(),
+                host_with_service_data(&self.view, service)?,
+            ))
+        });
         grantor_selection::choose_grantors(homes, &self.lock_support_by_member())
     }
 

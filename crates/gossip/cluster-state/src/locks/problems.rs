@@ -45,9 +45,9 @@ pub(super) fn lock_unavailable_problem(job: &str, cause: String) -> Problem {
         PROBLEM_CATEGORY,
         format!("{} cannot get its lock", display_name(job)),
     )
-    .about(job)
-    .because(cause)
-    .fix("if this persists, run `sidecar doctor` on that host")
+    .with_subject(job)
+    .with_cause(cause)
+    .with_remedy("if this persists, run `sidecar doctor` on that host")
 }
 
 pub(super) fn waiting_for_lock_problem(
@@ -60,30 +60,30 @@ pub(super) fn waiting_for_lock_problem(
     const HOLDER_AGENT_DOWN_TEXT: &str = "that host holds the lock; its agent is down, but the machine still \
                                  responds, so the lock is not released";
     let (work_name, work) = (display_name(job), job_or_deploy_noun(job));
-    let problem =
-        Problem::warning(PROBLEM_CATEGORY, format!("{work_name} waits for {holder}")).about(job);
+    let problem = Problem::warning(PROBLEM_CATEGORY, format!("{work_name} waits for {holder}"))
+        .with_subject(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
-            .because(HOLDER_AGENT_DOWN_TEXT)
-            .fix(format!(
+            .with_cause(HOLDER_AGENT_DOWN_TEXT)
+            .with_remedy(format!(
                 "start the agent on {holder}; or, if the {work} is no longer running"
             ))
             .with_command(format!("sidecar members --forget {}", shell_quote(holder))),
         Some(_) => problem
-            .because("that host left the cluster while holding the lock")
-            .fix("wait until the lock expires"),
+            .with_cause("that host left the cluster while holding the lock")
+            .with_remedy("wait until the lock expires"),
         // No agent has seen the holder die, so do not suggest `members --forget`, which would not
         // work.
-        None if !members.contains_key(holder) => {
-            problem.because(HOLDER_AGENT_DOWN_TEXT).fix(format!(
+        None if !members.contains_key(holder) => problem
+            .with_cause(HOLDER_AGENT_DOWN_TEXT)
+            .with_remedy(format!(
                 "start the agent on {holder}; if that host is permanently gone, delete {} in the \
              state directory of {grantor}, and restart the agent on {grantor}",
                 LOCKS_FILE.name
-            ))
-        }
+            )),
         None => problem
-            .because(format!("{holder} holds the lock until its {work} finishes"))
-            .fix(format!("wait, or stop the {work} on {holder}")),
+            .with_cause(format!("{holder} holds the lock until its {work} finishes"))
+            .with_remedy(format!("wait, or stop the {work} on {holder}")),
     }
 }
 
@@ -102,9 +102,9 @@ pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
             display_name(job)
         ),
     )
-    .about(job)
-    .because(cause)
-    .fix("stop it on one of the two hosts, and check its data")
+    .with_subject(job)
+    .with_cause(cause)
+    .with_remedy("stop it on one of the two hosts, and check its data")
 }
 
 /// Returns a warning if the job could run on two hosts at once. That can happen if other hosts run
@@ -126,19 +126,19 @@ pub(super) fn unlocked_job_warning(
         PROBLEM_CATEGORY,
         format!("job {job} may run on two hosts at once"),
     )
-    .about(job);
+    .with_subject(job);
     let problem = if is_without_lock {
         problem
-            .because("an older version of sidecar wrote this host's Compose override file, so the job takes no lock")
-            .fix(routes::REDEPLOY_REMEDY)
+            .with_cause("an older version of sidecar wrote this host's Compose override file, so the job takes no lock")
+            .with_remedy(routes::REDEPLOY_REMEDY)
     } else {
         hosts.retain(|host| members.get(host) == Some(&false));
         problem
-            .because(format!(
+            .with_cause(format!(
                 "the agents on these hosts do not support locks: {}",
                 format_list_up_to(&hosts, HOSTS_LISTED_IN_MESSAGE_MAX)
             ))
-            .fix("deploy to one host at a time, or upgrade those agents and deploy again")
+            .with_remedy("deploy to one host at a time, or upgrade those agents and deploy again")
     };
     (!hosts.is_empty()).then_some(problem)
 }

@@ -11,7 +11,7 @@
 use std::{borrow::Cow, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-pub use catalog::MemberKind as Kind;
+pub use catalog::MemberImplementation as Kind;
 use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
 use memberlist::{ClusterId, ClusterIdAndSeedHash, ClusterIdCodec, Member, node::META_BYTES_MAX};
 use serde_json::value::RawValue;
@@ -35,8 +35,8 @@ const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster membership in this metadata format.
-pub const MEMBERSHIP_CODEC: ClusterIdCodec = ClusterIdCodec {
-    read: membership,
+pub const CLUSTER_ID_AND_SEED_HASH_CODEC: ClusterIdCodec = ClusterIdCodec {
+    read: read_cluster_id_and_seed_hash,
     write: replace_membership,
 };
 
@@ -124,7 +124,7 @@ pub struct MemberMeta<'a> {
 /// others unreadable.
 #[derive(Default, serde::Deserialize)]
 #[serde(rename_all = "PascalCase", bound(deserialize = "'de: 'a"))]
-struct RawFields<'a> {
+struct RawMemberMetaFields<'a> {
     cluster_name: Option<&'a RawValue>,
     generation: Option<&'a RawValue>,
     zone: Option<&'a RawValue>,
@@ -138,7 +138,7 @@ struct RawFields<'a> {
     tests_reach: Option<&'a RawValue>,
 }
 
-impl<'a> RawFields<'a> {
+impl<'a> RawMemberMetaFields<'a> {
     /// Parses the metadata and detects which software wrote it. Metadata that is empty, or a JSON
     /// object without this agent's `Generation`, comes from Go Sidecar.
     fn parse(meta: &'a [u8]) -> (Kind, Self) {
@@ -188,7 +188,7 @@ impl<'a> MemberMeta<'a> {
 
     /// Parses the metadata of any member, whatever software it runs.
     pub fn parse(meta: &'a [u8]) -> Self {
-        let (kind, fields) = RawFields::parse(meta);
+        let (kind, fields) = RawMemberMetaFields::parse(meta);
         let cluster_name = match unquoted_json_string(fields.cluster_name) {
             name if name.contains('\\') => Cow::Owned(
                 sys::json::decode(raw_json_text(fields.cluster_name)).unwrap_or_default(),
@@ -352,7 +352,7 @@ impl<'a> MemberMeta<'a> {
 
 /// Returns which software a member runs; cheaper than a full [`MemberMeta::parse`].
 pub fn software_kind(meta: &[u8]) -> Kind {
-    RawFields::parse(meta).0
+    RawMemberMetaFields::parse(meta).0
 }
 
 /// Whether the metadata comes from this agent (any version), rather than from Go Sidecar or other
@@ -372,13 +372,13 @@ pub fn accepts_tunnels(meta: &[u8]) -> bool {
 }
 
 /// Returns a member's cluster ID and seed hash, without parsing the other fields.
-pub fn membership(meta: &[u8]) -> Option<ClusterIdAndSeedHash> {
+pub fn read_cluster_id_and_seed_hash(meta: &[u8]) -> Option<ClusterIdAndSeedHash> {
     parse_membership(find_string_field(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
 /// Returns the cluster ID that the member `name` announces.
 pub fn cluster_id_of(name: &str, members: &[Member]) -> Option<ClusterId> {
-    membership(&members.iter().find(|member| member.name == name)?.meta)?.cluster
+    read_cluster_id_and_seed_hash(&members.iter().find(|member| member.name == name)?.meta)?.cluster
 }
 
 /// Returns the string value after the field prefix `start`, without parsing the other fields.

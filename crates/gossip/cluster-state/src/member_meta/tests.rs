@@ -31,7 +31,7 @@ fn all_fields_round_trip_and_a_name_cannot_imitate_one() {
             assert_eq!(MemberMeta::parse(&encoded), meta);
             assert_eq!(host_key(&encoded), meta.host_key);
             assert_eq!(accepts_tunnels(&encoded), meta.tunnels.is_some());
-            assert_eq!(membership(&encoded), meta.membership);
+            assert_eq!(read_cluster_id_and_seed_hash(&encoded), meta.membership);
         }
     }
 }
@@ -148,6 +148,9 @@ fn membership_is_replaced_at_the_same_length() {
     for cluster in ["a1", "ffffffffffffffff", ""].map(ClusterId::parse) {
         let written = ClusterIdAndSeedHash { cluster, seeds: 7 };
         meta = replace_membership(&meta, written);
-        assert_eq!((membership(&meta), meta.len()), (Some(written), length));
+        assert_eq!(
+            (read_cluster_id_and_seed_hash(&meta), meta.len()),
+            (Some(written), length)
+        );
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of members whose network paths are tested at a time.
-pub const TESTED_PEERS_MAX: usize = 256;
+pub const PATH_TESTED_PEERS_MAX: usize = 256;
 
 /// Tests and publishes the broken paths; never returns. `unreached_rx` names the members whose
 /// requested reachability tests have failed.
@@ -46,7 +46,7 @@ pub async fn watch_broken_paths(
         }
         let tests = peers_to_test
             .iter()
-            .take(TESTED_PEERS_MAX)
+            .take(PATH_TESTED_PEERS_MAX)
             .map(|name| probe_peer_for_connect_failure(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
         // Report only paths that have failed twice in a row: one failure may just be a restart of

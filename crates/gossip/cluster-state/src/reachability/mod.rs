@@ -42,7 +42,7 @@ use crate::{
     peer_query::{PeerQuery, QueryTopic},
 };
 use net::half_open;
-use routes::{RoutingView, is_loopback};
+use routes::{CatalogWithRoutes, is_loopback};
 
 /// Timeout for a peer's reachability report. It covers connecting to the peer, plus the 2.5 s that
 /// a failing test takes.
@@ -55,12 +55,12 @@ const CONCURRENT_REACH_TESTS_MAX: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Reachability reports, keyed by the name of the peer that ran the test.
-pub type ReachReportsByPeer = BTreeMap<String, ReachReport>;
+pub type ReachReportsByPeer = BTreeMap<String, ReachabilityTestReport>;
 
 /// A peer's report on whether it can connect to this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReachReport {
+pub struct ReachabilityTestReport {
     /// The tested gossip address.
     pub(crate) address: Option<SocketAddr>,
     /// Error of the connection to the gossip address; `None` if it succeeded.
@@ -68,12 +68,16 @@ pub struct ReachReport {
     /// Instance endpoints that the peer could not connect to.
     pub(crate) instances: Vec<UnreachableEndpoint>,
     /// The peer that ran the test; `None` from agents before 0.5.0.
-    pub(crate) tester: Option<ReachTester>,
+    pub(crate) tester: Option<ReachabilityReportSender>,
 }
 
-impl ReachReport {
+impl ReachabilityTestReport {
     /// Creates the report of a test of the gossip address alone.
-    pub fn new(address: SocketAddr, error: Option<String>, tester: Option<ReachTester>) -> Self {
+    pub fn new(
+        address: SocketAddr,
+        error: Option<String>,
+        tester: Option<ReachabilityReportSender>,
+    ) -> Self {
         Self {
             address: Some(address),
             gossip: error,
@@ -83,7 +87,7 @@ impl ReachReport {
     }
 
     /// Whether the peer could connect to the gossip address.
-    pub(crate) fn is_success(&self) -> bool {
+    pub(crate) fn has_reached_gossip_address(&self) -> bool {
         self.gossip.is_none()
     }
 }
@@ -91,7 +95,7 @@ impl ReachReport {
 /// The host that ran a reachability test and sent the report. It need not be a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReachTester {
+pub struct ReachabilityReportSender {
     pub(crate) name: String,
     /// The tester's cluster ID. Together with `seeds`, it forms the tester's
     /// [`memberlist::Membership`].
@@ -100,13 +104,13 @@ pub struct ReachTester {
     pub(crate) has_instances: bool,
 }
 
-impl ReachTester {
+impl ReachabilityReportSender {
     /// Builds this host's own description for the reports that it sends, from its catalog and
     /// member list.
-    pub fn from_catalog(catalog: &Snapshot, members: &[Member]) -> Self {
+    pub fn describe_this_host(catalog: &Snapshot, members: &[Member]) -> Self {
         let name = &*catalog.hostname;
         let own = members.iter().find(|member| member.name == name);
-        let membership = own.and_then(|own| member_meta::membership(&own.meta));
+        let membership = own.and_then(|own| member_meta::read_cluster_id_and_seed_hash(&own.meta));
         Self {
             name: name.to_owned(),
             cluster: membership.and_then(|own| Some(own.cluster?.to_string())),
@@ -158,7 +162,7 @@ pub(crate) fn announced_endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<A
 
 /// Returns the endpoints of `host` that this host connects to directly. There are none if either
 /// host requires tunnels, as their ports may be closed.
-fn direct_endpoints(view: &RoutingView, host: &str) -> Vec<AnnouncedEndpoint> {
+fn untunneled_endpoints_of_host(view: &CatalogWithRoutes, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
         true => Vec::new(),
@@ -195,16 +199,16 @@ pub(crate) async fn connect_error_with_timeout<T>(
 
 /// Asks a peer to test whether it can connect to the sender.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ReachQuery {
+pub struct ReachabilityTestQuery {
     /// The sender's gossip address; `None` to use the one in the member list.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) name: String,
 }
 
-impl PeerQuery for ReachQuery {
+impl PeerQuery for ReachabilityTestQuery {
     const TOPIC: QueryTopic = QueryTopic::Reach;
     const TIMEOUT: Duration = REACH_REPORT_TIMEOUT;
-    type Response = ReachReport;
+    type Response = ReachabilityTestReport;
 
     /// Encodes only the address, as plain text. The sender's name is already in the message header.
     fn encode(&self) -> Bytes {
@@ -224,11 +228,11 @@ impl PeerQuery for ReachQuery {
 /// Returns the handler for other hosts' test requests. It blocks until the connections are tested.
 /// `unreached_tx` gets the names of the hosts with instances that fail a test, for
 /// [`crate::reachability::broken_paths`].
-pub fn query_handler(
+pub fn reachability_query_handler(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,
-    view_rx: watch::Receiver<Arc<RoutingView>>,
-) -> impl Fn(ReachQuery) -> Option<ReachReport> {
+    view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+) -> impl Fn(ReachabilityTestQuery) -> Option<ReachabilityTestReport> {
     let tests = Semaphore::new(CONCURRENT_REACH_TESTS_MAX);
     move |query| {
         let name = query.name.as_str();
@@ -236,21 +240,27 @@ pub fn query_handler(
         let address = query.address.or(listed)?;
         let _permit = tests.try_acquire().ok()?;
         let view = view_rx.borrow().clone();
-        let all = direct_endpoints(&view, name);
+        let all = untunneled_endpoints_of_host(&view, name);
         let chosen = all.sample(&mut rand::rng(), TESTED_ENDPOINTS_MAX).cloned();
         let test = test_reachability(address, chosen.collect());
         let mut report = tokio::runtime::Handle::current().block_on(test);
-        if !report.is_success() && has_instances(&view.catalog, name) {
+        if !report.has_reached_gossip_address() && has_instances(&view.catalog, name) {
             // If the queue is full, the host's next request reports the failure again.
             let _ = unreached_tx.try_send(name.to_owned());
         }
         let members = gossip.watch_members().borrow().clone();
-        report.tester = Some(ReachTester::from_catalog(&view.catalog, &members));
+        report.tester = Some(ReachabilityReportSender::describe_this_host(
+            &view.catalog,
+            &members,
+        ));
         Some(report)
     }
 }
 
-async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachReport {
+async fn test_reachability(
+    address: SocketAddr,
+    endpoints: Vec<AnnouncedEndpoint>,
+) -> ReachabilityTestReport {
     let mut tests = JoinSet::new();
     for endpoint in endpoints {
         tests.spawn(async move {
@@ -269,9 +279,9 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
     instances.sort_by_key(|instance| instance.endpoint);
-    ReachReport {
+    ReachabilityTestReport {
         instances,
-        ..ReachReport::new(address, gossip, None)
+        ..ReachabilityTestReport::new(address, gossip, None)
     }
 }
 
@@ -308,9 +318,13 @@ pub(crate) fn unreachable_instances(reports: &ReachReportsByPeer) -> Vec<Unreach
     let mut instances: Vec<UnreachableInstance> = Vec::new();
     // If some peers can reach this host, skip the reports of those that cannot. Their broken
     // network path already explains why they cannot connect to the instances.
-    let is_reachable = reports.values().any(ReachReport::is_success);
+    let is_reachable = reports
+        .values()
+        .any(ReachabilityTestReport::has_reached_gossip_address);
     let reports = reports.iter();
-    for (peer, report) in reports.filter(|(_, report)| report.is_success() == is_reachable) {
+    for (peer, report) in
+        reports.filter(|(_, report)| report.has_reached_gossip_address() == is_reachable)
+    {
         for failure in &report.instances {
             if instances
                 .iter()
@@ -333,11 +347,11 @@ pub(crate) fn unreachable_instances(reports: &ReachReportsByPeer) -> Vec<Unreach
 mod tests {
     use super::*;
 
-    fn report(peer: &str, gossip: Option<&str>) -> (String, ReachReport) {
+    fn report(peer: &str, gossip: Option<&str>) -> (String, ReachabilityTestReport) {
         let gossip = gossip.map(str::to_owned);
-        let report = ReachReport {
+        let report = ReachabilityTestReport {
             gossip,
-            ..ReachReport::default()
+            ..ReachabilityTestReport::default()
         };
         (peer.to_owned(), report)
     }
@@ -376,16 +390,16 @@ mod tests {
             [(false, false, 1), (true, false, 0), (false, true, 0)]
         {
             let address = ([10, 0, 0, 2], 7946).into();
-            state.set_tunnel_host(
+            state.set_member_tunnel_endpoint(
                 "b",
                 Some(catalog::TunnelHost {
                     address,
                     is_private,
                 }),
             );
-            let mut view = RoutingView::from_snapshot(state.snapshot().clone());
+            let mut view = CatalogWithRoutes::from_snapshot(state.snapshot().clone());
             Arc::make_mut(&mut view.host).is_private = is_own_private;
-            assert_eq!(direct_endpoints(&view, "b").len(), count);
+            assert_eq!(untunneled_endpoints_of_host(&view, "b").len(), count);
         }
     }
 
@@ -419,6 +433,8 @@ mod tests {
     #[test]
     fn messages_of_released_versions_survive() {
         use sys::release_fixtures::{assert_messages_round_trip, recorded_gossip_messages};
-        assert_messages_round_trip::<ReachReport>(recorded_gossip_messages("reach-answer"));
+        assert_messages_round_trip::<ReachabilityTestReport>(recorded_gossip_messages(
+            "reach-answer",
+        ));
     }
 }

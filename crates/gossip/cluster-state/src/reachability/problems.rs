@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use net::bind_address;
-use problem::{Problem, Reporter, shell_quote};
+use problem::{Problem, ProblemReporter, shell_quote};
 use sys::text::format_list_up_to;
 use tokio::sync::watch;
 
@@ -17,10 +17,10 @@ pub async fn report_connectivity_problems(
     own: String,
     mut status_rx: watch::Receiver<ClusterStatus>,
 ) {
-    let mut reporter = Reporter::default();
+    let mut reporter = ProblemReporter::default();
     while status_rx.changed().await.is_ok() {
         let problems = connectivity_problems(&own, &status_rx.borrow_and_update());
-        reporter.set(problems);
+        reporter.replace_problems(problems);
     }
 }
 
@@ -44,17 +44,19 @@ fn connectivity_problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
 pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> Problem {
     let (ip, port) = (address.ip(), address.port());
     let summary = format!("other hosts cannot connect to {address}");
-    let problem = Problem::failed("address", summary).because(reason);
+    let problem = Problem::failed("address", summary).with_cause(reason);
     let firewall = format!("open the firewall for TCP and UDP port {port} to {ip}");
     if bind_address::host_has_address(ip) {
-        return problem.fix(format!(
+        return problem.with_remedy(format!(
             "{firewall}, or set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
         ));
     }
     let remedy = format!(
         "no interface has this address: behind NAT, {firewall}; otherwise let the agent choose its address"
     );
-    problem.fix(remedy).with_command("SIDECAR_ADVERTISE_IP=")
+    problem
+        .with_remedy(remedy)
+        .with_command("SIDECAR_ADVERTISE_IP=")
 }
 
 /// Adapts the problem from [`unreachable_address_problem`] to a detached host. It is a failure only
@@ -64,7 +66,7 @@ pub(crate) fn adapt_for_detached_host(problem: Problem, has_instances: bool) -> 
         "{}; this host can use services, but cannot provide any",
         problem.cause
     );
-    let problem = problem.because(cause);
+    let problem = problem.with_cause(cause);
     if has_instances {
         problem
     } else {
@@ -88,8 +90,8 @@ pub(crate) fn peers_cannot_reach_us_problem(
         "network",
         format!("only some hosts can connect to {address}"),
     )
-    .because(format!("{peers} cannot connect to {own}: {reason}"))
-    .fix(format!(
+    .with_cause(format!("{peers} cannot connect to {own}: {reason}"))
+    .with_remedy(format!(
         "allow TCP and UDP port {port} from {peers} to {own}, in the firewalls on both sides"
     ))
 }
@@ -100,11 +102,11 @@ fn cannot_reach_peer_problem(own: &str, path: &UnreachablePeer) -> Problem {
         "network",
         format!("{own} cannot connect to {peer} at {address}"),
     )
-    .about(peer)
-    .because(format!(
+    .with_subject(peer)
+    .with_cause(format!(
         "{reason}; {peer} is running, and requests use other instances if there are any"
     ))
-    .fix("check the firewalls between the two hosts, and the route")
+    .with_remedy("check the firewalls between the two hosts, and the route")
     .with_command(format!("ip route get {}", address.ip()))
 }
 
@@ -121,7 +123,7 @@ fn blocked_udp_problem(closed: &[BlockedUdpPath], direction: &str) -> Option<Pro
         _ => ("UDP from some peers does not reach this host", "this host"),
     };
     let cause = format!("gossip with {peers} uses TCP instead, which is slower");
-    Some(Problem::warning("gossip", summary).because(cause).fix(format!(
+    Some(Problem::warning("gossip", summary).with_cause(cause).with_remedy(format!(
         "allow UDP port {port} in the firewall of {host} and in all firewalls between the hosts"
     )))
 }
@@ -133,9 +135,9 @@ fn unreachable_instance_problem(instance: &UnreachableInstance) -> Problem {
     let (ip, port) = (shell_quote(&endpoint.ip().to_string()), endpoint.port());
     let summary = format!("{service} {id}: other hosts cannot connect to {endpoint}");
     Problem::failed("services", summary)
-        .about(id)
-        .because(format!("{}: {}", instance.peer, instance.reason))
-        .fix(format!(
+        .with_subject(id)
+        .with_cause(format!("{}: {}", instance.peer, instance.reason))
+        .with_remedy(format!(
             "make the service listen on all addresses, and allow TCP port {port} in the \
              firewall; this problem then clears within two minutes; to test the port, run \
              this on another host"

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use catalog::{DepartedHost, DepartureKind, Now, Service, Timestamp};
+use catalog::{DepartedHost, DepartureKind, Service, Timestamp, WallAndMonotonicTime};
 use memberlist::{Member, NodeState};
 
-use super::Replica;
+use super::CatalogReplica;
 use crate::member_meta;
 
-impl Replica {
+impl CatalogReplica {
     /// Handles a member that gossip reports as dead or left, and lists it as departed.
-    pub(crate) fn member_departed(&mut self, member: &Member, now: Now) {
+    pub(crate) fn member_departed(&mut self, member: &Member, now: WallAndMonotonicTime) {
         let (departure, last_heard) = match member.state {
             NodeState::Left => (DepartureKind::Left, Some(now.wall)),
             _ => {
@@ -32,7 +32,8 @@ impl Replica {
             instances: self.instances_at_departure(&member.name, last_heard),
         };
         if host.is_dead() {
-            self.state.mark_host_silent(&member.name, member.addr, now);
+            self.state
+                .start_silent_host_grace_period(&member.name, member.addr, now);
         }
         self.member_down(&member.name, now);
         if member.name != self.hostname {
@@ -52,7 +53,9 @@ impl Replica {
         let has_go_peer = self.go_members.iter().any(|member| member != name);
         let buried_after = last_heard.filter(|_| has_go_peer);
         let host = self.snapshot().hosts.get(name);
-        let records = host.into_iter().flat_map(|host| host.records_as_written());
+        let records = host
+            .into_iter()
+            .flat_map(|host| host.records_as_announced());
         let existing = records.filter(|record| {
             !record.is_tombstone() || buried_after.is_some_and(|time| record.updated > time)
         });
@@ -61,7 +64,11 @@ impl Replica {
 
     /// Merges departed hosts that the previous agent stored or a peer sent, and removes expired
     /// entries.
-    pub(crate) fn merge_departed_hosts(&mut self, hosts: Vec<DepartedHost>, now: Now) {
+    pub(crate) fn merge_departed_hosts(
+        &mut self,
+        hosts: Vec<DepartedHost>,
+        now: WallAndMonotonicTime,
+    ) {
         for host in hosts {
             self.state.merge_departed_host(host, now);
         }
@@ -71,7 +78,7 @@ impl Replica {
     /// Ends the grace period of a dead host. During that period, the host is assumed to be possibly
     /// cut off rather than down.
     pub(crate) fn end_dead_host_grace_period(&mut self, name: &str) {
-        self.state.unmark_host_silent(name);
+        self.state.end_silent_host_grace_period(name);
     }
 
     /// Removes all departed-host entries.
@@ -95,11 +102,11 @@ mod tests {
     fn death_beside(peer: Kind) -> Arc<DepartedHost> {
         let start = writer::now();
         let silence = Duration::from_secs(5);
-        let now = Now {
+        let now = WallAndMonotonicTime {
             wall: start.wall.plus(silence),
             monotonic: start.monotonic + silence,
         };
-        let mut replica = Replica::new("a", "lab", [], start);
+        let mut replica = CatalogReplica::new("a", "lab", [], start);
         replica.member_up("b", Kind::Ours, start);
         replica.member_up("peer", peer, start);
         let earlier = start.wall.minus(Duration::from_secs(60));

@@ -9,10 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Now, Service, Status, Tags, Timestamp};
+use catalog::{Service, Status, Tags, Timestamp, WallAndMonotonicTime};
 use sys::backoff::Backoff;
 
-use super::{InstanceKey, Replica};
+use super::{CatalogReplica, InstanceKey};
 
 /// Backoff between an instance's address change and the Go Sidecar proxy reload that it triggers.
 /// The first delay gives the new record time to arrive. Delays grow so that a rotating DNS name
@@ -26,7 +26,7 @@ const SECOND_RELOAD_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// Pending Go Sidecar proxy reloads, one entry per instance that has recently changed its address.
 #[derive(Debug, Default)]
-pub(super) struct GoProxyReloads(BTreeMap<InstanceKey, ScheduledReload>);
+pub(super) struct GoSidecarProxyReloadSchedule(BTreeMap<InstanceKey, ScheduledReload>);
 
 #[derive(Debug)]
 struct ScheduledReload {
@@ -37,9 +37,9 @@ struct ScheduledReload {
     is_repeated: bool,
 }
 
-impl GoProxyReloads {
+impl GoSidecarProxyReloadSchedule {
     /// Schedules the Go Sidecar proxy reloads for an instance whose address has changed.
-    pub(super) fn schedule(&mut self, key: &InstanceKey, now: Instant) {
+    pub(super) fn schedule_after_address_change(&mut self, key: &InstanceKey, now: Instant) {
         self.0
             .retain(|_, reload| reload.due.is_some() || now < reload.changed_at + RELOAD_DELAY_MAX);
         let previous = self.0.remove(key);
@@ -74,10 +74,10 @@ impl GoProxyReloads {
     }
 }
 
-impl Replica {
+impl CatalogReplica {
     /// Makes Go Sidecars reload their proxies if a reload is due, by publishing a dummy tombstone.
     /// One tombstone covers all due reloads.
-    pub(super) fn trigger_go_proxy_reloads(&mut self, now: Now) {
+    pub(super) fn trigger_go_proxy_reloads(&mut self, now: WallAndMonotonicTime) {
         let due = self.go_reloads.take_due(now.monotonic);
         // Skip removed instances: their real tombstone already triggers a reload.
         let moved = due.iter().find_map(|key| self.live_record(key));
@@ -129,8 +129,8 @@ mod tests {
                 port: 5432,
                 service_port: 10_432,
                 ip: format!("10.0.0.{host}"),
-                access: catalog::PortAccess::Public,
-                claim_state: catalog::ClaimState::Holding,
+                access: catalog::PortReachability::Public,
+                claim_state: catalog::ServicePortOwnership::Holding,
             }]);
             let update = LocalInstanceUpdate::Present {
                 service,

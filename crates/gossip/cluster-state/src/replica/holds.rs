@@ -7,14 +7,14 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::{ClaimantGroup, Now, Service};
+use catalog::{PortClaimantFilter, Service, WallAndMonotonicTime};
 
-use super::{InstanceKey, Replica, key_of};
+use super::{CatalogReplica, InstanceKey, key_of};
 
 /// How long a deploy's hold keeps traffic away from new instances unless it is renewed.
 const TRAFFIC_HOLD_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of services whose new instances a deploy can keep out of traffic at one time.
-pub const TRAFFIC_HOLDS_MAX: usize = 256;
+pub const SERVICES_WITH_TRAFFIC_HOLD_MAX: usize = 256;
 
 /// A command that starts, renews or ends the hold on a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,9 +28,10 @@ pub enum TrafficHoldOperation {
     End,
 }
 
-/// Error: a hold was rejected because [`TRAFFIC_HOLDS_MAX`] is reached. Nothing has changed.
+/// Error: a hold was rejected because [`SERVICES_WITH_TRAFFIC_HOLD_MAX`] is reached. Nothing has
+/// changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TooManyHolds;
+pub struct TooManyTrafficHolds;
 
 #[derive(Debug)]
 pub(super) struct TrafficHold {
@@ -41,19 +42,19 @@ pub(super) struct TrafficHold {
     is_suspended: bool,
 }
 
-impl Replica {
+impl CatalogReplica {
     /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances.
     pub(crate) fn apply_traffic_hold_command(
         &mut self,
         service: &str,
         operation: TrafficHoldOperation,
-        now: Now,
-    ) -> Result<(), TooManyHolds> {
+        now: WallAndMonotonicTime,
+    ) -> Result<(), TooManyTrafficHolds> {
         let index = self.holds.iter().position(|hold| hold.service == service);
         let previous = index.map(|index| self.holds.swap_remove(index));
         if let TrafficHoldOperation::Take { except } = operation {
-            if self.holds.len() >= TRAFFIC_HOLDS_MAX {
-                return Err(TooManyHolds);
+            if self.holds.len() >= SERVICES_WITH_TRAFFIC_HOLD_MAX {
+                return Err(TooManyTrafficHolds);
             }
             let mut hold = TrafficHold {
                 service: service.to_owned(),
@@ -71,7 +72,7 @@ impl Replica {
 
     /// Ends expired traffic holds. For each remaining hold, decides again whether its instances
     /// must serve anyway. Call this after every input.
-    pub(crate) fn reevaluate_traffic_holds(&mut self, now: Now) {
+    pub(crate) fn reevaluate_traffic_holds(&mut self, now: WallAndMonotonicTime) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
             let is_suspended = self.held_instances_must_serve(hold);
@@ -89,10 +90,10 @@ impl Replica {
     /// Whether a hold keeps traffic away from a local instance.
     pub(super) fn is_traffic_withheld_from(&self, instance: &Service) -> bool {
         let mut holds = self.holds.iter();
-        holds.any(|hold| !hold.is_suspended && self.hold_covers(hold, instance))
+        holds.any(|hold| !hold.is_suspended && self.traffic_hold_covers_instance(hold, instance))
     }
 
-    fn hold_covers(&self, hold: &TrafficHold, instance: &Service) -> bool {
+    fn traffic_hold_covers_instance(&self, hold: &TrafficHold, instance: &Service) -> bool {
         instance.name == hold.service
             && instance.hostname == self.hostname
             && !hold.except.contains(&instance.id)
@@ -103,12 +104,14 @@ impl Replica {
     /// Once a held instance is serving, it keeps serving. Otherwise, instances on two hosts would
     /// take turns giving way to each other forever.
     fn held_instances_must_serve(&self, hold: &TrafficHold) -> bool {
-        let groups = [ClaimantGroup::InProject, ClaimantGroup::OfService];
+        let groups = [PortClaimantFilter::InProject, PortClaimantFilter::OfService];
         let mut has_substitute = false;
         for group in groups {
-            let instances = self.state.claimants(group(hold.service.clone()));
+            let instances = self
+                .state
+                .port_claiming_instances(group(hold.service.clone()));
             for instance in instances.filter(|instance| instance.is_alive()) {
-                if !self.hold_covers(hold, instance) {
+                if !self.traffic_hold_covers_instance(hold, instance) {
                     has_substitute |= self.can_replace_held_instances(instance);
                 } else if hold.is_suspended {
                     return true;
@@ -130,11 +133,11 @@ impl Replica {
         own.is_none_or(|own| !own.can_serve)
     }
 
-    fn announce_instances_of_service(&mut self, service: &str, now: Now) {
+    fn announce_instances_of_service(&mut self, service: &str, now: WallAndMonotonicTime) {
         let instances = self.instances.of_service(service);
         let keys: Vec<InstanceKey> = instances.map(|(key, _)| key.clone()).collect();
         for key in keys {
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
     }
 }

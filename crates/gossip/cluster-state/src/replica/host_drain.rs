@@ -3,16 +3,16 @@
 //! The drain does not cover instances that this agent announces under the names of other hosts.
 //! Those instances keep running, and other agents may announce them too.
 
-use catalog::Now;
+use catalog::WallAndMonotonicTime;
 
-use super::{InstanceKey, Replica};
+use super::{CatalogReplica, InstanceKey};
 use crate::drains::{DrainOperation, HostDrain};
 
-impl Replica {
+impl CatalogReplica {
     /// Restores the drain of the host that the previous agent stored. Call it after
-    /// [`Self::with_drains`].
+    /// [`Self::with_stored_drains`].
     #[must_use]
-    pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: Now) -> Self {
+    pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: WallAndMonotonicTime) -> Self {
         self.drains.restore_host_drain(stored, now);
         self
     }
@@ -23,7 +23,11 @@ impl Replica {
     }
 
     /// Starts or ends the drain of the whole host. Drains of single instances are not affected.
-    pub fn apply_host_drain_command(&mut self, operation: DrainOperation, now: Now) {
+    pub fn apply_host_drain_command(
+        &mut self,
+        operation: DrainOperation,
+        now: WallAndMonotonicTime,
+    ) {
         let drain = match operation {
             DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
@@ -39,7 +43,7 @@ impl Replica {
             if drain.is_none() {
                 self.drains.end(&key);
             }
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
     }
 

@@ -8,11 +8,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{AddressChange, ClaimState, Now, RecordAuthor, Service, Status, Timestamp};
+use catalog::{
+    AddressChange, RecordAuthor, Service, ServicePortOwnership, Status, Timestamp,
+    WallAndMonotonicTime,
+};
 use discovery::static_file;
-use routes::{RESERVATION_TTL, Workload};
+use routes::{RESERVATION_TTL, RenameStableWorkload};
 
-use super::{InstanceKey, RecordBroadcast, Replica, key_of};
+use super::{CatalogReplica, InstanceKey, RecordBroadcast, key_of};
 use crate::drains::DrainOperation;
 use health::LocalInstanceUpdate;
 
@@ -22,7 +25,7 @@ use health::LocalInstanceUpdate;
 const SIMULTANEOUS_CRASH_WINDOW: Duration = Duration::from_secs(2);
 
 /// Maximum number of names remembered for one container.
-const CONTAINER_NAMES_MAX: usize = 8;
+const NAMES_PER_CONTAINER_MAX: usize = 8;
 
 /// Interval at which unchanged records are re-announced with a new timestamp, if a peer needs that.
 /// Go Sidecar forgets a record after 80 s without a new timestamp, and refreshes its own records
@@ -30,7 +33,7 @@ const CONTAINER_NAMES_MAX: usize = 8;
 const RECORD_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Jitter: refresh intervals are up to this much shorter than [`RECORD_REFRESH_INTERVAL`], so that
 /// records discovered together are not all refreshed at once.
-const REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
+const RECORD_REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
 
 /// The state of a local instance after a drain or undrain command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,7 +101,7 @@ struct ReportedHealth {
 }
 
 /// What to do with a record that has not changed.
-enum IfUnchanged {
+enum UnchangedRecordPolicy {
     Skip,
     /// Publish it with a new timestamp.
     Refresh,
@@ -161,16 +164,16 @@ impl LocalInstances {
 }
 
 impl LocalInstance {
-    pub(super) fn workload(&self) -> Workload<'_> {
+    pub(super) fn workload(&self) -> RenameStableWorkload<'_> {
         match self.is_static {
-            true => Workload::Static,
-            false => Workload::Named(&self.container_names),
+            true => RenameStableWorkload::Static,
+            false => RenameStableWorkload::Named(&self.container_names),
         }
     }
 
     /// Whether the instance may have to keep serving, or stay listed after a crash, if its service
     /// has no other instance.
-    fn can_be_kept_as_last_instance(&self, now: Now) -> bool {
+    fn can_be_kept_as_last_instance(&self, now: WallAndMonotonicTime) -> bool {
         let is_unsettled = self.crash.is_some_and(|crash| {
             self.is_last || crash.settled_at.is_none_or(|at| now.monotonic < at)
         });
@@ -195,7 +198,7 @@ impl LocalInstance {
         let mut claims = ports
             .filter_map(|port| other.port_for_service_port(port.service_port, port.protocol()?));
         claims.any(|claim| {
-            claim.claim_state != ClaimState::Waiting || other.created >= crash.crashed_at
+            claim.claim_state != ServicePortOwnership::Waiting || other.created >= crash.crashed_at
         })
     }
 
@@ -208,7 +211,7 @@ impl LocalInstance {
                 !self.is_last || is_created_after(other, own_age)
             }
             _ if self.crash.is_none() => false,
-            _ if self.stays_listed_despite(other) => false,
+            _ if self.stays_listed_as_crashed_despite(other) => false,
             // An unhealthy `other` may have crashed too. If this instance is already listed as its
             // service's last instance, only a newer instance replaces it.
             Status::Unhealthy => !self.is_last || is_created_after(other, own_age),
@@ -221,13 +224,13 @@ impl LocalInstance {
     /// Only instances of Compose services stay listed. Compose removes the containers that a
     /// project no longer wants, so a crashed container is still wanted until a newer container on
     /// this host replaces it. An instance with data never stays listed next to another instance.
-    fn stays_listed_despite(&self, other: &Service) -> bool {
+    fn stays_listed_as_crashed_despite(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
             && self
                 .crash
                 .is_some_and(|crash| other.created >= crash.crashed_at);
-        own.tags.is_in_project()
+        own.tags.is_in_compose_project()
             && !own.tags.stores_local_data()
             && other.name == own.name
             && !is_successor
@@ -244,7 +247,7 @@ impl LocalInstance {
     }
 }
 
-impl Replica {
+impl CatalogReplica {
     /// Whether some local instance has no health check result yet, and no status known from the
     /// cluster either.
     pub fn any_instance_status_unknown(&self) -> bool {
@@ -256,7 +259,7 @@ impl Replica {
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, now: Now) {
+    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, now: WallAndMonotonicTime) {
         match update {
             LocalInstanceUpdate::Present {
                 service,
@@ -301,7 +304,7 @@ impl Replica {
         service: Service,
         mut container_names: Vec<String>,
         health: ReportedHealth,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         let ReportedHealth {
             checked,
@@ -327,7 +330,7 @@ impl Replica {
             own.first_created.min(service.created)
         });
         for name in previous.iter().flat_map(|own| &own.container_names) {
-            if container_names.len() < CONTAINER_NAMES_MAX && !container_names.contains(name) {
+            if container_names.len() < NAMES_PER_CONTAINER_MAX && !container_names.contains(name) {
                 container_names.push(name.clone());
             }
         }
@@ -368,18 +371,18 @@ impl Replica {
         if is_new && crashed_at.is_none() && self.joined {
             self.restore_drain(&key, now);
         }
-        self.announce(&key, now);
+        self.announce_instance_if_changed(&key, now);
     }
 
     /// Whether this record must be re-announced periodically so that peers do not expire it. That
     /// is the case if a Go Sidecar is a member, or if the record has another host's name.
-    pub(super) fn needs_refresh(&self, key: &InstanceKey) -> bool {
+    pub(super) fn needs_periodic_reannouncement(&self, key: &InstanceKey) -> bool {
         !self.go_members.is_empty() || key.0 != self.hostname
     }
 
     /// Sets the time of the next refresh of a local instance, if peers need one.
     pub(super) fn schedule_refresh(&mut self, key: &InstanceKey, at: Instant) {
-        let is_needed = self.needs_refresh(key);
+        let is_needed = self.needs_periodic_reannouncement(key);
         let Some(own) = self.instances.get_mut(key) else {
             return;
         };
@@ -397,7 +400,7 @@ impl Replica {
         &mut self,
         id: &str,
         operation: DrainOperation,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Option<DrainResult> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
         let until = match operation {
@@ -412,7 +415,7 @@ impl Replica {
             }
             DrainOperation::Undrain => return self.drain_status(&key, None),
         };
-        self.announce(&key, now);
+        self.announce_instance_if_changed(&key, now);
         self.drain_status(&key, until)
     }
 
@@ -456,13 +459,13 @@ impl Replica {
     pub fn local_record_if_status_final(&self, id: &str) -> Option<&Arc<Service>> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
         let record = self.state.stored_record(&key.0, &key.1);
-        record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
+        record.filter(|_| self.joined && !self.drains.is_undraining_as_unknown(&key))
     }
 
     /// Writes tombstones for all instances that this host announces, except crashed ones. The
     /// records of crashed instances stay, so that the next agent can tell a crash from a normal
     /// stop.
-    pub fn deregister_all(&mut self, now: Now) {
+    pub fn deregister_all(&mut self, now: WallAndMonotonicTime) {
         self.refreshes.clear();
         for (key, own) in std::mem::take(&mut self.instances).all {
             if own.crash.is_none() {
@@ -474,31 +477,31 @@ impl Replica {
     /// Resumes the drain of an instance that the cluster lists as draining. Call this before the
     /// instance is first announced. Otherwise an instance that has already passed its health check
     /// would be announced as alive, which ends the drain.
-    pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
+    pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: WallAndMonotonicTime) {
         let stored = self.state.stored_record(&key.0, &key.1);
         if stored.is_some_and(|stored| {
             stored.status == Status::Draining && !stored.tags.is_drained_by_deploy()
         }) {
-            self.drains.restore_from_record(key, now);
+            self.drains.restore_drain_from_catalog_record(key, now);
         }
     }
 
     /// Re-announces the instances that may serve or stay listed only because their service has no
     /// other instance. Does nothing unless the current input has changed the catalog.
-    pub fn reevaluate_kept_last_instances(&mut self, now: Now) {
+    pub fn reevaluate_kept_last_instances(&mut self, now: WallAndMonotonicTime) {
         if self.effects.changes.is_empty() {
             return;
         }
         let keys = self.instances.fallbacks.iter();
         let keys = keys.filter(|key| self.instances[*key].can_be_kept_as_last_instance(now));
         for key in Vec::from_iter(keys.cloned()) {
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
     }
 
     /// Decides whether an instance must stay because its service has no other instance. If so, a
     /// stopping, paused or held instance keeps serving, and a crashed instance stays listed.
-    fn decide_keep_as_last_instance(&mut self, key: &InstanceKey, now: Now) {
+    fn decide_keep_as_last_instance(&mut self, key: &InstanceKey, now: WallAndMonotonicTime) {
         let stored = self.state.stored_record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
         let buried_at = buried_at.map(|stored| stored.updated);
@@ -531,16 +534,29 @@ impl Replica {
     }
 
     /// Announces a local instance if its record has changed.
-    pub(super) fn announce(&mut self, key: &InstanceKey, now: Now) {
-        self.build_and_publish_record(key, IfUnchanged::Skip, now);
+    pub(super) fn announce_instance_if_changed(
+        &mut self,
+        key: &InstanceKey,
+        now: WallAndMonotonicTime,
+    ) {
+        self.build_and_publish_record(key, UnchangedRecordPolicy::Skip, now);
     }
 
     /// Announces a local instance with a new timestamp, even if nothing else has changed.
-    pub(super) fn reannounce_with_new_timestamp(&mut self, key: &InstanceKey, now: Now) {
-        self.build_and_publish_record(key, IfUnchanged::Refresh, now);
+    pub(super) fn reannounce_with_new_timestamp(
+        &mut self,
+        key: &InstanceKey,
+        now: WallAndMonotonicTime,
+    ) {
+        self.build_and_publish_record(key, UnchangedRecordPolicy::Refresh, now);
     }
 
-    fn build_and_publish_record(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Now) {
+    fn build_and_publish_record(
+        &mut self,
+        key: &InstanceKey,
+        if_unchanged: UnchangedRecordPolicy,
+        now: WallAndMonotonicTime,
+    ) {
         if !self.joined {
             // Announce nothing before the first join. Peers may have better information about the
             // instance's status, creation time and drain.
@@ -559,7 +575,7 @@ impl Replica {
         let was_draining = stored
             .as_ref()
             .is_some_and(|stored| stored.status == Status::Draining);
-        let shows_failure = own.service.tags.reports_failure_while_draining()
+        let shows_failure = own.service.tags.announces_unhealthy_while_draining()
             && own.service.status == Status::Unhealthy;
         let is_drained = self.is_drained(key);
         let is_held =
@@ -579,8 +595,8 @@ impl Replica {
         };
         // Go Sidecar ignores a change from `Draining` to `Alive`, so announce `Unknown` in between.
         let status = match status {
-            Status::Alive if self.drains.is_in_first_undrain_step(key) => Status::Unknown,
-            Status::Alive if was_draining && self.needs_refresh(key) => {
+            Status::Alive if self.drains.is_undraining_as_unknown(key) => Status::Unknown,
+            Status::Alive if was_draining && self.needs_periodic_reannouncement(key) => {
                 let has_begun_step = self.drains.start_undrain_attempt(key, now);
                 if has_begun_step {
                     Status::Unknown
@@ -602,33 +618,40 @@ impl Replica {
         // Here `Unhealthy` stands for a crash, a drain or a hold. Routing must not fall back to
         // this instance, even if no healthy instance is left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
-            record.tags.clear_last_resort();
+            record.tags.clear_routable_when_all_unhealthy();
         }
         self.decide_port_claims_of_instance(key, now);
-        let record = self.with_claim_states(record);
+        let record = self.with_port_claim_states(record);
         if stored
             .as_ref()
             .is_some_and(|stored| !AddressChange::between(stored, &record).is_empty())
         {
-            self.go_reloads.schedule(key, now.monotonic);
+            self.go_reloads
+                .schedule_after_address_change(key, now.monotonic);
         }
         let has_changed = stored.is_none_or(|stored| {
             stored.differs_ignoring_timestamp(&record) || self.predates_agent_start(&stored, now)
         });
-        if has_changed || matches!(if_unchanged, IfUnchanged::Refresh) {
+        if has_changed || matches!(if_unchanged, UnchangedRecordPolicy::Refresh) {
             self.publish_record(record, now, Timestamp::EPOCH);
         }
     }
 
     /// Writes the tombstone of a crashed instance. If the crash is older than [`RESERVATION_TTL`],
     /// the tombstone no longer reserves the instance's ports.
-    fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: InstanceCrash, now: Now) {
+    fn write_crash_tombstone(
+        &mut self,
+        key: &InstanceKey,
+        crash: InstanceCrash,
+        now: WallAndMonotonicTime,
+    ) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVATION_TTL);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
             return self.write_tombstone(key, Timestamp::EPOCH, now);
         }
         if let Some(stored) = self.live_record(key) {
-            let tombstone = tombstone_of(stored).with_claim_state(ClaimState::Waiting);
+            let tombstone =
+                tombstone_of(stored).with_service_port_ownership(ServicePortOwnership::Waiting);
             self.publish_record(tombstone, now, Timestamp::EPOCH);
         }
     }
@@ -642,7 +665,12 @@ impl Replica {
     /// The timestamp is not raised above those of other instances' records, so that as few records
     /// as possible are dated in the future. After a rollback to Go Sidecar, which always uses the
     /// current time, new records would lose against such records.
-    pub(super) fn publish_record(&mut self, record: Service, now: Now, newer_than: Timestamp) {
+    pub(super) fn publish_record(
+        &mut self,
+        record: Service,
+        now: WallAndMonotonicTime,
+        newer_than: Timestamp,
+    ) {
         let stored = self.state.stored_record(&record.hostname, &record.id);
         let stored = stored.map(|stored| stored.updated);
         let dropped = self.snapshot().newest_dropped_tombstone(&record.hostname);
@@ -665,13 +693,18 @@ impl Replica {
     }
 
     /// Replaces a live record by a tombstone that is newer than the record and `newer_than`.
-    pub(super) fn write_tombstone(&mut self, key: &InstanceKey, newer_than: Timestamp, now: Now) {
+    pub(super) fn write_tombstone(
+        &mut self,
+        key: &InstanceKey,
+        newer_than: Timestamp,
+        now: WallAndMonotonicTime,
+    ) {
         if let Some(stored) = self.live_record(key) {
             let tombstone = self.with_tombstone_claim_states(tombstone_of(stored));
             if let Some(own) = self.instances.get(key) {
-                let container = Workload::Named(&own.container_names);
+                let container = RenameStableWorkload::Named(&own.container_names);
                 self.local_claims
-                    .record_claims_released(&tombstone, container, now.monotonic);
+                    .record_port_claims_released(&tombstone, container, now.monotonic);
             }
             self.publish_record(tombstone, now, newer_than);
         }
@@ -691,10 +724,10 @@ fn tombstone_of(record: &Service) -> Service {
     }
 }
 
-/// Returns [`RECORD_REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends only on
-/// the ID.
+/// Returns [`RECORD_REFRESH_INTERVAL`] minus a share of [`RECORD_REFRESH_JITTER_MAX`] that depends
+/// only on the ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
-    RECORD_REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
+    RECORD_REFRESH_INTERVAL - RECORD_REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
 }
 
 /// A number from 0 to 1 that depends only on the ID.

@@ -10,14 +10,14 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use catalog::{ClaimantGroup, LocalHost, Now, Service};
+use catalog::{LocalHost, PortClaimantFilter, Service, WallAndMonotonicTime};
 
-use super::Replica;
+use super::CatalogReplica;
 
-impl Replica {
+impl CatalogReplica {
     /// Updates the loopback ports from [`LocalHost::loopback_ports`], and re-announces the
     /// instances if they changed.
-    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Now) {
+    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: WallAndMonotonicTime) {
         if self.loopback_ports != host.loopback_ports {
             self.loopback_ports.clone_from(&host.loopback_ports);
             self.announce_all_local_instances(now);
@@ -26,7 +26,7 @@ impl Replica {
 
     /// Re-announces the local instances of the services that the current input has changed, if the
     /// choice between loopback and advertised address may have changed.
-    pub fn reevaluate_loopback_ports(&mut self, now: Now) {
+    pub fn reannounce_on_loopback_change(&mut self, now: WallAndMonotonicTime) {
         if self.loopback_ports.is_empty() {
             return;
         }
@@ -40,7 +40,7 @@ impl Replica {
             .into_iter()
             .flat_map(|name| self.instances.of_service(name));
         for key in Vec::from_iter(instances.map(|(key, _)| key.clone())) {
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
     }
 
@@ -52,7 +52,7 @@ impl Replica {
         }
         let mut others = self
             .state
-            .claimants(ClaimantGroup::OfService(record.name.clone()));
+            .port_claiming_instances(PortClaimantFilter::OfService(record.name.clone()));
         if !others.any(|other| other.hostname != record.hostname && is_loopback_only(other)) {
             return;
         }

@@ -41,20 +41,20 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    BucketSet, CatalogState, Change, FUTURE_CLOCK_SKEW_MAX, Locality, MergeOutcome, Now, Protocol,
-    RecordAuthor, RecordRejection, Service, Timestamp, TunnelHost,
+    BucketSet, CatalogInstanceChange, CatalogState, FUTURE_CLOCK_SKEW_MAX, Locality, MergeOutcome,
+    Protocol, RecordAuthor, RecordRejection, Service, Timestamp, TunnelHost, WallAndMonotonicTime,
 };
-use routes::LocalClaims;
+use routes::LocalPortClaims;
 
 use self::{
-    go_reloads::GoProxyReloads,
+    go_reloads::GoSidecarProxyReloadSchedule,
     holds::TrafficHold,
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
     restart_records::{AgentStartTime, Uptime},
 };
 pub use self::{
-    holds::{TRAFFIC_HOLDS_MAX, TooManyHolds, TrafficHoldOperation},
+    holds::{SERVICES_WITH_TRAFFIC_HOLD_MAX, TooManyTrafficHolds, TrafficHoldOperation},
     local_instances::DrainResult,
 };
 use crate::{
@@ -100,7 +100,7 @@ pub struct ReplicaEffects {
     /// Records to broadcast, oldest first.
     pub broadcasts: Vec<RecordBroadcast>,
     /// Changes visible to readers.
-    pub changes: Vec<Change>,
+    pub changes: Vec<CatalogInstanceChange>,
     /// Rejected records, with the reason.
     pub rejected: Vec<(Arc<Service>, RecordRejection)>,
     /// Records under this host's name that another live agent announces.
@@ -111,7 +111,7 @@ pub struct ReplicaEffects {
 
 /// This host's copy of the catalog, together with the local instances that it announces.
 #[derive(Debug)]
-pub struct Replica {
+pub struct CatalogReplica {
     state: CatalogState,
     hostname: String,
     instances: LocalInstances,
@@ -119,7 +119,7 @@ pub struct Replica {
     refreshes: BTreeSet<(Instant, InstanceKey)>,
     drains: Drains,
     holds: Vec<TrafficHold>,
-    local_claims: LocalClaims,
+    local_claims: LocalPortClaims,
     /// Ports of static services that also listen on a loopback address; see
     /// [`catalog::LocalHost::loopback_ports`].
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
@@ -132,7 +132,7 @@ pub struct Replica {
     /// Time since which no other host has used this host's name: the start of this agent, or the
     /// end of the last name conflict. Older records under the name come from a previous run, or
     /// from a host that has gone. Slightly newer ones may too; see
-    /// [`Replica::latest_previous_run_timestamp`].
+    /// [`CatalogReplica::latest_previous_run_timestamp`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
@@ -152,7 +152,7 @@ pub struct Replica {
     pending_sources: BTreeSet<SourceName>,
     /// Go Sidecar members, which need records to be refreshed periodically.
     go_members: BTreeSet<String>,
-    go_reloads: GoProxyReloads,
+    go_reloads: GoSidecarProxyReloadSchedule,
     /// Whether the first join was attempted. By then, reachable peers have sent the last records
     /// that they know of this host.
     joined: bool,
@@ -165,14 +165,14 @@ pub struct Replica {
     pub(crate) effects: ReplicaEffects,
 }
 
-impl Replica {
+impl CatalogReplica {
     /// Creates an empty replica. `pending_sources` are the discovery sources that must each
     /// complete a listing before this host knows all its instances.
     pub fn new(
         hostname: &str,
         cluster_name: &str,
         pending_sources: impl IntoIterator<Item = SourceName>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Self {
         let mut state = CatalogState::new(hostname, cluster_name);
         state.mark_member_up(hostname, Kind::Ours.expiry_policy(), now);
@@ -185,11 +185,11 @@ impl Replica {
 
     /// Creates a replica that starts with the records in `state`, for the host that `state` belongs
     /// to. The replica behaves as if it had joined its cluster long ago.
-    pub fn from_existing_state(state: CatalogState, now: Now) -> Self {
+    pub fn from_existing_state(state: CatalogState, now: WallAndMonotonicTime) -> Self {
         let hostname = state.snapshot().hostname.to_string();
         Self {
             state,
-            local_claims: LocalClaims::new(&hostname, []),
+            local_claims: LocalPortClaims::new(&hostname, []),
             loopback_ports: BTreeMap::new(),
             needs_announce: BTreeSet::new(),
             members_never_waiting: BTreeSet::new(),
@@ -207,7 +207,7 @@ impl Replica {
             cluster_time_offset: ClockOffset::default(),
             pending_sources: BTreeSet::new(),
             go_members: BTreeSet::new(),
-            go_reloads: GoProxyReloads::default(),
+            go_reloads: GoSidecarProxyReloadSchedule::default(),
             joined: true,
             has_previous_run: false,
             awaits_peers: false,
@@ -218,7 +218,7 @@ impl Replica {
     /// Replaces the drains by those that the previous agent stored. If it stored none (`None`),
     /// they are learned from the records of the cluster.
     #[must_use]
-    pub fn with_drains(self, kept: Option<Vec<Drain>>, now: Now) -> Self {
+    pub fn with_stored_drains(self, kept: Option<Vec<Drain>>, now: WallAndMonotonicTime) -> Self {
         Self {
             drains: Drains::new(kept, now),
             ..self
@@ -264,14 +264,14 @@ impl Replica {
 
     /// Starts or ends the wait for restarting peers, during which instances without a status are
     /// not announced.
-    pub(crate) fn set_waiting_for_peers(&mut self, awaits_peers: bool, now: Now) {
+    pub(crate) fn set_waiting_for_peers(&mut self, awaits_peers: bool, now: WallAndMonotonicTime) {
         self.awaits_peers = awaits_peers;
         self.announce_all_local_instances(now);
     }
 
-    fn announce_all_local_instances(&mut self, now: Now) {
+    fn announce_all_local_instances(&mut self, now: WallAndMonotonicTime) {
         for key in Vec::from_iter(self.instances.keys().cloned()) {
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
     }
 
@@ -282,11 +282,12 @@ impl Replica {
             SourceName::Kubernetes => "kubernetes listing",
             SourceName::Static => "static file",
         });
-        let sources = sources.chain((!self.joined).then_some(crate::readiness::JOIN_CONDITION));
+        let sources = sources
+            .chain((!self.joined).then_some(crate::readiness::AWAITING_FIRST_JOIN_CONDITION));
         sources
             .chain(
                 self.awaits_peers
-                    .then_some(crate::readiness::RESTARTING_PEERS_CONDITION),
+                    .then_some(crate::readiness::AWAITING_RESTARTING_PEERS_CONDITION),
             )
             .collect()
     }
@@ -297,7 +298,7 @@ impl Replica {
     }
 
     /// Ends the wait for the first join, successful or not.
-    pub fn finish_first_join(&mut self, now: Now) {
+    pub fn finish_first_join(&mut self, now: WallAndMonotonicTime) {
         if self.joined {
             return;
         }
@@ -305,20 +306,25 @@ impl Replica {
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
         for key in keys {
             self.restore_drain(&key, now);
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
         self.tombstone_stale_own_records(now);
         for record in Vec::from_iter(self.state.stored_records_of_host(&self.hostname).cloned()) {
-            self.mark_unknown_if_before_boot(&record, now);
+            self.mark_unknown_if_port_predates_boot(&record, now);
         }
     }
 
     /// Merges a record received from a peer.
-    pub fn merge_remote(&mut self, record: impl Into<Arc<Service>>, now: Now) {
+    pub fn merge_remote(&mut self, record: impl Into<Arc<Service>>, now: WallAndMonotonicTime) {
         self.merge_remote_from(RecordAuthor::Peer, record.into(), now);
     }
 
-    fn merge_remote_from(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
+    fn merge_remote_from(
+        &mut self,
+        author: RecordAuthor,
+        record: Arc<Service>,
+        now: WallAndMonotonicTime,
+    ) {
         if let Err(why) = self
             .state
             .check_timestamp_plausible(&record, self.to_cluster_time(now))
@@ -350,7 +356,7 @@ impl Replica {
         &mut self,
         from: Option<&str>,
         records: Vec<impl Into<Arc<Service>>>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Vec<Arc<Service>> {
         let mut records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
         // Merge live records first. A tombstone that is merged and then dropped would otherwise
@@ -381,7 +387,7 @@ impl Replica {
         &mut self,
         records: Vec<Service>,
         is_whole: bool,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
@@ -399,19 +405,19 @@ impl Replica {
             if !is_own && !listed.contains(&key) {
                 self.effects
                     .changes
-                    .extend(self.state.forget_record(record, now));
+                    .extend(self.state.remove_record_without_tombstone(record, now));
             }
         }
     }
 
     /// Merges a peer's offer, which contains all its live records in the digest `buckets`. Returns
     /// this host's records that the peer lacks or has in an older version.
-    pub fn merge_offered_buckets(
+    pub fn merge_peer_bucket_records(
         &mut self,
         from: &str,
         buckets: &BucketSet,
         records: Vec<impl Into<Arc<Service>>>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Vec<Arc<Service>> {
         let records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
         let offered: BTreeSet<InstanceKey> = records.iter().map(|record| key_of(record)).collect();
@@ -424,7 +430,7 @@ impl Replica {
     }
 
     /// Handles a member that joined, returned or changed its metadata.
-    pub fn member_up(&mut self, name: &str, kind: Kind, now: Now) {
+    pub fn member_up(&mut self, name: &str, kind: Kind, now: WallAndMonotonicTime) {
         if kind == Kind::Go {
             let is_first = self.go_members.is_empty();
             self.go_members.insert(name.to_owned());
@@ -449,11 +455,11 @@ impl Replica {
 
     /// Sets whether and where a member accepts tunnels.
     pub fn set_tunnel_host(&mut self, name: &str, host: Option<TunnelHost>) {
-        self.state.set_tunnel_host(name, host);
+        self.state.set_member_tunnel_endpoint(name, host);
     }
 
     /// Handles a member that died or left.
-    pub fn member_down(&mut self, name: &str, now: Now) {
+    pub fn member_down(&mut self, name: &str, now: WallAndMonotonicTime) {
         self.go_members.remove(name);
         self.members_never_waiting.remove(name);
         let changes = self.state.mark_member_down(name, now);
@@ -461,10 +467,10 @@ impl Replica {
     }
 
     /// Advances time: refreshes due records, and expires records that were not refreshed.
-    pub fn tick(&mut self, now: Now) {
+    pub fn tick(&mut self, now: WallAndMonotonicTime) {
         self.effects
             .changes
-            .extend(self.state.process_expired_deadlines(now));
+            .extend(self.state.expire_records_and_tombstones(now));
         self.end_name_conflict_if_expired(now);
         self.remove_expired_port_claims(now);
         self.reannounce_if_start_time_reached(now);
@@ -475,7 +481,7 @@ impl Replica {
         let (over, steps) = self.drains.advance_drains_and_undrains(now);
         self.effects.undrained = over.iter().map(|(_, id)| id.clone()).collect();
         for key in over.iter().chain(&steps) {
-            self.announce(key, now);
+            self.announce_instance_if_changed(key, now);
         }
         while let Some((at, key)) = self.refreshes.pop_first() {
             if at > now.monotonic {
@@ -483,7 +489,7 @@ impl Replica {
                 break;
             }
             // Check again: the last Go Sidecar may have left since this refresh was scheduled.
-            if self.needs_refresh(&key) {
+            if self.needs_periodic_reannouncement(&key) {
                 self.schedule_refresh(&key, now.monotonic + refresh_interval(&key.1));
                 self.reannounce_with_new_timestamp(&key, now);
             }
@@ -492,7 +498,7 @@ impl Replica {
 
     /// Enforces the per-host limits on instances and ports, and adds the resulting changes to the
     /// effects.
-    pub(crate) fn enforce_per_host_limits(&mut self, now: Now) {
+    pub(crate) fn enforce_per_host_limits(&mut self, now: WallAndMonotonicTime) {
         self.effects
             .changes
             .extend(self.state.enforce_per_host_limits(now));
@@ -501,8 +507,8 @@ impl Replica {
     /// Hosts that have reached the per-host limit on instances or ports.
     pub(crate) fn hosts_at_instance_or_port_limit(
         &self,
-    ) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
-        self.state.overloaded_hosts()
+    ) -> impl Iterator<Item = (&str, catalog::HostInstanceAndPortCounts)> {
+        self.state.hosts_at_instance_or_port_limit()
     }
 
     /// Sets the offset from this host's time to the cluster's time, against which peers' timestamps
@@ -511,9 +517,9 @@ impl Replica {
         self.cluster_time_offset = exact;
     }
 
-    fn to_cluster_time(&self, now: Now) -> Now {
-        let wall = self.cluster_time_offset.translate(now.wall);
-        Now { wall, ..now }
+    fn to_cluster_time(&self, now: WallAndMonotonicTime) -> WallAndMonotonicTime {
+        let wall = self.cluster_time_offset.add_to_timestamp(now.wall);
+        WallAndMonotonicTime { wall, ..now }
     }
 
     /// Handles a correction of the cluster's time. `moved` is the size of the jump, or `None` for a
@@ -526,7 +532,11 @@ impl Replica {
     /// accept, even if these are lower than before. After a small correction, it re-announces only
     /// the records that were dropped. In both cases, a tombstone is re-announced only if it was
     /// dropped.
-    pub fn handle_clock_jump(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
+    pub fn handle_clock_jump(
+        &mut self,
+        moved: Option<ClockOffset>,
+        now: WallAndMonotonicTime,
+    ) -> bool {
         let limit = self.to_cluster_time(now).wall.plus(FUTURE_CLOCK_SKEW_MAX);
         let lost = |stored: &&Arc<Service>| stored.updated > limit;
         let own = self
@@ -543,7 +553,7 @@ impl Replica {
         // them disappear.
         changes.retain(|change| !keys.contains(&key_of(&change.service)));
         if let Some(moved) = moved {
-            self.sole_owner_since = moved.translate(self.sole_owner_since);
+            self.sole_owner_since = moved.add_to_timestamp(self.sole_owner_since);
             self.drains.handle_clock_jump(moved);
         }
         if self.last_timestamp > now.wall {
@@ -559,12 +569,14 @@ impl Replica {
     }
 
     /// Drops the records of all other hosts. The hosts remain members.
-    pub fn drop_remote_records(&mut self, now: Now) {
+    pub fn drop_remote_records(&mut self, now: WallAndMonotonicTime) {
         // Keep the instances that this agent announces under another host's name.
         let keys = self.instances.keys().filter(|key| key.0 != self.hostname);
         let republished = Vec::from_iter(keys.filter_map(|key| self.live_record(key).cloned()));
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
-        let mut changes = self.state.forget_other_hosts(&self.hostname, now);
+        let mut changes = self
+            .state
+            .remove_records_of_other_hosts(&self.hostname, now);
         changes.retain(|change| !keys.contains(&key_of(&change.service)));
         for record in republished {
             self.publish_record(Service::clone(&record), now, record.updated);
@@ -572,7 +584,7 @@ impl Replica {
         self.effects.changes = changes;
     }
 
-    /// When [`Replica::tick`] must next be called.
+    /// When [`CatalogReplica::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         let refresh = self.refreshes.first().map(|(at, _)| *at);
         let rivalry = self.name_conflict.map(|name_conflict| name_conflict.until);
@@ -593,11 +605,17 @@ impl Replica {
     /// Whether this record can be broadcast as a short status update instead of in full.
     fn is_status_only_change(&self, record: &Service) -> bool {
         let stored = self.state.stored_record(&record.hostname, &record.id);
-        self.go_members.is_empty() && stored.is_some_and(|stored| stored.has_same_content(record))
+        self.go_members.is_empty()
+            && stored.is_some_and(|stored| stored.eq_ignoring_status_and_timestamp(record))
     }
 
     /// Applies the record of another host, and relays it if it is new.
-    fn merge_and_relay(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
+    fn merge_and_relay(
+        &mut self,
+        author: RecordAuthor,
+        record: Arc<Service>,
+        now: WallAndMonotonicTime,
+    ) {
         // Compare with the stored record before `apply_record` replaces it.
         let is_status_only = self.is_status_only_change(&record);
         let is_new = self.apply_record(record.clone(), author, self.to_cluster_time(now));
@@ -617,7 +635,12 @@ impl Replica {
     }
 
     /// Applies a record without gossiping it. Returns whether it was new.
-    fn apply_record(&mut self, record: Arc<Service>, author: RecordAuthor, now: Now) -> bool {
+    fn apply_record(
+        &mut self,
+        record: Arc<Service>,
+        author: RecordAuthor,
+        now: WallAndMonotonicTime,
+    ) -> bool {
         match self.state.merge_record(record.clone(), author, now) {
             Ok(MergeOutcome::New(change)) => {
                 self.effects.changes.extend(change);

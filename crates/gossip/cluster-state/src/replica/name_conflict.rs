@@ -15,11 +15,11 @@ use std::{
 };
 
 use catalog::{
-    ClaimState, FUTURE_CLOCK_SKEW_MAX, Now, RecordAuthor, Service, Status, TOMBSTONE_LIFESPAN,
-    Timestamp,
+    FUTURE_CLOCK_SKEW_MAX, RecordAuthor, Service, ServicePortOwnership, Status, TOMBSTONE_LIFESPAN,
+    Timestamp, WallAndMonotonicTime,
 };
 
-use super::{InstanceKey, Replica, key_of};
+use super::{CatalogReplica, InstanceKey, key_of};
 
 /// How long another host with this host's name counts as alive after its last sign of life. Every
 /// state exchange by that host is such a sign. Exchanges occur every 20 s, or every 2 min in a
@@ -29,12 +29,12 @@ const NAME_CONFLICT_TTL: Duration = Duration::from_secs(300);
 const NAME_CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum assumed skew between two correctly set clocks.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of times per [`REFUTATIONS_WINDOW`] that this host refutes another host's live
-/// record of a local instance.
+/// Maximum number of times per [`OWN_RECORD_REFUTATION_WINDOW`] that this host refutes another
+/// host's live record of a local instance.
 const REFUTATIONS_PER_WINDOW_MAX: u8 = 3;
 /// The time window in which refutations count towards [`REFUTATIONS_PER_WINDOW_MAX`]. If the other
 /// host repeats its record more often than that, this host gives in and accepts the record.
-const REFUTATIONS_WINDOW: Duration = Duration::from_secs(60);
+const OWN_RECORD_REFUTATION_WINDOW: Duration = Duration::from_secs(60);
 
 /// A conflict with another live host that uses this host's name.
 #[derive(Debug, Clone, Copy)]
@@ -55,9 +55,9 @@ enum NameConflictEvidence {
     Confirmed,
 }
 
-impl Replica {
+impl CatalogReplica {
     /// Handles a report by gossip that another live host has this name.
-    pub fn name_conflict_confirmed(&mut self, now: Now) {
+    pub fn name_conflict_confirmed(&mut self, now: WallAndMonotonicTime) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + NAME_CONFLICT_TTL,
             evidence: NameConflictEvidence::Confirmed,
@@ -66,7 +66,7 @@ impl Replica {
 
     /// Marks a name conflict as suspected while gossip checks whether another live host has this
     /// host's name. The other host's records are kept until the result is known.
-    pub fn name_conflict_suspected(&mut self, now: Now) {
+    pub fn name_conflict_suspected(&mut self, now: WallAndMonotonicTime) {
         self.name_conflict.get_or_insert(NameConflict {
             until: now.monotonic + NAME_CONFLICT_CHECK_TIMEOUT,
             evidence: NameConflictEvidence::Suspected,
@@ -75,7 +75,7 @@ impl Replica {
 
     /// Ends a suspected name conflict, because the other address turned out to be a former address
     /// of this host.
-    pub fn name_conflict_dismissed(&mut self, now: Now) {
+    pub fn name_conflict_dismissed(&mut self, now: WallAndMonotonicTime) {
         let examined = |name_conflict: &&mut NameConflict| {
             name_conflict.evidence == NameConflictEvidence::Suspected
         };
@@ -87,7 +87,7 @@ impl Replica {
 
     /// Starts or extends a name conflict, because another live host keeps announcing a record under
     /// this host's name.
-    fn note_conflict_from_record(&mut self, now: Now) {
+    fn note_conflict_from_record(&mut self, now: WallAndMonotonicTime) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + NAME_CONFLICT_TTL,
             evidence: match self.name_conflict {
@@ -103,7 +103,7 @@ impl Replica {
 
     /// Ends the name conflict if it has expired. From then on, the records that the other host left
     /// behind count as stale. For an instance that both hosts announced, this host's record wins.
-    pub(super) fn end_name_conflict_if_expired(&mut self, now: Now) {
+    pub(super) fn end_name_conflict_if_expired(&mut self, now: WallAndMonotonicTime) {
         let over = self
             .name_conflict
             .filter(|name_conflict| name_conflict.until <= now.monotonic);
@@ -117,7 +117,7 @@ impl Replica {
         }
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
         for key in keys {
-            self.announce(&key, now);
+            self.announce_instance_if_changed(&key, now);
         }
     }
 
@@ -132,7 +132,9 @@ impl Replica {
     /// clock may have been set back since. Peers accept only a limited clock error, which bounds
     /// the result.
     fn latest_previous_run_timestamp(&self) -> Timestamp {
-        let since = self.cluster_time_offset.translate(self.sole_owner_since);
+        let since = self
+            .cluster_time_offset
+            .add_to_timestamp(self.sole_owner_since);
         since.plus(FUTURE_CLOCK_SKEW_MAX)
     }
 
@@ -140,12 +142,14 @@ impl Replica {
     /// previous run, rather than from another live host with this name. The timestamp tells them
     /// apart: a live host would override the tombstone with the current time, or with the next
     /// timestamp after the tombstone's.
-    fn is_from_previous_run(&self, record: &Service, now: Now) -> bool {
-        let since = self.cluster_time_offset.translate(self.sole_owner_since);
+    fn is_from_previous_run(&self, record: &Service, now: WallAndMonotonicTime) -> bool {
+        let since = self
+            .cluster_time_offset
+            .add_to_timestamp(self.sole_owner_since);
         let answered_until = self.to_cluster_time(now).wall.plus(CLOCK_SKEW_MAX);
         record.updated <= since
             || (record.updated > answered_until
-                && record.updated <= self.min_timestamp_after_previous_run(now))
+                && record.updated <= self.min_timestamp_to_override_old_run(now))
     }
 
     /// Minimum timestamp for a tombstone that must override a future-dated record from a previous
@@ -154,7 +158,7 @@ impl Replica {
     ///
     /// Other tombstones are not dated in the future. After a rollback to Go Sidecar, which uses the
     /// current time, such a tombstone would hide the instance until its timestamp has passed.
-    fn min_timestamp_after_previous_run(&self, now: Now) -> Timestamp {
+    fn min_timestamp_to_override_old_run(&self, now: WallAndMonotonicTime) -> Timestamp {
         let above = self
             .latest_previous_run_timestamp()
             .minus(FUTURE_CLOCK_SKEW_MAX / 2);
@@ -163,7 +167,7 @@ impl Replica {
 
     /// Writes tombstones for stale records: records of a previous run without an instance on this
     /// host.
-    pub(super) fn tombstone_stale_own_records(&mut self, now: Now) {
+    pub(super) fn tombstone_stale_own_records(&mut self, now: WallAndMonotonicTime) {
         if !self.is_startup_complete() || self.name_conflict.is_some() {
             return;
         }
@@ -186,27 +190,27 @@ impl Replica {
         &mut self,
         key: &InstanceKey,
         record: Arc<Service>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         if self.shows_earlier_creation_time(key, &record)
             && let Some(own) = self.instances.get_mut(key)
         {
             own.first_created = record.created;
             self.merge_peer_copy_of_local_record(key, record, now);
-            return self.announce(key, now);
+            return self.announce_instance_if_changed(key, now);
         }
         let stored = self.state.stored_record(&key.0, &key.1).cloned();
         let Some(stored) = stored.filter(|_| self.joined || record.is_tombstone()) else {
             // This agent has not announced the instance yet. Adopt the peer's record, since it is
             // the last state that the cluster knew.
-            self.apply_without_broadcast(record, now);
-            self.announce(key, now);
+            self.apply_own_record_without_gossip(record, now);
+            self.announce_instance_if_changed(key, now);
             return;
         };
         let contradicts = record.status == Status::Draining && stored.status == Status::Alive;
         if contradicts
             && record.updated >= stored.updated
-            && self.needs_refresh(key)
+            && self.needs_periodic_reannouncement(key)
             && self.name_conflict.is_none()
             && self.drains.start_undrain_attempt(key, now)
         {
@@ -217,8 +221,8 @@ impl Replica {
                 updated: record.updated,
                 ..Service::clone(&stored)
             };
-            self.apply_without_broadcast(Arc::new(restamped), now);
-            self.announce(key, now);
+            self.apply_own_record_without_gossip(Arc::new(restamped), now);
+            self.announce_instance_if_changed(key, now);
             return;
         }
         if !record.supersedes(&stored) {
@@ -233,7 +237,7 @@ impl Replica {
                     self.effects.name_conflict_records.push(record.clone());
                     self.note_conflict_from_record(now);
                 }
-                self.apply_without_broadcast(record, now);
+                self.apply_own_record_without_gossip(record, now);
                 return;
             }
             let newer_than = record
@@ -241,7 +245,7 @@ impl Replica {
                 .max(self.min_timestamp_after_clock_reset(now));
             self.publish_record(Service::clone(&stored), now, newer_than);
         } else {
-            self.apply_without_broadcast(record, now);
+            self.apply_own_record_without_gossip(record, now);
         }
     }
 
@@ -257,8 +261,13 @@ impl Replica {
                 ..own.service.clone()
             };
             // Compare without the port claim states, which discovery does not report.
-            let discovered = || record.clone().with_claim_state(ClaimState::Holding);
-            record.created < own.first_created && as_old.has_same_content(&discovered())
+            let discovered = || {
+                record
+                    .clone()
+                    .with_service_port_ownership(ServicePortOwnership::Holding)
+            };
+            record.created < own.first_created
+                && as_old.eq_ignoring_status_and_timestamp(&discovered())
         })
     }
 
@@ -270,7 +279,7 @@ impl Replica {
         &mut self,
         key: &InstanceKey,
         record: &Service,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> bool {
         if record.is_tombstone() || record.updated <= self.echo_timestamp_max {
             return false;
@@ -278,7 +287,7 @@ impl Replica {
         let Some(own) = self.instances.get_mut(key) else {
             return false;
         };
-        let lately = |since: &Instant| now.monotonic < *since + REFUTATIONS_WINDOW;
+        let lately = |since: &Instant| now.monotonic < *since + OWN_RECORD_REFUTATION_WINDOW;
         let (since, count) = own
             .recent_refutations
             .filter(|(since, _)| lately(since))
@@ -293,14 +302,14 @@ impl Replica {
     /// Returns the timestamp that a new record must exceed to supersede everything this host issued
     /// before its clock went back, capped at what peers accept. This keeps this host's own old
     /// records, and peers' responses to the new record, from being mistaken for another host's.
-    fn min_timestamp_after_clock_reset(&self, now: Now) -> Timestamp {
+    fn min_timestamp_after_clock_reset(&self, now: WallAndMonotonicTime) -> Timestamp {
         self.echo_timestamp_max
             .min(self.latest_timestamp_peers_accept(now))
     }
 
     /// Returns a future timestamp that peers safely accept: half of [`FUTURE_CLOCK_SKEW_MAX`] ahead
     /// of the cluster's time.
-    fn latest_timestamp_peers_accept(&self, now: Now) -> Timestamp {
+    fn latest_timestamp_peers_accept(&self, now: WallAndMonotonicTime) -> Timestamp {
         self.to_cluster_time(now)
             .wall
             .plus(FUTURE_CLOCK_SKEW_MAX / 2)
@@ -312,7 +321,7 @@ impl Replica {
         &mut self,
         key: &InstanceKey,
         record: Arc<Service>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         let stored = self.state.stored_record(&key.0, &key.1);
         if stored.is_some_and(|stored| !record.supersedes(stored)) {
@@ -342,20 +351,20 @@ impl Replica {
         if alive && !buried && self.is_startup_complete() {
             self.effects.name_conflict_records.push(record.clone());
         }
-        self.apply_without_broadcast(record.clone(), now);
+        self.apply_own_record_without_gossip(record.clone(), now);
         if buried {
             let mut newer_than = self.min_timestamp_after_clock_reset(now);
             if known_dead {
-                newer_than = newer_than.max(self.min_timestamp_after_previous_run(now));
+                newer_than = newer_than.max(self.min_timestamp_to_override_old_run(now));
             }
             self.write_tombstone(key, newer_than, now);
         } else {
-            self.mark_unknown_if_before_boot(&record, now);
+            self.mark_unknown_if_port_predates_boot(&record, now);
         }
     }
 
     /// Applies a record of this host that came from a peer, without gossiping it.
-    fn apply_without_broadcast(&mut self, record: Arc<Service>, now: Now) {
+    fn apply_own_record_without_gossip(&mut self, record: Arc<Service>, now: WallAndMonotonicTime) {
         let updated = record.updated;
         if self.apply_record(record, RecordAuthor::Own, now) {
             self.last_timestamp = self.last_timestamp.max(updated);

@@ -1,34 +1,42 @@
-//! Manages the ServicePorts that this host's instances claim. [`LocalClaims`] decides whether each
-//! claim holds its port or waits; this module gathers the inputs and announces the results.
+//! Manages the ServicePorts that this host's instances claim. [`LocalPortClaims`] decides whether
+//! each claim holds its port or waits; this module gathers the inputs and announces the results.
 
 use std::collections::BTreeSet;
 
-use catalog::{ClaimState, ClaimantGroup, LocalHost, Now, PortClaim, Service};
+use catalog::{
+    LocalHost, PortClaimantFilter, Service, ServicePortClaim, ServicePortOwnership,
+    WallAndMonotonicTime,
+};
 use discovery::static_file;
-use routes::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, Workload};
+use routes::{
+    LocalPortClaimState, LocalPortClaimant, LocalPortClaims, PortClaimantHealth,
+    RenameStableWorkload,
+};
 
-use super::{InstanceKey, LocalInstance, Replica, key_of};
+use super::{CatalogReplica, InstanceKey, LocalInstance, key_of};
 
-/// Maximum number of passes in one call of [`Replica::reevaluate_port_claims`]. Several are needed
-/// because one decision can trigger another: a service gives up a port, a second one takes it, and
-/// a third records the new holder.
+/// Maximum number of passes in one call of [`CatalogReplica::reevaluate_port_claims`]. Several are
+/// needed because one decision can trigger another: a service gives up a port, a second one takes
+/// it, and a third records the new holder.
 const CLAIM_REEVALUATION_PASSES_MAX: usize = 8;
 
-impl Replica {
+impl CatalogReplica {
     /// Starts with the claim states that the previous agent stored.
     #[must_use]
     pub fn with_stored_port_claims(
         self,
-        stored: impl IntoIterator<Item = (PortClaim, LocalClaimState)>,
+        stored: impl IntoIterator<Item = (ServicePortClaim, LocalPortClaimState)>,
     ) -> Self {
         Self {
-            local_claims: LocalClaims::new(&self.hostname, stored),
+            local_claims: LocalPortClaims::new(&self.hostname, stored),
             ..self
         }
     }
 
     /// Returns the claim states that have changed since the last call, to store for the next agent.
-    pub fn take_changed_port_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
+    pub fn take_changed_port_claims(
+        &mut self,
+    ) -> Vec<(ServicePortClaim, Option<LocalPortClaimState>)> {
         self.local_claims.take_changed_claims()
     }
 
@@ -50,7 +58,7 @@ impl Replica {
 
     /// Re-evaluates the claims affected by the current input's changes or by a timeout, and
     /// announces their new states.
-    pub fn reevaluate_port_claims(&mut self, now: Now) {
+    pub fn reevaluate_port_claims(&mut self, now: WallAndMonotonicTime) {
         let mut observed = 0;
         for _ in 0..CLAIM_REEVALUATION_PASSES_MAX {
             let mut due = BTreeSet::from_iter(
@@ -62,15 +70,16 @@ impl Replica {
                 // only the previous agent announced it. A static instance is identified by its
                 // record alone.
                 if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
-                    self.local_claims.record_claims_released(
+                    self.local_claims.record_port_claims_released(
                         &change.service,
-                        Workload::Static,
+                        RenameStableWorkload::Static,
                         now.monotonic,
                     );
                 }
                 let is_own = self.instances.contains_key(&key_of(&change.service));
-                let has_conflict = |claim: &PortClaim| self.state.has_conflicting_claim(claim);
-                due.extend(self.local_claims.observe_catalog_change(
+                let has_conflict =
+                    |claim: &ServicePortClaim| self.state.has_conflicting_port_claim(claim);
+                due.extend(self.local_claims.port_claims_affected_by_change(
                     change,
                     is_own,
                     has_conflict,
@@ -79,20 +88,24 @@ impl Replica {
             }
             observed = self.effects.changes.len();
             for claim in due {
-                self.decide_port_claim(&claim, None, now);
+                self.decide_service_port_ownership(&claim, None, now);
             }
             if self.needs_announce.is_empty() {
                 return;
             }
             for key in std::mem::take(&mut self.needs_announce) {
-                self.announce(&key, now);
+                self.announce_instance_if_changed(&key, now);
             }
         }
     }
 
     /// Decides, for each ServicePort of a new or changed instance, whether the instance holds the
     /// port or waits for it. Call this before announcing the instance.
-    pub(super) fn decide_port_claims_of_instance(&mut self, key: &InstanceKey, now: Now) {
+    pub(super) fn decide_port_claims_of_instance(
+        &mut self,
+        key: &InstanceKey,
+        now: WallAndMonotonicTime,
+    ) {
         let Some(own) = self.instances.get_mut(key) else {
             return;
         };
@@ -100,18 +113,23 @@ impl Replica {
             return;
         }
         for claim in BTreeSet::from_iter(port_claims_of(own)) {
-            let is_plain = !self.state.has_conflicting_claim(&claim)
+            let is_plain = !self.state.has_conflicting_port_claim(&claim)
                 && !self
                     .local_claims
                     .is_waiting_or_reserved_by_other(&claim, now.monotonic);
-            self.decide_port_claim(&claim, is_plain.then_some(key), now);
+            self.decide_service_port_ownership(&claim, is_plain.then_some(key), now);
         }
         self.needs_announce.remove(key);
     }
 
     /// Decides whether a local service holds a ServicePort or waits for it. If `only` is given,
     /// only that instance is considered; otherwise all competing instances in the cluster are.
-    fn decide_port_claim(&mut self, claim: &PortClaim, only: Option<&InstanceKey>, now: Now) {
+    fn decide_service_port_ownership(
+        &mut self,
+        claim: &ServicePortClaim,
+        only: Option<&InstanceKey>,
+        now: WallAndMonotonicTime,
+    ) {
         let own: Vec<(&InstanceKey, &LocalInstance)> =
             match only {
                 Some(key) => Vec::from_iter(self.instances.get_key_value(key)),
@@ -128,18 +146,28 @@ impl Replica {
             let announced = self.state.stored_record(host, id).map(|record| &**record);
             to_local_claimant(own, announced.filter(|record| !record.is_tombstone()))
         });
-        let contenders: Vec<LocalClaimant<'_>> = contenders.collect();
+        let contenders: Vec<LocalPortClaimant<'_>> = contenders.collect();
         let mut records = Vec::new();
         if only.is_none() {
             let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
-            records.extend(self.state.claimants(ClaimantGroup::OfService(service)));
-            records.extend(self.state.claimants(ClaimantGroup::Holding(protocol, port)));
+            records.extend(
+                self.state
+                    .port_claiming_instances(PortClaimantFilter::OfService(service)),
+            );
+            records.extend(
+                self.state
+                    .port_claiming_instances(PortClaimantFilter::Holding(protocol, port)),
+            );
             // It is enough to find one waiting claim that conflicts. Take one more than the number
             // of local claimants, because a local instance's record under its former name may look
             // like a conflicting claim too.
-            let waiting = self.state.claimants(ClaimantGroup::Waiting(protocol, port));
-            let conflicting =
-                waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
+            let waiting = self
+                .state
+                .port_claiming_instances(PortClaimantFilter::Waiting(protocol, port));
+            let conflicting = waiting.filter(|record| {
+                self.local_claims
+                    .record_has_conflicting_claim(record, claim)
+            });
             records.extend(conflicting.take(own.len() + 1));
         }
         // The current holder of a port normally keeps it. There are three exceptions: the holder
@@ -155,34 +183,42 @@ impl Replica {
                 || self.members_never_waiting.contains(&holder.hostname)
         };
         let local_claims = &mut self.local_claims;
-        if local_claims.decide_claim(claim, &contenders, &records, may_be_junior, now.monotonic) {
+        if local_claims.decide_hold_or_wait_for_port(
+            claim,
+            &contenders,
+            &records,
+            may_be_junior,
+            now.monotonic,
+        ) {
             self.needs_announce
                 .extend(own.iter().map(|(key, _)| (*key).clone()));
         }
     }
 
     /// Returns a local record with the current claim states of its ports.
-    pub(super) fn with_claim_states(&self, record: Service) -> Service {
-        self.map_claim_states(record, |local_state| Some(local_state.claim_state()))
+    pub(super) fn with_port_claim_states(&self, record: Service) -> Service {
+        self.map_port_claim_states(record, |local_state| {
+            Some(local_state.to_announced_claim_state())
+        })
     }
 
     /// Returns a local tombstone with claim states that tell other hosts whether to reserve its
     /// ports.
     pub(super) fn with_tombstone_claim_states(&self, tombstone: Service) -> Service {
-        self.map_claim_states(tombstone, |local_state| {
-            (local_state == LocalClaimState::Untried).then_some(ClaimState::Waiting)
+        self.map_port_claim_states(tombstone, |local_state| {
+            (local_state == LocalPortClaimState::Untried).then_some(ServicePortOwnership::Waiting)
         })
     }
 
-    fn map_claim_states(
+    fn map_port_claim_states(
         &self,
         mut record: Service,
-        claim_state_of: impl Fn(LocalClaimState) -> Option<ClaimState>,
+        claim_state_of: impl Fn(LocalPortClaimState) -> Option<ServicePortOwnership>,
     ) -> Service {
         let mut ports = record.ports.take();
         for port in ports.iter_mut().flatten() {
-            let local_state = PortClaim::from_port(&record, port)
-                .and_then(|claim| self.local_claims.local_state(&claim));
+            let local_state = ServicePortClaim::from_port(&record, port)
+                .and_then(|claim| self.local_claims.local_port_claim_state(&claim));
             port.claim_state = local_state
                 .and_then(&claim_state_of)
                 .unwrap_or(port.claim_state);
@@ -191,27 +227,27 @@ impl Replica {
     }
 
     /// Removes the expired ServicePort claims of instances that no longer exist.
-    pub(super) fn remove_expired_port_claims(&mut self, now: Now) {
+    pub(super) fn remove_expired_port_claims(&mut self, now: WallAndMonotonicTime) {
         let in_use = || self.instances.values().flat_map(port_claims_of).collect();
         self.local_claims
             .prune_unused_claims_and_reservations(in_use, now.monotonic);
     }
 }
 
-fn port_claims_of(own: &LocalInstance) -> impl Iterator<Item = PortClaim> {
-    LocalClaims::claims_of(&own.service).map(|(claim, _)| claim)
+fn port_claims_of(own: &LocalInstance) -> impl Iterator<Item = ServicePortClaim> {
+    LocalPortClaims::service_port_claims_of(&own.service).map(|(claim, _)| claim)
 }
 
 fn to_local_claimant<'a>(
     own: &'a LocalInstance,
     announced: Option<&'a Service>,
-) -> LocalClaimant<'a> {
+) -> LocalPortClaimant<'a> {
     let check = match own.checked {
-        false => ClaimCheckResult::Pending,
-        true if own.service.is_alive() || own.can_serve => ClaimCheckResult::Passed,
-        true => ClaimCheckResult::Failed,
+        false => PortClaimantHealth::Pending,
+        true if own.service.is_alive() || own.can_serve => PortClaimantHealth::Passed,
+        true => PortClaimantHealth::Failed,
     };
-    LocalClaimant {
+    LocalPortClaimant {
         service: &own.service,
         workload: own.workload(),
         created: own.first_created,

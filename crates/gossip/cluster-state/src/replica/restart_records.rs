@@ -14,9 +14,9 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::{Now, Service, Status, Timestamp};
+use catalog::{Service, Status, Timestamp, WallAndMonotonicTime};
 
-use super::{Replica, key_of};
+use super::{CatalogReplica, key_of};
 
 /// How far in the future an agent's announced start time may lie. A start time beyond that comes
 /// from a wrong clock, and is not used to decide whether records are outdated.
@@ -32,7 +32,7 @@ pub(super) struct AgentStartTime {
 }
 
 impl AgentStartTime {
-    pub(super) fn new(time: Timestamp, now: Now) -> Self {
+    pub(super) fn new(time: Timestamp, now: WallAndMonotonicTime) -> Self {
         let due = (time > now.wall).then(|| now.monotonic + time.since(now.wall));
         Self { time, due }
     }
@@ -46,10 +46,10 @@ pub(super) struct Uptime {
     at: Instant,
 }
 
-impl Replica {
+impl CatalogReplica {
     /// Sets the time since the boot of this host.
     #[must_use]
-    pub fn with_uptime(self, length: Duration, now: Now) -> Self {
+    pub fn with_host_uptime(self, length: Duration, now: WallAndMonotonicTime) -> Self {
         let at = now.monotonic;
         let uptime = Some(Uptime { length, at });
         Self { uptime, ..self }
@@ -58,7 +58,11 @@ impl Replica {
     /// Re-announces a healthy record of this host as `Unknown` if its port may belong to another
     /// container by now: Docker assigned the port, the record predates this host's boot, and
     /// discovery has not found the instance yet.
-    pub(super) fn mark_unknown_if_before_boot(&mut self, record: &Service, now: Now) {
+    pub(super) fn mark_unknown_if_port_predates_boot(
+        &mut self,
+        record: &Service,
+        now: WallAndMonotonicTime,
+    ) {
         let Some(Uptime { length, at }) = self.uptime else {
             return;
         };
@@ -78,12 +82,17 @@ impl Replica {
     }
 
     /// Handles the start time that an agent announces as it joins or returns. Must be called before
-    /// [`Replica::member_up`].
-    pub fn set_member_start_time(&mut self, name: &str, started: Timestamp, now: Now) {
+    /// [`CatalogReplica::member_up`].
+    pub fn set_member_start_time(
+        &mut self,
+        name: &str,
+        started: Timestamp,
+        now: WallAndMonotonicTime,
+    ) {
         if name == self.hostname {
             self.start = Some(AgentStartTime::new(started, now));
         } else if started <= now.wall.plus(FUTURE_START_TIME_TOLERANCE) {
-            let changes = self.state.mark_member_returned(name, started, now);
+            let changes = self.state.mark_down_member_up_again(name, started, now);
             self.effects.changes.extend(changes);
         }
     }
@@ -91,7 +100,7 @@ impl Replica {
     /// Whether peers could mistake a local record for one written by the previous agent, because
     /// its timestamp is before this agent's start time. Returns `true` only if a new timestamp
     /// would fix that.
-    pub(super) fn predates_agent_start(&self, record: &Service, now: Now) -> bool {
+    pub(super) fn predates_agent_start(&self, record: &Service, now: WallAndMonotonicTime) -> bool {
         let is_later =
             |start: AgentStartTime| record.updated < start.time && start.time <= now.wall;
         self.start.is_some_and(is_later) && record.has_ephemeral_port()
@@ -99,7 +108,7 @@ impl Replica {
 
     /// Re-announces the local records once the cluster's time reaches this agent's announced start
     /// time, if that time was in the future. Peers trust the start time only from then on.
-    pub(super) fn reannounce_if_start_time_reached(&mut self, now: Now) {
+    pub(super) fn reannounce_if_start_time_reached(&mut self, now: WallAndMonotonicTime) {
         let Some(start) = self.start else {
             return;
         };
@@ -127,8 +136,8 @@ mod tests {
 
     /// The view of host `me`, in which `peer` has died at second 200. Its instances are from second
     /// 110.
-    fn with_dead_peer() -> Replica {
-        let mut replica = Replica::new("me", "c", [], now(100));
+    fn with_dead_peer() -> CatalogReplica {
+        let mut replica = CatalogReplica::new("me", "c", [], now(100));
         replica.member_up("peer", Kind::Ours, now(100));
         for (id, status) in [("1", Alive), ("2", Alive), ("3", Draining)] {
             replica.merge_remote(service("peer", id, 110, status), now(110));
@@ -137,12 +146,12 @@ mod tests {
         replica
     }
 
-    fn meet(replica: &mut Replica, started: u64, second: u64) {
+    fn meet(replica: &mut CatalogReplica, started: u64, second: u64) {
         replica.set_member_start_time("peer", now(started).wall, now(second));
         replica.member_up("peer", Kind::Ours, now(second));
     }
 
-    fn statuses(replica: &Replica) -> Vec<Status> {
+    fn statuses(replica: &CatalogReplica) -> Vec<Status> {
         let services = replica.snapshot().services();
         services.map(|service| service.status).collect()
     }
@@ -171,7 +180,7 @@ mod tests {
         trusting.member_up("peer", Kind::Ours, now(301));
         let (ours, theirs) = (doubting.snapshot(), trusting.snapshot());
         assert!(ours.digest.differing_buckets(&theirs.digest).is_empty());
-        let empty = Replica::new("new", "c", [], now(301));
+        let empty = CatalogReplica::new("new", "c", [], now(301));
         let all: BucketSet = ours.digest.differing_buckets(&empty.snapshot().digest);
         let offered = Vec::from_iter(ours.records_in_buckets(&all).map(|record| record.status));
         assert_eq!(offered, [Alive, Alive, Draining]);
@@ -212,8 +221,8 @@ mod tests {
     fn agent_announces_assigned_ports_from_before_the_boot_as_unknown() {
         // The host has booted at second 200 or 100, and the Docker daemon does not respond.
         for (uptime, expected) in [(100, Unknown), (200, Alive)] {
-            let replica = Replica::new("me", "c", [SourceName::Docker], now(300));
-            let mut replica = replica.with_uptime(Duration::from_secs(uptime), now(300));
+            let replica = CatalogReplica::new("me", "c", [SourceName::Docker], now(300));
+            let mut replica = replica.with_host_uptime(Duration::from_secs(uptime), now(300));
             replica.merge_remote(service("me", "1", 110, Alive), now(300));
             replica.finish_first_join(now(301));
             replica.merge_remote(service("me", "2", 110, Alive), now(302));
@@ -229,8 +238,8 @@ mod tests {
     }
 
     /// Starts an agent at second 300 that finds the instance of its predecessor unchanged.
-    fn restarted(started: u64) -> Replica {
-        let mut replica = Replica::new("me", "c", [SourceName::Docker], now(300));
+    fn restarted(started: u64) -> CatalogReplica {
+        let mut replica = CatalogReplica::new("me", "c", [SourceName::Docker], now(300));
         replica.set_member_start_time("me", now(started).wall, now(300));
         replica.merge_remote(service("me", "1", 110, Alive), now(300));
         replica.finish_first_join(now(300));

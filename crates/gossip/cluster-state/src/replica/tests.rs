@@ -11,18 +11,18 @@ use crate::test_cluster::{health_checked_update, now, service};
 use health::LocalInstanceUpdate;
 
 /// A replica wrapper whose input methods return their effects.
-pub(super) struct TestReplica(pub(super) Replica);
+pub(super) struct TestReplica(pub(super) CatalogReplica);
 
 impl Deref for TestReplica {
-    type Target = Replica;
+    type Target = CatalogReplica;
 
-    fn deref(&self) -> &Replica {
+    fn deref(&self) -> &CatalogReplica {
         &self.0
     }
 }
 
 impl std::ops::DerefMut for TestReplica {
-    fn deref_mut(&mut self) -> &mut Replica {
+    fn deref_mut(&mut self) -> &mut CatalogReplica {
         &mut self.0
     }
 }
@@ -32,40 +32,52 @@ impl TestReplica {
         hostname: &str,
         cluster_name: &str,
         awaited: impl IntoIterator<Item = SourceName>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Self {
-        Self(Replica::new(hostname, cluster_name, awaited, now))
+        Self(CatalogReplica::new(hostname, cluster_name, awaited, now))
     }
 
-    fn input<T>(&mut self, act: impl FnOnce(&mut Replica) -> T) -> (T, ReplicaEffects) {
+    fn input<T>(&mut self, act: impl FnOnce(&mut CatalogReplica) -> T) -> (T, ReplicaEffects) {
         self.0.effects = ReplicaEffects::default();
         let done = act(&mut self.0);
         (done, std::mem::take(&mut self.0.effects))
     }
 
-    pub(super) fn joined(&mut self, now: Now) -> ReplicaEffects {
+    pub(super) fn joined(&mut self, now: WallAndMonotonicTime) -> ReplicaEffects {
         self.input(|replica| replica.finish_first_join(now)).1
     }
 
-    pub(super) fn local(&mut self, update: LocalInstanceUpdate, now: Now) -> ReplicaEffects {
+    pub(super) fn local(
+        &mut self,
+        update: LocalInstanceUpdate,
+        now: WallAndMonotonicTime,
+    ) -> ReplicaEffects {
         self.input(|replica| replica.handle_local_update(update, now))
             .1
     }
 
-    pub(super) fn remote(&mut self, record: impl Into<Arc<Service>>, now: Now) -> ReplicaEffects {
+    pub(super) fn remote(
+        &mut self,
+        record: impl Into<Arc<Service>>,
+        now: WallAndMonotonicTime,
+    ) -> ReplicaEffects {
         self.input(|replica| replica.merge_remote(record, now)).1
     }
 
-    pub(super) fn tick(&mut self, now: Now) -> ReplicaEffects {
+    pub(super) fn tick(&mut self, now: WallAndMonotonicTime) -> ReplicaEffects {
         self.input(|replica| replica.tick(now)).1
     }
 
-    fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> ReplicaEffects {
+    fn time_moved(
+        &mut self,
+        moved: Option<ClockOffset>,
+        now: WallAndMonotonicTime,
+    ) -> ReplicaEffects {
         self.input(|replica| replica.handle_clock_jump(moved, now))
             .1
     }
 
-    fn farewell(&mut self, now: Now) -> ReplicaEffects {
+    fn farewell(&mut self, now: WallAndMonotonicTime) -> ReplicaEffects {
         self.input(|replica| replica.deregister_all(now)).1
     }
 
@@ -73,13 +85,17 @@ impl TestReplica {
         &mut self,
         id: &str,
         timeout: Option<Duration>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> (Option<DrainResult>, ReplicaEffects) {
         let order = DrainOperation::Drain { timeout };
         self.input(|replica| replica.apply_drain_command(id, order, now))
     }
 
-    fn undrain(&mut self, id: &str, now: Now) -> (Option<DrainResult>, ReplicaEffects) {
+    fn undrain(
+        &mut self,
+        id: &str,
+        now: WallAndMonotonicTime,
+    ) -> (Option<DrainResult>, ReplicaEffects) {
         self.input(|replica| replica.apply_drain_command(id, DrainOperation::Undrain, now))
     }
 
@@ -99,7 +115,7 @@ impl TestReplica {
         record: impl Into<Arc<Service>>,
         seconds: u64,
     ) -> ReplicaEffects {
-        let input = |replica: &mut Replica| {
+        let input = |replica: &mut CatalogReplica| {
             replica.merge_remote(record, now(seconds));
             replica.reevaluate_kept_last_instances(now(seconds));
         };
@@ -131,8 +147,8 @@ fn serving() -> TestReplica {
     replica
 }
 
-fn status_of(replica: &Replica, host: &str, id: &str) -> Option<Status> {
-    Some(replica.snapshot().service(host, id)?.status)
+fn status_of(replica: &CatalogReplica, host: &str, id: &str) -> Option<Status> {
+    Some(replica.snapshot().instance_by_host_and_id(host, id)?.status)
 }
 
 #[test]
@@ -175,8 +191,8 @@ fn restart_keeps_the_creation_time() {
         can_serve: false,
         container_names: Vec::new(),
     };
-    let created = |replica: &Replica, id: &str| {
-        let record = replica.snapshot().service("me", id);
+    let created = |replica: &CatalogReplica, id: &str| {
+        let record = replica.snapshot().instance_by_host_and_id("me", id);
         record.map(|service| service.created)
     };
     let mut replica = TestReplica::new("me", "c", [SourceName::Static], now(100));
@@ -355,7 +371,7 @@ fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
 #[test]
 fn echoes_from_before_two_clock_corrections_stay_deleted() {
     let mut replica = settled();
-    let at = |wall, monotonic| Now {
+    let at = |wall, monotonic| WallAndMonotonicTime {
         wall: now(wall).wall,
         monotonic: now(monotonic).monotonic,
     };
@@ -391,7 +407,7 @@ fn wrong_records_of_own_instances_are_refuted() {
 fn stamps_grow_when_the_wall_clock_steps_back() {
     let mut replica = settled();
     let first = replica.check("1", Alive, 200).broadcasts[0].updated;
-    let back = Now {
+    let back = WallAndMonotonicTime {
         wall: now(50).wall,
         monotonic: now(201).monotonic,
     };
@@ -493,7 +509,7 @@ fn leaving(id: &str) -> LocalInstanceUpdate {
 #[test]
 fn last_instance_of_a_service_serves_while_it_can() {
     let mut replica = serving();
-    let me = |replica: &Replica| status_of(replica, "me", "1").unwrap();
+    let me = |replica: &CatalogReplica| status_of(replica, "me", "1").unwrap();
     replica.local(leaving("1"), now(102));
     assert_eq!(me(&replica), Alive);
     // Another instance starts, fails and returns.
@@ -523,7 +539,7 @@ fn crashed(id: &str, ended: u64) -> LocalInstanceUpdate {
 #[test]
 fn crashed_instance_is_shown_until_it_is_replaced() {
     let mut replica = settled();
-    let me = |replica: &Replica| status_of(replica, "me", "1").unwrap();
+    let me = |replica: &CatalogReplica| status_of(replica, "me", "1").unwrap();
     let receive = |replica: &mut TestReplica, at: u64, status: Status| {
         let mut other = service("you", "2", at, status);
         other.created = now(at).wall;
@@ -555,7 +571,7 @@ fn crashed_replica_of_a_project_is_shown_beside_those_of_other_hosts() {
     let mut replica = settled();
     replica.check("1", Alive, 101);
     let mut own = service("me", "1", 0, Unhealthy);
-    own.tags.set_project_services("web");
+    own.tags.set_compose_service_names("web");
     replica.local(
         LocalInstanceUpdate::Crashed {
             service: own,
@@ -640,7 +656,7 @@ fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let is_fallback = |replica: &TestReplica| {
         let record = replica.record("me", "1").unwrap();
         assert_eq!(record.status, Unhealthy);
-        record.tags.is_last_resort()
+        record.tags.is_routable_when_all_unhealthy()
     };
     let running = LocalInstanceUpdate::Present {
         service: failing.clone(),

@@ -5,24 +5,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{ExpiryPolicy, Snapshot};
+use catalog::{RecordExpiryPolicy, Snapshot};
 use sys::backoff::Backoff;
 
 use super::{
-    AppliedRoutes, Confirmation, ExpectedRecord, RecordRoutingState, RouteAckResult,
-    RouteAckSubject,
+    AppliedRoutes, HostRouteAck, RecordCatalogAndRouteState, RecordExpectedInRoutes,
+    RouteAckResult, RouteAckSubject,
 };
 use crate::drains::InstanceKey;
 
 /// Backoff between repeated confirmation requests to a host that has not responded.
 const REQUEST_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
-/// Maximum number of confirmation requests sent per [`REQUEST_BURST_INTERVAL`]. The rate is limited
-/// because all responses return to this one host.
+/// Maximum number of confirmation requests sent per [`ACK_REQUEST_BURST_INTERVAL`]. The rate is
+/// limited because all responses return to this one host.
 const REQUESTS_PER_BURST_MAX: usize = 64;
-const REQUEST_BURST_INTERVAL: Duration = Duration::from_millis(50);
+const ACK_REQUEST_BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
-const CONCURRENT_QUERIES_MAX: usize = 64;
+const CONCURRENT_ROUTE_ACK_QUERIES_MAX: usize = 64;
 /// Maximum number of peers' confirmation requests that wait for an answer. Beyond that, the oldest
 /// request is dropped.
 const PENDING_PEER_REQUESTS_MAX: usize = 1024;
@@ -53,7 +53,8 @@ impl RouteAckPeers {
                 continue;
             }
             let name = name.to_string();
-            if *expiry_policy == ExpiryPolicy::Membership && (!is_routing || supports(&name)) {
+            if *expiry_policy == RecordExpiryPolicy::Membership && (!is_routing || supports(&name))
+            {
                 peers.to_ask.push(name);
             } else {
                 peers.not_asked.push(name);
@@ -80,10 +81,10 @@ struct RouteAckQuery {
 
 /// A peer's request, to be answered once the data plane has applied the records.
 #[derive(Debug)]
-struct PendingPeerRequest {
+struct UnansweredRouteAckRequest {
     to: String,
     query_id: u64,
-    expected: Vec<ExpectedRecord>,
+    expected: Vec<RecordExpectedInRoutes>,
     /// Expiry of the request.
     until: Instant,
     /// Version of the first catalog snapshot that contains the expected records; `None` while the
@@ -93,7 +94,7 @@ struct PendingPeerRequest {
 
 /// An output of [`RouteAckTracker::poll`]: a message to send, or the result of a finished query.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum AckOutput {
+pub(crate) enum RouteAckTrackerOutput {
     /// Ask a host for its confirmation.
     Request {
         /// Name of the host.
@@ -123,7 +124,7 @@ pub(crate) enum AckOutput {
 #[derive(Debug, Default)]
 pub(crate) struct RouteAckTracker {
     queries: BTreeMap<u64, RouteAckQuery>,
-    pending_acks: VecDeque<PendingPeerRequest>,
+    pending_acks: VecDeque<UnansweredRouteAckRequest>,
     applied_routes: AppliedRoutes,
     next_burst: Option<Instant>,
 }
@@ -146,7 +147,7 @@ impl RouteAckTracker {
         for name in peers.to_ask {
             unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));
         }
-        let has_capacity = self.queries.len() < CONCURRENT_QUERIES_MAX;
+        let has_capacity = self.queries.len() < CONCURRENT_ROUTE_ACK_QUERIES_MAX;
         let query = RouteAckQuery {
             subject,
             began: now,
@@ -173,7 +174,7 @@ impl RouteAckTracker {
         &mut self,
         to: &str,
         query_id: u64,
-        expected: Vec<ExpectedRecord>,
+        expected: Vec<RecordExpectedInRoutes>,
         now: Instant,
     ) {
         let until = now + PENDING_PEER_REQUEST_TTL;
@@ -185,7 +186,7 @@ impl RouteAckTracker {
         if self.pending_acks.len() >= PENDING_PEER_REQUESTS_MAX {
             self.pending_acks.pop_front();
         }
-        self.pending_acks.push_back(PendingPeerRequest {
+        self.pending_acks.push_back(UnansweredRouteAckRequest {
             to: to.to_owned(),
             query_id,
             expected,
@@ -199,7 +200,7 @@ impl RouteAckTracker {
         if let Some(query) = self.queries.get_mut(&query_id)
             && query.unanswered.remove(from).is_some()
         {
-            query.result.confirmed.push(Confirmation {
+            query.result.confirmed.push(HostRouteAck {
                 host: from.to_owned(),
                 after: now.saturating_duration_since(query.began),
             });
@@ -222,10 +223,10 @@ impl RouteAckTracker {
     pub(crate) fn poll(
         &mut self,
         snapshot: &Snapshot,
-        settled_record: impl Fn(&str) -> Option<ExpectedRecord>,
-        lookup: impl Fn(&InstanceKey) -> Option<RecordRoutingState>,
+        settled_record: impl Fn(&str) -> Option<RecordExpectedInRoutes>,
+        lookup: impl Fn(&InstanceKey) -> Option<RecordCatalogAndRouteState>,
         now: Instant,
-    ) -> Vec<AckOutput> {
+    ) -> Vec<RouteAckTrackerOutput> {
         if self.queries.is_empty() && self.pending_acks.is_empty() {
             return Vec::new();
         }
@@ -242,13 +243,13 @@ impl RouteAckTracker {
             }
             if pending.version.is_some_and(|version| version <= routed) {
                 let (to, query_id) = (pending.to.clone(), pending.query_id);
-                outputs.push(AckOutput::Confirm { to, query_id });
+                outputs.push(RouteAckTrackerOutput::Confirm { to, query_id });
                 return false;
             }
             now < pending.until
         });
         outputs.retain(|output| match output {
-            AckOutput::Confirm { to, query_id } if to == us => {
+            RouteAckTrackerOutput::Confirm { to, query_id } if to == us => {
                 self.handle_confirmation(us, *query_id, now);
                 false
             }
@@ -261,9 +262,9 @@ impl RouteAckTracker {
     fn send_requests(
         &mut self,
         snapshot: &Snapshot,
-        settled_record: impl Fn(&str) -> Option<ExpectedRecord>,
+        settled_record: impl Fn(&str) -> Option<RecordExpectedInRoutes>,
         now: Instant,
-        outputs: &mut Vec<AckOutput>,
+        outputs: &mut Vec<RouteAckTrackerOutput>,
     ) {
         let us = &*snapshot.hostname;
         let mut requests_left = match self.next_burst {
@@ -285,7 +286,7 @@ impl RouteAckTracker {
                     continue;
                 };
                 query.has_started = true;
-                self.pending_acks.push_back(PendingPeerRequest {
+                self.pending_acks.push_back(UnansweredRouteAckRequest {
                     to: us.to_owned(),
                     query_id: *query_id,
                     expected,
@@ -303,8 +304,8 @@ impl RouteAckTracker {
                 if *name != us && *at <= now {
                     *at = now + backoff.next_delay();
                     requests_left -= 1;
-                    self.next_burst = Some(now + REQUEST_BURST_INTERVAL);
-                    outputs.push(AckOutput::Request {
+                    self.next_burst = Some(now + ACK_REQUEST_BURST_INTERVAL);
+                    outputs.push(RouteAckTrackerOutput::Request {
                         to: name.clone(),
                         query_id: *query_id,
                         subject: query.subject.clone(),
@@ -315,7 +316,7 @@ impl RouteAckTracker {
     }
 
     /// Finishes the queries that have all responses or have timed out.
-    fn finish_queries(&mut self, us: &str, now: Instant, outputs: &mut Vec<AckOutput>) {
+    fn finish_queries(&mut self, us: &str, now: Instant, outputs: &mut Vec<RouteAckTrackerOutput>) {
         let over = self.queries.extract_if(.., |_, query| {
             query.unanswered.is_empty() || query.until <= now
         });
@@ -326,7 +327,7 @@ impl RouteAckTracker {
             applied.unconfirmed.extend(query.unanswered.into_keys());
             applied.unconfirmed.sort_unstable();
             applied.confirmed.sort_unstable();
-            outputs.push(AckOutput::Done {
+            outputs.push(RouteAckTrackerOutput::Done {
                 query_id,
                 result: applied,
             });

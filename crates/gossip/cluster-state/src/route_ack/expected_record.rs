@@ -7,7 +7,7 @@ use crate::drains::InstanceKey;
 
 /// A record that the routes of a host have to include.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ExpectedRecord {
+pub(crate) struct RecordExpectedInRoutes {
     pub(crate) key: InstanceKey,
     /// The minimum version (timestamp) that the record must have.
     pub(crate) timestamp: Timestamp,
@@ -18,7 +18,7 @@ pub(crate) struct ExpectedRecord {
 
 /// The state of a record in this host's catalog and routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RecordRoutingState {
+pub(crate) struct RecordCatalogAndRouteState {
     pub(crate) timestamp: Timestamp,
     /// Whether the catalog lists the instance as alive.
     pub(crate) is_alive: bool,
@@ -28,7 +28,7 @@ pub(crate) struct RecordRoutingState {
     pub(crate) are_ports_served: bool,
 }
 
-impl ExpectedRecord {
+impl RecordExpectedInRoutes {
     pub(crate) fn from_record(record: &Service, is_routed: Option<bool>) -> Self {
         Self {
             key: (record.hostname.clone(), record.id.clone()),
@@ -37,7 +37,7 @@ impl ExpectedRecord {
         }
     }
 
-    pub(super) fn is_satisfied_by(&self, record: Option<RecordRoutingState>) -> bool {
+    pub(super) fn is_satisfied_by(&self, record: Option<RecordCatalogAndRouteState>) -> bool {
         let Some(record) = record else {
             return self.is_routed == Some(false);
         };

@@ -27,8 +27,8 @@ use catalog::{Service, Snapshot, Status};
 use routes::PortKey;
 
 pub(crate) use self::{
-    ack_queries::{AckOutput, RouteAckPeers, RouteAckTracker},
-    expected_record::{ExpectedRecord, RecordRoutingState},
+    ack_queries::{RouteAckPeers, RouteAckTracker, RouteAckTrackerOutput},
+    expected_record::{RecordCatalogAndRouteState, RecordExpectedInRoutes},
 };
 use crate::drains::InstanceKey;
 
@@ -36,7 +36,7 @@ use crate::drains::InstanceKey;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteAckResult {
     /// Hosts that have confirmed.
-    pub confirmed: Vec<Confirmation>,
+    pub confirmed: Vec<HostRouteAck>,
     /// Hosts that did not respond in time.
     pub unconfirmed: Vec<String>,
     /// Members that were not asked, because they are not agents or their version does not support
@@ -53,7 +53,7 @@ impl RouteAckResult {
 
 /// One host's confirmation that its proxy has applied a change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Confirmation {
+pub struct HostRouteAck {
     /// Name of the host.
     pub host: String,
     /// Time from the start of the query to the host's response.
@@ -67,7 +67,7 @@ pub enum RouteAckSubject {
     /// that record has its final status.
     OwnRecord(String),
     /// Whether the hosts route to these instances.
-    Routing(ExpectedRouting),
+    Routing(RoutingStateToConfirm),
 }
 
 impl RouteAckSubject {
@@ -76,7 +76,7 @@ impl RouteAckSubject {
         let host = &*snapshot.hostname;
         match self {
             Self::OwnRecord(id) => snapshot
-                .service(host, id)
+                .instance_by_host_and_id(host, id)
                 .is_some_and(|record| record.status != Status::Draining),
             Self::Routing(routing) => {
                 routing.is_routed && routing.records.iter().any(|record| record.hostname == host)
@@ -88,7 +88,7 @@ impl RouteAckSubject {
 /// The routing state that hosts are asked to confirm: that they route to all of these instances, or
 /// to none of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExpectedRouting {
+pub struct RoutingStateToConfirm {
     /// The instances' records, as their own hosts announced them.
     pub records: Arc<[Arc<Service>]>,
     /// `true` if the hosts must route to all of the instances; `false` if they must route to none
@@ -96,11 +96,11 @@ pub struct ExpectedRouting {
     pub is_routed: bool,
 }
 
-impl ExpectedRouting {
-    fn expected_records(&self) -> Vec<ExpectedRecord> {
+impl RoutingStateToConfirm {
+    fn expected_records(&self) -> Vec<RecordExpectedInRoutes> {
         let records = self.records.iter();
         let expected =
-            records.map(|record| ExpectedRecord::from_record(record, Some(self.is_routed)));
+            records.map(|record| RecordExpectedInRoutes::from_record(record, Some(self.is_routed)));
         expected.collect()
     }
 }

@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
-use catalog::Now;
+use catalog::WallAndMonotonicTime;
 use rand::RngExt as _;
 
-use super::{Action, ClusterMachine};
+use super::{Action, ClusterStateMachine};
 use crate::{
     route_ack::{
-        AckOutput, AppliedRoutes, ExpectedRecord, RecordRoutingState, RouteAckPeers,
-        RouteAckSubject,
+        AppliedRoutes, RecordCatalogAndRouteState, RecordExpectedInRoutes, RouteAckPeers,
+        RouteAckSubject, RouteAckTrackerOutput,
     },
     sync::anti_entropy,
 };
 
-impl ClusterMachine {
+impl ClusterStateMachine {
     /// Starts asking all agents to confirm a routing change, and returns the query's ID. An
     /// [`Action::AckQueryDone`] with that ID follows after `within` at the latest.
     ///
@@ -28,7 +28,7 @@ impl ClusterMachine {
         subject: RouteAckSubject,
         within: Duration,
         is_detached: bool,
-        own: Now,
+        own: WallAndMonotonicTime,
     ) -> u64 {
         let now = self.advance_cluster_clock(own);
         let query_id = self.rng.random();
@@ -57,7 +57,7 @@ impl ClusterMachine {
     }
 
     /// Records the routes that the data plane has applied.
-    pub fn set_applied_routes(&mut self, routed: AppliedRoutes, own: Now) {
+    pub fn set_applied_routes(&mut self, routed: AppliedRoutes, own: WallAndMonotonicTime) {
         let now = self.advance_cluster_clock(own);
         self.route_acks.set_applied_routes(routed);
         self.send_due_route_ack_messages(now);
@@ -65,10 +65,10 @@ impl ClusterMachine {
 
     /// Sends the route confirmation requests that are due, and confirms the peers' requests that
     /// this host's routes now satisfy.
-    pub(super) fn send_due_route_ack_messages(&mut self, now: Now) {
+    pub(super) fn send_due_route_ack_messages(&mut self, now: WallAndMonotonicTime) {
         let replica = &self.replica;
         let settled = |id: &str| {
-            Some(ExpectedRecord::from_record(
+            Some(RecordExpectedInRoutes::from_record(
                 replica.local_record_if_status_final(id)?,
                 None,
             ))
@@ -76,9 +76,12 @@ impl ClusterMachine {
         let routed = self.route_acks.applied_routes().clone();
         let lookup = |(host, id): &(String, String)| {
             let record = replica.record(host, id)?;
-            Some(RecordRoutingState {
+            Some(RecordCatalogAndRouteState {
                 timestamp: record.updated,
-                is_alive: replica.snapshot().service(host, id)?.is_alive(),
+                is_alive: replica
+                    .snapshot()
+                    .instance_by_host_and_id(host, id)?
+                    .is_alive(),
                 is_excluded_from_route: routed.excludes_instance(record),
                 are_ports_served: routed.serves_all_ports_of(record),
             })
@@ -90,7 +93,7 @@ impl ClusterMachine {
             let head =
                 anti_entropy::MessageHeader::from_snapshot(self.replica.snapshot(), self.own_clock);
             let (to, message) = match output {
-                AckOutput::Request {
+                RouteAckTrackerOutput::Request {
                     to,
                     query_id,
                     subject,
@@ -111,10 +114,10 @@ impl ClusterMachine {
                         anti_entropy::build_route_ack_request(query_id, is_routed, records),
                     )
                 }
-                AckOutput::Confirm { to, query_id } => {
+                RouteAckTrackerOutput::Confirm { to, query_id } => {
                     (to, anti_entropy::Message::Confirmed { number: query_id })
                 }
-                AckOutput::Done {
+                RouteAckTrackerOutput::Done {
                     query_id,
                     result: applied,
                 } => {

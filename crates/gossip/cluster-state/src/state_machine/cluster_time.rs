@@ -2,10 +2,10 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use catalog::Now;
+use catalog::WallAndMonotonicTime;
 use tracing::warn;
 
-use super::ClusterMachine;
+use super::ClusterStateMachine;
 use crate::{
     cluster_time::{self, ClockOffset},
     sync::anti_entropy,
@@ -14,21 +14,26 @@ use crate::{
 /// If the process or machine was paused for this long, it drops all records of other hosts, because
 /// it may have missed their deletion. Peers keep tombstones for only 3 h, and part of that time may
 /// have passed before the pause.
-pub const RESYNC_SUSPEND_THRESHOLD: Duration = Duration::from_secs(3600);
+pub const PAUSE_BEFORE_FULL_RESYNC_MIN: Duration = Duration::from_secs(3600);
 
-impl ClusterMachine {
+impl ClusterStateMachine {
     /// Sets the total time that the machine has been suspended since the agent started, which the
     /// monotonic clock does not count. Whenever the total has grown, call this before the next
     /// input.
-    pub fn set_suspended_total(&mut self, total: Duration) {
-        self.clock.set_suspended_total(total);
+    pub fn set_total_suspended_time(&mut self, total: Duration) {
+        self.clock.set_total_suspended_time(total);
     }
 
     /// Converts `own`, a reading of this host's clocks, to the cluster's time. Also handles any
     /// clock jump or long pause that the reading reveals.
-    pub(super) fn advance_cluster_clock(&mut self, own: Now) -> Now {
+    pub(super) fn advance_cluster_clock(
+        &mut self,
+        own: WallAndMonotonicTime,
+    ) -> WallAndMonotonicTime {
         self.own_clock = own.wall;
-        let reading = self.clock.read(own, self.snapshot().members.size());
+        let reading = self
+            .clock
+            .read_corrected_time(own, self.snapshot().members.size());
         let now = reading.now;
         self.report_clock_correction(reading.jump);
         self.replica
@@ -54,8 +59,8 @@ impl ClusterMachine {
     }
 
     /// Handles a pause of this process or its machine. Pauses add up until a state exchange finds
-    /// no difference. Once they reach [`RESYNC_SUSPEND_THRESHOLD`], all records of other hosts are
-    /// dropped.
+    /// no difference. Once they reach [`PAUSE_BEFORE_FULL_RESYNC_MIN`], all records of other hosts
+    /// are dropped.
     ///
     /// The reason is that peers may have deleted some of these records and expired the tombstones
     /// meanwhile. Sending the records to those peers would revive them.
@@ -63,9 +68,9 @@ impl ClusterMachine {
     /// Until a peer resends the records, one round trip later, readers see only this host's own
     /// services. That is safer than stale routes: a client that finds no instance retries, while an
     /// address from hours ago may belong to another service now.
-    fn handle_process_pause(&mut self, pause: Duration, now: Now) {
+    fn handle_process_pause(&mut self, pause: Duration, now: WallAndMonotonicTime) {
         self.paused_total += pause;
-        if self.paused_total < RESYNC_SUSPEND_THRESHOLD {
+        if self.paused_total < PAUSE_BEFORE_FULL_RESYNC_MIN {
             return;
         }
         let duration = cluster_time::humanize_seconds(self.paused_total.as_secs());
@@ -92,8 +97,9 @@ impl ClusterMachine {
             let side = if correction < 0 { "ahead of" } else { "behind" };
             let offset = cluster_time::humanize_seconds(correction.unsigned_abs());
             let summary = format!("this host's clock is {offset} {side} the cluster's time");
-            self.clock_problem
-                .set((correction != 0).then(|| cluster_time::clock_skew_problem(summary)));
+            self.clock_problem.replace_problems(
+                (correction != 0).then(|| cluster_time::clock_skew_problem(summary)),
+            );
         } else if let Some(moved) = moved {
             let moved = moved.seconds();
             let step = cluster_time::humanize_seconds(moved.unsigned_abs());
@@ -109,13 +115,14 @@ impl ClusterMachine {
     pub(super) fn record_peer_clock(
         &mut self,
         head: &anti_entropy::MessageHeader,
-        now: Now,
-    ) -> Now {
+        now: WallAndMonotonicTime,
+    ) -> WallAndMonotonicTime {
         if !self.is_peer_agent(&head.from) {
             return now;
         }
-        self.clock.add_sample(&head.from, head.clock, now.monotonic);
-        self.advance_cluster_clock(Now {
+        self.clock
+            .add_peer_clock_sample(&head.from, head.clock, now.monotonic);
+        self.advance_cluster_clock(WallAndMonotonicTime {
             wall: self.own_clock,
             ..now
         })
@@ -124,7 +131,7 @@ impl ClusterMachine {
     /// While clocks disagree, requests the clock of each agent whose clock is unknown. Without
     /// this, two hosts that know different clocks could derive different times and reject each
     /// other's records. Does nothing if the cluster is too large for all clocks to be kept.
-    pub(super) fn request_missing_peer_clocks(&mut self, now: Now) {
+    pub(super) fn request_missing_peer_clocks(&mut self, now: WallAndMonotonicTime) {
         let members = &self.replica.snapshot().members;
         if members.size() > cluster_time::TRACKED_PEER_CLOCKS_MAX || !self.clock.clocks_disagree() {
             return;

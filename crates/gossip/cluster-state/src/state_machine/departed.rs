@@ -1,13 +1,13 @@
 //! State machine inputs that concern hosts that have died or left the cluster.
 
-use catalog::{DepartedHost, Now};
+use catalog::{DepartedHost, WallAndMonotonicTime};
 
-use super::ClusterMachine;
+use super::ClusterStateMachine;
 
-impl ClusterMachine {
+impl ClusterStateMachine {
     /// Merges departed hosts that the previous agent stored or a peer sent, and removes expired
     /// entries.
-    pub fn merge_departed_hosts(&mut self, hosts: Vec<DepartedHost>, own: Now) {
+    pub fn merge_departed_hosts(&mut self, hosts: Vec<DepartedHost>, own: WallAndMonotonicTime) {
         let now = self.advance_cluster_clock(own);
         self.replica.merge_departed_hosts(hosts, now);
         self.apply_replica_effects(now);
@@ -21,7 +21,7 @@ impl ClusterMachine {
 
     /// Immediately requests a returning member's records if it had a primary instance (of a
     /// primary/standby service), since the stored records may still list that instance as healthy.
-    pub(super) fn resync_if_ran_primary_instance(&mut self, name: &str, now: Now) {
+    pub(super) fn resync_if_ran_primary_instance(&mut self, name: &str, now: WallAndMonotonicTime) {
         let host = self.snapshot().hosts.get(name);
         let has_primary = host.is_some_and(|host| {
             host.live_records()

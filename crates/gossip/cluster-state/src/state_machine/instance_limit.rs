@@ -10,7 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{HostLoad, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX, Service};
+use catalog::{
+    HostInstanceAndPortCounts, LIVE_INSTANCES_PER_HOST_MAX, PORTS_PER_HOST_MAX, Service,
+};
 use health::LocalInstanceUpdate;
 use problem::Problem;
 
@@ -23,7 +25,7 @@ const WAITING_INSTANCES_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct InstanceQuota {
     /// Host and number of ports of each announced instance, by ID.
     shares: BTreeMap<String, (String, usize)>,
-    loads: BTreeMap<String, HostLoad>,
+    loads: BTreeMap<String, HostInstanceAndPortCounts>,
     /// Latest update of each instance that a limit keeps from being announced, or from being
     /// announced with its ports. Keyed by host and ID.
     waiting: BTreeMap<String, BTreeMap<String, LocalInstanceUpdate>>,
@@ -126,17 +128,17 @@ impl InstanceQuota {
     /// catalog.
     pub(crate) fn problems<'a>(
         &self,
-        overloaded: impl Iterator<Item = (&'a str, HostLoad)>,
+        overloaded: impl Iterator<Item = (&'a str, HostInstanceAndPortCounts)>,
     ) -> Vec<Problem> {
         let own = self.waiting.iter().map(|(host, waiting)| {
             let count = waiting.len();
-            instance_limit_problem(host).because(format!(
+            instance_limit_problem(host).with_cause(format!(
                 "it announces {count} of its instances without ports, or not at all"
             ))
         });
         let others = overloaded.filter(|(host, _)| !self.waiting.contains_key(*host));
-        let others = others.map(|(host, HostLoad { instances, ports })| {
-            instance_limit_problem(host).into_warning().because(format!(
+        let others = others.map(|(host, HostInstanceAndPortCounts { instances, ports })| {
+            instance_limit_problem(host).into_warning().with_cause(format!(
                 "it announces at least {instances} instances with {ports} ports, and the excess is not routed"
             ))
         });
@@ -148,10 +150,12 @@ fn instance_limit_problem(host: &str) -> Problem {
     let what = format!(
         "{host} has reached the per-host limit: {LIVE_INSTANCES_PER_HOST_MAX} instances, or {PORTS_PER_HOST_MAX} ports in all"
     );
-    Problem::failed("services", what).about(host).fix(
-        "move some containers, pods or static services to another host; the limit cannot be \
+    Problem::failed("services", what)
+        .with_subject(host)
+        .with_remedy(
+            "move some containers, pods or static services to another host; the limit cannot be \
          raised",
-    )
+        )
 }
 
 fn service_of(update: &mut LocalInstanceUpdate) -> Option<&mut Service> {

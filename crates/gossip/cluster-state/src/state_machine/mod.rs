@@ -24,24 +24,26 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Change, ExpiryPolicy, LocalHost, Now, PortClaim, RecordRejection, Service, Snapshot, Timestamp,
-    json,
+    CatalogInstanceChange, LocalHost, RecordExpiryPolicy, RecordRejection, Service,
+    ServicePortClaim, Snapshot, Timestamp, WallAndMonotonicTime, json,
 };
 use memberlist::{BroadcastPriority, Event, Member, NodeState};
-use problem::{Problem, Reporter};
+use problem::{Problem, ProblemReporter};
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
-use routes::LocalClaimState;
+use routes::LocalPortClaimState;
 use tracing::{debug, info, warn};
 
-pub use self::cluster_time::RESYNC_SUSPEND_THRESHOLD;
+pub use self::cluster_time::PAUSE_BEFORE_FULL_RESYNC_MIN;
 use self::{instance_limit::InstanceQuota, step_timings::WriterTimings};
 use crate::{
     cluster_time::ClusterClock,
     drains::{Drain, DrainOperation, HostDrain},
     member_meta::{Feature, Kind, MemberMeta},
     readiness::RestartingPeersWait,
-    replica::{DrainResult, RecordBroadcast, Replica, TooManyHolds, TrafficHoldOperation},
+    replica::{
+        CatalogReplica, DrainResult, RecordBroadcast, TooManyTrafficHolds, TrafficHoldOperation,
+    },
     route_ack::{RouteAckResult, RouteAckTracker},
     sync::{
         initial_sync::InitialSync,
@@ -71,7 +73,7 @@ const NAME_CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberChange {
+pub struct MemberJoinOrDeparture {
     /// Name of the member.
     pub name: String,
     /// The member's new state: alive, dead or left.
@@ -107,9 +109,9 @@ pub enum Action {
         with: String,
     },
     /// Notify subscribers of a change to the catalog that is visible to its readers.
-    Changed(Change),
+    Changed(CatalogInstanceChange),
     /// Notify subscribers of a member that has joined or is gone.
-    MemberChanged(MemberChange),
+    MemberChanged(MemberJoinOrDeparture),
     /// Store these instance drains, along with the host-wide drain, for the next agent.
     StoreDrains(Vec<Drain>),
     /// Return the result of a route confirmation query to its caller.
@@ -157,11 +159,11 @@ fn add_to_counter(counter: &AtomicU64, number: usize) {
 /// The agent's cluster state machine: combines the replica with state exchanges, the cluster's time
 /// and route confirmations.
 #[derive(Debug)]
-pub struct ClusterMachine {
-    replica: Replica,
+pub struct ClusterStateMachine {
+    replica: CatalogReplica,
     quota: InstanceQuota,
-    limit_problems: Reporter,
-    host_drain_problem: Reporter,
+    limit_problems: ProblemReporter,
+    host_drain_problem: ProblemReporter,
     initial_sync: InitialSync,
     restarting_peers_wait: Option<RestartingPeersWait>,
     new_member_sync: NewMemberSyncScheduler,
@@ -175,13 +177,13 @@ pub struct ClusterMachine {
     own_clock: Timestamp,
     /// Last logged clock correction, in seconds.
     logged_correction: i64,
-    clock_problem: Reporter,
+    clock_problem: ProblemReporter,
     /// Total time that this process has been paused since the last state exchange that found both
     /// catalogs equal.
     paused_total: Duration,
     counters: Arc<ClusterCounters>,
     log_limit: LogLimiter,
-    name_conflicts: BTreeMap<String, (Instant, Reporter)>,
+    name_conflicts: BTreeMap<String, (Instant, ProblemReporter)>,
     last_table_exchange: Option<Instant>,
     /// Number of members that have joined since a state exchange last found both member tables
     /// equal.
@@ -190,11 +192,12 @@ pub struct ClusterMachine {
     actions: Vec<Action>,
 }
 
-impl ClusterMachine {
+impl ClusterStateMachine {
     /// Creates a state machine around `replica`. Equal seeds and equal inputs give equal behaviour.
-    pub fn new(replica: Replica, counters: Arc<ClusterCounters>, seed: u64) -> Self {
-        let mut host_drain_problem = Reporter::default();
-        host_drain_problem.set(replica.host_drain().map(HostDrain::host_drained_warning));
+    pub fn new(replica: CatalogReplica, counters: Arc<ClusterCounters>, seed: u64) -> Self {
+        let mut host_drain_problem = ProblemReporter::default();
+        host_drain_problem
+            .replace_problems(replica.host_drain().map(HostDrain::host_drained_warning));
         Self {
             host_drain_problem,
             initial_sync: InitialSync::default(),
@@ -204,13 +207,13 @@ impl ClusterMachine {
             early_updates: BufferedStatusUpdates::default(),
             replica,
             quota: InstanceQuota::default(),
-            limit_problems: Reporter::default(),
+            limit_problems: ProblemReporter::default(),
             clock: ClusterClock::default(),
             route_acks: RouteAckTracker::default(),
             routing_ack_peers: BTreeSet::new(),
             own_clock: Timestamp::EPOCH,
             logged_correction: 0,
-            clock_problem: Reporter::default(),
+            clock_problem: ProblemReporter::default(),
             paused_total: Duration::ZERO,
             counters,
             log_limit: LogLimiter::new(REPEATED_ERROR_LOG_INTERVAL),
@@ -223,7 +226,7 @@ impl ClusterMachine {
     }
 
     /// The catalog of this host.
-    pub fn replica(&self) -> &Replica {
+    pub fn replica(&self) -> &CatalogReplica {
         &self.replica
     }
 
@@ -234,12 +237,14 @@ impl ClusterMachine {
 
     /// Updates the [`LocalHost::loopback_ports`]. Call this before each input, since this host's
     /// records depend on them.
-    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Now) {
+    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: WallAndMonotonicTime) {
         self.replica.set_loopback_ports(host, now);
     }
 
     /// Takes the changed port claim states, to store for the next agent.
-    pub fn take_changed_port_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
+    pub fn take_changed_port_claims(
+        &mut self,
+    ) -> Vec<(ServicePortClaim, Option<LocalPortClaimState>)> {
         self.replica.take_changed_port_claims()
     }
 
@@ -258,7 +263,7 @@ impl ClusterMachine {
         std::mem::take(&mut self.actions)
     }
 
-    /// When [`ClusterMachine::tick`] must next be called.
+    /// When [`ClusterStateMachine::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.replica.next_deadline(),
@@ -277,12 +282,13 @@ impl ClusterMachine {
     /// software.
     fn is_peer_agent(&self, name: &str) -> bool {
         let snapshot = self.snapshot();
-        *snapshot.hostname != *name && snapshot.members.get(name) == Some(&ExpiryPolicy::Membership)
+        *snapshot.hostname != *name
+            && snapshot.members.get(name) == Some(&RecordExpiryPolicy::Membership)
     }
 
     /// Runs the work that is due: state exchanges, record refreshes, expiries and confirmation
     /// requests.
-    pub fn tick(&mut self, own: Now) {
+    pub fn tick(&mut self, own: WallAndMonotonicTime) {
         self.name_conflicts
             .retain(|_, (until, _)| *until > own.monotonic);
         let now = self.advance_cluster_clock(own);
@@ -308,7 +314,7 @@ impl ClusterMachine {
     }
 
     /// Handles an update from this host's own discovery and health checks.
-    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, own: Now) {
+    pub fn handle_local_update(&mut self, update: LocalInstanceUpdate, own: WallAndMonotonicTime) {
         let now = self.advance_cluster_clock(own);
         if let Some(update) = self.quota.apply_limits_to_update(update, now.monotonic) {
             self.replica.handle_local_update(update, now);
@@ -322,7 +328,7 @@ impl ClusterMachine {
         &mut self,
         id: &str,
         operation: DrainOperation,
-        own: Now,
+        own: WallAndMonotonicTime,
     ) -> Option<DrainResult> {
         let now = self.advance_cluster_clock(own);
         let result = self.replica.apply_drain_command(id, operation, now)?;
@@ -338,7 +344,11 @@ impl ClusterMachine {
     }
 
     /// Starts or ends the drain of the whole host.
-    pub fn apply_host_drain_command(&mut self, operation: DrainOperation, own: Now) {
+    pub fn apply_host_drain_command(
+        &mut self,
+        operation: DrainOperation,
+        own: WallAndMonotonicTime,
+    ) {
         let now = self.advance_cluster_clock(own);
         self.replica.apply_host_drain_command(operation, now);
         self.apply_replica_effects(now);
@@ -350,8 +360,8 @@ impl ClusterMachine {
         &mut self,
         service: &str,
         operation: TrafficHoldOperation,
-        own: Now,
-    ) -> Result<(), TooManyHolds> {
+        own: WallAndMonotonicTime,
+    ) -> Result<(), TooManyTrafficHolds> {
         let now = self.advance_cluster_clock(own);
         let outcome = self
             .replica
@@ -362,17 +372,17 @@ impl ClusterMachine {
 
     /// Tells the state machine that the first join was attempted, successfully or not. Later calls
     /// have no effect.
-    pub fn first_join_attempted(&mut self, own: Now) {
+    pub fn mark_first_join_attempted(&mut self, own: WallAndMonotonicTime) {
         if self.replica.has_attempted_first_join() {
             return;
         }
         let now = self.advance_cluster_clock(own);
-        self.initial_sync.start_timeout(now.monotonic);
+        self.initial_sync.start_sync_timeout(now.monotonic);
         self.finish_startup_waits_if_done(now);
     }
 
     /// Starts the wait for agents that may be restarting together with this one.
-    pub fn start_wait_for_restarting_peers(&mut self, now: Now) {
+    pub fn start_wait_for_restarting_peers(&mut self, now: WallAndMonotonicTime) {
         self.restarting_peers_wait = Some(RestartingPeersWait::new(now.monotonic));
         self.replica.set_waiting_for_peers(true, now);
     }
@@ -384,7 +394,7 @@ impl ClusterMachine {
 
     /// Ends the startup waits, for the first join and for restarting peers, if their records have
     /// arrived or they have timed out.
-    fn finish_startup_waits_if_done(&mut self, now: Now) {
+    fn finish_startup_waits_if_done(&mut self, now: WallAndMonotonicTime) {
         self.finish_join_if_synced(now);
         let replica = &self.replica;
         let (members, joined) = (
@@ -406,7 +416,7 @@ impl ClusterMachine {
     }
 
     /// Completes the first join once the records of the cluster have arrived.
-    fn finish_join_if_synced(&mut self, now: Now) {
+    fn finish_join_if_synced(&mut self, now: WallAndMonotonicTime) {
         if self.replica.has_attempted_first_join() {
             return;
         }
@@ -421,7 +431,7 @@ impl ClusterMachine {
     }
 
     /// Writes tombstones for all own services.
-    pub fn deregister_all(&mut self, own: Now) {
+    pub fn deregister_all(&mut self, own: WallAndMonotonicTime) {
         let now = self.advance_cluster_clock(own);
         self.quota = InstanceQuota::default();
         self.replica.deregister_all(now);
@@ -433,7 +443,7 @@ impl ClusterMachine {
     }
 
     /// Handles an event from gossip.
-    pub fn handle_gossip_event(&mut self, event: Event, own: Now) {
+    pub fn handle_gossip_event(&mut self, event: Event, own: WallAndMonotonicTime) {
         let now = self.advance_cluster_clock(own);
         self.dispatch_gossip_event(event, now);
         self.apply_replica_effects(now);
@@ -441,7 +451,7 @@ impl ClusterMachine {
         self.send_due_route_ack_messages(now);
     }
 
-    fn dispatch_gossip_event(&mut self, event: Event, now: Now) {
+    fn dispatch_gossip_event(&mut self, event: Event, now: WallAndMonotonicTime) {
         match event {
             Event::Joined(member) => {
                 // Log members individually only after the first join. The log line of that join
@@ -504,7 +514,7 @@ impl ClusterMachine {
         let name = member.name.clone();
         let state = member.state;
         self.actions
-            .push(Action::MemberChanged(MemberChange { name, state }));
+            .push(Action::MemberChanged(MemberJoinOrDeparture { name, state }));
     }
 
     /// Applies a member's gossip metadata, such as its locality, to the replica.
@@ -528,7 +538,7 @@ impl ClusterMachine {
         name: &str,
         existing: SocketAddr,
         claimed: SocketAddr,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         let ours = name == self.replica.hostname();
         if ours {
@@ -546,15 +556,16 @@ impl ClusterMachine {
             "two hosts"
         };
         let problem = Problem::warning("name", format!("{whose} have the same name, {name}"))
-            .about(name)
-            .because(format!(
+            .with_subject(name)
+            .with_cause(format!(
                 "{existing} and {claimed} both used it recently; the services of one are lost when the other stops"
             ))
-            .fix("set a different SIDECAR_NODE_NAME on each host and restart its agent");
+            .with_remedy("set a different SIDECAR_NODE_NAME on each host and restart its agent");
         let conflict = self.name_conflicts.entry(name.to_owned());
-        let (until, reporter) = conflict.or_insert_with(|| (now.monotonic, Reporter::default()));
+        let (until, reporter) =
+            conflict.or_insert_with(|| (now.monotonic, ProblemReporter::default()));
         *until = now.monotonic + NAME_CONFLICT_REPORT_TTL;
-        reporter.set([problem]);
+        reporter.replace_problems([problem]);
     }
 
     /// Returns a problem for each host that has too many instances or ports.
@@ -565,12 +576,13 @@ impl ClusterMachine {
 
     /// Carries out the replica's pending effects: writes log lines, updates counters, and queues
     /// the rest as actions.
-    fn apply_replica_effects(&mut self, now: Now) {
+    fn apply_replica_effects(&mut self, now: WallAndMonotonicTime) {
         self.replica.enforce_per_host_limits(now);
-        self.limit_problems.set(self.per_host_limit_problems());
+        self.limit_problems
+            .replace_problems(self.per_host_limit_problems());
         self.replica.reevaluate_traffic_holds(now);
         self.replica.reevaluate_kept_last_instances(now);
-        self.replica.reevaluate_loopback_ports(now);
+        self.replica.reannounce_on_loopback_change(now);
         self.replica.reevaluate_port_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
         add_to_counter(&self.counters.records_broadcast, effects.broadcasts.len());
@@ -585,7 +597,7 @@ impl ClusterMachine {
                 .replica
                 .host_drain()
                 .map(HostDrain::host_drained_warning);
-            self.host_drain_problem.set(problem);
+            self.host_drain_problem.replace_problems(problem);
         }
         for broadcast in effects.broadcasts {
             let RecordBroadcast {
@@ -630,7 +642,7 @@ impl ClusterMachine {
             }
             if self
                 .log_limit
-                .allows(&format!("stamp {}", record.hostname), now.monotonic)
+                .try_admit_message(&format!("stamp {}", record.hostname), now.monotonic)
             {
                 warn!(host = record.hostname, instance = record.id, %why, remedy = "correct the clock of that host", "refused a record");
             }
@@ -649,7 +661,7 @@ impl ClusterMachine {
         for record in effects.name_conflict_records {
             if self
                 .log_limit
-                .allows(&format!("foreign {}", record.id), now.monotonic)
+                .try_admit_message(&format!("foreign {}", record.id), now.monotonic)
             {
                 warn!(
                     service = record.name,

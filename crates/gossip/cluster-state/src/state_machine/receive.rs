@@ -3,13 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use catalog::{Digest, ExpiryPolicy, Now, Service, Status, json};
+use catalog::{Digest, RecordExpiryPolicy, Service, Status, WallAndMonotonicTime, json};
 use tracing::{debug, warn};
 
-use super::{Action, ClusterMachine, JOIN_BURST_SYNC_THRESHOLD, add_to_counter};
+use super::{Action, ClusterStateMachine, JOIN_BURST_SYNC_THRESHOLD, add_to_counter};
 use crate::{
-    attachment_state::Attachment,
-    route_ack::ExpectedRecord,
+    attachment_state::GossipAttachmentState,
+    route_ack::RecordExpectedInRoutes,
     sync::{
         anti_entropy::{self, MemberTableComparison, Message},
         short_status_message::StatusUpdate,
@@ -24,8 +24,8 @@ const SYNC_FROM_SEED_MEMBERS_MAX: usize = 64;
 /// extra state exchange can trigger a table exchange.
 const MEMBER_TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
-impl ClusterMachine {
-    pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: Now) {
+impl ClusterStateMachine {
+    pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: WallAndMonotonicTime) {
         if payload.is_empty() {
             return;
         }
@@ -54,7 +54,7 @@ impl ClusterMachine {
 
     /// Handles a short status update. If this host lacks the record that the update refers to, it
     /// has missed a message, and requests the record from the announcing host.
-    fn handle_status_update(&mut self, payload: &Bytes, now: Now) {
+    fn handle_status_update(&mut self, payload: &Bytes, now: WallAndMonotonicTime) {
         add_to_counter(&self.counters.records_received, 1);
         let Some(update) = StatusUpdate::decode(payload) else {
             add_to_counter(&self.counters.records_undecodable, 1);
@@ -71,7 +71,7 @@ impl ClusterMachine {
                 let snapshot = self.snapshot();
                 match snapshot.members.get(update.hostname.as_str()) {
                     _ if *snapshot.hostname == *update.hostname => {}
-                    Some(ExpiryPolicy::Membership) => {
+                    Some(RecordExpiryPolicy::Membership) => {
                         self.sync_scheduler
                             .queue_sync_with(&update.hostname, now.monotonic);
                     }
@@ -83,7 +83,12 @@ impl ClusterMachine {
         }
     }
 
-    pub(super) fn handle_remote_state(&mut self, state: &Bytes, join: bool, now: Now) {
+    pub(super) fn handle_remote_state(
+        &mut self,
+        state: &Bytes,
+        join: bool,
+        now: WallAndMonotonicTime,
+    ) {
         if Message::starts_with_magic_byte(state) {
             return self.handle_anti_entropy_message(state, join, now);
         }
@@ -109,7 +114,12 @@ impl ClusterMachine {
     /// Merges the catalog state that this host has fetched by polling a member. Returns whether
     /// this host now has the same records as that member. Also returns `true` if the state has no
     /// root hash to compare with.
-    pub fn merge_fetched_state(&mut self, state: &Bytes, attachment: Attachment, own: Now) -> bool {
+    pub fn merge_fetched_state(
+        &mut self,
+        state: &Bytes,
+        attachment: GossipAttachmentState,
+        own: WallAndMonotonicTime,
+    ) -> bool {
         let mut now = self.advance_cluster_clock(own);
         let mut root = None;
         if let Ok((
@@ -125,7 +135,7 @@ impl ClusterMachine {
             let records = self.decode_records(&records, now);
             // Only a detached host drops the records that a full reply lacks. A host that takes
             // part in gossip may know of hosts that the sender cannot reach.
-            let is_complete = is_whole && attachment == Attachment::Detached;
+            let is_complete = is_whole && attachment == GossipAttachmentState::Detached;
             self.replica
                 .merge_fetched_records(records, is_complete, now);
             root = Some(position.root);
@@ -147,12 +157,17 @@ impl ClusterMachine {
     }
 
     /// Handles one message of the anti-entropy protocol from another agent.
-    fn handle_anti_entropy_message(&mut self, bytes: &Bytes, join: bool, now: Now) {
+    fn handle_anti_entropy_message(
+        &mut self,
+        bytes: &Bytes,
+        join: bool,
+        now: WallAndMonotonicTime,
+    ) {
         let (head, message) = match Message::decode(bytes) {
             Ok(read) => read,
             Err(error) => {
                 add_to_counter(&self.counters.records_undecodable, 1);
-                if self.log_limit.allows("exchange", now.monotonic) {
+                if self.log_limit.try_admit_message("exchange", now.monotonic) {
                     warn!(%error, remedy = "run the same version on all hosts", "dropped a peer's message");
                 }
                 return;
@@ -206,7 +221,7 @@ impl ClusterMachine {
                 let records = self.decode_records(&records, now);
                 let better = self
                     .replica
-                    .merge_offered_buckets(from, &buckets, records, now);
+                    .merge_peer_bucket_records(from, &buckets, records, now);
                 self.send_records(from, &better);
             }
             Message::Records { records } => {
@@ -259,7 +274,7 @@ impl ClusterMachine {
         head: &anti_entropy::MessageHeader,
         digest: Box<Digest>,
         join: bool,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         add_to_counter(&self.counters.exchanges_different, 1);
         let ours = self.replica.snapshot();
@@ -285,7 +300,7 @@ impl ClusterMachine {
         // A starting agent is ready only once the records of these buckets have arrived.
         if !self.replica.has_attempted_first_join() {
             self.initial_sync
-                .expect_records(digest, head.clock, &differing);
+                .set_target_digest(digest, head.clock, &differing);
         }
         if many_differ && join && ours.members.size() > SYNC_FROM_SEED_MEMBERS_MAX {
             // Do not request the records from the seed: all starting agents contact the same few
@@ -304,7 +319,7 @@ impl ClusterMachine {
         number: u64,
         is_routed: Option<bool>,
         mut records: Vec<Service>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         // Without `is_routed`, the request is about exactly one record. Drop the request if that
         // record could not be decoded, since an empty list would be confirmed immediately.
@@ -316,7 +331,7 @@ impl ClusterMachine {
         }
         let expected = records
             .iter()
-            .map(|record| ExpectedRecord::from_record(record, is_routed));
+            .map(|record| RecordExpectedInRoutes::from_record(record, is_routed));
         self.route_acks
             .handle_request(from, number, expected.collect(), now.monotonic);
         self.replica
@@ -330,7 +345,7 @@ impl ClusterMachine {
         &mut self,
         with: &str,
         members: MemberTableComparison,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         let soon = self.last_table_exchange.is_some_and(|at| {
             now.monotonic.saturating_duration_since(at) < MEMBER_TABLE_EXCHANGE_INTERVAL_MIN
@@ -359,7 +374,7 @@ impl ClusterMachine {
     }
 
     /// Decodes a JSON list of records, skipping malformed ones.
-    fn decode_records(&mut self, list: &[u8], now: Now) -> Vec<Service> {
+    fn decode_records(&mut self, list: &[u8], now: WallAndMonotonicTime) -> Vec<Service> {
         match json::decode_records(list) {
             Ok(records) => self.discard_undecodable_records(records, now),
             Err(error) => {
@@ -372,7 +387,7 @@ impl ClusterMachine {
     fn discard_undecodable_records(
         &mut self,
         records: Vec<Result<Service, json::DecodeError>>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) -> Vec<Service> {
         add_to_counter(&self.counters.records_received, records.len());
         let mut readable = Vec::with_capacity(records.len());
@@ -392,7 +407,12 @@ impl ClusterMachine {
         }
     }
 
-    fn count_undecodable(&mut self, subject: &str, error: &json::DecodeError, now: Now) {
+    fn count_undecodable(
+        &mut self,
+        subject: &str,
+        error: &json::DecodeError,
+        now: WallAndMonotonicTime,
+    ) {
         add_to_counter(&self.counters.records_undecodable, 1);
         // Rate-limit by kind of error: malformed data differs each time, and would flood the log.
         let kind = match error {
@@ -401,7 +421,7 @@ impl ClusterMachine {
             json::DecodeError::Invalid(_) => "invalid",
         };
         let complaint = format!("{subject} {kind}");
-        if self.log_limit.allows(&complaint, now.monotonic) {
+        if self.log_limit.try_admit_message(&complaint, now.monotonic) {
             warn!(reason = %error, "dropped a peer's {subject} that cannot be read");
         }
     }

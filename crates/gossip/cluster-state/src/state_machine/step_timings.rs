@@ -21,7 +21,7 @@ impl StepTiming {
     }
 
     /// Returns the number of steps and their total time in microseconds.
-    pub fn read(&self) -> (u64, u64) {
+    pub fn count_and_total_micros(&self) -> (u64, u64) {
         let count = self.count.load(Ordering::Relaxed);
         (count, self.micros.load(Ordering::Relaxed))
     }

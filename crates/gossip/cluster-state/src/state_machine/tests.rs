@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    route_ack::{ExpectedRouting, RouteAckSubject},
+    route_ack::{RouteAckSubject, RoutingStateToConfirm},
     sync::anti_entropy::{self, MemberTableComparison},
     test_cluster::{
         PauseKind, TestCluster, agent_member, gossip_address, health_checked_update, member, now,
@@ -81,18 +81,21 @@ fn resumed_records_are_checked_by_the_first_input() {
     let later = 10_000_000;
     let mut state = CatalogState::new("us", "c");
     for host in ["us", "other"] {
-        state.mark_member_up(host, ExpiryPolicy::Membership, now(later));
+        state.mark_member_up(host, RecordExpiryPolicy::Membership, now(later));
         let stored = state.merge_record(record(host, later), RecordAuthor::Own, now(later));
         stored.expect("own records are always accepted");
     }
-    let mut core = ClusterMachine::new(
-        Replica::from_existing_state(state, now(100)),
+    let mut core = ClusterStateMachine::new(
+        CatalogReplica::from_existing_state(state, now(100)),
         Arc::default(),
         1,
     );
     core.handle_local_update(health_checked_update(record("us", 0)), now(100));
-    assert_eq!(core.snapshot().service("other", "s"), None);
-    let ours = core.snapshot().service("us", "s").map(|own| own.updated);
+    assert_eq!(core.snapshot().instance_by_host_and_id("other", "s"), None);
+    let ours = core
+        .snapshot()
+        .instance_by_host_and_id("us", "s")
+        .map(|own| own.updated);
     assert!(ours.is_some_and(|stamp| stamp <= now(101).wall), "{ours:?}");
     // An exchange is due at once.
     assert!(core.next_deadline().unwrap() <= now(100).monotonic);
@@ -100,8 +103,8 @@ fn resumed_records_are_checked_by_the_first_input() {
 
 #[test]
 fn status_update_that_overtakes_its_record_is_applied() {
-    let mut core = ClusterMachine::new(
-        Replica::new("us", "c", Vec::new(), now(100)),
+    let mut core = ClusterStateMachine::new(
+        CatalogReplica::new("us", "c", Vec::new(), now(100)),
         Arc::default(),
         1,
     );
@@ -236,7 +239,12 @@ fn suspended_host_revives_no_deleted_records() {
             lab.advance_time(MINUTE);
             lab.stop_service(0, "s");
             lab.advance_time(240 * MINUTE);
-            let stored = |host: usize| lab.hosts[host].core.snapshot().service("h0", "s");
+            let stored = |host: usize| {
+                lab.hosts[host]
+                    .core
+                    .snapshot()
+                    .instance_by_host_and_id("h0", "s")
+            };
             assert_eq!(stored(0), None, "the tombstone has expired");
             assert_eq!(stored(1), None, "the tombstone has expired");
             assert!(stored(2).is_some_and(|record| record.is_alive()));
@@ -297,7 +305,7 @@ fn join_completes_when_records_have_arrived() {
         lab.join(host, 0);
         lab.advance_time(SECOND / 10);
         // The reply has arrived, and the records are in transit.
-        lab.with_machine(host, ClusterMachine::first_join_attempted);
+        lab.with_machine(host, ClusterStateMachine::mark_first_join_attempted);
         let has_joined =
             |lab: &TestCluster| lab.hosts[host].core.replica().has_attempted_first_join();
         assert!(!has_joined(&lab));
@@ -390,7 +398,11 @@ proptest! {
 
 #[test]
 fn state_of_another_program_cancels_no_exchange() {
-    let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
+    let mut core = ClusterStateMachine::new(
+        CatalogReplica::new("us", "c", [], now(100)),
+        Arc::default(),
+        1,
+    );
     let serf = member("serf", 1, "\u{7f}role");
     let agent = member("agent", 2, "{\"Generation\":1}");
     for event in [
@@ -412,7 +424,11 @@ fn state_of_another_program_cancels_no_exchange() {
 
 #[test]
 fn accepted_record_is_relayed_unchanged() {
-    let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
+    let mut core = ClusterStateMachine::new(
+        CatalogReplica::new("us", "c", [], now(100)),
+        Arc::default(),
+        1,
+    );
     // A later version may add a key.
     let record = json::encode_service(&service("them", "1", 99, Status::Alive));
     let record = Bytes::from(record.replacen('{', "{ \"Later\":[1],", 1));
@@ -430,16 +446,20 @@ fn accepted_record_is_relayed_unchanged() {
 /// Covers the first eight members, and those after them.
 #[test]
 fn many_joins_cause_exchanges_until_the_member_tables_agree() {
-    let mut core = ClusterMachine::new(Replica::new("us", "c", [], now(100)), Arc::default(), 1);
+    let mut core = ClusterStateMachine::new(
+        CatalogReplica::new("us", "c", [], now(100)),
+        Arc::default(),
+        1,
+    );
     let newcomer = |number: usize| Event::Joined(agent_member(&format!("m{number}"), number));
-    let caught_up = |core: &mut ClusterMachine, at: u64| {
+    let caught_up = |core: &mut ClusterStateMachine, at: u64| {
         core.tick(now(at));
         let actions = core.take_actions().into_iter();
         actions
             .filter(|action| matches!(action, Action::CatchUp(_)))
             .count()
     };
-    let replied = |core: &mut ClusterMachine, members: MemberTableComparison, at: u64| {
+    let replied = |core: &mut ClusterStateMachine, members: MemberTableComparison, at: u64| {
         let head = anti_entropy::MessageHeader {
             from: "m1".to_owned(),
             clock: now(at).wall,
@@ -467,7 +487,10 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
 
 fn status_at(lab: &TestCluster, seen_by: usize, id: &str) -> Status {
     let snapshot = lab.hosts[seen_by].core.snapshot();
-    snapshot.service("h0", id).expect("known").status
+    snapshot
+        .instance_by_host_and_id("h0", id)
+        .expect("known")
+        .status
 }
 
 const DRAIN: DrainOperation = DrainOperation::Drain { timeout: None };
@@ -623,7 +646,7 @@ fn agents_confirm_routing_of_a_remote_instance() {
         lab.with_machine(1, |core, now| {
             let record = core.replica().record("h0", "s").expect("replicated record");
             let records = [record.clone()].into();
-            let subject = RouteAckSubject::Routing(ExpectedRouting { records, is_routed });
+            let subject = RouteAckSubject::Routing(RoutingStateToConfirm { records, is_routed });
             core.start_route_ack_query(subject, 10 * SECOND, false, now)
         });
     };

@@ -55,22 +55,22 @@ use memberlist::STREAM_USER_MESSAGE_BYTES_MAX;
 /// First byte of the messages between agents. Neither JSON nor a Serf message begins with it: Serf
 /// numbers its message types from 0.
 pub(crate) const MAGIC_BYTE: u8 = 0xd1;
-const KIND_ROOT: u8 = b'R';
-const KIND_SAME_RECORDS: u8 = b'S';
-const KIND_DIGEST: u8 = b'D';
-const KIND_OFFER: u8 = b'O';
-const KIND_RECORDS: u8 = b'A';
-const KIND_HOST_DIGESTS: u8 = b'H';
-const KIND_WANT_HOSTS: u8 = b'W';
-const KIND_CONFIRM: u8 = b'C';
-const KIND_CONFIRMED: u8 = b'K';
-const KIND_CONFIRM_ROUTING: u8 = b'V';
-const KIND_REACH_REQUEST: u8 = b'Q';
-const KIND_REACH_REPORT: u8 = b'E';
-const KIND_FOLLOW: u8 = b'F';
-const KIND_FEED_UPDATE: u8 = b'N';
-const KIND_QUERY: u8 = b'?';
-const KIND_QUERY_RESPONSE: u8 = b'!';
+const MESSAGE_KIND_ROOT_HASH: u8 = b'R';
+const MESSAGE_KIND_SAME_RECORDS: u8 = b'S';
+const MESSAGE_KIND_CATALOG_DIGEST: u8 = b'D';
+const MESSAGE_KIND_BUCKET_RECORDS: u8 = b'O';
+const MESSAGE_KIND_RECORDS: u8 = b'A';
+const MESSAGE_KIND_HOST_DIGESTS: u8 = b'H';
+const MESSAGE_KIND_WANT_HOST_RECORDS: u8 = b'W';
+const MESSAGE_KIND_CONFIRM_RECORDS_APPLIED: u8 = b'C';
+const MESSAGE_KIND_ROUTES_CONFIRMED: u8 = b'K';
+const MESSAGE_KIND_CONFIRM_ROUTING: u8 = b'V';
+const MESSAGE_KIND_REACHABILITY_REQUEST: u8 = b'Q';
+const MESSAGE_KIND_REACHABILITY_REPORT: u8 = b'E';
+const MESSAGE_KIND_POLL_CHANGE_FEED: u8 = b'F';
+const MESSAGE_KIND_CHANGE_FEED_UPDATE: u8 = b'N';
+const MESSAGE_KIND_PEER_QUERY: u8 = b'?';
+const MESSAGE_KIND_PEER_QUERY_RESPONSE: u8 = b'!';
 
 /// If more digest buckets than this differ between two catalogs, one of the hosts has probably
 /// missed records. A few buckets always differ, because records change all the time.
@@ -115,7 +115,7 @@ pub enum MemberTableComparison {
 /// The state of a polled member as its follower last saw it. A follower is a detached host that
 /// polls for changes. The default value matches no member's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FeedPosition {
+pub struct ChangeFeedPosition {
     /// Root hash of the catalog's digest, which covers all live records.
     pub root: u64,
     /// Version of the member's catalog snapshot. Unlike `root`, it also changes when a Go Sidecar
@@ -191,14 +191,14 @@ pub enum Message {
     /// Request of a detached host for changes; see [`crate::detached::change_feed`].
     Follow {
         /// The sender's current position in the receiver's change feed.
-        position: FeedPosition,
+        position: ChangeFeedPosition,
         /// The sender's host key as written in metadata, which lets gossip reject an expelled host.
         host_key: Bytes,
     },
     /// Reply to a `Follow` request, with the catalog changes since the follower's position.
     FeedUpdate {
         /// The feed position after applying these changes.
-        position: FeedPosition,
+        position: ChangeFeedPosition,
         /// Whether `records` is the whole catalog rather than only the changes.
         is_full_catalog: bool,
         /// The records, as JSON.
@@ -244,20 +244,24 @@ impl Message {
             Self::Root { records, members } => {
                 let members = members.map(u64::to_le_bytes);
                 let members = members.as_slice().as_flattened();
-                (KIND_ROOT, [&records.to_le_bytes()[..], members].concat())
+                (
+                    MESSAGE_KIND_ROOT_HASH,
+                    [&records.to_le_bytes()[..], members].concat(),
+                )
             }
-            Self::Same { members } => (KIND_SAME_RECORDS, vec![*members as u8]),
+            Self::Same { members } => (MESSAGE_KIND_SAME_RECORDS, vec![*members as u8]),
             Self::Digest { members, digest } => (
-                KIND_DIGEST,
+                MESSAGE_KIND_CATALOG_DIGEST,
                 [&[*members as u8][..], &digest.to_bytes()].concat(),
             ),
-            Self::Offer { buckets, records } => {
-                (KIND_OFFER, [&encode_buckets(buckets)[..], records].concat())
-            }
-            Self::Records { records } => (KIND_RECORDS, records.to_vec()),
-            Self::HostDigests(host_digests) => (KIND_HOST_DIGESTS, host_digests.to_bytes()),
+            Self::Offer { buckets, records } => (
+                MESSAGE_KIND_BUCKET_RECORDS,
+                [&encode_buckets(buckets)[..], records].concat(),
+            ),
+            Self::Records { records } => (MESSAGE_KIND_RECORDS, records.to_vec()),
+            Self::HostDigests(host_digests) => (MESSAGE_KIND_HOST_DIGESTS, host_digests.to_bytes()),
             Self::WantHosts(hosts) => (
-                KIND_WANT_HOSTS,
+                MESSAGE_KIND_WANT_HOST_RECORDS,
                 hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
             ),
             Self::Confirm {
@@ -265,18 +269,23 @@ impl Message {
                 is_routed,
                 records,
             } => {
-                let kind = is_routed.map_or(KIND_CONFIRM, |_| KIND_CONFIRM_ROUTING);
+                let kind = is_routed.map_or(MESSAGE_KIND_CONFIRM_RECORDS_APPLIED, |_| {
+                    MESSAGE_KIND_CONFIRM_ROUTING
+                });
                 let flag = is_routed.map(u8::from);
                 (
                     kind,
                     [&number.to_le_bytes(), flag.as_slice(), records].concat(),
                 )
             }
-            Self::Confirmed { number } => (KIND_CONFIRMED, number.to_le_bytes().to_vec()),
-            Self::Reach { address } => (KIND_REACH_REQUEST, address.to_vec()),
-            Self::Follow { position, host_key } => {
-                (KIND_FOLLOW, [&position.to_bytes()[..], host_key].concat())
+            Self::Confirmed { number } => {
+                (MESSAGE_KIND_ROUTES_CONFIRMED, number.to_le_bytes().to_vec())
             }
+            Self::Reach { address } => (MESSAGE_KIND_REACHABILITY_REQUEST, address.to_vec()),
+            Self::Follow { position, host_key } => (
+                MESSAGE_KIND_POLL_CHANGE_FEED,
+                [&position.to_bytes()[..], host_key].concat(),
+            ),
             Self::FeedUpdate {
                 position,
                 is_full_catalog: is_whole,
@@ -284,13 +293,15 @@ impl Message {
             } => {
                 let flag = [u8::from(*is_whole)];
                 (
-                    KIND_FEED_UPDATE,
+                    MESSAGE_KIND_CHANGE_FEED_UPDATE,
                     [&position.to_bytes()[..], &flag, records].concat(),
                 )
             }
-            Self::ReachReport { report } => (KIND_REACH_REPORT, report.to_vec()),
-            Self::Query { query: question } => (KIND_QUERY, question.to_vec()),
-            Self::QueryResponse { response: answer } => (KIND_QUERY_RESPONSE, answer.to_vec()),
+            Self::ReachReport { report } => (MESSAGE_KIND_REACHABILITY_REPORT, report.to_vec()),
+            Self::Query { query: question } => (MESSAGE_KIND_PEER_QUERY, question.to_vec()),
+            Self::QueryResponse { response: answer } => {
+                (MESSAGE_KIND_PEER_QUERY_RESPONSE, answer.to_vec())
+            }
         };
         let mut out = vec![MAGIC_BYTE, kind];
         head.write(&mut out);
@@ -315,7 +326,7 @@ impl Message {
 
     fn decode_body(kind: u8, body: Bytes) -> Option<Self> {
         Some(match kind {
-            KIND_ROOT => {
+            MESSAGE_KIND_ROOT_HASH => {
                 let (records, rest) = read_u64(&body)?;
                 let members = match rest {
                     [] => None,
@@ -323,28 +334,28 @@ impl Message {
                 };
                 Self::Root { records, members }
             }
-            KIND_SAME_RECORDS => match read_table_comparison(&body)? {
+            MESSAGE_KIND_SAME_RECORDS => match read_table_comparison(&body)? {
                 (members, []) => Self::Same { members },
                 _ => return None,
             },
-            KIND_DIGEST => {
+            MESSAGE_KIND_CATALOG_DIGEST => {
                 let (members, rest) = read_table_comparison(&body)?;
                 let digest = Box::new(Digest::from_bytes(rest)?);
                 Self::Digest { members, digest }
             }
-            KIND_OFFER => Self::Offer {
+            MESSAGE_KIND_BUCKET_RECORDS => Self::Offer {
                 buckets: decode_buckets(body.get(..BUCKET_BITMAP_BYTES)?)?,
                 records: body.slice(BUCKET_BITMAP_BYTES..),
             },
-            KIND_RECORDS => Self::Records { records: body },
-            KIND_HOST_DIGESTS => Self::HostDigests(HostDigests::from_bytes(&body)?),
-            KIND_WANT_HOSTS => {
+            MESSAGE_KIND_RECORDS => Self::Records { records: body },
+            MESSAGE_KIND_HOST_DIGESTS => Self::HostDigests(HostDigests::from_bytes(&body)?),
+            MESSAGE_KIND_WANT_HOST_RECORDS => {
                 Self::WantHosts(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?)
             }
-            KIND_CONFIRM | KIND_CONFIRM_ROUTING => {
+            MESSAGE_KIND_CONFIRM_RECORDS_APPLIED | MESSAGE_KIND_CONFIRM_ROUTING => {
                 let (number, rest) = read_u64(&body)?;
                 let (is_routed, records) = match rest {
-                    records if kind == KIND_CONFIRM => (None, records),
+                    records if kind == MESSAGE_KIND_CONFIRM_RECORDS_APPLIED => (None, records),
                     [flag @ (0 | 1), records @ ..] => (Some(*flag == 1), records),
                     _ => return None,
                 };
@@ -354,16 +365,16 @@ impl Message {
                     records: body.slice_ref(records),
                 }
             }
-            KIND_CONFIRMED => Self::Confirmed {
+            MESSAGE_KIND_ROUTES_CONFIRMED => Self::Confirmed {
                 number: read_exact_u64(&body)?,
             },
-            KIND_REACH_REQUEST => Self::Reach { address: body },
-            KIND_FOLLOW => {
-                let (position, host_key) = FeedPosition::read(&body)?;
+            MESSAGE_KIND_REACHABILITY_REQUEST => Self::Reach { address: body },
+            MESSAGE_KIND_POLL_CHANGE_FEED => {
+                let (position, host_key) = ChangeFeedPosition::read(&body)?;
                 let host_key = body.slice_ref(host_key);
                 Self::Follow { position, host_key }
             }
-            KIND_FEED_UPDATE => match FeedPosition::read(&body)? {
+            MESSAGE_KIND_CHANGE_FEED_UPDATE => match ChangeFeedPosition::read(&body)? {
                 (position, [flag @ (0 | 1), records @ ..]) => Self::FeedUpdate {
                     position,
                     is_full_catalog: *flag == 1,
@@ -371,18 +382,18 @@ impl Message {
                 },
                 _ => return None,
             },
-            KIND_REACH_REPORT => Self::ReachReport { report: body },
-            KIND_QUERY => Self::Query { query: body },
-            KIND_QUERY_RESPONSE => Self::QueryResponse { response: body },
+            MESSAGE_KIND_REACHABILITY_REPORT => Self::ReachReport { report: body },
+            MESSAGE_KIND_PEER_QUERY => Self::Query { query: body },
+            MESSAGE_KIND_PEER_QUERY_RESPONSE => Self::QueryResponse { response: body },
             _ => return None,
         })
     }
 }
 
-impl FeedPosition {
+impl ChangeFeedPosition {
     /// Returns the position in `request`, if it is a [`Message::Follow`].
     pub(crate) fn from_request(request: &Bytes) -> Option<Self> {
-        if request.get(1) != Some(&KIND_FOLLOW) {
+        if request.get(1) != Some(&MESSAGE_KIND_POLL_CHANGE_FEED) {
             return None;
         }
         match Message::decode(request).ok()? {
@@ -475,7 +486,7 @@ fn read_table_comparison(bytes: &[u8]) -> Option<(MemberTableComparison, &[u8])>
 
 /// Opening message to another agent. `clock` is this host's wall clock. `members` is the digest of
 /// its member table, if the table itself is not sent.
-pub fn opening_message(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes {
+pub fn encode_root_hash_message(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes {
     let records = ours.digest.root_hash();
     Message::Root { records, members }.encode(&MessageHeader::from_snapshot(ours, clock))
 }
@@ -492,7 +503,7 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     let mut state = json::encode_push_pull_state(&own);
     if state.pop() == Some('}') {
         state.push_str(HELLO_ROOT_FIELD_PREFIX);
-        BASE64.encode_append(&opening_message(ours, clock, None), &mut state);
+        BASE64.encode_append(&encode_root_hash_message(ours, clock, None), &mut state);
         state.push('"');
     }
     state.push('}');
@@ -529,7 +540,7 @@ pub fn reply_to_opening_message(ours: &Snapshot, theirs: &Bytes, clock: Timestam
 /// Builds the reply to an opening message that carries only a hash of the sender's member table.
 /// Returns `None` if `theirs` is any other message. `members` is the hash of this host's member
 /// table.
-pub fn reply_without_member_table(
+pub fn reply_to_member_hash_opening(
     ours: &Snapshot,
     theirs: &Bytes,
     clock: Timestamp,
@@ -574,7 +585,7 @@ pub fn respond_to_digest(ours: &Snapshot, buckets: &BucketSet, clock: Timestamp)
     if buckets.len() <= TOLERATED_DIFFERING_BUCKETS_MAX
         || ours.hosts.size() > HOSTS_PER_DIGEST_MESSAGE_MAX
     {
-        return encode_bucket_offers(ours, buckets, clock);
+        return encode_records_of_differing_buckets(ours, buckets, clock);
     }
     vec![
         Message::HostDigests(ours.host_digests())
@@ -613,7 +624,11 @@ pub fn respond_to_host_records_request(
 }
 
 /// Encodes this host's records in the `differing` buckets as [`Message::Offer`] messages.
-fn encode_bucket_offers(ours: &Snapshot, differing: &BucketSet, clock: Timestamp) -> Vec<Bytes> {
+fn encode_records_of_differing_buckets(
+    ours: &Snapshot,
+    differing: &BucketSet,
+    clock: Timestamp,
+) -> Vec<Bytes> {
     let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
         .iter()
         .map(|bucket| (*bucket, Vec::new()))
@@ -629,7 +644,7 @@ fn encode_bucket_offers(ours: &Snapshot, differing: &BucketSet, clock: Timestamp
     let mut close = |buckets: &mut BucketSet, batch: &mut RecordBatch| {
         let message = Message::Offer {
             buckets: std::mem::take(buckets),
-            records: batch.take(),
+            records: batch.take_json_array(),
         };
         offers.push(message.encode(&head));
     };
@@ -659,7 +674,7 @@ pub fn encode_record_batches<'a>(
     let mut messages = Vec::new();
     let mut batch = RecordBatch::default();
     let close = |batch: &mut RecordBatch| {
-        let records = batch.take();
+        let records = batch.take_json_array();
         Message::Records { records }.encode(head)
     };
     for record in records {
@@ -692,7 +707,7 @@ pub fn build_route_ack_request(
     Message::Confirm {
         number,
         is_routed,
-        records: batch.take(),
+        records: batch.take_json_array(),
     }
 }
 
@@ -724,7 +739,7 @@ impl RecordBatch {
         self.text.len() >= RECORD_BATCH_TARGET_BYTES
     }
 
-    fn take(&mut self) -> Bytes {
+    fn take_json_array(&mut self) -> Bytes {
         let mut text = std::mem::take(&mut self.text);
         text.push_str(if text.is_empty() { "[]" } else { "]" });
         text.into()

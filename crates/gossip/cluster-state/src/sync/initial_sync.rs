@@ -17,18 +17,18 @@ const INITIAL_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 const TOLERATED_BUCKET_DIFFERENCE_DIVISOR: usize = 64;
 /// Maximum number of differing buckets that are searched for records newer than the expected
 /// digest. If more differ, the sync counts as incomplete without a search.
-const BUCKETS_SEARCHED_MAX: usize = 64;
+const DIFFERING_BUCKETS_SEARCHED_MAX: usize = 64;
 
 /// Tracks whether the cluster's records have arrived after the first join.
 #[derive(Debug, Default)]
 pub struct InitialSync {
-    expected: Option<ExpectedRecords>,
+    expected: Option<InitialSyncTargetDigest>,
     /// When to stop waiting for the cluster's records; set once the join was attempted.
     deadline: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct ExpectedRecords {
+struct InitialSyncTargetDigest {
     digest: Box<Digest>,
     /// When the digest was taken, by its sender's clock.
     taken_at: Timestamp,
@@ -39,14 +39,14 @@ struct ExpectedRecords {
 impl InitialSync {
     /// Sets the records to wait for. `digest` describes another agent's records at the time
     /// `taken_at`, and `missing` lists the buckets in which this host's records differ from them.
-    pub fn expect_records(
+    pub fn set_target_digest(
         &mut self,
         digest: Box<Digest>,
         taken_at: Timestamp,
         missing: &BucketSet,
     ) {
         let tolerated = missing.len() / TOLERATED_BUCKET_DIFFERENCE_DIVISOR;
-        self.expected = Some(ExpectedRecords {
+        self.expected = Some(InitialSyncTargetDigest {
             digest,
             taken_at,
             tolerated,
@@ -59,7 +59,7 @@ impl InitialSync {
     }
 
     /// Starts the timeout after the first join was tried.
-    pub fn start_timeout(&mut self, now: Instant) {
+    pub fn start_sync_timeout(&mut self, now: Instant) {
         self.deadline.get_or_insert(now + INITIAL_RECORDS_TIMEOUT);
     }
 
@@ -87,7 +87,7 @@ impl InitialSync {
         for record in changed {
             missing.remove(&bucket_of(record));
         }
-        if missing.len() <= expected.tolerated || missing.len() > BUCKETS_SEARCHED_MAX {
+        if missing.len() <= expected.tolerated || missing.len() > DIFFERING_BUCKETS_SEARCHED_MAX {
             return missing.len() <= expected.tolerated;
         }
         // Ignore buckets with a record that is newer than the expected digest: they will never

@@ -22,11 +22,11 @@ use catalog::{Service, Status, Timestamp, content_hash};
 
 use super::anti_entropy::MAGIC_BYTE;
 
-const KIND_STATUS_UPDATE: u8 = b'U';
+const MESSAGE_KIND_STATUS_UPDATE: u8 = b'U';
 const FIXED_HEADER_BYTES: usize = 16;
 /// Maximum number of updates buffered until their records arrive. Beyond that, the oldest is
 /// dropped.
-const BUFFERED_UPDATES_MAX: usize = 64;
+const BUFFERED_STATUS_UPDATES_MAX: usize = 64;
 
 /// Compact message that changes only the status and timestamp of a record that the receiver already
 /// has.
@@ -50,7 +50,7 @@ pub struct BufferedStatusUpdates(VecDeque<StatusUpdate>);
 impl BufferedStatusUpdates {
     /// Keeps an update until its record arrives.
     pub fn buffer_update(&mut self, update: StatusUpdate) {
-        if self.0.len() == BUFFERED_UPDATES_MAX {
+        if self.0.len() == BUFFERED_STATUS_UPDATES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(update);
@@ -75,7 +75,7 @@ impl BufferedStatusUpdates {
 impl StatusUpdate {
     /// Whether `bytes` begin like a status update.
     pub fn is_status_update(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[MAGIC_BYTE, KIND_STATUS_UPDATE])
+        bytes.starts_with(&[MAGIC_BYTE, MESSAGE_KIND_STATUS_UPDATE])
     }
 
     /// Encodes the status and the timestamp of this record. Returns `None` if the timestamp or the
@@ -84,7 +84,7 @@ impl StatusUpdate {
         let updated = i64::try_from(record.updated.as_unix_nanos()).ok()?;
         let host = record.hostname.as_bytes();
         let mut out = Vec::with_capacity(FIXED_HEADER_BYTES + host.len() + record.id.len());
-        out.extend([MAGIC_BYTE, KIND_STATUS_UPDATE]);
+        out.extend([MAGIC_BYTE, MESSAGE_KIND_STATUS_UPDATE]);
         out.extend(updated.to_le_bytes());
         out.push(record.status.to_wire_number());
         out.extend(short_content_hash(record).to_le_bytes());
@@ -96,7 +96,7 @@ impl StatusUpdate {
 
     /// Decodes an update. Returns `None` if it is truncated, or if a name is empty or not UTF-8.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let rest = bytes.strip_prefix(&[MAGIC_BYTE, KIND_STATUS_UPDATE])?;
+        let rest = bytes.strip_prefix(&[MAGIC_BYTE, MESSAGE_KIND_STATUS_UPDATE])?;
         let (updated, rest) = rest.split_first_chunk()?;
         let (&status, rest) = rest.split_first()?;
         let (content, rest) = rest.split_first_chunk()?;

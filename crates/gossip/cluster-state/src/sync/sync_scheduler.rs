@@ -23,7 +23,7 @@ const SAME_MEMBER_SYNC_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// periodic state exchange.
 const RANDOM_MEMBER_SYNC_ATTEMPTS_MAX: u8 = 5;
 /// Maximum number of members that are queued for an extra state exchange.
-const QUEUED_MEMBERS_MAX: usize = 64;
+const MEMBERS_QUEUED_FOR_SYNC_MAX: usize = 64;
 
 /// Schedules and rate-limits extra state exchanges, with specific or random members.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl SyncScheduler {
     /// Queues a state exchange with the member `name`, which has records that this host lacks.
     /// Returns `false` if the member is already queued, or the queue is full.
     pub fn queue_sync_with(&mut self, name: &str, now: Instant) -> bool {
-        if self.queue.contains_key(name) || self.queue.len() >= QUEUED_MEMBERS_MAX {
+        if self.queue.contains_key(name) || self.queue.len() >= MEMBERS_QUEUED_FOR_SYNC_MAX {
             return false;
         }
         let recently_asked = self.recently_asked.get(name);
@@ -58,7 +58,7 @@ impl SyncScheduler {
     /// Remembers a host that has records this host lacks, and queues an exchange with it once it
     /// becomes a member.
     pub fn queue_sync_once_joined(&mut self, name: &str) {
-        if self.awaiting_join.len() < QUEUED_MEMBERS_MAX {
+        if self.awaiting_join.len() < MEMBERS_QUEUED_FOR_SYNC_MAX {
             self.awaiting_join.insert(name.to_owned());
         }
     }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Change, Status};
+use catalog::{CatalogInstanceChange, Status};
 use tracing::info;
 
 /// Maximum number of changes that get their own log line in one rate-limit window. Further changes
@@ -32,7 +32,7 @@ pub(crate) struct ChangeLogger {
 impl ChangeLogger {
     /// Logs these changes. If a rate-limit window has ended, also logs how many changes it
     /// suppressed, so call this at the deadline even if there are no changes.
-    pub(crate) fn log_changes(&mut self, changes: &[Change], now: Instant) {
+    pub(crate) fn log_changes(&mut self, changes: &[CatalogInstanceChange], now: Instant) {
         for line in self.select_log_lines(changes, now) {
             match line {
                 // Most services fail their first checks while starting, so this change is not
@@ -85,7 +85,11 @@ impl ChangeLogger {
         Some(began + RATE_LIMIT_WINDOW)
     }
 
-    fn select_log_lines<'a>(&mut self, changes: &'a [Change], now: Instant) -> Vec<LogLine<'a>> {
+    fn select_log_lines<'a>(
+        &mut self,
+        changes: &'a [CatalogInstanceChange],
+        now: Instant,
+    ) -> Vec<LogLine<'a>> {
         let mut lines = Vec::new();
         if self
             .began
@@ -125,7 +129,7 @@ impl ChangeLogger {
 
 #[derive(Debug, PartialEq)]
 enum LogLine<'a> {
-    Change(&'a Change),
+    Change(&'a CatalogInstanceChange),
     Suppressed { count: usize, now: String },
 }
 
@@ -134,9 +138,9 @@ mod tests {
     use super::*;
     use crate::test_cluster;
 
-    fn changes(count: usize, status: Status) -> Vec<Change> {
+    fn changes(count: usize, status: Status) -> Vec<CatalogInstanceChange> {
         let service = test_cluster::service("node-a", "a", 1, status);
-        let change = Change {
+        let change = CatalogInstanceChange {
             service: service.into(),
             previous: Status::Unknown,
             address_changes: Vec::new(),

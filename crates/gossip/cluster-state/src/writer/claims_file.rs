@@ -5,52 +5,52 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use catalog::PortClaim;
-use routes::LocalClaimState;
+use catalog::ServicePortClaim;
+use routes::LocalPortClaimState;
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::state_file::{OldCopyPolicy, StateDirectory, StateFile},
+    files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
     task::changed_or_shutdown,
 };
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-const CLAIMS_FILE: StateFile = StateFile {
+const PORT_CLAIMS_FILE: StateFile = StateFile {
     name: "claims.json",
     version: 1,
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
     // A stale file is worse than none: it could make a service wait for a port that it already
     // owns.
-    kind: OldCopyPolicy::MustBeFresh,
+    kind: StaleOrCorruptFilePolicy::MustBeFresh,
     consequence_if_lost: "only the cluster remembers which services own their ports",
 };
 
 /// After writing the file, wait this long for each claim in it before writing again. This keeps CPU
 /// use low during a burst of changes, however many claims there are. A host with a hundred claims
 /// waits 10 ms.
-const WRITE_DELAY_PER_CLAIM: Duration = Duration::from_micros(100);
+const WRITE_DELAY_PER_PORT_CLAIM: Duration = Duration::from_micros(100);
 
 /// The state of each of this host's ServicePort claims, as stored for the next agent.
-pub type StoredPortClaims = BTreeMap<PortClaim, LocalClaimState>;
+pub type StoredPortClaims = BTreeMap<ServicePortClaim, LocalPortClaimState>;
 
 #[derive(Serialize, Deserialize)]
-struct ClaimsFile {
+struct PortClaimsFile {
     claims: Vec<ClaimsFileEntry>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct ClaimsFileEntry {
     #[serde(flatten)]
-    claim: PortClaim,
+    claim: ServicePortClaim,
     #[serde(rename = "tenure")]
-    local_state: LocalClaimState,
+    local_state: LocalPortClaimState,
 }
 
 /// Loads the claim states that the previous agent stored; none if there is no readable file.
 /// Blocks.
 pub fn load(directory: &StateDirectory) -> StoredPortClaims {
-    let document = directory.load_json::<ClaimsFile>(CLAIMS_FILE);
+    let document = directory.load_json::<PortClaimsFile>(PORT_CLAIMS_FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries
         .map(|entry| (entry.claim, entry.local_state))
@@ -65,20 +65,20 @@ pub async fn persist_changes(
 ) {
     while changed_or_shutdown(&mut claims_rx, &shutdown).await {
         let local_claims = claims_rx.borrow_and_update().clone();
-        let delay = WRITE_DELAY_PER_CLAIM.mul_f64(local_claims.len() as f64);
+        let delay = WRITE_DELAY_PER_PORT_CLAIM.mul_f64(local_claims.len() as f64);
         directory
-            .save_json(CLAIMS_FILE, &to_file_format(local_claims))
+            .save_json(PORT_CLAIMS_FILE, &to_file_format(local_claims))
             .await;
         shutdown.run_until_cancelled(sleep(delay)).await;
     }
 }
 
-fn to_file_format(local_claims: StoredPortClaims) -> ClaimsFile {
+fn to_file_format(local_claims: StoredPortClaims) -> PortClaimsFile {
     let entries = local_claims.into_iter();
     let claims = entries
         .map(|(claim, local_state)| ClaimsFileEntry { claim, local_state })
         .collect();
-    ClaimsFile { claims }
+    PortClaimsFile { claims }
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
             r#"{"claims":[{"protocol":"tcp","port":5432,"service":"db","mode":"tcp","tenure":"holding"},"#,
             r#"{"protocol":"udp","port":53,"service":"dns","mode":null,"tenure":"waiting"}]}"#
         );
-        fs::write(path.path().join(CLAIMS_FILE.name), content).unwrap();
+        fs::write(path.path().join(PORT_CLAIMS_FILE.name), content).unwrap();
         let loaded = to_file_format(load(&directory));
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content);
     }
@@ -105,14 +105,14 @@ mod tests {
     async fn changes_wait_for_the_pause_or_the_shutdown() {
         let path = tempfile::tempdir().unwrap();
         let directory = StateDirectory::open(path.path(), true);
-        let claim = |port| PortClaim {
+        let claim = |port| ServicePortClaim {
             protocol: catalog::Protocol::Udp,
             port,
             service: "dns".to_owned(),
             mode: None,
         };
         let claims = |count| {
-            let states = (1..=count).map(|port| (claim(port), LocalClaimState::Holding));
+            let states = (1..=count).map(|port| (claim(port), LocalPortClaimState::Holding));
             StoredPortClaims::from_iter(states)
         };
         let (claims_tx, claims_rx) = watch::channel(StoredPortClaims::new());
@@ -123,7 +123,7 @@ mod tests {
             shutdown.clone(),
         ));
         // The paused clock stands still during a write.
-        let step = WRITE_DELAY_PER_CLAIM * 600;
+        let step = WRITE_DELAY_PER_PORT_CLAIM * 600;
         for (count, stored) in [(1000, 1000), (1001, 1001), (1002, 1001)] {
             claims_tx.send_replace(claims(count));
             sleep(step).await;
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_round_trips(CLAIMS_FILE, |directory| {
-            CLAIMS_FILE.encode(&to_file_format(load(directory)))
+        sys::release_fixtures::assert_state_round_trips(PORT_CLAIMS_FILE, |directory| {
+            PORT_CLAIMS_FILE.encode(&to_file_format(load(directory)))
         });
     }
 }

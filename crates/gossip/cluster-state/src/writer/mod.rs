@@ -12,21 +12,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Change, DepartedHost, LocalHost, Now};
-use routes::{RouteDeriver, RoutingView};
+use catalog::{CatalogInstanceChange, DepartedHost, LocalHost, WallAndMonotonicTime};
+use routes::{CatalogWithRoutes, RouteDeriver};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{change_logging::ChangeLogger, claims_file::StoredPortClaims, suspend::SuspendDetector};
 pub use crate::drains::{DrainOperation, InstanceKey};
 use crate::{
-    attachment_state::Attachment,
+    attachment_state::GossipAttachmentState,
     drains::drains_file::StoredDrains,
     readiness::{self, ReadinessGate, StartupProgress},
-    replica::{DrainResult, TooManyHolds, TrafficHoldOperation},
-    route_ack::{AppliedRoutes, ExpectedRouting, RouteAckResult, RouteAckSubject},
+    replica::{DrainResult, TooManyTrafficHolds, TrafficHoldOperation},
+    route_ack::{AppliedRoutes, RouteAckResult, RouteAckSubject, RoutingStateToConfirm},
     state_machine::{
-        Action, ClusterMachine, MemberChange,
+        Action, ClusterStateMachine, MemberJoinOrDeparture,
         step_timings::{StepTiming, WriterTimings},
     },
 };
@@ -55,7 +55,7 @@ pub enum WriterCommand {
     ClusterChanged,
     /// Merge a state that this host has fetched, and reply whether this host now has the same
     /// records as the sender.
-    Fetched(Bytes, Attachment, oneshot::Sender<bool>),
+    Fetched(Bytes, GossipAttachmentState, oneshot::Sender<bool>),
 }
 
 /// A drain command for one instance of this host.
@@ -105,7 +105,7 @@ pub struct TrafficHoldRequest {
     /// Whether to start, renew or end the hold.
     pub operation: TrafficHoldOperation,
     /// Receives the outcome, once the published view shows the change.
-    pub reply_tx: oneshot::Sender<Result<(), TooManyHolds>>,
+    pub reply_tx: oneshot::Sender<Result<(), TooManyTrafficHolds>>,
 }
 
 /// A request to ask all agents whether they route to instances.
@@ -161,14 +161,14 @@ pub struct WriterReceivers {
 
 /// The channels on which the catalog writer publishes views, changes and state to store.
 #[derive(Debug)]
-pub struct WriterSenders {
+pub struct CatalogWriterOutputChannels {
     /// The catalog with its routes, for all readers.
-    pub view_tx: watch::Sender<Arc<RoutingView>>,
+    pub view_tx: watch::Sender<Arc<CatalogWithRoutes>>,
     /// Journal of instance changes. Each is added after the view that contains it has been
     /// published.
-    pub changes: SharedJournal<Change>,
+    pub changes: SharedJournal<CatalogInstanceChange>,
     /// Members that have joined or are gone.
-    pub members: SharedJournal<MemberChange>,
+    pub members: SharedJournal<MemberJoinOrDeparture>,
     /// The drains to store for the next agent.
     pub stored_drains_tx: watch::Sender<StoredDrains>,
     /// The port claim states to store for the next agent.
@@ -179,10 +179,10 @@ pub struct WriterSenders {
 /// views.
 #[derive(Debug)]
 pub struct CatalogWriter {
-    core: ClusterMachine,
+    core: ClusterStateMachine,
     gossip: memberlist::Handle,
     suspend_detector: Arc<SuspendDetector>,
-    outputs: WriterSenders,
+    outputs: CatalogWriterOutputChannels,
     deriver: RouteDeriver,
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
@@ -191,9 +191,9 @@ pub struct CatalogWriter {
     /// change.
     host_drain_txs: Vec<oneshot::Sender<StoredDrains>>,
     /// Reply channels of hold requests, which are answered once a published view shows the change.
-    hold_txs: Vec<oneshot::Sender<Result<(), TooManyHolds>>>,
+    hold_txs: Vec<oneshot::Sender<Result<(), TooManyTrafficHolds>>>,
     /// Changes that are not in a published snapshot yet.
-    unpublished: Vec<Change>,
+    unpublished: Vec<CatalogInstanceChange>,
     log: ChangeLogger,
 }
 
@@ -201,11 +201,11 @@ impl CatalogWriter {
     /// Creates a writer that drives the state machine `core` and sends its messages through
     /// `gossip`. The writer records each input in `suspend_detector`.
     pub fn new(
-        core: ClusterMachine,
+        core: ClusterStateMachine,
         gossip: memberlist::Handle,
         suspend_detector: Arc<SuspendDetector>,
         deriver: RouteDeriver,
-        outputs: WriterSenders,
+        outputs: CatalogWriterOutputChannels,
     ) -> Self {
         Self {
             core,
@@ -224,7 +224,7 @@ impl CatalogWriter {
 
     /// Applies inputs until every sender of commands is closed.
     pub async fn run(mut self, mut inputs: WriterReceivers) {
-        self.publish_view(&inputs);
+        self.publish_routing_view(&inputs);
         while let Some(input) = inputs.next(self.next_deadline()).await {
             let until = Instant::now() + INPUT_BATCH_DURATION_MAX;
             self.handle_input_in_order(input, &mut inputs);
@@ -237,7 +237,7 @@ impl CatalogWriter {
                 };
                 self.handle_input_in_order(input, &mut inputs);
             }
-            self.publish_view(&inputs);
+            self.publish_routing_view(&inputs);
         }
     }
 
@@ -273,8 +273,10 @@ impl CatalogWriter {
 
     fn dispatch_input(&mut self, input: WriterInput) {
         let now = now();
-        let suspension = self.suspend_detector.record_activity(now.monotonic);
-        self.core.set_suspended_total(suspension);
+        let suspension = self
+            .suspend_detector
+            .mark_active_and_get_suspended_time(now.monotonic);
+        self.core.set_total_suspended_time(suspension);
         let timing = timing_counter_for(&input);
         match input {
             WriterInput::Local(update) => self.core.handle_local_update(update, now),
@@ -289,7 +291,7 @@ impl CatalogWriter {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
                 let records = records.filter_map(|(host, id)| replica.record(host, id).cloned());
-                let subject = RouteAckSubject::Routing(ExpectedRouting {
+                let subject = RouteAckSubject::Routing(RoutingStateToConfirm {
                     records: records.collect(),
                     is_routed: request.is_routed,
                 });
@@ -297,7 +299,7 @@ impl CatalogWriter {
             }
             WriterInput::Routed(routed) => self.core.set_applied_routes(routed, now),
             WriterInput::WriterCommand(WriterCommand::Joined) => {
-                self.core.first_join_attempted(now);
+                self.core.mark_first_join_attempted(now);
             }
             WriterInput::WriterCommand(WriterCommand::DeregisterAll(done_tx)) => {
                 self.core.deregister_all(now);
@@ -340,7 +342,7 @@ impl CatalogWriter {
         subject: RouteAckSubject,
         within: Duration,
         applied_tx: oneshot::Sender<RouteAckResult>,
-        now: Now,
+        now: WallAndMonotonicTime,
     ) {
         let abandoned = self.ack_result_txs.extract_if(.., |_, tx| tx.is_closed());
         for (number, _) in abandoned {
@@ -353,7 +355,7 @@ impl CatalogWriter {
         self.ack_result_txs.insert(number, applied_tx);
     }
 
-    fn handle_drain_request(&mut self, request: DrainRequest, now: Now) {
+    fn handle_drain_request(&mut self, request: DrainRequest, now: WallAndMonotonicTime) {
         let DrainRequest {
             id,
             operation: order,
@@ -385,7 +387,11 @@ impl CatalogWriter {
         let _ = reply_tx.send(outcome);
     }
 
-    fn handle_traffic_hold_request(&mut self, request: TrafficHoldRequest, now: Now) {
+    fn handle_traffic_hold_request(
+        &mut self,
+        request: TrafficHoldRequest,
+        now: WallAndMonotonicTime,
+    ) {
         let outcome =
             self.core
                 .apply_traffic_hold_command(&request.service, request.operation, now);
@@ -468,7 +474,7 @@ impl CatalogWriter {
     }
 
     /// Derives the routes, and publishes them with the catalog if readers would see a difference.
-    fn publish_view(&mut self, inputs: &WriterReceivers) {
+    fn publish_routing_view(&mut self, inputs: &WriterReceivers) {
         self.queue_port_claims_for_storage();
         let host = inputs.host_rx.borrow().clone();
         self.core.set_local_host_state(&host);
@@ -480,7 +486,7 @@ impl CatalogWriter {
             // Report the wait for published ports only if no discovery source is pending: the
             // source's name is more informative.
             if host.awaits_published_ports && pending.is_empty() {
-                pending.push(readiness::PUBLISHED_PORTS_CONDITION);
+                pending.push(readiness::AWAITING_PUBLISHED_PORTS_CONDITION);
             }
         }
         let progress = StartupProgress {
@@ -492,12 +498,15 @@ impl CatalogWriter {
         // Read this before `update` can open the readiness gate, so that the instances found at
         // startup are not logged as changes.
         let is_started = self.gate.is_open;
-        let pending = self.gate.update(&progress, Instant::now());
+        let pending = self
+            .gate
+            .open_if_ready_and_list_pending(&progress, Instant::now());
         let is_routing = self.gate.is_open;
         // Routes from an incomplete catalog would lack instances, so there are none until the gate
         // opens.
         let routes = if is_routing {
-            self.deriver.derive(catalog, &host)
+            self.deriver
+                .derive_routes_and_report_problems(catalog, &host)
         } else {
             Arc::default()
         };
@@ -507,7 +516,7 @@ impl CatalogWriter {
                 || view.pending_steps != pending
                 || *view.host != host;
             if is_newer {
-                *view = Arc::new(RoutingView {
+                *view = Arc::new(CatalogWithRoutes {
                     catalog: Arc::new(catalog.clone()),
                     routes,
                     host: Arc::new(host),
@@ -599,8 +608,8 @@ fn timing_counter_for(input: &WriterInput) -> Option<fn(&WriterTimings) -> &Step
 }
 
 /// Reads the wall clock and the monotonic clock.
-pub fn now() -> Now {
-    Now {
+pub fn now() -> WallAndMonotonicTime {
+    WallAndMonotonicTime {
         wall: SystemTime::now().into(),
         monotonic: Instant::now(),
     }

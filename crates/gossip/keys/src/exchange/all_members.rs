@@ -8,12 +8,12 @@ use memberlist::Member;
 use tracing::debug;
 
 use crate::{
-    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, RosterSyncScope, compat},
+    exchange::{ExchangeError, ExpectedPeerName, KeyExchangeOutcome, RosterSyncScope, compat},
     store::KeyStore,
 };
 
 /// Maximum number of members that are contacted at a time.
-const CONCURRENT_EXCHANGES_MAX: usize = 32;
+const CONCURRENT_KEY_EXCHANGES_MAX: usize = 32;
 
 impl KeyStore {
     /// Exchanges keys and rosters with `members`. Failed exchanges are retried later.
@@ -21,14 +21,18 @@ impl KeyStore {
         self: &Arc<Self>,
         members: Vec<Member>,
         scope: RosterSyncScope,
-    ) -> Vec<(Member, Result<ExchangeOutcome, ExchangeError>)> {
+    ) -> Vec<(Member, Result<KeyExchangeOutcome, ExchangeError>)> {
         let exchanges = stream::iter(members).map(|member| async move {
             let outcome = match member_meta::host_key(&member.meta) {
                 Some(_) => {
-                    self.exchange_keys_with(member.addr, ExpectedHost::Named(&member.name), scope)
-                        .await
+                    self.exchange_keys_with(
+                        member.addr,
+                        ExpectedPeerName::Named(&member.name),
+                        scope,
+                    )
+                    .await
                 }
-                None => compat::exchange(self, &member).await,
+                None => compat::exchange_key_documents(self, &member).await,
             };
             if let Err(error) = &outcome {
                 debug!(peer = member.name, %error, "no exchange of keys");
@@ -37,7 +41,7 @@ impl KeyStore {
             (member, outcome)
         });
         exchanges
-            .buffer_unordered(CONCURRENT_EXCHANGES_MAX)
+            .buffer_unordered(CONCURRENT_KEY_EXCHANGES_MAX)
             .collect()
             .await
     }

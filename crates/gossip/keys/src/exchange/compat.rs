@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     exchange::{
-        ExchangeError, ExchangeOutcome, KEY_EXCHANGE_TIMEOUT, ManualKeyStatus, PeerKeyStatus,
+        ExchangeError, KEY_EXCHANGE_TIMEOUT, KeyExchangeOutcome, ManualKeyComparison, PeerKeyStatus,
     },
     key_document::KeyDocument,
     peer_connection::GossipEncryptionFlags,
@@ -25,15 +25,15 @@ use crate::{
 };
 
 #[derive(Serialize, Deserialize)]
-struct KeyQuery {
+struct KeyDocumentQuery {
     /// The sender's serialised key document.
     gossip_keys: String,
 }
 
-impl peer_query::PeerQuery for KeyQuery {
+impl peer_query::PeerQuery for KeyDocumentQuery {
     const TOPIC: QueryTopic = QueryTopic::Keys;
     const TIMEOUT: Duration = KEY_EXCHANGE_TIMEOUT;
-    type Response = KeyResponse;
+    type Response = KeyDocumentResponse;
 
     fn decode(content: &[u8]) -> Option<Self> {
         // Key queries are JSON; all other messages are binary.
@@ -45,12 +45,12 @@ impl peer_query::PeerQuery for KeyQuery {
 }
 
 #[derive(Serialize, Deserialize)]
-struct KeyResponse {
+struct KeyDocumentResponse {
     /// The responder's serialised key document, after adopting the sender's if that is newer;
     /// `None` if the responder's keys are operator-managed.
     gossip_keys: Option<String>,
     /// State of the responder's keys, if they are operator-managed.
-    own_keys: Option<ManualKeyStatus>,
+    own_keys: Option<ManualKeyComparison>,
     survives_restart: bool,
     absent: BTreeSet<String>,
 }
@@ -74,32 +74,32 @@ fn adopt_newer_keys(trust: &mut TrustState, theirs: KeyDocument) {
 
 /// Exchanges key documents with a member. Afterwards, both sides have the newer of the two
 /// documents.
-pub(crate) async fn exchange(
+pub(crate) async fn exchange_key_documents(
     store: &Arc<KeyStore>,
     member: &Member,
-) -> Result<ExchangeOutcome, ExchangeError> {
+) -> Result<KeyExchangeOutcome, ExchangeError> {
     if !MemberMeta::parse(&member.meta).supports(Feature::GossipKeys) {
-        return Err(unsupported_error());
+        return Err(key_query_unsupported_error());
     }
-    exchange_at(store, member.addr).await
+    exchange_key_documents_at(store, member.addr).await
 }
 
-/// Like [`exchange`], with an agent that need not be a member.
-pub(crate) async fn exchange_at(
+/// Like [`exchange_key_documents`], with an agent that need not be a member.
+pub(crate) async fn exchange_key_documents_at(
     store: &Arc<KeyStore>,
     address: SocketAddr,
-) -> Result<ExchangeOutcome, ExchangeError> {
+) -> Result<KeyExchangeOutcome, ExchangeError> {
     let (Some(gossip), Some(gossip_keys)) = (
         store.gossip(),
         key_document_if_safe_to_send(&store.trust_state()),
     ) else {
-        return Err(unsupported_error());
+        return Err(key_query_unsupported_error());
     };
-    let query = KeyQuery { gossip_keys };
+    let query = KeyDocumentQuery { gossip_keys };
     let response = peer_query::query_address(gossip, &store.identity().name, address, &query);
-    let response: KeyResponse = response.await.map_err(ExchangeError::Compat)?;
+    let response: KeyDocumentResponse = response.await.map_err(ExchangeError::Compat)?;
     if let Some(own_keys) = response.own_keys {
-        return Ok(ExchangeOutcome::ManualKeys(own_keys));
+        return Ok(KeyExchangeOutcome::ManualKeys(own_keys));
     }
     if let Some(theirs) = response
         .gossip_keys
@@ -110,37 +110,37 @@ pub(crate) async fn exchange_at(
             .update_on_blocking_thread(move |trust| adopt_newer_keys(trust, theirs))
             .await;
     }
-    Ok(ExchangeOutcome::Synced(PeerKeyStatus {
+    Ok(KeyExchangeOutcome::Synced(PeerKeyStatus {
         survives_restart: response.survives_restart,
         absent: response.absent,
         ..PeerKeyStatus::default()
     }))
 }
 
-fn unsupported_error() -> ExchangeError {
+fn key_query_unsupported_error() -> ExchangeError {
     ExchangeError::Compat(peer_query::unsupported_query_error())
 }
 
 /// Starts responding to the key queries of other agents.
-pub fn serve(responder: &QueryResponder, store: Arc<KeyStore>) {
-    responder.add_handler(move |query| respond(&store, &query));
+pub fn register_key_query_handler(responder: &QueryResponder, store: Arc<KeyStore>) {
+    responder.add_handler(move |query| respond_to_key_query(&store, &query));
 }
 
-/// Like [`serve`], for an agent with operator-managed keys.
+/// Like [`register_key_query_handler`], for an agent with operator-managed keys.
 pub fn serve_manual_keys(responder: &QueryResponder, gossip: Handle) {
     responder.add_handler(move |query| respond_with_manual_keys(&gossip.keys_in_use(), &query));
 }
 
 /// Responds to a key query. Blocks.
-fn respond(store: &KeyStore, query: &KeyQuery) -> Option<KeyResponse> {
+fn respond_to_key_query(store: &KeyStore, query: &KeyDocumentQuery) -> Option<KeyDocumentResponse> {
     let theirs = KeyDocument::decode(&query.gossip_keys)?;
     if !store.gossip()?.members().iter().any(lacks_host_key) {
         return None;
     }
     // Adopt the sender's keys before responding: the agent that coordinates a key change takes the
     // response as confirmation that this host has them.
-    store.update(|trust| adopt_newer_keys(trust, theirs));
-    Some(KeyResponse {
+    store.modify_and_save_trust_state(|trust| adopt_newer_keys(trust, theirs));
+    Some(KeyDocumentResponse {
         survives_restart: store.keys_survive_restart(),
         absent: tokio::runtime::Handle::current().block_on(store.lost_member_names()),
         gossip_keys: Some(key_document_if_safe_to_send(&store.trust_state())?),
@@ -148,15 +148,18 @@ fn respond(store: &KeyStore, query: &KeyQuery) -> Option<KeyResponse> {
     })
 }
 
-fn respond_with_manual_keys(keys: &KeysInUse, query: &KeyQuery) -> Option<KeyResponse> {
+fn respond_with_manual_keys(
+    keys: &KeysInUse,
+    query: &KeyDocumentQuery,
+) -> Option<KeyDocumentResponse> {
     let theirs = KeyDocument::decode(&query.gossip_keys)?;
-    let own_keys = ManualKeyStatus::new(
+    let own_keys = ManualKeyComparison::new(
         &theirs,
         &|key| keys.contains(key),
         keys.first() == Some(theirs.primary()),
         GossipEncryptionFlags::from_keys(keys),
     );
-    Some(KeyResponse {
+    Some(KeyDocumentResponse {
         gossip_keys: None,
         own_keys: Some(own_keys),
         survives_restart: true,

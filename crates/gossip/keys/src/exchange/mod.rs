@@ -24,7 +24,7 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use memberlist::{AppConnection, Handle, Key, PeerRequestError};
+use memberlist::{Handle, Key, NonGossipConnection, PeerRequestError};
 use serde::{Deserialize, Serialize};
 use sys::task::run_blocking_work;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
@@ -60,7 +60,7 @@ struct KeysAndRosterMessage {
 
 /// The server's final message in an exchange.
 #[derive(Serialize, Deserialize)]
-struct ExchangeResponse {
+struct KeyExchangeResponse {
     share: KeysAndRosterMessage,
     holding: PeerKeyStatus,
 }
@@ -83,7 +83,7 @@ pub(crate) struct PeerKeyStatus {
 
 /// How a host's operator-managed keys compare with the client's keys.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ManualKeyStatus {
+pub(crate) struct ManualKeyComparison {
     /// Whether the host accepts the client's next key. True if there is none.
     pub(crate) has_next: bool,
     /// Whether the host has the same primary key as the client.
@@ -94,7 +94,7 @@ pub(crate) struct ManualKeyStatus {
     pub(crate) verify_outgoing: bool,
 }
 
-impl ManualKeyStatus {
+impl ManualKeyComparison {
     /// Compares a host's keys with the client's `document`. `has_key` tells whether the host
     /// accepts a key.
     fn new(
@@ -114,11 +114,11 @@ impl ManualKeyStatus {
 
 /// Result of a successful key exchange with another agent.
 #[derive(Debug)]
-pub(crate) enum ExchangeOutcome {
+pub(crate) enum KeyExchangeOutcome {
     /// The peer has this agent's keys, or had newer ones, which this agent has adopted.
     Synced(PeerKeyStatus),
     /// The peer's keys are operator-managed.
-    ManualKeys(ManualKeyStatus),
+    ManualKeys(ManualKeyComparison),
 }
 
 /// Error of a key exchange with another agent.
@@ -141,7 +141,7 @@ pub(crate) enum ExchangeError {
 
 /// The host that a client expects at an address.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ExpectedHost<'a> {
+pub(crate) enum ExpectedPeerName<'a> {
     /// Only the host with this name. The name is checked because the address may now belong to a
     /// host of another cluster that has the same gossip key.
     Named(&'a str),
@@ -197,7 +197,7 @@ async fn exchange_keys_and_roster(
     share: Option<KeysAndRosterMessage>,
 ) -> Result<(TrustState, PeerKeyStatus), ExchangeError> {
     connection.send(&share).await?;
-    let response: Result<ExchangeResponse, TrustRejection> = connection.receive().await?;
+    let response: Result<KeyExchangeResponse, TrustRejection> = connection.receive().await?;
     let response = response.map_err(ExchangeError::Refused)?;
     Ok((response.share.decode()?, response.holding))
 }
@@ -207,9 +207,9 @@ impl KeyStore {
     pub(crate) async fn exchange_keys_with(
         self: &Arc<Self>,
         address: SocketAddr,
-        expected: ExpectedHost<'_>,
+        expected: ExpectedPeerName<'_>,
         scope: RosterSyncScope,
-    ) -> Result<ExchangeOutcome, ExchangeError> {
+    ) -> Result<KeyExchangeOutcome, ExchangeError> {
         with_timeout(KEY_EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
             let mut hello = self.hello();
@@ -218,7 +218,7 @@ impl KeyStore {
                 .take_if(|_| scope == RosterSyncScope::WithHostList);
             connection.send(&hello).await?;
             let (theirs, peer) = connection.receive_hello().await?;
-            if matches!(expected, ExpectedHost::Named(name) if name != peer.name) {
+            if matches!(expected, ExpectedPeerName::Named(name) if name != peer.name) {
                 return Err(ExchangeError::OtherHost);
             }
             self.run_client_key_exchange(connection, theirs, peer).await
@@ -232,7 +232,7 @@ impl KeyStore {
         mut connection: PeerConnection,
         theirs: Hello,
         peer: PeerCredentials,
-    ) -> Result<ExchangeOutcome, ExchangeError> {
+    ) -> Result<KeyExchangeOutcome, ExchangeError> {
         let untrusted = ExchangeError::Untrusted;
         // Authorise the peer before believing its rejection: an untrusted host must not convince
         // this one that it was expelled.
@@ -257,7 +257,7 @@ impl KeyStore {
             .await
             .map_err(untrusted)?;
         if let Some(encryption) = theirs.own_keys {
-            return Ok(ExchangeOutcome::ManualKeys(compare_manual_keys(
+            return Ok(KeyExchangeOutcome::ManualKeys(compare_manual_keys(
                 &self.key_document(),
                 peer,
                 encryption,
@@ -270,7 +270,7 @@ impl KeyStore {
         self.update_on_blocking_thread(learn)
             .await
             .map_err(untrusted)?;
-        Ok(ExchangeOutcome::Synced(status))
+        Ok(KeyExchangeOutcome::Synced(status))
     }
 
     /// Redeems this host's invitation for the gossip keys. Fails unless the host at `address` is
@@ -317,7 +317,7 @@ impl KeyStore {
         let gossip = gossip.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
         let connecting = async {
             self.identity()
-                .connect(gossip.open_app_connection(address).await?)
+                .connect(gossip.open_non_gossip_connection(address).await?)
                 .await
         };
         Ok(with_timeout(CONNECT_TIMEOUT, connecting).await?)
@@ -334,7 +334,7 @@ impl KeyStore {
     }
 
     /// Runs the server side of a key exchange, after the client's hello message.
-    async fn serve_exchange(
+    async fn serve_key_exchange(
         self: &Arc<Self>,
         mut connection: PeerConnection,
         theirs: Hello,
@@ -372,7 +372,7 @@ impl KeyStore {
         let share = KeysAndRosterMessage::for_peer(&trust, &peer, theirs.expulsions);
         let is_supplied = theirs.is_detached && share.is_ok();
         connection
-            .send(&share.map(|share| ExchangeResponse {
+            .send(&share.map(|share| KeyExchangeResponse {
                 share,
                 holding: status,
             }))
@@ -387,7 +387,11 @@ impl KeyStore {
     /// `candidate`. The joining host cannot test this by itself.
     async fn connect_back_to_joining_host(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
-            with_timeout(CONNECT_BACK_TIMEOUT, gossip.open_app_connection(address)).await?;
+            with_timeout(
+                CONNECT_BACK_TIMEOUT,
+                gossip.open_non_gossip_connection(address),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -453,12 +457,12 @@ fn compare_manual_keys(
     document: &KeyDocument,
     mut peer: PeerCredentials,
     encryption: GossipEncryptionFlags,
-) -> ManualKeyStatus {
+) -> ManualKeyComparison {
     let all = peer.clone();
     // Keep only the peer's first proof of key possession, which is the proof for its primary key.
     peer.passes.truncate(1);
     let encrypts_with_key = peer.has_key(document.primary());
-    ManualKeyStatus::new(
+    ManualKeyComparison::new(
         document,
         &|key| all.has_key(key),
         encrypts_with_key,
@@ -478,7 +482,7 @@ pub enum KeyServer {
 
 impl KeyServer {
     /// Serves connections until gossip shuts down.
-    pub async fn serve(self, mut streams_rx: mpsc::Receiver<AppConnection>) {
+    pub async fn serve(self, mut streams_rx: mpsc::Receiver<NonGossipConnection>) {
         // The number of tasks needs no limit here: the gossip layer limits the number of
         // connections, and each connection has a timeout.
         let mut tasks = JoinSet::new();
@@ -498,7 +502,7 @@ impl KeyServer {
 
     async fn serve_connection(
         &self,
-        AppConnection { stream, permit }: AppConnection,
+        NonGossipConnection { stream, permit }: NonGossipConnection,
     ) -> io::Result<()> {
         let own = match self {
             Self::Store(store, _) => store.identity(),
@@ -507,7 +511,9 @@ impl KeyServer {
         let mut connection = own.accept(stream).await?;
         let (theirs, peer) = connection.receive_hello().await?;
         match (self, theirs.guest) {
-            (Self::Store(store, _), None) => store.serve_exchange(connection, theirs, peer).await,
+            (Self::Store(store, _), None) => {
+                store.serve_key_exchange(connection, theirs, peer).await
+            }
             (Self::Store(_, guests_tx), Some(purpose)) => {
                 let incoming = IncomingGuest {
                     connection,

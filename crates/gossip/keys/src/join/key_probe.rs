@@ -19,7 +19,7 @@ use tokio::{
 /// Timeout for the ping at one address.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of the response to the ping, which is an ack or an error message.
-const RESPONSE_BYTES_MAX: u64 = 4096;
+const PING_RESPONSE_BYTES_MAX: u64 = 4096;
 
 /// The member to ping.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +57,7 @@ pub async fn member_accepts_key(key: Option<&Key>, receiver: ProbeTarget<'_>) ->
         let mut stream = TcpStream::connect(receiver.address).await.ok()?;
         stream.write_all(&ping.ok()?).await.ok()?;
         stream.shutdown().await.ok()?;
-        let mut stream = stream.take(RESPONSE_BYTES_MAX);
+        let mut stream = stream.take(PING_RESPONSE_BYTES_MAX);
         stream.read_to_end(&mut response).await.ok()
     };
     // Use whatever was received, even if the connection failed or timed out.

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use cluster_state::join::{
-    KeyRenewal, KeyRenewalOutcome,
+    GossipKeyFetcher, KeyRenewalOutcome,
     seeds::{SeedError, SeedErrorKind},
 };
 use futures_util::{
@@ -15,7 +15,7 @@ use futures_util::{
 use sys::task::run_blocking_work;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedHost, PeerKeyStatus, RosterSyncScope, compat},
+    exchange::{ExchangeError, ExpectedPeerName, PeerKeyStatus, RosterSyncScope, compat},
     store::KeyStore,
     token::InvitationCredentials,
     trust::TrustRejection,
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Debug)]
 pub struct SeedKeyFetcher(pub Arc<KeyStore>);
 
-impl KeyRenewal for SeedKeyFetcher {
+impl GossipKeyFetcher for SeedKeyFetcher {
     fn is_renewal_needed(&self) -> bool {
         self.0.require_membership().is_err()
     }
@@ -43,7 +43,7 @@ impl KeyRenewal for SeedKeyFetcher {
                     renewal => return renewal,
                 }
             }
-            let Some(invited) = self.0.pending_invitation() else {
+            let Some(invited) = self.0.unredeemed_invitation() else {
                 return KeyRenewalOutcome::Unchanged(reasons);
             };
             match self.redeem_invitation(invited, &seeds).await {
@@ -97,11 +97,13 @@ impl SeedKeyFetcher {
         let attempts = seeds.iter().map(async |seed| {
             match self
                 .0
-                .exchange_keys_with(*seed, ExpectedHost::Any, RosterSyncScope::Updates)
+                .exchange_keys_with(*seed, ExpectedPeerName::Any, RosterSyncScope::Updates)
                 .await
             {
                 // An agent without a host key closes the connection, so try the legacy exchange.
-                Err(ExchangeError::Failed(_)) => compat::exchange_at(&self.0, *seed).await,
+                Err(ExchangeError::Failed(_)) => {
+                    compat::exchange_key_documents_at(&self.0, *seed).await
+                }
                 outcome => outcome,
             }
         });
@@ -116,7 +118,7 @@ impl SeedKeyFetcher {
         let reasons = seeds.iter().zip(outcomes).filter_map(|(seed, outcome)| {
             let error = match outcome.err()? {
                 ExchangeError::Refused(rejection @ TrustRejection::Expelled(_)) => {
-                    rejection_error(rejection)
+                    seed_error_from_rejection(rejection)
                 }
                 ExchangeError::Untrusted(TrustRejection::Expelled(_)) => {
                     seed_error(SeedErrorKind::SeedExpelled, "that host was expelled")
@@ -147,7 +149,7 @@ pub(crate) async fn redeem_at_any_seed(
         match outcome {
             Ok(holding) => return Ok(holding),
             Err(ExchangeError::Refused(rejection)) => {
-                return Err(RedeemError::Refused(rejection_error(rejection)));
+                return Err(RedeemError::Refused(seed_error_from_rejection(rejection)));
             }
             Err(ExchangeError::OtherHost) => {}
             Err(error) => unanswered = Some(format!("{seed}: {error}")),
@@ -171,7 +173,7 @@ pub(crate) async fn redeem_at_any_seed(
 }
 
 /// Converts a seed's rejection of this host into a [`SeedError`].
-pub(crate) fn rejection_error(rejection: TrustRejection) -> SeedError {
+pub(crate) fn seed_error_from_rejection(rejection: TrustRejection) -> SeedError {
     let kind = match rejection {
         TrustRejection::OtherCluster => SeedErrorKind::SettingsMismatch,
         TrustRejection::NameTaken(_) => SeedErrorKind::NameTaken,

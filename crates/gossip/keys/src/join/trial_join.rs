@@ -13,14 +13,16 @@ use memberlist::Handle;
 use sys::files::state_file::StateDirectory;
 
 use crate::{
-    exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, RosterSyncScope},
+    exchange::{ExchangeError, ExpectedPeerName, KeyExchangeOutcome, RosterSyncScope},
     join::{
         key_probe::{self, ProbeTarget},
-        seed_key_exchange::{RedeemError, redeem_at_any_seed, rejection_error, seed_error},
+        seed_key_exchange::{
+            RedeemError, redeem_at_any_seed, seed_error, seed_error_from_rejection,
+        },
     },
     store::{
-        KeyStore, TrialJoinContext,
-        startup::{HostIdentitySettings, StartupKeyState, StoredKeysMatch},
+        KeyStore, TrialJoinGossipEndpoint,
+        startup::{HostIdentitySettings, StartupKeyState, StoredKeysClusterMatch},
     },
     token::JoinToken,
     trust::TrustRejection,
@@ -28,10 +30,10 @@ use crate::{
 
 /// A temporary key store with which this host tests a join line before adopting it.
 #[derive(Debug)]
-pub struct JoinCandidate {
+pub struct JoinLineTester {
     store: Arc<KeyStore>,
     /// Whether the keys on disk belong to the join line's cluster.
-    pub cluster: StoredKeysMatch,
+    pub cluster: StoredKeysClusterMatch,
 }
 
 /// Result of a successful trial join: a member of the cluster has accepted this host.
@@ -41,7 +43,7 @@ pub struct TrialJoinSuccess {
     pub cannot_connect: Option<String>,
 }
 
-impl JoinCandidate {
+impl JoinLineTester {
     /// Prepares the test. The running `gossip` is only used to open connections. Blocks.
     ///
     /// # Errors
@@ -56,7 +58,7 @@ impl JoinCandidate {
         let cluster = start.cluster;
         let mut store = KeyStore::new(StateDirectory::default(), token, start)?;
         let address = SocketAddr::new(host.ip, gossip.local_addr().port());
-        store.trial_join = Some(TrialJoinContext { gossip, address });
+        store.trial_join = Some(TrialJoinGossipEndpoint { gossip, address });
         let store = Arc::new(store);
         Ok(Self { store, cluster })
     }
@@ -71,18 +73,18 @@ impl JoinCandidate {
     ///
     /// # Errors
     /// The most informative error and the seed that it concerns; `None` if there are no seeds.
-    pub async fn request_admission(
+    pub async fn request_admission_from_seeds(
         &self,
         seeds: &[SocketAddr],
     ) -> Result<TrialJoinSuccess, Option<(SocketAddr, SeedError)>> {
         let mut error = None;
         if !self.store.has_unredeemed_invitation() {
-            match self.authenticate_to_any(seeds).await {
+            match self.authenticate_to_any_seed(seeds).await {
                 Ok(admission) => return Ok(admission),
                 Err(found) => error = found,
             }
         }
-        let Some(invited) = self.store.pending_invitation() else {
+        let Some(invited) = self.store.unredeemed_invitation() else {
             return Err(error);
         };
         match redeem_at_any_seed(&self.store, &invited, seeds).await {
@@ -96,7 +98,7 @@ impl JoinCandidate {
         }
     }
 
-    async fn authenticate_to_any(
+    async fn authenticate_to_any_seed(
         &self,
         seeds: &[SocketAddr],
     ) -> Result<TrialJoinSuccess, Option<(SocketAddr, SeedError)>> {
@@ -119,10 +121,10 @@ impl JoinCandidate {
     async fn authenticate_to(&self, seed: SocketAddr) -> Result<TrialJoinSuccess, SeedError> {
         match self
             .store
-            .exchange_keys_with(seed, ExpectedHost::Any, RosterSyncScope::Updates)
+            .exchange_keys_with(seed, ExpectedPeerName::Any, RosterSyncScope::Updates)
             .await
         {
-            Ok(ExchangeOutcome::Synced(holding)) => Ok(TrialJoinSuccess {
+            Ok(KeyExchangeOutcome::Synced(holding)) => Ok(TrialJoinSuccess {
                 cannot_connect: holding.cannot_connect,
             }),
             Err(ExchangeError::Untrusted(TrustRejection::Expelled(_))) => Err(seed_error(
@@ -130,14 +132,14 @@ impl JoinCandidate {
                 "that host was expelled",
             )),
             Err(ExchangeError::Refused(rejection) | ExchangeError::Untrusted(rejection)) => {
-                Err(rejection_error(rejection))
+                Err(seed_error_from_rejection(rejection))
             }
             Err(ExchangeError::Failed(error)) if is_unreachable(&error) => {
                 Err(seed_error(SeedErrorKind::UNREACHABLE, error))
             }
             // Fall back to a ping: a host with operator-managed keys does not authorise peers, and
             // a host without a host key closes the connection.
-            Ok(ExchangeOutcome::ManualKeys(_)) | Err(_) => self.ping(seed).await,
+            Ok(KeyExchangeOutcome::ManualKeys(_)) | Err(_) => self.ping(seed).await,
         }
     }
 

@@ -5,10 +5,12 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 use bytes::Bytes;
 use catalog::Fingerprint;
 use cluster_state::{
-    join::{KeyRenewal as _, KeyRenewalOutcome},
+    join::{GossipKeyFetcher as _, KeyRenewalOutcome},
     peer_query::{QueryResponder, QueryTopic},
 };
-use memberlist::{AppConnection, AppConnectionSenders, Handle, Keyring, PortSharingOptions};
+use memberlist::{
+    Handle, Keyring, NonGossipConnection, NonGossipConnectionSenders, PortSharingOptions,
+};
 use net::host_key::fingerprint_of;
 use sys::files::state_file::StateDirectory;
 use tempfile::TempDir;
@@ -17,7 +19,7 @@ use tokio::sync::mpsc;
 use super::{KeyChange::*, *};
 use crate::{
     commands::{self, CommandError, InvitationRequest},
-    exchange::{ExpectedHost, KeyServer, compat},
+    exchange::{ExpectedPeerName, KeyServer, compat},
     join::seed_key_exchange::SeedKeyFetcher,
     key_document::tests::token,
     store::{NotMemberError, startup::load_identity, tests::settings},
@@ -54,7 +56,7 @@ async fn member(
     name: &str,
     keyring: Keyring,
     host_key: Option<Fingerprint>,
-) -> (Handle, Arc<Responder>, mpsc::Receiver<AppConnection>) {
+) -> (Handle, Arc<Responder>, mpsc::Receiver<NonGossipConnection>) {
     let responder = Arc::new(Responder::default());
     let mut meta = member_meta::MemberMeta::new("lab");
     meta.host_key = host_key;
@@ -67,7 +69,7 @@ async fn member(
     let ((tls_tx, _), (connections_tx, connections_rx)) = (mpsc::channel(1), mpsc::channel(64));
     let shared = PortSharingOptions {
         inherited: None,
-        app_channels: Some(AppConnectionSenders {
+        app_channels: Some(NonGossipConnectionSenders {
             tls_tx,
             connections_tx,
         }),
@@ -89,7 +91,7 @@ impl Agent {
         if let Some(other) = others.first() {
             agent
                 .store
-                .update(|trust| trust.document = other.store.key_document());
+                .modify_and_save_trust_state(|trust| trust.document = other.store.key_document());
         }
         join(&agent.gossip, others).await;
         agent
@@ -103,7 +105,7 @@ impl Agent {
         let (gossip, responder, connections_rx) =
             member(name, store.key_document().keyring(), host_key).await;
         store.attach_gossip(gossip.clone());
-        compat::serve(&responder.0, store.clone());
+        compat::register_key_query_handler(&responder.0, store.clone());
         tokio::spawn(KeyServer::Store(store.clone(), mpsc::channel(1).0).serve(connections_rx));
         Self {
             name,
@@ -113,10 +115,10 @@ impl Agent {
         }
     }
 
-    async fn exchange_with(&self, other: &Self) -> Result<ExchangeOutcome, ExchangeError> {
+    async fn exchange_with(&self, other: &Self) -> Result<KeyExchangeOutcome, ExchangeError> {
         let address = other.gossip.local_addr();
         self.store
-            .exchange_keys_with(address, ExpectedHost::Any, RosterSyncScope::Updates)
+            .exchange_keys_with(address, ExpectedPeerName::Any, RosterSyncScope::Updates)
             .await
     }
 
@@ -256,7 +258,7 @@ async fn start_with_own_keys(a: &Agent, has_host_key: bool) -> Handle {
 }
 
 async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
-    use ManualKeysProblem::{EncryptsWithOld, IsPrivate, LacksNext, SendsPlainText};
+    use ManualKeyChangeNeeded::{EncryptsWithOld, IsPrivate, LacksNext, SendsPlainText};
     let a = Agent::start("a", &[]).await;
     let own = start_with_own_keys(&a, has_host_key).await;
     a.until_members_are(2).await;
@@ -387,7 +389,7 @@ async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
     let a = Agent::start("a", &[]).await;
     a.expect(Rotate, true, &[]).await;
     let older = Agent::with("older", &token(1), false).await;
-    let ask = async || compat::exchange_at(&older.store, a.gossip.local_addr()).await;
+    let ask = async || compat::exchange_key_documents_at(&older.store, a.gossip.local_addr()).await;
     assert!(ask().await.is_err());
     assert_eq!(
         older.store.key_document(),
@@ -410,7 +412,7 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
         .unwrap();
     let inviter = a.store.identity().fingerprint;
     let line = JoinToken {
-        key: InvitationCredentials { secret, inviter }.as_key(),
+        key: InvitationCredentials { secret, inviter }.pack_into_token_key(),
         is_invitation: true,
         ..token(1)
     };

@@ -17,9 +17,9 @@ use crate::{random_bytes, store::state_files};
 /// Name of the state directory's subdirectory in which CLI commands create their proof files.
 const COMMAND_PROOF_DIR_NAME: &str = "key-changes";
 /// Number of random bytes in the name of a proof file.
-const PROOF_TOKEN_BYTES: usize = 16;
+const COMMAND_PROOF_NAME_RANDOM_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
-const PROOF_CONTENT_BYTES_MAX: u64 = 64 << 10;
+const COMMAND_PROOF_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change an agent's keys. It is a randomly named file in the agent's
 /// state directory. It can be used once, and only until this value is dropped.
@@ -37,12 +37,12 @@ impl KeyCommandProof {
     /// If the caller cannot write to the state directory, or the system has no random numbers.
     /// `NotFound` if the agent does not accept proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
-        let text = HEXLOWER.encode(&random_bytes::<PROOF_TOKEN_BYTES>()?);
+        let text = HEXLOWER.encode(&random_bytes::<COMMAND_PROOF_NAME_RANDOM_BYTES>()?);
         let proofs = directory.join(COMMAND_PROOF_DIR_NAME);
         // If the state directory was repaired after the agent started, the proof directory is
         // missing. Create it with the agent as its owner, so that the agent can remove the proof.
         if let Ok(keys) = fs::metadata(directory.join(state_files::GOSSIP_KEYS_FILE_NAME))
-            && create_proof_directory(directory)
+            && create_command_proof_directory(directory)
         {
             lchown(&proofs, Some(keys.uid()), None)?;
         }
@@ -74,7 +74,7 @@ impl Drop for KeyCommandProof {
 }
 
 /// Creates the directory for proof files. Returns `false` if it exists or cannot be created.
-pub(crate) fn create_proof_directory(state: &Path) -> bool {
+pub(crate) fn create_command_proof_directory(state: &Path) -> bool {
     DirBuilder::new()
         .mode(0o700)
         .create(state.join(COMMAND_PROOF_DIR_NAME))
@@ -83,8 +83,8 @@ pub(crate) fn create_proof_directory(state: &Path) -> bool {
 
 /// Prepares the proof directory at agent startup, and removes proofs left by killed commands.
 /// Blocks.
-pub fn prepare_proof_directory(state: &Path) {
-    create_proof_directory(state);
+pub fn create_or_clear_command_proof_dir(state: &Path) {
+    create_command_proof_directory(state);
     let proofs = fs::read_dir(state.join(COMMAND_PROOF_DIR_NAME));
     for proof in proofs.into_iter().flatten().flatten() {
         // Ignore the error: the command that created the proof may have just removed it.
@@ -105,16 +105,16 @@ pub fn lock_key_commands(state: &Path) -> io::Result<File> {
 
 /// Deletes the proof file whose name is the token `text`, and returns its content; `None` if there
 /// is no such file. Blocks.
-pub fn consume_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub fn read_and_delete_command_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // The text becomes part of a path, so accept only a well-formed proof.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
-    (bytes.len() == PROOF_TOKEN_BYTES).then_some(())?;
+    (bytes.len() == COMMAND_PROOF_NAME_RANDOM_BYTES).then_some(())?;
     let path = state.join(COMMAND_PROOF_DIR_NAME).join(text);
     let file = File::open(&path).ok()?;
     // Removing the file makes the proof single-use: of two concurrent requests, only one succeeds.
     fs::remove_file(path).ok()?;
     let mut content = Zeroizing::new(Vec::new());
-    file.take(PROOF_CONTENT_BYTES_MAX)
+    file.take(COMMAND_PROOF_FILE_BYTES_MAX)
         .read_to_end(&mut content)
         .ok()?;
     Some(content)
@@ -132,7 +132,7 @@ mod tests {
         let state = directory.path();
         let missing = KeyCommandProof::create(state, b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-        prepare_proof_directory(state);
+        create_or_clear_command_proof_dir(state);
         let mode = fs::metadata(state.join(COMMAND_PROOF_DIR_NAME))
             .unwrap()
             .permissions()
@@ -140,23 +140,29 @@ mod tests {
         assert_eq!(mode & 0o777, 0o700);
 
         let proof = KeyCommandProof::create(state, b"order").unwrap();
-        assert_eq!(*consume_proof(state, &proof.text).unwrap(), b"order");
-        assert!(consume_proof(state, &proof.text).is_none());
+        assert_eq!(
+            *read_and_delete_command_proof(state, &proof.text).unwrap(),
+            b"order"
+        );
+        assert!(read_and_delete_command_proof(state, &proof.text).is_none());
         let unused = KeyCommandProof::create(state, b"order")
             .unwrap()
             .text
             .clone();
         assert!(
-            consume_proof(state, &unused).is_none(),
+            read_and_delete_command_proof(state, &unused).is_none(),
             "expires with its command"
         );
         for wrong in ["", "..", "../gossip-keys.json"] {
-            assert!(consume_proof(state, wrong).is_none(), "{wrong}");
+            assert!(
+                read_and_delete_command_proof(state, wrong).is_none(),
+                "{wrong}"
+            );
         }
         let killed = KeyCommandProof::create(state, b"order").unwrap();
-        prepare_proof_directory(state);
+        create_or_clear_command_proof_dir(state);
         assert!(
-            consume_proof(state, &killed.text).is_none(),
+            read_and_delete_command_proof(state, &killed.text).is_none(),
             "expires with its agent"
         );
     }

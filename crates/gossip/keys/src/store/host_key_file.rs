@@ -12,7 +12,9 @@ use std::{io, net::IpAddr};
 use catalog::TunnelKey;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
-use sys::files::state_file::{OldCopyPolicy, StateDirectory, StateFile, was_written_by_other_host};
+use sys::files::state_file::{
+    StaleOrCorruptFilePolicy, StateDirectory, StateFile, was_written_by_other_host,
+};
 use tracing::info;
 use zeroize::Zeroizing;
 
@@ -24,7 +26,7 @@ const HOST_KEY_STATE_FILE: StateFile = StateFile {
     name: HOST_KEY_FILE_NAME,
     version: 1,
     bytes_max: 4 << 10,
-    kind: OldCopyPolicy::Secret,
+    kind: StaleOrCorruptFilePolicy::Secret,
     consequence_if_lost: "the host has a new key pair",
 };
 
@@ -67,7 +69,7 @@ impl StoredKeyPair {
 
 /// The previous and the new join line of a host, each identified by the fingerprint of its key.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct JoinLineFingerprints {
+pub(crate) struct OldAndNewJoinLineFingerprints {
     /// Fingerprint of the join line that was in use when the gossip keys were saved.
     pub(crate) stored: Option<Id>,
     /// Fingerprint of the currently configured join line; `None` if the saved gossip keys already
@@ -98,7 +100,7 @@ pub(crate) fn load_or_generate_private_key(
     directory: &StateDirectory,
     name: &str,
     ip: IpAddr,
-    lines: JoinLineFingerprints,
+    lines: OldAndNewJoinLineFingerprints,
 ) -> io::Result<TunnelKey> {
     let stored = directory.load(HOST_KEY_STATE_FILE, parse).filter(|file| {
         let is_copy = was_written_by_other_host(&file.host, name, ip);
@@ -150,7 +152,7 @@ mod tests {
         let directory = StateDirectory::open(path.path(), true);
         let start = |name, last: u8, stored: Option<u8>, new: Option<u8>| {
             let [stored, new] = [stored, new].map(|line| line.map(|fill| Fingerprint([fill; 16])));
-            let lines = JoinLineFingerprints { stored, new };
+            let lines = OldAndNewJoinLineFingerprints { stored, new };
             load_or_generate_private_key(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
         };
         let first = start("a", 1, None, Some(1));

@@ -18,7 +18,7 @@ use std::{
 };
 
 use catalog::{Fingerprint, TunnelKey};
-use cluster_state::{attachment_state::Attachment, member_meta};
+use cluster_state::{attachment_state::GossipAttachmentState, member_meta};
 use memberlist::{Handle, Key, Member};
 use net::host_key::fingerprint_of;
 use sys::{files::state_file::StateDirectory, lock, task::run_blocking_work};
@@ -26,8 +26,8 @@ use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use self::{
-    startup::{HostIdentitySettings, StartupKeyState, StoredKeysMatch},
-    state_files::{GOSSIP_KEYS_FILE_NAME, KEYS_STATE_FILE, REPLACED_FILE_SUFFIX},
+    startup::{HostIdentitySettings, StartupKeyState, StoredKeysClusterMatch},
+    state_files::{GOSSIP_KEYS_FILE_NAME, KEYS_STATE_FILE, OLD_CLUSTER_KEYS_BACKUP_SUFFIX},
 };
 use crate::{
     key_document::{EncryptionMode, KeyDocument, StoredKeys},
@@ -69,12 +69,12 @@ pub struct KeyStore {
     pub(crate) is_switching_cluster: AtomicBool,
     /// Gossip handle and address of the running agent. Set only in the temporary store that tests a
     /// join line; see [`crate::join::trial_join`].
-    pub(crate) trial_join: Option<TrialJoinContext>,
+    pub(crate) trial_join: Option<TrialJoinGossipEndpoint>,
     /// Handle of the gossip member; set once gossip has started.
     gossip: OnceLock<Handle>,
     /// Channel that tells whether this host is a full member or detached. It is set once peers
     /// start testing whether they can reach this host.
-    attachment_rx: OnceLock<watch::Receiver<Attachment>>,
+    attachment_rx: OnceLock<watch::Receiver<GossipAttachmentState>>,
 }
 
 /// The state last written to disk.
@@ -89,7 +89,7 @@ struct SavedKeysAndRoster {
 
 /// The parts of the running agent that a trial join uses.
 #[derive(Debug)]
-pub(crate) struct TrialJoinContext {
+pub(crate) struct TrialJoinGossipEndpoint {
     /// The agent's gossip handle, used only to open connections.
     pub(crate) gossip: Handle,
     /// The agent's advertised gossip address.
@@ -126,12 +126,12 @@ impl KeyStore {
         host: HostIdentitySettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
         let start = StartupKeyState::load(&directory, token, host)?;
-        if start.cluster == StoredKeysMatch::Other {
+        if start.cluster == StoredKeysClusterMatch::Other {
             info!(
                 "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
-                 {GOSSIP_KEYS_FILE_NAME}.{REPLACED_FILE_SUFFIX}"
+                 {GOSSIP_KEYS_FILE_NAME}.{OLD_CLUSTER_KEYS_BACKUP_SUFFIX}"
             );
-            directory.keep_backup_on_next_write(KEYS_STATE_FILE, REPLACED_FILE_SUFFIX);
+            directory.keep_backup_on_next_write(KEYS_STATE_FILE, OLD_CLUSTER_KEYS_BACKUP_SUFFIX);
         }
         let seed = start.seed.clone();
         let store = Self::new(directory, token, start)?;
@@ -153,7 +153,7 @@ impl KeyStore {
             saved: Mutex::new(SavedKeysAndRoster {
                 document: None,
                 roster: start.stored_roster,
-                is_of_other_cluster: start.cluster == StoredKeysMatch::Other,
+                is_of_other_cluster: start.cluster == StoredKeysClusterMatch::Other,
             }),
             failed_exchange_peers: Mutex::default(),
             missed_exchange: Notify::new(),
@@ -183,7 +183,7 @@ impl KeyStore {
 
     /// Returns the keys that gossip and tunnels should use. These are the cluster's keys, or a key
     /// that no other host has if this host was expelled.
-    pub fn effective_gossip_keys(&self) -> KeyDocument {
+    pub fn gossip_keys_unless_expelled(&self) -> KeyDocument {
         self.effective_gossip_keys_of(&self.trust_state())
     }
 
@@ -211,7 +211,7 @@ impl KeyStore {
     }
 
     /// Returns an audit record with this host's name and fingerprint and the current time.
-    pub(crate) fn new_action_record(&self) -> ActorAndTime {
+    pub(crate) fn this_host_and_current_time(&self) -> ActorAndTime {
         ActorAndTime {
             at: now(),
             host: self.own.name.clone(),
@@ -225,7 +225,7 @@ impl KeyStore {
 
     /// Returns the invitation in the join token. Returns `None` if the token is not an invitation,
     /// if this host has already redeemed it, or if the inviter was expelled.
-    pub(crate) fn pending_invitation(&self) -> Option<InvitationCredentials> {
+    pub(crate) fn unredeemed_invitation(&self) -> Option<InvitationCredentials> {
         let (roster, invited) = (
             &self.trust_state().roster,
             self.token.invitation_credentials()?,
@@ -274,7 +274,7 @@ impl KeyStore {
 
     /// Whether the key in this host's join line has been retired, so that other hosts can no longer
     /// join with that line.
-    pub(crate) fn is_join_line_outdated(&self) -> bool {
+    pub(crate) fn is_join_line_key_retired(&self) -> bool {
         let document = self.key_document();
         !self.token.is_invitation && document.keys().all(|key| *key != self.token.key)
     }
@@ -309,7 +309,7 @@ impl KeyStore {
     }
 
     /// Sets the channel that tells whether this host is a full member or detached.
-    pub fn set_attachment_receiver(&self, attachment_rx: watch::Receiver<Attachment>) {
+    pub fn set_attachment_receiver(&self, attachment_rx: watch::Receiver<GossipAttachmentState>) {
         // Cannot fail: each component of the agent starts only once.
         let _ = self.attachment_rx.set(attachment_rx);
     }
@@ -318,7 +318,8 @@ impl KeyStore {
     /// after each change.
     pub(crate) fn is_unreachable_for_some_peers(&self) -> bool {
         let attachment_rx = self.attachment_rx.get();
-        attachment_rx.is_some_and(|attachment_rx| *attachment_rx.borrow() != Attachment::Member)
+        attachment_rx
+            .is_some_and(|attachment_rx| *attachment_rx.borrow() != GossipAttachmentState::Member)
     }
 
     /// Returns the names of the members that have failed or left within the last days, and may
@@ -409,7 +410,7 @@ impl KeyStore {
         if let Some(path) = self.directory.path() {
             // Try to create the proof directory on every save, as the state directory may have been
             // repaired since startup. A failure is ignored here: CLI commands report it.
-            command_proof::create_proof_directory(path);
+            command_proof::create_command_proof_directory(path);
         }
         if self.has_unredeemed_invitation() {
             return false;
@@ -447,7 +448,10 @@ impl KeyStore {
 
     /// Modifies the keys and roster, applies the result to gossip, and saves it. A change that only
     /// affects the roster's host list is not saved. Blocks.
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut TrustState) -> T) -> T {
+    pub(crate) fn modify_and_save_trust_state<T>(
+        &self,
+        change: impl FnOnce(&mut TrustState) -> T,
+    ) -> T {
         let changing = lock(&self.changing);
         let before = self.trust_state();
         let mut after = TrustState::clone(&before);
@@ -461,13 +465,13 @@ impl KeyStore {
         result
     }
 
-    /// Like [`Self::update`], but runs on a blocking thread.
+    /// Like [`Self::modify_and_save_trust_state`], but runs on a blocking thread.
     pub(crate) async fn update_on_blocking_thread<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut TrustState) -> T + Send + 'static,
     ) -> T {
         let store = self.clone();
-        run_blocking_work(move || store.update(change)).await
+        run_blocking_work(move || store.modify_and_save_trust_state(change)).await
     }
 
     /// Applies changed keys and new expulsions to gossip, and logs them.
@@ -569,7 +573,7 @@ pub(crate) mod tests {
         let store = open(2);
         assert_eq!(*store.key_document().primary(), token(2).key);
         assert_eq!(text(FILE), before, "until that cluster takes the host in");
-        store.update(|trust| {
+        store.modify_and_save_trust_state(|trust| {
             trust.document = trust.document.with_encryption_mode(EncryptionMode::Private);
         });
         assert_eq!(text("gossip-keys.json.replaced"), before);
@@ -581,11 +585,14 @@ pub(crate) mod tests {
     fn expelled_host_gives_up_its_keys_for_good() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), 1);
-        let (own, command) = (store.identity().fingerprint, store.new_action_record());
-        store.update(|trust| trust.record_own_expulsion(own, "h1", command));
+        let (own, command) = (
+            store.identity().fingerprint,
+            store.this_host_and_current_time(),
+        );
+        store.modify_and_save_trust_state(|trust| trust.record_own_expulsion(own, "h1", command));
         for store in [store, open(directory.path(), 1)] {
             assert_eq!(store.require_membership(), Err(NotMemberError::Expelled));
-            assert_ne!(*store.effective_gossip_keys().primary(), token(1).key);
+            assert_ne!(*store.gossip_keys_unless_expelled().primary(), token(1).key);
         }
         let state = StateDirectory::open(directory.path(), true);
         assert_ne!(

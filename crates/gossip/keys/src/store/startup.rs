@@ -17,7 +17,7 @@ use crate::{
     peer_connection::HostIdentity,
     roster::Roster,
     store::{
-        host_key_file::{self, JoinLineFingerprints},
+        host_key_file::{self, OldAndNewJoinLineFingerprints},
         state_files,
     },
     token::JoinToken,
@@ -46,13 +46,13 @@ pub fn load_identity(
     directory: &StateDirectory,
     host: HostIdentitySettings<'_>,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
-    load_identity_for_join_lines(directory, host, JoinLineFingerprints::default())
+    load_identity_for_join_lines(directory, host, OldAndNewJoinLineFingerprints::default())
 }
 
 fn load_identity_for_join_lines(
     directory: &StateDirectory,
     host: HostIdentitySettings<'_>,
-    lines: JoinLineFingerprints,
+    lines: OldAndNewJoinLineFingerprints,
 ) -> io::Result<(HostIdentity, TunnelKey)> {
     let seed = host_key_file::load_or_generate_private_key(directory, host.name, host.ip, lines)?;
     Ok((
@@ -63,7 +63,7 @@ fn load_identity_for_join_lines(
 
 /// Whether the stored keys belong to the cluster of a join line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoredKeysMatch {
+pub enum StoredKeysClusterMatch {
     /// There are no stored keys.
     None,
     /// The stored keys belong to the join line's cluster, and the host keeps using them.
@@ -79,7 +79,7 @@ pub(crate) struct StartupKeyState {
     /// Seed of the host's key pair.
     pub(crate) seed: TunnelKey,
     pub(crate) trust: TrustState,
-    pub(crate) cluster: StoredKeysMatch,
+    pub(crate) cluster: StoredKeysClusterMatch,
     /// The roster on disk.
     pub(crate) stored_roster: Option<Roster>,
 }
@@ -103,7 +103,7 @@ impl StartupKeyState {
             .and_then(|keys| keys.document_for_token(token))
             .is_some();
         let id = |key: &Key| fingerprint_of(key.secret_bytes());
-        let lines = JoinLineFingerprints {
+        let lines = OldAndNewJoinLineFingerprints {
             stored: stored.as_ref().and_then(|keys| keys.token.as_ref()).map(id),
             new: (!is_known).then(|| id(&token.key)),
         };
@@ -123,10 +123,10 @@ impl StartupKeyState {
             Some(stored) if is_known || is_invited_again => {
                 trust.document = stored.document;
                 trust.roster = roster.clone().unwrap_or_default();
-                StoredKeysMatch::Same
+                StoredKeysClusterMatch::Same
             }
-            Some(_) => StoredKeysMatch::Other,
-            None => StoredKeysMatch::None,
+            Some(_) => StoredKeysClusterMatch::Other,
+            None => StoredKeysClusterMatch::None,
         };
         trust.roster.enrol(own.fingerprint, &own.name, now());
         Ok(Self {

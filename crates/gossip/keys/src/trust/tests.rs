@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use catalog::{GuestAccess, GuestScope, TunnelKey};
+use catalog::{GuestScope, GuestTunnelAuthorization, TunnelKey};
 
 use super::*;
 use crate::{
@@ -235,7 +235,7 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     for number in [7, 8, 8] {
         a.admit(b"two", number, NOW).unwrap();
     }
-    let later = NOW.plus(INVITATION_REUSE_WINDOW);
+    let later = NOW.plus(INVITATION_REDEEM_RETRY_WINDOW);
     assert!(matches!(
         a.admit(b"two", 8, later),
         Err(TrustRejection::UsedUp(_))
@@ -257,7 +257,7 @@ fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
     let [mut first, mut second, mut away] = cluster();
     let hour = Duration::from_secs(3600);
     for (number, inviter) in [(1, first.act()), (2, first.act()), (3, second.act())] {
-        let access = GuestAccess {
+        let access = GuestTunnelAuthorization {
             key: TunnelKey([0; 32]),
             until: NOW.plus(hour),
             only: GuestScope::default(),

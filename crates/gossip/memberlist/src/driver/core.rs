@@ -19,7 +19,7 @@ use super::event_backlog::EventBacklog;
 use super::security::{self, SharedLabelAndKeys};
 use super::sockets;
 use super::stats::{SharedStats, micros};
-use super::streams::{StreamContext, StreamError};
+use super::streams::{StreamError, TcpConnectionContext};
 use crate::node::{Event, Member, Node, StreamRequest, Transmit};
 
 /// Largest possible datagram.
@@ -47,11 +47,11 @@ type CoreJob = Box<dyn FnOnce(&mut CoreTask, Instant) + Send>;
 
 /// Queue through which handles and streams send work to the core task.
 #[derive(Debug, Clone)]
-pub(super) struct CoreQueue {
+pub(super) struct CoreJobSender {
     commands_tx: mpsc::Sender<CoreJob>,
 }
 
-impl CoreQueue {
+impl CoreJobSender {
     pub(super) fn new() -> (Self, mpsc::Receiver<CoreJob>) {
         let (commands_tx, commands_rx) = mpsc::channel(QUEUED_COMMANDS_MAX);
         (Self { commands_tx }, commands_rx)
@@ -106,7 +106,7 @@ pub(super) struct CoreTask {
     /// Callers of `Handle::leave`, to be notified when the leave message has been sent.
     pub(super) leave_waiters: Vec<oneshot::Sender<()>>,
     stats: Arc<SharedStats>,
-    streams: Arc<StreamContext>,
+    streams: Arc<TcpConnectionContext>,
     tasks: TaskTracker,
     buffer: Box<[u8]>,
 }
@@ -118,7 +118,7 @@ impl CoreTask {
         events_tx: mpsc::Sender<Event>,
         members_tx: watch::Sender<Arc<Vec<Member>>>,
         stats: Arc<SharedStats>,
-        streams: Arc<StreamContext>,
+        streams: Arc<TcpConnectionContext>,
         tasks: TaskTracker,
     ) -> Self {
         Self {
@@ -147,7 +147,7 @@ impl CoreTask {
         let events_tx = self.events_tx.clone();
         let mut gossip_started: Option<Instant> = None;
         loop {
-            self.process_outputs(&cancel).await;
+            self.dispatch_node_messages_and_events(&cancel).await;
             if let Some(since) = gossip_started.take() {
                 let took = micros(since.elapsed());
                 self.stats.update(|stats| stats.gossip_micros += took);
@@ -162,7 +162,7 @@ impl CoreTask {
                     // A socket that is always readable would starve the other tasks of this thread.
                     tokio::task::yield_now().await;
                 },
-                Some(command) = commands_rx.recv() => self.handle_command(command),
+                Some(command) = commands_rx.recv() => self.run_job(command),
                 Ok(permit) = events_tx.reserve(), if !self.backlog.is_empty() => {
                     if let Some(event) = self.backlog.pop() {
                         permit.send(event);
@@ -224,20 +224,20 @@ impl CoreTask {
     fn handle_queued_commands(&mut self, commands_rx: &mut mpsc::Receiver<CoreJob>) {
         for _ in 0..COMMANDS_PER_ITERATION {
             match commands_rx.try_recv() {
-                Ok(command) => self.handle_command(command),
+                Ok(command) => self.run_job(command),
                 Err(_) => return,
             }
         }
     }
 
-    fn handle_command(&mut self, command: CoreJob) {
+    fn run_job(&mut self, command: CoreJob) {
         let now = Instant::now();
         self.node.advance_clock(now);
         command(self, now);
     }
 
     /// Carries out all pending actions of the node and publishes its state.
-    async fn process_outputs(&mut self, cancel: &CancellationToken) {
+    async fn dispatch_node_messages_and_events(&mut self, cancel: &CancellationToken) {
         loop {
             if let Some(transmit) = self.node.poll_transmit() {
                 self.send_datagram(transmit).await;

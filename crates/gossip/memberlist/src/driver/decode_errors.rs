@@ -22,12 +22,12 @@ const ERROR_KIND_ENCRYPTION: &str = "encryption";
 const ERROR_KIND_PLAINTEXT: &str = "plaintext";
 
 #[derive(Debug, Default)]
-struct ErrorHistory {
+struct LastErrorTimesByPeer {
     /// Time of the latest error, by kind and address.
     latest: HashMap<(&'static str, IpAddr), Instant>,
 }
 
-impl ErrorHistory {
+impl LastErrorTimesByPeer {
     /// Records an error. Returns whether it is new and should be logged.
     fn record_and_should_log(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
         let lasts = |at: &Instant| now.duration_since(*at) < LOG_SUPPRESSION_PERIOD;
@@ -50,7 +50,7 @@ impl ErrorHistory {
 /// Logs peer errors, suppressing repeats.
 #[derive(Debug, Default)]
 pub(super) struct ThrottledErrorLog {
-    history: Mutex<ErrorHistory>,
+    history: Mutex<LastErrorTimesByPeer>,
 }
 
 impl ThrottledErrorLog {
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn repeated_errors_of_a_peer_are_logged_once() {
-        let mut history = ErrorHistory::default();
+        let mut history = LastErrorTimesByPeer::default();
         let begin = Instant::now();
         let [one, other] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         let mut is_new = |kind, peer, minutes: u64| {
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn flood_of_peers_costs_bounded_memory() {
-        let mut history = ErrorHistory::default();
+        let mut history = LastErrorTimesByPeer::default();
         let begin = Instant::now();
         for peer in 0..5000_u32 {
             history.record_and_should_log("msgpack", IpAddr::from(peer.to_be_bytes()), begin);

@@ -35,24 +35,24 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use self::core::{CoreQueue, CoreTask};
+use self::core::{CoreJobSender, CoreTask};
 use self::security::SharedLabelAndKeys;
 use self::stats::SharedStats;
-use self::streams::{StreamContext, StreamError};
+use self::streams::{StreamError, TcpConnectionContext};
 use crate::node::{BroadcastPriority, ConfigError, Node, StreamRequest};
 use crate::wire::{Keyring, KeyringError};
 
 pub use self::security::KeysInUse;
 pub use self::stats::Stats;
 pub use self::streams::{
-    APP_CONNECTION_FIRST_BYTE, AppConnection, AppConnectionSenders, ConnectionPermit,
+    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, NonGossipConnection, NonGossipConnectionSenders,
     PeerRequestError, PeerRequestErrorKind,
 };
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 
 /// The application's side of state exchanges (push/pull). All methods except
-/// `responds_when_detached` and `long_poll_wait` are called on blocking threads, possibly several
-/// at once.
+/// `is_query_allowed_while_detached` and `long_poll_wait` are called on blocking threads, possibly
+/// several at once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true
     /// for an explicit join.
@@ -68,7 +68,7 @@ pub trait Delegate: Send + Sync + 'static {
 
     /// Returns the application state to send in reply to `peer_state`, the state received from a
     /// member. `peer_state` is merged only after this call. The default returns the complete state.
-    fn reply_state(&self, peer_state: &Bytes, join: bool) -> Bytes {
+    fn app_state_for_push_pull_reply(&self, peer_state: &Bytes, join: bool) -> Bytes {
         let _ = peer_state;
         self.local_state(join)
     }
@@ -79,7 +79,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// The message must include `table_digest`, the digest of the local member table. The
     /// application compares the digests and calls [`Handle::start_exchange_with_tables`] if they
     /// differ.
-    fn initial_state_without_table(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
+    fn digest_only_push_pull_request(&self, peer: &Member, table_digest: u64) -> Option<Bytes> {
         let _ = (peer, table_digest);
         None
     }
@@ -95,14 +95,14 @@ pub trait Delegate: Send + Sync + 'static {
     /// Returns the reply to `peer_state`, a state that arrived without the sender's member table.
     /// `table_digest` is the digest of the local member table. If this returns `None`, as the
     /// default does, the reply includes the local member table anyway.
-    fn reply_without_table(&self, peer_state: &Bytes, table_digest: u64) -> Option<Bytes> {
+    fn digest_only_push_pull_reply(&self, peer_state: &Bytes, table_digest: u64) -> Option<Bytes> {
         let _ = (peer_state, table_digest);
         None
     }
 
     /// Whether `peer_state` is a query that this node responds to even while detached. Called on
     /// the async runtime, so it must not block.
-    fn responds_when_detached(&self, peer_state: &Bytes) -> bool {
+    fn is_query_allowed_while_detached(&self, peer_state: &Bytes) -> bool {
         let _ = peer_state;
         false
     }
@@ -162,10 +162,10 @@ pub struct Handle {
 
 #[derive(Debug)]
 struct HandleInner {
-    core: CoreQueue,
+    core: CoreJobSender,
     members_rx: watch::Receiver<Arc<Vec<Member>>>,
     stats: Arc<SharedStats>,
-    streams: Arc<StreamContext>,
+    streams: Arc<TcpConnectionContext>,
     security: Arc<SharedLabelAndKeys>,
     local_addr: SocketAddr,
     cancel: CancellationToken,
@@ -194,7 +194,7 @@ pub struct PortSharingOptions {
     /// `config.bind`.
     pub inherited: Option<std::net::TcpListener>,
     /// Channels that receive non-gossip connections; `None` if the port is only for gossip.
-    pub app_channels: Option<AppConnectionSenders>,
+    pub app_channels: Option<NonGossipConnectionSenders>,
 }
 
 /// Like [`start`], but shares the TCP port with the application. Also returns a duplicate of the
@@ -219,13 +219,13 @@ pub async fn start_on_shared_port(
     // memory after it is removed from the keyring.
     config.keyring = None;
 
-    let (queue, commands_rx) = CoreQueue::new();
+    let (queue, commands_rx) = CoreJobSender::new();
     let (events_tx, events_rx) = mpsc::channel(config.handoff_queue_depth);
     let (members_tx, members_rx) = watch::channel(Arc::new(node.members()));
     let stats = Arc::new(SharedStats::default());
     let cancel = CancellationToken::new();
     let tasks = TaskTracker::new();
-    let streams = Arc::new(StreamContext::new(
+    let streams = Arc::new(TcpConnectionContext::new(
         config,
         delegate,
         queue.clone(),
@@ -308,11 +308,15 @@ impl Handle {
         self.inner.core.try_send(ban)
     }
 
-    /// Opens a TCP connection to a member from the gossip bind address, for an [`AppConnection`].
+    /// Opens a TCP connection to a member from the gossip bind address, for an
+    /// [`NonGossipConnection`].
     ///
     /// # Errors
     /// If the connection fails.
-    pub async fn open_app_connection(&self, to: SocketAddr) -> io::Result<tokio::net::TcpStream> {
+    pub async fn open_non_gossip_connection(
+        &self,
+        to: SocketAddr,
+    ) -> io::Result<tokio::net::TcpStream> {
         sockets::dial(self.inner.local_addr, to).await
     }
 
@@ -382,7 +386,7 @@ impl Handle {
     /// Starts a state exchange with a member in the background, in addition to the periodic
     /// exchanges with members that the node selects.
     pub fn start_state_exchange(&self, with: SocketAddr) {
-        self.spawn_stream_requests(vec![StreamRequest::state_exchange(with)]);
+        self.spawn_stream_requests(vec![StreamRequest::push_pull_with_optional_table(with)]);
     }
 
     /// Like [`Handle::start_state_exchange`], but both sides always send their member tables,
@@ -410,8 +414,8 @@ impl Handle {
     }
 
     /// Sends a query to a member's application, and returns what its
-    /// [`Delegate::reply_without_table`] returns for `query`. Only use this with members that
-    /// support the query.
+    /// [`Delegate::digest_only_push_pull_reply`] returns for `query`. Only use this with members
+    /// that support the query.
     ///
     /// # Errors
     /// If the connection fails or there is no response. Nothing has changed.

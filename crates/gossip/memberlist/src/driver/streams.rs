@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 use self::budget::{MemoryReservation, RECEIVE_BUDGET_KIB, attach_reservation};
 use self::limits::INBOUND_CONNECTIONS_MAX;
 use self::reading::DecodeLimiter;
-use super::core::{CoreQueue, CoreTask};
+use super::core::{CoreJobSender, CoreTask};
 use super::security::{self, SharedLabelAndKeys};
 use super::stats::SharedStats;
 use super::{Config, Delegate};
@@ -40,7 +40,7 @@ pub(super) use self::error::StreamError;
 pub use self::error::{PeerRequestError, PeerRequestErrorKind};
 pub(super) use self::limits::run_accept_loop;
 pub use self::limits::{
-    APP_CONNECTION_FIRST_BYTE, AppConnection, AppConnectionSenders, ConnectionPermit,
+    APP_CONNECTION_FIRST_BYTE, ConnectionPermit, NonGossipConnection, NonGossipConnectionSenders,
 };
 
 /// Maximum number of concurrent state exchanges initiated by peers.
@@ -49,10 +49,10 @@ const INBOUND_EXCHANGES_MAX: usize = 32;
 const OUTBOUND_CONNECTIONS_MAX: usize = 64;
 
 /// Settings, limits and handles that all TCP connection tasks share.
-pub(super) struct StreamContext {
+pub(super) struct TcpConnectionContext {
     config: Config,
     delegate: Arc<dyn Delegate>,
-    core: CoreQueue,
+    core: CoreJobSender,
     stats: Arc<SharedStats>,
     pub(super) security: Arc<SharedLabelAndKeys>,
     inbound: Arc<Semaphore>,
@@ -63,14 +63,14 @@ pub(super) struct StreamContext {
     connections_by_ip: Mutex<HashMap<IpAddr, usize>>,
 }
 
-impl std::fmt::Debug for StreamContext {
+impl std::fmt::Debug for TcpConnectionContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Streams").finish_non_exhaustive()
     }
 }
 
 /// Parameters that determine what this node sends in one state exchange.
-struct ExchangeParams {
+struct OutgoingPushPullParams {
     join: bool,
     /// Whether this node may omit its member table.
     may_omit_table: bool,
@@ -111,11 +111,11 @@ impl ExchangeRole {
     }
 }
 
-impl StreamContext {
+impl TcpConnectionContext {
     pub(super) fn new(
         config: Config,
         delegate: Arc<dyn Delegate>,
-        core: CoreQueue,
+        core: CoreJobSender,
         stats: Arc<SharedStats>,
         security: Arc<SharedLabelAndKeys>,
     ) -> Self {
@@ -183,8 +183,11 @@ impl StreamContext {
 
     /// Encodes the member table and the application's state. Serialising, compressing and
     /// encrypting run on a blocking thread, since they would delay the threads that answer pings.
-    async fn encode_push_pull(&self, exchange: ExchangeParams) -> Result<Vec<u8>, StreamError> {
-        let ExchangeParams {
+    async fn encode_push_pull(
+        &self,
+        exchange: OutgoingPushPullParams,
+    ) -> Result<Vec<u8>, StreamError> {
+        let OutgoingPushPullParams {
             join,
             role,
             is_fetch,
@@ -215,7 +218,9 @@ impl StreamContext {
                 // of a node that they cannot reach.
                 _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.initial_state(peer.as_ref(), join),
-                ExchangeRole::Responder { theirs, .. } => delegate.reply_state(&theirs, join),
+                ExchangeRole::Responder { theirs, .. } => {
+                    delegate.app_state_for_push_pull_reply(&theirs, join)
+                }
             };
             encode(&StreamMessage::PushPull(ours), side)
         });
@@ -259,8 +264,8 @@ impl StreamContext {
                 return Some(encode(&StreamMessage::PushPull(ours), side)).transpose();
             }
             let state = match (theirs, peer) {
-                (Some(theirs), _) => delegate.reply_without_table(&theirs, members),
-                (None, Some(peer)) => delegate.initial_state_without_table(&peer, members),
+                (Some(theirs), _) => delegate.digest_only_push_pull_reply(&theirs, members),
+                (None, Some(peer)) => delegate.digest_only_push_pull_request(&peer, members),
                 (None, None) => None,
             };
             state

@@ -30,7 +30,7 @@ use crate::wire::message::{
 
 /// How long messages from a node of another cluster are dropped. This is long enough for that node
 /// to declare the local node dead, and then to stop gossiping to it.
-const FOREIGN_NODE_TTL: Duration = Duration::from_secs(60);
+const OTHER_CLUSTER_ADDRESS_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between state exchanges with members that do not know this node. The limit
 /// matters behind NAT, where no member recognises this node's source address.
 const INTRODUCTION_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ impl Node {
     ///
     /// # Errors
     /// The peer belongs to another cluster.
-    pub fn check_request_cluster(
+    pub fn require_request_from_own_cluster(
         &mut self,
         now: Instant,
         table: &PushPull,
@@ -72,7 +72,7 @@ impl Node {
         let has_one_side_none = own.cluster.is_none() || clusters.is_empty();
         if has_one_side_none && !table.join && !self.looks_like_own_cluster(now, own, sender, table)
         {
-            self.add_foreign_nodes(now, live_rows(table).map(address_of));
+            self.mark_other_cluster_addresses(now, live_rows(table).map(address_of));
             return Err(OtherClusterError { reply: None });
         }
         if table.join
@@ -80,7 +80,7 @@ impl Node {
         {
             self.move_to_joiners_larger_cluster(now, theirs, live_rows(table).count());
         }
-        self.check_table_cluster(now, sender, table, &clusters)
+        self.require_table_from_own_cluster(now, sender, table, &clusters)
     }
 
     /// Checks that the reply from `from` to a state exchange comes from this cluster. Call it
@@ -88,7 +88,7 @@ impl Node {
     ///
     /// # Errors
     /// The peer belongs to another cluster. If it is a seed, this node may move there.
-    pub fn check_reply_cluster(
+    pub fn require_reply_from_own_cluster(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -98,12 +98,12 @@ impl Node {
             return Ok(());
         };
         let clusters = self.cluster_ids_by_frequency(table);
-        let admitted = self.check_table_cluster(now, sender, table, &clusters);
+        let admitted = self.require_table_from_own_cluster(now, sender, table, &clusters);
         self.record_seed_reply(now, from, sender, clusters.first().copied());
         admitted
     }
 
-    fn check_table_cluster(
+    fn require_table_from_own_cluster(
         &mut self,
         now: Instant,
         sender: &PushPullEntry,
@@ -113,7 +113,7 @@ impl Node {
         match (self.cluster_id(), clusters.first()) {
             (None, Some(theirs)) => self.adopt_cluster_id(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
-                self.add_foreign_nodes(now, live_rows(table).map(address_of));
+                self.mark_other_cluster_addresses(now, live_rows(table).map(address_of));
                 // Do not reply to a peer that does not support cluster identities, because it would
                 // merge the reply into its table.
                 if self.decode_cluster_membership(&sender.meta).is_none() {
@@ -183,7 +183,7 @@ impl Node {
             seeds => own.seeds != 0 && seeds == Some(own.seeds),
         };
         live_rows(table).any(is_common_member)
-            || !self.is_foreign_node(now, address_of(sender))
+            || !self.is_other_cluster_address(now, address_of(sender))
                 && (seeds_of(&sender.meta).is_none()
                     || own.cluster.is_none() && table.nodes.iter().any(has_own_settings))
     }
@@ -191,8 +191,8 @@ impl Node {
     /// Returns whether another node's alive message may be applied to the member table. This has
     /// side effects: the local node may adopt the sender's cluster identity, or evict the sender if
     /// it has moved to another cluster.
-    pub(super) fn screen_alive_message(&mut self, now: Instant, alive: &Alive) -> bool {
-        if self.is_banned(&alive.meta) {
+    pub(super) fn admit_alive_or_evict_sender(&mut self, now: Instant, alive: &Alive) -> bool {
+        if self.metadata_has_ban_marker(&alive.meta) {
             return false;
         }
         let address = socket_addr(alive.addr, alive.port);
@@ -239,7 +239,7 @@ impl Node {
         let banned = self
             .table
             .iter()
-            .filter(|entry| self.is_banned(&entry.meta));
+            .filter(|entry| self.metadata_has_ban_marker(&entry.meta));
         let banned = Vec::from_iter(banned.map(|entry| (entry.name.clone(), entry.addr())));
         for (name, address) in banned {
             self.evict_member(now, &name, address);
@@ -248,7 +248,7 @@ impl Node {
 
     /// Whether `meta` contains one of the byte strings that identify banned nodes. `meta` may be a
     /// member's metadata, or a request that repeats part of it.
-    pub fn is_banned(&self, meta: &[u8]) -> bool {
+    pub fn metadata_has_ban_marker(&self, meta: &[u8]) -> bool {
         let has_mark = |mark: &Bytes| meta.windows(mark.len().max(1)).any(|part| part == mark);
         self.identity.banned.iter().any(has_mark)
     }
@@ -261,14 +261,14 @@ impl Node {
             .filter(|entry| entry.addr() == address);
         if let Some(entry) = entry.filter(|_| name != self.config.name) {
             let leave = FailureReport::leave(name, entry.incarnation);
-            self.add_foreign_nodes(now, [address]);
+            self.mark_other_cluster_addresses(now, [address]);
             self.handle_dead(now, leave, FailureReportSource::Local);
         }
     }
 
     /// Marks these addresses as belonging to another cluster. Their messages are dropped for a
     /// minute, unless a member has or gets the same address.
-    pub(super) fn add_foreign_nodes(
+    pub(super) fn mark_other_cluster_addresses(
         &mut self,
         now: Instant,
         addresses: impl IntoIterator<Item = SocketAddr>,
@@ -276,10 +276,10 @@ impl Node {
         let outsiders = &mut self.identity.outsiders;
         let capacity = self.config.members_max.saturating_sub(outsiders.len());
         let addresses = addresses.into_iter().take(capacity);
-        outsiders.extend(addresses.map(|address| (address, now + FOREIGN_NODE_TTL)));
+        outsiders.extend(addresses.map(|address| (address, now + OTHER_CLUSTER_ADDRESS_TTL)));
     }
 
-    pub(super) fn is_foreign_node(&self, now: Instant, address: SocketAddr) -> bool {
+    pub(super) fn is_other_cluster_address(&self, now: Instant, address: SocketAddr) -> bool {
         let until = self.identity.outsiders.get(&address);
         until.is_some_and(|until| now < *until) && self.member_at(address).is_none()
     }

@@ -16,7 +16,7 @@ impl LocalHealth {
         Self { score: 0, max }
     }
 
-    pub(super) fn apply_delta(&mut self, delta: i32) {
+    pub(super) fn adjust_score(&mut self, delta: i32) {
         self.score = self.score.saturating_add_signed(delta).min(self.max - 1);
     }
 
@@ -41,7 +41,7 @@ mod tests {
         let scores: Vec<u32> = [0, -1, -10, 1, -1, 10, -1]
             .into_iter()
             .map(|delta| {
-                awareness.apply_delta(delta);
+                awareness.adjust_score(delta);
                 awareness.score()
             })
             .collect();

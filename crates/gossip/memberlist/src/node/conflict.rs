@@ -3,7 +3,7 @@
 //! Usually the node has moved: DHCP gave it another address, a new virtual machine took over the
 //! name, or the agent restarted with other settings. But two live nodes may also share a name, or
 //! an announcement may be forged. To find out, this node pings both addresses for
-//! [`Node::conflict_timeout`]:
+//! [`Node::address_conflict_timeout`]:
 //!
 //! | old address | new address | conclusion |
 //! | --- | --- | --- |
@@ -26,7 +26,7 @@ use super::{Event, Node, StreamRequest};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState, Ping, RawIp, socket_addr};
 
 /// Minimum interval between conflict events for one name.
-const CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const ADDRESS_CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of address conflicts examined at once. A further conflict is ignored until
 /// another alive message raises it again.
 const ADDRESS_CONFLICTS_MAX: usize = 16;
@@ -68,7 +68,7 @@ impl AddressConflict {
 impl Node {
     /// How long the old address has to respond before its node counts as moved: two probe
     /// intervals.
-    fn conflict_timeout(&self) -> Duration {
+    fn address_conflict_timeout(&self) -> Duration {
         2 * self.config.probe_interval.max(self.config.probe_timeout)
     }
 
@@ -87,7 +87,7 @@ impl Node {
         };
         let limits = self.rate_limits.get(&alive.node);
         let reported = limits.and_then(|limits| limits.last_conflict_event);
-        if reported.is_some_and(|at| now - at < CONFLICT_EVENT_INTERVAL_MIN)
+        if reported.is_some_and(|at| now - at < ADDRESS_CONFLICT_EVENT_INTERVAL_MIN)
             || self.address_conflicts.len() >= ADDRESS_CONFLICTS_MAX
         {
             return;
@@ -140,7 +140,7 @@ impl Node {
 
     /// Pings the disputed addresses again, or resolves the conflict after the last ping.
     pub(super) fn probe_disputed_addrs(&mut self, now: Instant, name: &str) {
-        let ping_interval = self.conflict_timeout() / PINGS_PER_DISPUTED_ADDR;
+        let ping_interval = self.address_conflict_timeout() / PINGS_PER_DISPUTED_ADDR;
         let Some(conflict) = self.address_conflicts.get_mut(name) else {
             return;
         };

@@ -35,14 +35,14 @@ const ROWS_VERIFIED_PER_MERGE_MAX: usize = 16;
 const PENDING_REFUTATIONS_MAX: usize = 64;
 
 /// Number of long-dead members that must return with a newer incarnation within
-/// [`MASS_REJOIN_WINDOW`] to indicate a healed partition. Other long-dead members are then accepted
-/// as alive without a newer incarnation.
-const MASS_REJOIN_THRESHOLD: usize = 3;
-const MASS_REJOIN_WINDOW: Duration = Duration::from_secs(10);
+/// [`PARTITION_HEAL_DETECTION_WINDOW`] to indicate a healed partition. Other long-dead members are
+/// then accepted as alive without a newer incarnation.
+const PARTITION_HEAL_REJOINS_MIN: usize = 3;
+const PARTITION_HEAL_DETECTION_WINDOW: Duration = Duration::from_secs(10);
 
 /// A row of a peer's member table that contradicts the local table.
 #[derive(Debug)]
-struct ConflictingRow {
+struct ConflictingMemberRow {
     name: String,
     /// Incarnation at which the row lists the member as suspect or dead; `None` if it lists a
     /// member as alive that is not alive here.
@@ -51,7 +51,7 @@ struct ConflictingRow {
 
 /// A suspect or dead report that takes effect unless the accused member refutes it in time.
 #[derive(Debug)]
-struct PendingRefutation {
+struct FailureReportAwaitingRefutation {
     incarnation: u32,
     /// The member that sent the dead message. `None` if the report came from a peer's member table,
     /// in which case the accused member only becomes suspect.
@@ -61,17 +61,17 @@ struct PendingRefutation {
 
 /// State of the checks on push/pull rows and dead messages that contradict the local table.
 #[derive(Debug, Default)]
-pub(super) struct ConflictChecks {
+pub(super) struct MemberStateConflictTracker {
     /// Number of contradicting rows seen in the peer's member table that is being merged. `sampled`
     /// holds a random sample of them.
     rows_seen: usize,
-    sampled: Vec<ConflictingRow>,
-    pending: BTreeMap<String, PendingRefutation>,
+    sampled: Vec<ConflictingMemberRow>,
+    pending: BTreeMap<String, FailureReportAwaitingRefutation>,
     /// Times of the latest returns of long-dead members with a newer incarnation.
     rejoins: VecDeque<Instant>,
 }
 
-impl ConflictChecks {
+impl MemberStateConflictTracker {
     /// Whether any accused member's response is pending.
     #[cfg(feature = "sim")]
     pub(super) fn has_pending_refutations(&self) -> bool {
@@ -81,7 +81,7 @@ impl ConflictChecks {
     /// Records that a long-dead member has returned with a newer incarnation.
     pub(super) fn record_long_dead_return(&mut self, now: Instant) {
         self.rejoins.push_back(now);
-        if self.rejoins.len() > MASS_REJOIN_THRESHOLD {
+        if self.rejoins.len() > PARTITION_HEAL_REJOINS_MIN {
             self.rejoins.pop_front();
         }
     }
@@ -90,10 +90,12 @@ impl ConflictChecks {
         self.pending.len() < PENDING_REFUTATIONS_MAX
     }
 
-    fn is_mass_rejoin(&self, now: Instant) -> bool {
+    fn rejoins_indicate_healed_partition(&self, now: Instant) -> bool {
         let first = self.rejoins.front();
-        self.rejoins.len() >= MASS_REJOIN_THRESHOLD
-            && first.is_some_and(|at| now.saturating_duration_since(*at) < MASS_REJOIN_WINDOW)
+        self.rejoins.len() >= PARTITION_HEAL_REJOINS_MIN
+            && first.is_some_and(|at| {
+                now.saturating_duration_since(*at) < PARTITION_HEAL_DETECTION_WINDOW
+            })
     }
 }
 
@@ -114,15 +116,15 @@ impl Node {
     ) -> bool {
         incarnation == entry.incarnation
             && self.is_dead_beyond_gossip_window(entry, now)
-            && self.conflict_checks.is_mass_rejoin(now)
+            && self.conflict_checks.rejoins_indicate_healed_partition(now)
     }
 
     /// Considers a row of a peer's table that contradicts the local table for the random sample of
     /// rows to verify. If the row lists a locally alive member as suspect or dead, `accused` is the
     /// row's incarnation. If the row lists a member as alive that is not alive here, `accused` is
     /// `None`.
-    pub(super) fn sample_conflicting_row(&mut self, name: String, accused: Option<u32>) {
-        let row = ConflictingRow { name, accused };
+    pub(super) fn sample_conflicting_member_row(&mut self, name: String, accused: Option<u32>) {
+        let row = ConflictingMemberRow { name, accused };
         let conflict_checks = &mut self.conflict_checks;
         conflict_checks.rows_seen += 1;
         if conflict_checks.sampled.len() < ROWS_VERIFIED_PER_MERGE_MAX {
@@ -141,15 +143,17 @@ impl Node {
     /// outdated. Skipping is safe, since a real contradiction shows up again in the next merge.
     pub(super) fn verify_sampled_conflicting_rows(&mut self, now: Instant) {
         self.conflict_checks.rows_seen = 0;
-        if self.conflict_checks.is_mass_rejoin(now) {
+        if self.conflict_checks.rejoins_indicate_healed_partition(now) {
             self.conflict_checks.sampled.clear();
         }
-        for ConflictingRow { name, accused } in std::mem::take(&mut self.conflict_checks.sampled) {
+        for ConflictingMemberRow { name, accused } in
+            std::mem::take(&mut self.conflict_checks.sampled)
+        {
             match accused {
                 None => self.resend_suspect(now, &name),
                 Some(_) if self.conflict_checks.pending.contains_key(&name) => {}
                 Some(incarnation) => {
-                    let check = PendingRefutation {
+                    let check = FailureReportAwaitingRefutation {
                         incarnation,
                         declared_by: None,
                         until: now + self.config.probe_interval,
@@ -169,7 +173,7 @@ impl Node {
         match self.refutation_deadline(now, &dead) {
             Some(_) if is_pending => {}
             Some(until) if self.conflict_checks.can_await_another_refutation() => {
-                let check = PendingRefutation {
+                let check = FailureReportAwaitingRefutation {
                     incarnation: dead.incarnation,
                     declared_by: Some(dead.from),
                     until,
@@ -198,7 +202,7 @@ impl Node {
     }
 
     /// Sends the accused member a suspect message, and starts waiting for its refutation.
-    fn request_refutation(&mut self, name: String, check: PendingRefutation) {
+    fn request_refutation(&mut self, name: String, check: FailureReportAwaitingRefutation) {
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|_| self.conflict_checks.can_await_another_refutation())
         else {
@@ -214,7 +218,7 @@ impl Node {
     }
 
     /// Applies the suspect and dead reports about members that have not refuted them in time.
-    pub(super) fn apply_unrefuted_reports(&mut self, now: Instant) {
+    pub(super) fn apply_unrefuted_failure_reports(&mut self, now: Instant) {
         let pending = std::mem::take(&mut self.conflict_checks.pending);
         let (unanswered, pending): (BTreeMap<_, _>, _) = pending
             .into_iter()

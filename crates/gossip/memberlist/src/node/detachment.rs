@@ -46,7 +46,7 @@ impl Node {
         for entry in self.table.iter() {
             self.udp_paths.forget_member(&entry.name);
         }
-        self.send_detach_leave(self.incarnation);
+        self.send_leave_on_detach(self.incarnation);
     }
 
     /// Makes a detached node a member again.
@@ -121,7 +121,7 @@ impl Node {
             let has_capacity = self.table.len() < self.config.members_max;
             if !has_capacity
                 || self.table.find(&entry.name).is_some()
-                || self.is_banned(&entry.meta)
+                || self.metadata_has_ban_marker(&entry.meta)
             {
                 continue;
             }
@@ -138,7 +138,7 @@ impl Node {
                 continue;
             }
             if !entry.is_live() {
-                self.handle_reaped_member(entry);
+                self.move_reaped_member_to_lost_list(entry);
                 continue;
             }
             // If the peer has already reaped the member, it is unknown how the member departed.
@@ -154,7 +154,7 @@ impl Node {
         self.rejoin.forget_expired_members(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {
-            self.send_detach_leave(incarnation);
+            self.send_leave_on_detach(incarnation);
         }
     }
 
@@ -165,7 +165,7 @@ impl Node {
         row: &PushPullEntry,
         state: NodeState,
     ) {
-        if self.table.find(&row.name).is_none() && !self.is_banned(&row.meta) {
+        if self.table.find(&row.name).is_none() && !self.metadata_has_ban_marker(&row.meta) {
             let address = socket_addr(row.addr, row.port);
             self.rejoin
                 .remember_lost_member(&row.name, address, state, now);
@@ -176,7 +176,7 @@ impl Node {
     /// datagram carries an alive message before the leave message. Without it, a member that has
     /// declared this node dead would ignore the leave, and keep trying to contact this node for
     /// days.
-    fn send_detach_leave(&mut self, listed_incarnation: u32) {
+    fn send_leave_on_detach(&mut self, listed_incarnation: u32) {
         // Stay below the maximum incarnation, because a leave message at the maximum could never be
         // refuted.
         self.incarnation = self.incarnation.max(listed_incarnation).min(u32::MAX - 2) + 1;

@@ -13,7 +13,7 @@ use crate::wire::message::{NodeState, ProtocolVersions, RawIp};
 
 /// The last computed digest, as (`members_version`, digest).
 #[derive(Debug, Default)]
-pub(super) struct CachedDigest(pub(super) Option<(u64, u64)>);
+pub(super) struct CachedMemberTableDigest(pub(super) Option<(u64, u64)>);
 
 impl Node {
     /// Returns the digest of all alive and suspect members: name, address, metadata, versions,
@@ -26,7 +26,7 @@ impl Node {
             return digest;
         }
         let digest = self.compute_table_digest();
-        self.digest = CachedDigest(Some((self.members_version, digest)));
+        self.digest = CachedMemberTableDigest(Some((self.members_version, digest)));
         digest
     }
 

@@ -1,10 +1,10 @@
 //! Gossip rounds, piggybacked broadcasts and immediate broadcasts. Based on `gossip` in `state.go`
 //! and `sendMsg` in `net.go` of the memberlist fork.
 //!
-//! An application broadcast is sent in two ways. [`Node::send_eager_broadcasts`] sends it at once
-//! to a few members. [`Node::run_gossip_round`] then repeats it in each gossip round. A round sends
-//! only the message's ID to members that support lazy push. It sends the full content if any of its
-//! receivers does not.
+//! An application broadcast is sent in two ways. [`Node::send_immediate_broadcasts`] sends it at
+//! once to a few members. [`Node::run_gossip_round`] then repeats it in each gossip round. A round
+//! sends only the message's ID to members that support lazy push. It sends the full content if any
+//! of its receivers does not.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ const USER_QUEUE_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum number of broadcasts queued for immediate sending. Further broadcasts are sent only with
 /// the next gossip round.
-pub(super) const EAGER_BROADCASTS_MAX: usize = 1024;
+pub(super) const IMMEDIATE_BROADCASTS_MAX: usize = 1024;
 
 /// Traffic counts as low while the bytes sent in this gossip interval are below the interval's byte
 /// budget divided by this number. Immediate broadcasts then go to twice as many members.
@@ -37,7 +37,7 @@ const LOW_TRAFFIC_BUDGET_DIVISOR: usize = 64;
 
 /// A broadcast to send before the next gossip round.
 #[derive(Debug)]
-pub(super) struct EagerBroadcast {
+pub(super) struct ImmediateBroadcast {
     pub(super) encoded: Bytes,
     /// Whether this is a message's short form, which only members with lazy push understand.
     pub(super) lazy_push_only: bool,
@@ -78,7 +78,7 @@ impl Node {
             // An oversized message bypasses the queue, but still supersedes a queued message with
             // the same key.
             self.user.remove(&key);
-            self.broadcast_by_stream(&payload, lazy_push_only);
+            self.broadcast_oversized_over_tcp(&payload, lazy_push_only);
             return;
         }
         let message_id = lazy_push::message_id(&payload);
@@ -86,7 +86,7 @@ impl Node {
         // to the application.
         self.mark_own_message_seen(message_id);
         let encoded = self.encode_for_own_cluster(&Message::User(payload));
-        let eager = EagerBroadcast {
+        let eager = ImmediateBroadcast {
             encoded: encoded.clone(),
             lazy_push_only,
         };
@@ -96,11 +96,11 @@ impl Node {
         } else {
             self.eager.push_back(eager);
         }
-        self.truncate_eager_queue();
+        self.truncate_immediate_broadcast_queue();
         self.user
             .push_round_robin(key, encoded, message_id, lazy_push_only, priority);
         self.ensure_gossip_timer_armed();
-        self.truncate_user_queue();
+        self.truncate_user_broadcast_queue();
     }
 
     /// Returns the queue key for a broadcast. An unnamed broadcast gets a unique number, so that it
@@ -114,7 +114,7 @@ impl Node {
     }
 
     /// Drops the broadcasts with the most transmits until the queue is within its limits.
-    fn truncate_user_queue(&mut self) {
+    fn truncate_user_broadcast_queue(&mut self) {
         while self.user.len() > self.config.broadcasts_max
             || self.user.total_bytes() > USER_QUEUE_BYTES_MAX
         {
@@ -124,12 +124,12 @@ impl Node {
     }
 
     /// Drops eager broadcasts beyond the limit. They are still sent with the next gossip round.
-    pub(super) fn truncate_eager_queue(&mut self) {
-        self.eager.truncate(EAGER_BROADCASTS_MAX);
+    pub(super) fn truncate_immediate_broadcast_queue(&mut self) {
+        self.eager.truncate(IMMEDIATE_BROADCASTS_MAX);
         self.eager_urgent = self.eager_urgent.min(self.eager.len());
     }
 
-    fn broadcast_by_stream(&mut self, payload: &Bytes, lazy_push_only: bool) {
+    fn broadcast_oversized_over_tcp(&mut self, payload: &Bytes, lazy_push_only: bool) {
         if payload.len() > STREAM_USER_MESSAGE_BYTES_MAX {
             self.counters.broadcasts_too_long += 1;
             return;
@@ -200,7 +200,7 @@ impl Node {
     /// Sends the broadcasts that should not wait for the next gossip round, as far as this
     /// interval's byte budget allows. They stay in the transmit queues, so that gossip rounds
     /// repeat them for reliability.
-    pub(super) fn send_eager_broadcasts(&mut self) {
+    pub(super) fn send_immediate_broadcasts(&mut self) {
         if self.eager.is_empty() {
             return;
         }
@@ -210,7 +210,7 @@ impl Node {
         // The loop below always empties `eager`, so no urgent broadcast remains.
         self.eager_urgent = 0;
         while let Some(first) = self.eager.pop_front() {
-            let size = self.pack_eager_broadcasts(&first);
+            let size = self.pack_immediate_broadcasts(&first);
             // If every member relays to three others, one member in twenty receives nothing before
             // the next round; with six, only one in four hundred. So use the larger fanout while
             // traffic is low.
@@ -236,7 +236,7 @@ impl Node {
 
     /// Fills the packet with `first` and the waiting broadcasts that follow it, while they fit and
     /// have the same receivers. Returns the size of the datagram in bytes.
-    fn pack_eager_broadcasts(&mut self, first: &EagerBroadcast) -> usize {
+    fn pack_immediate_broadcasts(&mut self, first: &ImmediateBroadcast) -> usize {
         let mut size = COMPOUND_HEADER_BYTES + COMPOUND_PART_OVERHEAD_BYTES + first.encoded.len();
         self.packet.push(&first.encoded);
         while let Some(next) = self.eager.front() {

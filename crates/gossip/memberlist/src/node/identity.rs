@@ -29,7 +29,7 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// How long after startup a node waits for missing seeds before it generates a cluster identity
 /// without them.
-const CLUSTER_FORMATION_TIMEOUT: Duration = Duration::from_secs(600);
+const MISSING_SEEDS_WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
 const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 
@@ -38,7 +38,7 @@ const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 pub(super) struct ClusterIdentityState {
     /// This node's cluster ID and seed hash; `None` if cluster identities are disabled.
     pub(super) own: Option<ClusterIdAndSeedHash>,
-    /// Time until which this node waits for missing seeds ([`CLUSTER_FORMATION_TIMEOUT`]); `None`
+    /// Time until which this node waits for missing seeds ([`MISSING_SEEDS_WAIT_TIMEOUT`]); `None`
     /// after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
     /// Addresses in other clusters, with the time until which their messages are dropped.
@@ -64,7 +64,7 @@ impl Node {
         self.identity.forming_until = self
             .cluster_id()
             .is_none()
-            .then(|| now + CLUSTER_FORMATION_TIMEOUT);
+            .then(|| now + MISSING_SEEDS_WAIT_TIMEOUT);
         self.postpone_cluster_id_creation(now);
     }
 
@@ -141,7 +141,7 @@ impl Node {
                 let own = MemberEntry::new(entry.to_alive_message(), now);
                 self.table.insert(own, &mut self.rng);
             } else if entry.is_live() {
-                self.add_foreign_nodes(now, [entry.addr()]);
+                self.mark_other_cluster_addresses(now, [entry.addr()]);
                 self.udp_paths.forget_member(&entry.name);
                 self.cancel_suspicion(&entry.name);
                 self.events.push_back(Event::Left(Member {
@@ -152,7 +152,7 @@ impl Node {
         }
         self.abandon_probe();
         self.rate_limits.clear();
-        self.rejoin.forget_cluster();
+        self.rejoin.forget_all_but_seed_addresses();
         self.clear_broadcast_queues();
         self.adopt_cluster_id(cluster);
         self.timers

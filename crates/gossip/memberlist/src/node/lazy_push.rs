@@ -84,7 +84,7 @@ struct MissingMessageRequest {
 
 /// Lazy push state: messages seen, requested and advertised.
 #[derive(Debug, Default)]
-pub(super) struct LazyPush {
+pub(super) struct LazyPushState {
     /// Message IDs seen in the current `SEEN_MESSAGE_TTL_MIN` period, and in the previous one.
     seen: [HashSet<u32>; 2],
     /// Start of the period that `seen[0]` covers.
@@ -101,10 +101,10 @@ pub(super) struct LazyPush {
     all: Option<(u64, bool)>,
 }
 
-impl LazyPush {
+impl LazyPushState {
     /// Whether requested messages are outstanding.
     #[cfg(feature = "sim")]
-    pub(super) fn has_pending_requests(&self) -> bool {
+    pub(super) fn has_unanswered_iwant_requests(&self) -> bool {
         !self.requested.is_empty()
     }
 
@@ -228,11 +228,11 @@ impl Node {
             repeated.extend(new);
             missing = repeated;
         }
-        self.request_messages(now, from, &missing);
+        self.send_iwant_and_arm_retry(now, from, &missing);
     }
 
     /// Requests messages from `peer`, and arms the timer that repeats the request.
-    fn request_messages(&mut self, now: Instant, peer: SocketAddr, missing: &[u32]) {
+    fn send_iwant_and_arm_retry(&mut self, now: Instant, peer: SocketAddr, missing: &[u32]) {
         if missing.is_empty() {
             return;
         }
@@ -287,7 +287,7 @@ impl Node {
         for (peer, ids) in late {
             if self.table.has_entry_with_addr(peer) {
                 self.counters.messages_wanted_again += ids.len() as u64;
-                self.request_messages(now, peer, &ids);
+                self.send_iwant_and_arm_retry(now, peer, &ids);
             } else {
                 for message_id in ids {
                     self.lazy_push.requested.remove(&message_id);
@@ -312,7 +312,8 @@ impl Node {
         }
         lazy_push.last_fallback = Some(now);
         self.counters.messages_given_up += 1;
-        self.requests.push_back(StreamRequest::state_exchange(peer));
+        self.requests
+            .push_back(StreamRequest::push_pull_with_optional_table(peer));
     }
 
     /// Handles an *IWANT* request, if it comes from a member that was recently sent an *IHAVE*.
@@ -353,7 +354,10 @@ impl Node {
         if targets.is_empty() {
             return;
         }
-        let ids: Vec<u32> = self.user.take_ids(IHAVE_IDS_PER_ROUND_MAX).collect();
+        let ids: Vec<u32> = self
+            .user
+            .take_message_ids_for_ihave(IHAVE_IDS_PER_ROUND_MAX)
+            .collect();
         if !ids.is_empty() {
             let addresses = targets.iter().map(|target| target.to);
             self.lazy_push.advertised_to.extend(addresses);

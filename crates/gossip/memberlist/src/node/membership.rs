@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::RngExt;
 
-use super::gossip::EagerBroadcast;
+use super::gossip::ImmediateBroadcast;
 use super::suspicion::{Suspicion, SuspicionTimeouts};
 use super::table::MemberEntry;
 use super::timers::Timer;
@@ -31,7 +31,7 @@ const PROBERS_PER_SUSPECT: f64 = 10.0;
 const EARLY_DEATH_LIMIT_DIVISOR: usize = 10;
 /// How long a dead member is still counted among the unresponsive members when deciding whether an
 /// early death is allowed; see `EARLY_DEATH_LIMIT_DIVISOR`.
-const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
+const RECENTLY_DEAD_AS_UNRESPONSIVE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. With the default settings, gossip
 /// sends this many in half a second. A longer queue would not help: when more nodes change at once,
@@ -96,7 +96,7 @@ impl Node {
         if alive.port == 0 {
             alive.port = self.config.advertised_port();
         }
-        if !ours && !self.screen_alive_message(now, &alive) {
+        if !ours && !self.admit_alive_or_evict_sender(now, &alive) {
             return;
         }
         let Some(entry) = self.table.find(&alive.node) else {
@@ -297,7 +297,7 @@ impl Node {
         suspect: FailureReport,
         source: FailureReportSource,
     ) {
-        if self.reject_irrefutable_report(suspect.incarnation, &suspect.node, source) {
+        if self.reject_max_incarnation_report(suspect.incarnation, &suspect.node, source) {
             return;
         }
         let members = self.table.len();
@@ -330,8 +330,8 @@ impl Node {
             members,
             self.config.probe_interval,
         );
-        let timeouts =
-            timeouts.capped_by_live_members(self.table.iter().filter(|entry| entry.is_live()));
+        let timeouts = timeouts
+            .cap_confirmations_at_live_members(self.table.iter().filter(|entry| entry.is_live()));
         let Some(entry) = self.table.find_mut(&suspect.node) else {
             return;
         };
@@ -349,7 +349,7 @@ impl Node {
         if source == FailureReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
             // Probe the suspect now to confirm the suspicion: the regular probe order would reach
             // it much later.
-            self.request_extra_probe(now, name);
+            self.request_out_of_order_probe(now, name);
         }
     }
 
@@ -369,7 +369,7 @@ impl Node {
     /// That is allowed only while few members are unresponsive at once.
     fn is_early_death_allowed(&self, now: Instant) -> bool {
         let lately = |entry: &MemberEntry| {
-            now.saturating_duration_since(entry.state_change) < RECENT_DEATH_WINDOW
+            now.saturating_duration_since(entry.state_change) < RECENTLY_DEAD_AS_UNRESPONSIVE_WINDOW
         };
         let silent = self.table.iter().filter(|entry| match entry.state {
             NodeState::Suspect => true,
@@ -391,7 +391,7 @@ impl Node {
         dead: FailureReport,
         source: FailureReportSource,
     ) {
-        if self.reject_irrefutable_report(dead.incarnation, &dead.node, source) {
+        if self.reject_max_incarnation_report(dead.incarnation, &dead.node, source) {
             return;
         }
         let Some(entry) = self.table.find_mut(&dead.node) else {
@@ -444,7 +444,7 @@ impl Node {
     /// Returns `true`, and counts the rejection, if a peer accuses another node at the maximum
     /// incarnation, which that node could never refute. Such a report from a local probe is not
     /// rejected: it is applied, but not gossiped.
-    fn reject_irrefutable_report(
+    fn reject_max_incarnation_report(
         &mut self,
         incarnation: u32,
         name: &str,
@@ -497,7 +497,7 @@ impl Node {
         // around.
         self.incarnation = self.incarnation.max(accused_incarnation).saturating_add(1);
         self.counters.refutations += 1;
-        self.awareness.apply_delta(1);
+        self.awareness.adjust_score(1);
         self.members_version += 1;
         self.queue_own_alive_message(BroadcastTiming::Immediate);
     }
@@ -531,12 +531,12 @@ impl Node {
             .into_boxed_slice()
             .into();
         if urgency == BroadcastTiming::Immediate {
-            self.eager.push_front(EagerBroadcast {
+            self.eager.push_front(ImmediateBroadcast {
                 encoded: encoded.clone(),
                 lazy_push_only: false,
             });
             self.eager_urgent += 1;
-            self.truncate_eager_queue();
+            self.truncate_immediate_broadcast_queue();
         }
         self.membership.push(name.to_owned(), encoded);
         if self.membership.len() > QUEUED_MEMBERSHIP_MESSAGES_MAX {

@@ -94,17 +94,17 @@ pub use self::udp::TcpOnlyMember;
 
 use self::awareness::LocalHealth;
 use self::conflict::AddressConflict;
-use self::conflict_check::ConflictChecks;
-use self::gossip::EagerBroadcast;
-use self::lazy_push::LazyPush;
+use self::conflict_check::MemberStateConflictTracker;
+use self::gossip::ImmediateBroadcast;
+use self::lazy_push::LazyPushState;
 use self::membership::FailureReportSource;
-use self::neighbours::Neighbours;
-pub use self::probe::TcpOutcome;
+use self::neighbours::RingNeighbours;
+pub use self::probe::TcpPingOutcome;
 use self::probe::{Probe, RelayedPing};
 use self::queue::TransmitQueue;
 use self::rejoin::RejoinState;
 use self::sync::push_pull_interval_factor;
-use self::table::{MemberTable, RateLimitTimestamps};
+use self::table::{MemberRateLimitTimestamps, MemberTable};
 use self::timers::{Timer, Timers};
 use crate::wire::message::{FailureReport, Message, MessageRef, Ping};
 use crate::wire::{ClusterNameFilter, PacketBuilder, WireError, read_packet};
@@ -175,7 +175,7 @@ impl StreamRequest {
     }
 
     /// Returns a request for a state exchange in which the member tables may be omitted.
-    pub fn state_exchange(to: SocketAddr) -> Self {
+    pub fn push_pull_with_optional_table(to: SocketAddr) -> Self {
         Self::PushPull {
             to,
             join: false,
@@ -245,10 +245,10 @@ pub struct Node {
 
     table: MemberTable,
     /// Rate limits by node name. Only nodes in the table have an entry.
-    rate_limits: BTreeMap<String, RateLimitTimestamps>,
+    rate_limits: BTreeMap<String, MemberRateLimitTimestamps>,
     /// Counter that increases whenever [`Node::members`] may have changed.
     members_version: u64,
-    digest: digest::CachedDigest,
+    digest: digest::CachedMemberTableDigest,
     incarnation: u32,
     leaving: bool,
     is_detached: bool,
@@ -259,7 +259,7 @@ pub struct Node {
     probe_tick_pending: bool,
     /// Members to probe next, outside the regular probe order.
     probe_next: VecDeque<String>,
-    neighbours: Neighbours,
+    neighbours: RingNeighbours,
     relays: BTreeMap<u32, RelayedPing>,
     /// The latest probe round that was acknowledged only through a relay, as (sequence number,
     /// target name, address). Kept because a TCP ack may still arrive.
@@ -271,7 +271,7 @@ pub struct Node {
     user: TransmitQueue<UserBroadcastKey>,
     user_unnamed: u64,
     /// Encoded broadcasts to send before the next gossip round, membership messages first.
-    eager: VecDeque<EagerBroadcast>,
+    eager: VecDeque<ImmediateBroadcast>,
     /// Number of urgent broadcasts at the front of `eager`.
     eager_urgent: usize,
     eager_bytes_spent: usize,
@@ -286,9 +286,9 @@ pub struct Node {
     push_pull_partner: Option<String>,
     rejoin: RejoinState,
     identity: identity::ClusterIdentityState,
-    udp_paths: udp::UdpPathTracker,
-    conflict_checks: ConflictChecks,
-    lazy_push: LazyPush,
+    udp_paths: udp::BlockedUdpPathTracker,
+    conflict_checks: MemberStateConflictTracker,
+    lazy_push: LazyPushState,
 
     transmits: VecDeque<Transmit>,
     requests: VecDeque<StreamRequest>,
@@ -318,7 +318,7 @@ impl Node {
             table: MemberTable::default(),
             rate_limits: BTreeMap::new(),
             members_version: 0,
-            digest: digest::CachedDigest::default(),
+            digest: digest::CachedMemberTableDigest::default(),
             incarnation: 0,
             leaving: false,
             is_detached: false,
@@ -329,7 +329,7 @@ impl Node {
             probe: None,
             probe_tick_pending: false,
             probe_next: VecDeque::new(),
-            neighbours: Neighbours::default(),
+            neighbours: RingNeighbours::default(),
             relays: BTreeMap::new(),
             relay_only_ack: None,
             address_conflicts: BTreeMap::new(),
@@ -344,9 +344,9 @@ impl Node {
             push_pull_partner: None,
             rejoin: RejoinState::default(),
             identity: identity::ClusterIdentityState::default(),
-            udp_paths: udp::UdpPathTracker::default(),
-            conflict_checks: ConflictChecks::default(),
-            lazy_push: LazyPush::default(),
+            udp_paths: udp::BlockedUdpPathTracker::default(),
+            conflict_checks: MemberStateConflictTracker::default(),
+            lazy_push: LazyPushState::default(),
             transmits: VecDeque::new(),
             requests: VecDeque::new(),
             events: VecDeque::new(),
@@ -357,7 +357,7 @@ impl Node {
         node.insert_local_node(now);
         node.init_cluster_identity(now);
         let outsiders = std::mem::take(&mut node.config.outsiders);
-        node.add_foreign_nodes(now, outsiders);
+        node.mark_other_cluster_addresses(now, outsiders);
         node.arm_periodic_timers(now);
         Ok(node)
     }
@@ -413,7 +413,7 @@ impl Node {
         self.udp_paths.record_datagram_received(from);
         let filter = self.filter.clone();
         let mut requests = 0;
-        let is_outsider = self.is_foreign_node(now, from);
+        let is_outsider = self.is_other_cluster_address(now, from);
         read_packet(datagram, &filter, |message| {
             let is_request = matches!(message, Message::Ping(_) | Message::IndirectPing(_));
             if is_request || is_outsider {
@@ -484,12 +484,12 @@ impl Node {
                     Timer::NeighbourProbe,
                     self.config.probe_interval,
                 );
-                self.probe_neighbour(now);
+                self.probe_watched_ring_neighbour(now);
             }
             Timer::RelayNack(seq_no) => self.send_relayed_ping_nack(seq_no),
             Timer::RelayExpiry(seq_no) => self.forget_relayed_ping(seq_no),
             Timer::Suspicion(name) => self.handle_suspicion_timeout(now, &name),
-            Timer::Reminder(name) => self.send_suspect_reminder(now, name),
+            Timer::Reminder(name) => self.resend_suspect_message_to_suspect(now, name),
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.run_gossip_round(now) {
@@ -499,7 +499,7 @@ impl Node {
                 }
             }
             Timer::AddressConflict(name) => self.probe_disputed_addrs(now, &name),
-            Timer::ConflictChecks => self.apply_unrefuted_reports(now),
+            Timer::ConflictChecks => self.apply_unrefuted_failure_reports(now),
             Timer::RetryRequests => self.retry_missing_message_requests(now),
             Timer::PushPull => {
                 self.push_pull_scale = push_pull_interval_factor(self.table.len());
@@ -511,10 +511,10 @@ impl Node {
                 );
                 self.run_periodic_state_exchange(now);
             }
-            Timer::Exchange(name) => self.exchange_with_tcp_only_member(now, &name),
+            Timer::Exchange(name) => self.push_pull_with_tcp_only_member(now, &name),
             Timer::Rejoin => self.retry_lost_members_and_seeds(now),
             Timer::CreateClusterId => self.try_create_cluster_id(now),
-            Timer::ClusterChoice => self.choose_cluster(now),
+            Timer::ClusterChoice => self.move_to_cluster_of_seeds(now),
             Timer::JoinSeeds => self.join_missing_seeds(),
         }
     }
@@ -568,7 +568,7 @@ impl Node {
         if self.probe.is_some() {
             self.abandon_probe();
         }
-        self.awareness.apply_delta(1);
+        self.awareness.adjust_score(1);
         let grace = late.min(STALL_SUSPICION_EXTENSION_MAX);
         for entry in self.table.iter_mut() {
             if let Some(suspicion) = &mut entry.suspicion {
@@ -612,7 +612,7 @@ impl Node {
     /// arrive together before polling, so that their broadcasts share datagrams.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         if self.transmits.is_empty() && !self.is_detached {
-            self.send_eager_broadcasts();
+            self.send_immediate_broadcasts();
         }
         self.transmits.pop_front()
     }

@@ -14,11 +14,11 @@ use super::timers::Timer;
 use crate::wire::message::NodeState;
 
 /// How long to wait for the next heartbeat before probing the neighbour, in probe intervals.
-const HEARTBEAT_TIMEOUT_INTERVALS: f64 = 1.05;
+const HEARTBEAT_TIMEOUT_PROBE_INTERVALS: f64 = 1.05;
 
 /// Names of the live members before and after this one in the ring.
 #[derive(Debug, Default)]
-pub(super) struct Neighbours {
+pub(super) struct RingNeighbours {
     /// The `members_version` for which the neighbours were computed.
     version: Option<u64>,
     watcher: Option<String>,
@@ -34,7 +34,7 @@ pub(super) fn heartbeat_seq_no(name: &str) -> u32 {
 }
 
 impl Node {
-    fn ring_neighbours(&mut self) -> &Neighbours {
+    fn ring_neighbours(&mut self) -> &RingNeighbours {
         let version = Some(self.members_version);
         if self.neighbours.version != version {
             let us = &self.config.name;
@@ -42,7 +42,7 @@ impl Node {
             let others = live.map(|entry| &entry.name).filter(|name| *name != us);
             // Sort so that the ring starts right after this member.
             let places = others.map(|name| (name < us, name));
-            self.neighbours = Neighbours {
+            self.neighbours = RingNeighbours {
                 version,
                 watcher: places.clone().max().map(|(_, name)| name.clone()),
                 watched: places.min().map(|(_, name)| name.clone()),
@@ -52,12 +52,12 @@ impl Node {
     }
 
     /// Probes the watched member, unless it is already suspect.
-    pub(super) fn probe_neighbour(&mut self, now: Instant) {
+    pub(super) fn probe_watched_ring_neighbour(&mut self, now: Instant) {
         if let Some(name) = self.ring_neighbours().watched.clone()
             && let Some(neighbour) = self.table.find(&name)
             && neighbour.state == NodeState::Alive
         {
-            self.request_extra_probe(now, name);
+            self.request_out_of_order_probe(now, name);
         }
     }
 
@@ -86,7 +86,7 @@ impl Node {
             let timeout = self
                 .config
                 .probe_interval
-                .mul_f64(HEARTBEAT_TIMEOUT_INTERVALS);
+                .mul_f64(HEARTBEAT_TIMEOUT_PROBE_INTERVALS);
             self.timers.arm(Timer::NeighbourProbe, now + timeout);
         }
         is_heartbeat

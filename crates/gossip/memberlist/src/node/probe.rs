@@ -49,7 +49,7 @@ const REMINDERS_AFTER_DEATH_WINDOW: Duration = Duration::from_secs(10);
 const TCP_PINGS_PER_PROBE_INTERVAL: u32 = 5;
 
 /// Maximum number of members queued for an extra probe.
-const EXTRA_PROBES_MAX: usize = 4;
+const QUEUED_OUT_OF_ORDER_PROBES_MAX: usize = 4;
 
 /// State of the running probe round.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ enum TcpPingState {
 
 /// Progress of a TCP ping, as the driver reports it to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TcpOutcome {
+pub enum TcpPingOutcome {
     /// The host accepted or refused the connection, or the attempt failed for a local reason. In
     /// none of these cases does the host count as unresponsive.
     Reached,
@@ -115,7 +115,7 @@ impl Node {
                     !entry.is_live() && now.saturating_duration_since(entry.state_change) > keep
                 });
         for entry in reaped {
-            self.handle_reaped_member(&entry);
+            self.move_reaped_member_to_lost_list(&entry);
         }
         if let Some(target) = target {
             self.start_probe(now, target);
@@ -126,19 +126,21 @@ impl Node {
     /// an extra probe raises a suspicion only if the member's host neither accepts nor refuses a
     /// TCP connection. So an agent that was killed on a running host still has the usual time to
     /// restart.
-    pub(super) fn request_extra_probe(&mut self, now: Instant, target: String) {
+    pub(super) fn request_out_of_order_probe(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
             // Probing is disabled, or this node is detached.
             return;
         }
         if self.probe.is_none() {
-            self.start_extra_probe(now, target);
-        } else if self.probe_next.len() < EXTRA_PROBES_MAX && !self.probe_next.contains(&target) {
+            self.start_out_of_order_probe(now, target);
+        } else if self.probe_next.len() < QUEUED_OUT_OF_ORDER_PROBES_MAX
+            && !self.probe_next.contains(&target)
+        {
             self.probe_next.push_back(target);
         }
     }
 
-    fn start_extra_probe(&mut self, now: Instant, target: String) {
+    fn start_out_of_order_probe(&mut self, now: Instant, target: String) {
         self.start_probe(now, target);
         if let Some(probe) = &mut self.probe {
             probe.is_extra = true;
@@ -308,34 +310,34 @@ impl Node {
     /// Records the progress of a TCP ping. If the driver reports nothing before the deadline, the
     /// target host counts as unresponsive. Unless UDP is known to be blocked, the probe round keeps
     /// waiting for a UDP ack, and uses the TCP result only when the round ends.
-    pub fn handle_tcp_ping(&mut self, seq_no: u32, outcome: TcpOutcome) {
+    pub fn handle_tcp_ping(&mut self, seq_no: u32, outcome: TcpPingOutcome) {
         if let Some(name) = self.suspect_for_tcp_ping(seq_no) {
             self.update_suspicion(&name, Suspicion::mark_reachable);
         } else if let Some(probe) = &mut self.probe
             && probe.seq_no == seq_no
         {
             probe.tcp = match outcome {
-                TcpOutcome::Reached => TcpPingState::Reached,
-                TcpOutcome::Answered => TcpPingState::Answered,
+                TcpPingOutcome::Reached => TcpPingState::Reached,
+                TcpPingOutcome::Answered => TcpPingState::Answered,
             };
             let target = probe.target.clone();
             self.update_suspicion(&target, Suspicion::mark_reachable);
-            if outcome == TcpOutcome::Answered {
+            if outcome == TcpPingOutcome::Answered {
                 self.record_last_ack_time(self.clock, &target);
             }
-            if outcome == TcpOutcome::Answered && self.is_tcp_only(&target) {
+            if outcome == TcpPingOutcome::Answered && self.is_tcp_only(&target) {
                 // UDP to this member is known to be blocked, so end the round now instead of
                 // waiting for a UDP ack. If UDP had started working again, the UDP ack would have
                 // arrived before the TCP ack.
                 self.handle_probe_deadline(self.clock);
             }
-        } else if outcome == TcpOutcome::Answered
+        } else if outcome == TcpPingOutcome::Answered
             && let Some((_, name, addr)) = self
                 .relay_only_ack
                 .take_if(|(relayed, ..)| *relayed == seq_no)
         {
             self.handle_tcp_only_ack(self.clock, name, addr);
-        } else if outcome == TcpOutcome::Answered && !self.handle_rejoin_ack(seq_no) {
+        } else if outcome == TcpPingOutcome::Answered && !self.handle_rejoin_ack(seq_no) {
             self.handle_disputed_addr_ack(seq_no);
         }
     }
@@ -349,7 +351,7 @@ impl Node {
         self.record_probe_duration(&probe, now);
         if probe.tcp == TcpPingState::Answered {
             self.counters.probes_answered_by_tcp_only += 1;
-            self.awareness.apply_delta(-1);
+            self.awareness.adjust_score(-1);
             self.handle_tcp_only_ack(now, probe.target, probe.addr);
         } else if probe.is_extra && probe.tcp != TcpPingState::Silent {
             self.counters.probes_failed += 1;
@@ -359,7 +361,7 @@ impl Node {
                 0 => 1,
                 expected => expected.saturating_sub(probe.nacks) as i32,
             };
-            self.awareness.apply_delta(delta);
+            self.awareness.adjust_score(delta);
             let suspect = FailureReport {
                 incarnation: probe.incarnation,
                 node: probe.target.clone(),
@@ -373,7 +375,7 @@ impl Node {
                 TcpPingState::Reached => suspicion.mark_reachable(),
                 _ => {}
             });
-            self.schedule_suspect_reminder(now, probe.target);
+            self.schedule_suspect_message_resend(now, probe.target);
         }
         self.start_next_queued_probe(now, probe.is_extra);
     }
@@ -385,26 +387,28 @@ impl Node {
     /// before the next regular probe reaches it. With reminders, an outage shorter than the
     /// suspicion timeout causes no false death. After a slightly longer outage, the member becomes
     /// alive again at once.
-    fn schedule_suspect_reminder(&mut self, now: Instant, name: String) {
-        let has_capacity = self.suspects_with_reminders().count() < SUSPECTS_WITH_REMINDERS_MAX;
+    fn schedule_suspect_message_resend(&mut self, now: Instant, name: String) {
+        let has_capacity = self.suspects_with_resend_timer().count() < SUSPECTS_WITH_REMINDERS_MAX;
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|entry| has_capacity && may_refute(entry, now)) else {
+        let Some(entry) =
+            entry.filter(|entry| has_capacity && is_accused_and_can_refute(entry, now))
+        else {
             return;
         };
-        let delay = match tcp_retry_seq_no(entry, now) {
+        let delay = match suspect_tcp_ping_seq_no(entry, now) {
             Some(_) => self.config.probe_interval / TCP_PINGS_PER_PROBE_INTERVAL,
             None => self.config.probe_interval,
         };
         self.timers.arm(Timer::Reminder(name), now + delay);
     }
 
-    pub(super) fn send_suspect_reminder(&mut self, now: Instant, name: String) {
+    pub(super) fn resend_suspect_message_to_suspect(&mut self, now: Instant, name: String) {
         let entry = self.table.find(&name);
-        let Some(entry) = entry.filter(|entry| may_refute(entry, now)) else {
+        let Some(entry) = entry.filter(|entry| is_accused_and_can_refute(entry, now)) else {
             return;
         };
         let to = entry.addr();
-        if let Some(seq_no) = tcp_retry_seq_no(entry, now) {
+        if let Some(seq_no) = suspect_tcp_ping_seq_no(entry, now) {
             self.requests.push_back(StreamRequest::Ping {
                 to,
                 ping: Ping::new(seq_no, name.clone()),
@@ -414,10 +418,10 @@ impl Node {
         let suspect = self.encode_suspect(&name, entry.incarnation);
         self.send_datagram(to, &[suspect], false);
         self.counters.suspects_reminded += 1;
-        self.schedule_suspect_reminder(now, name);
+        self.schedule_suspect_message_resend(now, name);
     }
 
-    fn suspects_with_reminders(&self) -> impl Iterator<Item = &String> {
+    fn suspects_with_resend_timer(&self) -> impl Iterator<Item = &String> {
         self.timers.iter().filter_map(|(_, timer)| match timer {
             Timer::Reminder(name) => Some(name),
             _ => None,
@@ -428,9 +432,9 @@ impl Node {
     fn suspect_for_tcp_ping(&self, seq_no: u32) -> Option<String> {
         let is_tested = |name: &&String| {
             let entry = self.table.find(name);
-            entry.is_some_and(|entry| tcp_retry_seq_no(entry, self.clock) == Some(seq_no))
+            entry.is_some_and(|entry| suspect_tcp_ping_seq_no(entry, self.clock) == Some(seq_no))
         };
-        self.suspects_with_reminders().find(is_tested).cloned()
+        self.suspects_with_resend_timer().find(is_tested).cloned()
     }
 
     /// Records the time of a member's latest ack. Only acks prove that the member is up, because a
@@ -463,7 +467,7 @@ impl Node {
         while self.probe.is_none()
             && let Some(target) = self.probe_next.pop_front()
         {
-            self.start_extra_probe(now, target);
+            self.start_out_of_order_probe(now, target);
         }
         if self.probe.is_none() && std::mem::take(&mut self.probe_tick_pending) {
             self.start_regular_probe(now);
@@ -494,7 +498,7 @@ impl Node {
             self.cancel_probe_timers();
             self.record_last_ack_time(now, &probe.target);
             if !probe.send_failed {
-                self.awareness.apply_delta(-1);
+                self.awareness.adjust_score(-1);
             }
             if from == probe.addr {
                 self.udp_paths.forget_member(&probe.target);
@@ -651,7 +655,7 @@ impl Node {
 
 /// Whether a member is suspect or was just declared dead, and can still raise its incarnation to
 /// refute that.
-fn may_refute(entry: &MemberEntry, now: Instant) -> bool {
+fn is_accused_and_can_refute(entry: &MemberEntry, now: Instant) -> bool {
     let is_accused = match entry.state {
         NodeState::Suspect => true,
         NodeState::Dead => {
@@ -662,6 +666,9 @@ fn may_refute(entry: &MemberEntry, now: Instant) -> bool {
     is_accused && entry.incarnation < u32::MAX
 }
 
-fn tcp_retry_seq_no(entry: &MemberEntry, now: Instant) -> Option<u32> {
-    entry.suspicion.as_ref()?.tcp_retry_seq_no(now)
+fn suspect_tcp_ping_seq_no(entry: &MemberEntry, now: Instant) -> Option<u32> {
+    entry
+        .suspicion
+        .as_ref()?
+        .tcp_ping_seq_no_while_host_silent(now)
 }

@@ -38,10 +38,10 @@ pub struct BroadcastPriority {
 
 /// Priority class: transmit count, the source's round-robin slot, and `true` for non-urgent
 /// entries. The lowest class is sent first.
-type PriorityClass = (u32, u32, bool);
+type BroadcastPriorityClass = (u32, u32, bool);
 
 /// Sort key of a queued broadcast: by priority class, then longest first, then newest first.
-type SendOrder = (PriorityClass, Reverse<usize>, Reverse<u64>);
+type BroadcastSortKey = (BroadcastPriorityClass, Reverse<usize>, Reverse<u64>);
 
 /// Maximum number of priority classes searched for an entry that fits into the rest of a datagram.
 const PRIORITY_CLASSES_SEARCHED_MAX: usize = 32;
@@ -59,11 +59,11 @@ struct QueuedBroadcast<K> {
 /// Broadcasts in the order in which they are sent. Keys are unique.
 #[derive(Debug)]
 pub(super) struct TransmitQueue<K> {
-    entries: BTreeMap<SendOrder, QueuedBroadcast<K>>,
+    entries: BTreeMap<BroadcastSortKey, QueuedBroadcast<K>>,
     /// Each entry's position in the send order, by key. Includes the entries in `taken`.
-    ranks: BTreeMap<K, SendOrder>,
+    ranks: BTreeMap<K, BroadcastSortKey>,
     /// Entries taken and not yet put back. No entry is pushed or removed meanwhile.
-    taken: Vec<(SendOrder, QueuedBroadcast<K>)>,
+    taken: Vec<(BroadcastSortKey, QueuedBroadcast<K>)>,
     /// Number of entries per source, as `[urgent, other]`.
     sources: BTreeMap<Arc<str>, [u32; 2]>,
     next_id: u64,
@@ -124,7 +124,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         self.insert(entry, (0, slot, !priority.urgent));
     }
 
-    fn insert(&mut self, entry: QueuedBroadcast<K>, class: PriorityClass) {
+    fn insert(&mut self, entry: QueuedBroadcast<K>, class: BroadcastPriorityClass) {
         let rank = (class, Reverse(entry.bytes.len()), Reverse(self.next_id));
         self.next_id += 1;
         self.bytes += entry.bytes.len();
@@ -137,15 +137,15 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             && let Some(entry) = self.entries.remove(&rank)
         {
             self.bytes -= entry.bytes.len();
-            self.decrement_source_count(&entry, rank.0);
+            self.decrement_queued_count_for_source(&entry, rank.0);
         }
     }
 
     /// Decrements a source's entry count after one of its entries was removed.
-    fn decrement_source_count(
+    fn decrement_queued_count_for_source(
         &mut self,
         entry: &QueuedBroadcast<K>,
-        (_, _, is_non_urgent): PriorityClass,
+        (_, _, is_non_urgent): BroadcastPriorityClass,
     ) {
         let Some(source) = &entry.source else { return };
         if let Some(counts) = self.sources.get_mut(source) {
@@ -230,7 +230,10 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Takes entries until `count` are taken in total. Returns the IDs of all taken entries; their
     /// contents are not sent.
-    pub(super) fn take_ids(&mut self, count: usize) -> impl ExactSizeIterator<Item = u32> {
+    pub(super) fn take_message_ids_for_ihave(
+        &mut self,
+        count: usize,
+    ) -> impl ExactSizeIterator<Item = u32> {
         while self.taken.len() < count
             && let Some((rank, entry)) = self.entries.pop_first()
         {
@@ -245,7 +248,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         &mut self,
         message_ids: &HashSet<u32>,
     ) -> Vec<Bytes> {
-        let matching: Vec<SendOrder> = self
+        let matching: Vec<BroadcastSortKey> = self
             .entries
             .iter()
             .filter(|(_, entry)| message_ids.contains(&entry.message_id))
@@ -286,7 +289,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Puts an entry back with its new transmit count, or removes it at the limit.
-    fn requeue(&mut self, rank: SendOrder, entry: QueuedBroadcast<K>, limit: u32) {
+    fn requeue(&mut self, rank: BroadcastSortKey, entry: QueuedBroadcast<K>, limit: u32) {
         if rank.0.0 < limit {
             if let Some(stored) = self.ranks.get_mut(&entry.key) {
                 *stored = rank;
@@ -295,7 +298,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             self.entries.insert(rank, entry);
         } else {
             self.ranks.remove(&entry.key);
-            self.decrement_source_count(&entry, rank.0);
+            self.decrement_queued_count_for_source(&entry, rank.0);
         }
     }
 

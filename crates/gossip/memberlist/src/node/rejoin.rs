@@ -39,12 +39,12 @@ const LOST_MEMBER_PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of seeds.
 const SEEDS_MAX: usize = 256;
 /// Maximum number of reaped members remembered, each for `FAILED_MEMBER_TTL` after its death.
-const FAILED_MEMBERS_MAX: usize = 256;
+const REAPED_MEMBERS_MAX: usize = 256;
 const FAILED_MEMBER_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// How long to keep retrying a member that was alive when the previous run of this process ended.
 /// The period starts once this node has found any other member. It is short, because the retried
 /// member may have left while this node was down.
-const RESTORED_MEMBER_TTL: Duration = Duration::from_secs(600);
+const PREVIOUS_RUN_MEMBER_RETRY_PERIOD: Duration = Duration::from_secs(600);
 
 /// A member that has failed, left, or not been seen since a restart, and that may return.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct LostMember {
 /// The address and expiry time of a failed or departed member that is no longer in the member
 /// table.
 #[derive(Debug, Clone, Copy)]
-struct FailedMember {
+struct ReapedMember {
     addr: SocketAddr,
     until: Instant,
     /// Whether the member was alive at the end of an earlier run.
@@ -75,7 +75,7 @@ struct FailedMember {
 pub(super) struct RejoinState {
     pub(super) seeds: BTreeMap<SocketAddr, SeedInfo>,
     /// Lost members by name. None of them is a live member of the table.
-    failed: BTreeMap<String, FailedMember>,
+    failed: BTreeMap<String, ReapedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
     pinged: BTreeMap<u32, SocketAddr>,
     /// Number of rejoin attempts since this node lost its last live peer.
@@ -94,7 +94,7 @@ impl RejoinState {
     }
 
     /// Forgets everything but the addresses of the seeds.
-    pub(super) fn forget_cluster(&mut self) {
+    pub(super) fn forget_all_but_seed_addresses(&mut self) {
         let seeds = self
             .seeds
             .keys()
@@ -113,7 +113,7 @@ impl RejoinState {
         state: NodeState,
         at: Instant,
     ) {
-        let failed = FailedMember {
+        let failed = ReapedMember {
             addr,
             until: at + FAILED_MEMBER_TTL,
             was_live: false,
@@ -127,9 +127,9 @@ impl RejoinState {
         self.failed.retain(|_, failed| failed.until > now);
     }
 
-    fn insert_lost_member(&mut self, name: String, failed: FailedMember) {
+    fn insert_lost_member(&mut self, name: String, failed: ReapedMember) {
         self.failed.insert(name, failed);
-        if self.failed.len() > FAILED_MEMBERS_MAX {
+        if self.failed.len() > REAPED_MEMBERS_MAX {
             let failed = self.failed.iter();
             // Evict members that left gracefully first. Failed members are worth keeping, because
             // they are still retried.
@@ -189,7 +189,7 @@ impl Node {
             let is_known = self.table.find(&name).is_some();
             let left = FAILED_MEMBER_TTL.checked_sub(failed.unwrap_or_default());
             if let Some(left) = left.filter(|_| !is_known) {
-                let failed = FailedMember {
+                let failed = ReapedMember {
                     addr,
                     until: now + left,
                     was_live: failed.is_none(),
@@ -238,7 +238,7 @@ impl Node {
     }
 
     /// Drops the queued broadcast and the rate limits of a reaped member, and remembers it as lost.
-    pub(super) fn handle_reaped_member(&mut self, entry: &MemberEntry) {
+    pub(super) fn move_reaped_member_to_lost_list(&mut self, entry: &MemberEntry) {
         self.membership.remove(&entry.name);
         self.rate_limits.remove(&entry.name);
         self.rejoin.remember_lost_member(
@@ -290,7 +290,7 @@ impl Node {
                 .values_mut()
                 .filter(|member| member.was_live)
             {
-                failed.until = failed.until.min(now + RESTORED_MEMBER_TTL);
+                failed.until = failed.until.min(now + PREVIOUS_RUN_MEMBER_RETRY_PERIOD);
             }
         }
         self.rejoin.forget_expired_members(now);

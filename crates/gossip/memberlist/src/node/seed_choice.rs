@@ -134,7 +134,7 @@ impl Node {
 
     /// Moves this node to the cluster that its seeds belong to. If they disagree, the rules in the
     /// module documentation decide.
-    pub(super) fn choose_cluster(&mut self, now: Instant) {
+    pub(super) fn move_to_cluster_of_seeds(&mut self, now: Instant) {
         let (Some(own), Some(present)) = (self.identity.own, self.cluster_id()) else {
             return;
         };

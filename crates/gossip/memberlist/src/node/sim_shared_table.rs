@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::digest::{self, CachedDigest};
+use super::digest::{self, CachedMemberTableDigest};
 use super::name_index::NameIndex;
-use super::table::{Announcement, MemberEntry};
+use super::table::{AliveMessageContent, MemberEntry};
 use super::{Event, Node};
 use crate::wire::message::{NodeState, PushPullEntry};
 
@@ -19,12 +19,12 @@ const ROW_OVERHEAD_BYTES: usize = 62;
 
 /// How long ago members that start out as dead are taken to have died. It exceeds the time for
 /// which dead members still receive gossip.
-const PREFILLED_DEATH_AGE: Duration = Duration::from_secs(3600);
+const PREFILLED_DEAD_MEMBER_DEATH_AGE: Duration = Duration::from_secs(3600);
 
 /// Row of a node's table, shared between nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct SharedMemberRow {
-    announcement: Arc<Announcement>,
+    announcement: Arc<AliveMessageContent>,
     incarnation: u32,
     state: NodeState,
 }
@@ -49,7 +49,7 @@ impl SharedMemberRow {
 
     fn to_member_entry(&self, now: Instant) -> MemberEntry {
         let died = now
-            .checked_sub(PREFILLED_DEATH_AGE)
+            .checked_sub(PREFILLED_DEAD_MEMBER_DEATH_AGE)
             .filter(|_| self.state == NodeState::Dead);
         MemberEntry {
             announcement: self.announcement.clone(),
@@ -119,7 +119,7 @@ impl Node {
 
     /// Returns the rows that [`Node::local_push_pull_state`] would send, as shared rows and with
     /// their states unchanged.
-    pub(crate) fn shared_rows(&self) -> Vec<SharedMemberRow> {
+    pub(crate) fn member_table_as_shared_rows(&self) -> Vec<SharedMemberRow> {
         self.table
             .iter()
             .filter(|entry| entry.incarnation < u32::MAX || entry.state == NodeState::Alive)
@@ -148,7 +148,7 @@ impl Node {
                     .replace_entries(entries, others.name_index.clone(), &mut self.rng);
                 if same {
                     let digest = (self.members_version, others.digest);
-                    self.digest = CachedDigest(Some(digest));
+                    self.digest = CachedMemberTableDigest(Some(digest));
                 }
             }
             _ => {

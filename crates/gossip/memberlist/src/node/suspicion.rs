@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 ///
 /// The first probe of a failed host starts within one interval and fails after another. Together
 /// with this timeout, all members therefore learn of the death within four intervals.
-const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
+const SILENT_HOST_SUSPICION_PROBE_INTERVALS: f64 = 1.9;
 
 /// The range of a suspicion's timeout, and the numbers of confirmations that shorten it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl SuspicionTimeouts {
         let enough = members.saturating_sub(2) >= confirmations_max as usize;
         Self {
             silent: probe_interval
-                .mul_f64(UNRESPONSIVE_TIMEOUT_INTERVALS)
+                .mul_f64(SILENT_HOST_SUSPICION_PROBE_INTERVALS)
                 .min(min),
             min,
             max: min.saturating_mul(max_mult),
@@ -60,7 +60,7 @@ impl SuspicionTimeouts {
 
     /// Caps `early_death_confirmations` at the number of members that can confirm: the `live`
     /// members other than the suspect and its first accuser.
-    pub(super) fn capped_by_live_members(self, live: impl Iterator) -> Self {
+    pub(super) fn cap_confirmations_at_live_members(self, live: impl Iterator) -> Self {
         let witnesses = live
             .skip(2)
             .take(self.early_death_confirmations as usize)
@@ -143,13 +143,13 @@ impl Suspicion {
     pub(super) fn mark_unresponsive(&mut self, now: Instant, seq_no: u32) {
         if self.host == HostReachability::Untested {
             self.host = HostReachability::Silent { since: now, seq_no };
-            self.update_early_deadline(now);
+            self.set_early_death_deadline_if_confirmed(now);
         }
     }
 
     /// Returns the sequence number for further TCP pings while an unresponsive host still has time
     /// to respond; otherwise `None`.
-    pub(super) fn tcp_retry_seq_no(&self, now: Instant) -> Option<u32> {
+    pub(super) fn tcp_ping_seq_no_while_host_silent(&self, now: Instant) -> Option<u32> {
         match self.host {
             HostReachability::Silent { since, seq_no } if now < since + self.timeouts.silent => {
                 Some(seq_no)
@@ -158,7 +158,7 @@ impl Suspicion {
         }
     }
 
-    fn update_early_deadline(&mut self, now: Instant) {
+    fn set_early_death_deadline_if_confirmed(&mut self, now: Instant) {
         if let HostReachability::Silent { since, .. } = self.host
             && self.confirmations >= self.timeouts.early_death_confirmations
             && self.early_deadline.is_none()
@@ -201,7 +201,7 @@ impl Suspicion {
                 .timeouts
                 .timeout_after_confirmations(self.confirmations);
         self.deadline = shorter.max(now).min(self.deadline);
-        self.update_early_deadline(now);
+        self.set_early_death_deadline_if_confirmed(now);
         true
     }
 
@@ -340,8 +340,8 @@ mod tests {
         let now = Instant::now();
         // The table of five has dead members.
         for (members, live) in [(2, 2), (3, 3), (4, 4), (5, 3)] {
-            let timeouts =
-                SuspicionTimeouts::new(5, 6, members, SECOND).capped_by_live_members(0..live);
+            let timeouts = SuspicionTimeouts::new(5, 6, members, SECOND)
+                .cap_confirmations_at_live_members(0..live);
             let mut suspicion = Suspicion::new(timeouts, "a", now);
             suspicion.mark_unresponsive(now, 1);
             for accuser in &["b", "c"][..live - 2] {
@@ -355,7 +355,8 @@ mod tests {
     #[test]
     fn tiny_cluster_uses_the_shortest_timeout() {
         let now = Instant::now();
-        let timeouts = SuspicionTimeouts::new(5, 6, 3, SECOND).capped_by_live_members(0..3);
+        let timeouts =
+            SuspicionTimeouts::new(5, 6, 3, SECOND).cap_confirmations_at_live_members(0..3);
         let mut suspicion = Suspicion::new(timeouts, "a", now);
         assert_eq!(suspicion.deadline(), now + SECOND * 5);
         assert!(suspicion.add_confirmation("b", now) && !suspicion.add_confirmation("c", now));

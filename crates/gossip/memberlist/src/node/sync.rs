@@ -43,16 +43,16 @@ impl Node {
     /// state. A peer that has restarted must find its stale entry in the returned table, so that it
     /// knows to refute that entry.
     pub fn local_push_pull_state(&self, join: bool) -> PushPull {
-        self.push_pull_for_profile(join, self.config.profile)
+        self.build_push_pull_for_variant(join, self.config.profile)
     }
 
     /// Like [`Node::local_push_pull_state`], for a detached peer that copies the table. Keeps the
     /// state *left*, since that peer has no other way to tell a leave from a death.
     pub fn push_pull_for_detached_peer(&self) -> PushPull {
-        self.push_pull_for_profile(false, MemberlistVariant::HashiCorp)
+        self.build_push_pull_for_variant(false, MemberlistVariant::HashiCorp)
     }
 
-    fn push_pull_for_profile(&self, join: bool, profile: MemberlistVariant) -> PushPull {
+    fn build_push_pull_for_variant(&self, join: bool, profile: MemberlistVariant) -> PushPull {
         let nodes = self
             .table
             .iter()
@@ -129,7 +129,7 @@ impl Node {
                     && !self.accepts_alive_in_mass_rejoin(entry, node.incarnation, now) =>
             {
                 if entry.state != NodeState::Alive {
-                    self.sample_conflicting_row(node.name, None);
+                    self.sample_conflicting_member_row(node.name, None);
                 }
                 return;
             }
@@ -139,7 +139,7 @@ impl Node {
                 if entry.state == NodeState::Alive
                     && (entry.incarnation..u32::MAX).contains(&node.incarnation) =>
             {
-                self.sample_conflicting_row(node.name, Some(node.incarnation));
+                self.sample_conflicting_member_row(node.name, Some(node.incarnation));
                 return;
             }
             _ => {}
@@ -238,7 +238,7 @@ impl Node {
         });
         if let Some(partner) = partner.first() {
             self.push_pull_partner = Some(partner.name.clone());
-            let request = StreamRequest::state_exchange(partner.addr());
+            let request = StreamRequest::push_pull_with_optional_table(partner.addr());
             self.requests.push_back(request);
         }
     }

@@ -40,7 +40,7 @@ pub struct Member {
 /// The content of a node's latest accepted alive message, without its incarnation. Go memberlist
 /// compares these fields byte for byte, so they are stored and forwarded exactly as received.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Announcement {
+pub(super) struct AliveMessageContent {
     pub(super) name: String,
     pub(super) addr: RawIp,
     pub(super) port: u16,
@@ -54,7 +54,7 @@ pub(super) struct Announcement {
 /// hosts.
 #[derive(Debug)]
 pub(super) struct MemberEntry {
-    pub(super) announcement: Arc<Announcement>,
+    pub(super) announcement: Arc<AliveMessageContent>,
     /// Time of the last change of `state`. Changes of metadata and incarnation do not affect it.
     pub(super) state_change: Instant,
     /// Time of the member's last response to this node's probes.
@@ -67,7 +67,7 @@ pub(super) struct MemberEntry {
 /// Timestamps that rate-limit repeated messages and events about one node. Most nodes never need
 /// them.
 #[derive(Debug, Default)]
-pub(super) struct RateLimitTimestamps {
+pub(super) struct MemberRateLimitTimestamps {
     /// When the local node last replied to a stale message about the member. It replies to a stale
     /// alive message with a suspect message, and to a stale suspect or dead message about itself
     /// with an alive message.
@@ -77,9 +77,9 @@ pub(super) struct RateLimitTimestamps {
 }
 
 impl Deref for MemberEntry {
-    type Target = Announcement;
+    type Target = AliveMessageContent;
 
-    fn deref(&self) -> &Announcement {
+    fn deref(&self) -> &AliveMessageContent {
         &self.announcement
     }
 }
@@ -152,8 +152,8 @@ impl MemberEntry {
     }
 }
 
-fn announcement_from_alive(alive: Alive) -> Announcement {
-    Announcement {
+fn announcement_from_alive(alive: Alive) -> AliveMessageContent {
+    AliveMessageContent {
         hash: digest::announcement_hash(
             &alive.node,
             alive.addr,

@@ -49,14 +49,14 @@ impl MemberUdpPath {
 
 /// UDP paths that may be blocked, by member name.
 #[derive(Debug, Default)]
-pub(super) struct UdpPathTracker {
+pub(super) struct BlockedUdpPathTracker {
     paths: BTreeMap<String, MemberUdpPath>,
     version: u64,
     /// Names of the members that missed a direct ping although they are up.
     unanswered: BTreeSet<String>,
 }
 
-impl UdpPathTracker {
+impl BlockedUdpPathTracker {
     /// Stops tracking the UDP path to a member, because it has responded by UDP or is dead.
     pub(super) fn forget_member(&mut self, name: &str) {
         let removed = self.paths.remove(name);
@@ -145,15 +145,15 @@ impl Node {
             udp.version += 1;
             self.counters.udp_closed += 1;
         } else {
-            self.request_extra_probe(now, name.clone());
+            self.request_out_of_order_probe(now, name.clone());
         }
-        self.exchange_with_tcp_only_member(now, &name);
+        self.push_pull_with_tcp_only_member(now, &name);
     }
 
     /// Exchanges states with a member that is reachable only by TCP. If the last exchange was too
     /// recent, the new one is delayed. It must not be skipped, because the broadcast that triggered
     /// it may leave the queue before it can trigger another.
-    pub(super) fn exchange_with_tcp_only_member(&mut self, now: Instant, name: &str) {
+    pub(super) fn push_pull_with_tcp_only_member(&mut self, now: Instant, name: &str) {
         let Some(path) = self.udp_paths.paths.get_mut(name) else {
             return;
         };
@@ -163,7 +163,7 @@ impl Node {
             None => {
                 path.exchanged = Some(now);
                 self.requests
-                    .push_back(StreamRequest::state_exchange(path.addr));
+                    .push_back(StreamRequest::push_pull_with_optional_table(path.addr));
             }
         }
     }
@@ -178,7 +178,7 @@ impl Node {
         else {
             return false;
         };
-        self.exchange_with_tcp_only_member(self.clock, &name);
+        self.push_pull_with_tcp_only_member(self.clock, &name);
         is_closed
     }
 }

@@ -29,12 +29,12 @@ pub trait Application {
 
     /// Returns the application state to send in reply to `peer_state`. Called before `peer_state`
     /// is merged.
-    fn reply_state(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
+    fn app_state_for_push_pull_reply(&self, now: Instant, peer_state: &Bytes, join: bool) -> Bytes;
 
     /// Returns the state that opens an exchange with `peer` without member tables, or `None` for an
     /// exchange with tables. `table_digest` is the digest of the local member table. If the two
     /// sides' digests differ, the application requests a full exchange.
-    fn initial_state_without_table(
+    fn digest_only_push_pull_request(
         &self,
         now: Instant,
         peer: &Member,
@@ -46,7 +46,7 @@ pub trait Application {
 
     /// Returns the reply to `peer_state`, which arrived without a member table. Return `None` to
     /// reply with the local member table anyway.
-    fn reply_without_table(
+    fn digest_only_push_pull_reply(
         &self,
         now: Instant,
         peer_state: &Bytes,

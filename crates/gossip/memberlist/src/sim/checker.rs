@@ -29,7 +29,7 @@ use crate::wire::message::{Message, NodeState};
 
 /// Bytes by which a datagram may exceed its packing budget, to allow for one length field and the
 /// checksum header.
-const PACKET_BUDGET_SLACK_BYTES: usize = 7;
+const DATAGRAM_SIZE_LIMIT_SLACK_BYTES: usize = 7;
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
 /// Maximum number of parts in a compound message; Go Sidecar misreads more.
@@ -40,14 +40,14 @@ const REPLIES_PER_DATAGRAM_MAX: u64 = 4;
 /// conflicts.
 const NODE_WIDE_TIMERS_MAX: usize = 10;
 /// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
-const REMINDER_TIMERS_MAX: usize = 4;
+const SUSPECT_RESEND_TIMERS_MAX: usize = 4;
 
 /// Minimum suspicion timeout for an unresponsive host, in probe intervals.
-const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
+const SILENT_HOST_SUSPICION_PROBE_INTERVALS: f64 = 1.9;
 
 /// The kind of input that triggers one step of a simulated node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StepTrigger {
+pub(super) enum NodeStepInput {
     Datagram { from: SocketAddr },
     Exchange,
     Timeout,
@@ -93,7 +93,7 @@ struct ObservedMemberRow {
 }
 
 #[derive(Debug, Default)]
-struct ObservedNode {
+struct ObservedNodeSnapshot {
     name: String,
     rows: BTreeMap<String, ObservedMemberRow>,
     rows_len: usize,
@@ -119,7 +119,7 @@ struct ObservedNode {
 /// State of the invariant checks.
 #[derive(Debug, Default)]
 pub struct InvariantChecker {
-    views: Vec<ObservedNode>,
+    views: Vec<ObservedNodeSnapshot>,
     /// Whether the host is running, by host name. `clusters` holds each host's cluster name.
     running: BTreeMap<String, bool>,
     clusters: BTreeMap<String, String>,
@@ -161,12 +161,12 @@ impl InvariantChecker {
     /// Records the start of a host.
     pub(super) fn record_host_start(&mut self, id: HostId, config: &Config) {
         while self.views.len() <= id {
-            self.views.push(ObservedNode::default());
+            self.views.push(ObservedNodeSnapshot::default());
         }
-        self.views[id] = ObservedNode {
+        self.views[id] = ObservedNodeSnapshot {
             name: config.name.clone(),
             running_addr: Some(SocketAddr::new(config.advertise, config.advertised_port())),
-            ..ObservedNode::default()
+            ..ObservedNodeSnapshot::default()
         };
         self.running.insert(config.name.clone(), true);
         self.clusters
@@ -188,7 +188,7 @@ impl InvariantChecker {
 
     /// Records that the scenario has forged a message about `name` with this incarnation, so that
     /// the checker does not report the incarnation as invented by a node.
-    pub fn allow_incarnation(&mut self, name: &str, incarnation: u32) {
+    pub fn record_forged_incarnation(&mut self, name: &str, incarnation: u32) {
         let highest = self
             .highest_incarnations
             .entry(name.to_owned())
@@ -199,7 +199,7 @@ impl InvariantChecker {
     /// Finds a running host that has not pinged one of its live members directly since the time
     /// `since`. Returns the names of that host and that member.
     pub fn find_unpinged_member(&self, since: Duration) -> Option<(String, String)> {
-        let running = |view: &&ObservedNode| self.running.get(&view.name) == Some(&true);
+        let running = |view: &&ObservedNodeSnapshot| self.running.get(&view.name) == Some(&true);
         for view in self.views.iter().filter(running) {
             let live = view.rows.iter().filter(|(name, row)| {
                 **name != view.name && matches!(row.state, NodeState::Alive | NodeState::Suspect)
@@ -230,13 +230,13 @@ impl InvariantChecker {
     }
 
     /// Checks a datagram that a node sends.
-    pub(super) fn check_transmit(
+    pub(super) fn check_outgoing_datagram(
         &mut self,
         id: HostId,
         node: &Node,
         transmit: &Transmit,
         now: Duration,
-        step: StepTrigger,
+        step: NodeStepInput,
         tally: &mut SimEventCounts,
     ) {
         let config = node.config();
@@ -251,12 +251,12 @@ impl InvariantChecker {
             }
         };
         let length = transmit.bytes.len();
-        if length > config.udp_buffer_size + PACKET_BUDGET_SLACK_BYTES {
+        if length > config.udp_buffer_size + DATAGRAM_SIZE_LIMIT_SLACK_BYTES {
             let detail = format!("{} emits {length} bytes", view.name);
             return self.record_violation("P20 Go-peer safety", now, detail);
         }
         let is_contact = view.contacts.contains(&transmit.to)
-            || step == (StepTrigger::Datagram { from: transmit.to })
+            || step == (NodeStepInput::Datagram { from: transmit.to })
             || node.rows().any(|row| row.addr == transmit.to)
             // Addresses in an address conflict may also be pinged.
             || node.is_disputed_addr(transmit.to);
@@ -265,7 +265,7 @@ impl InvariantChecker {
             return self.record_violation("P15 amplification", now, detail);
         }
         let relaying = node.relayed_ping_count() > view.relays;
-        let relayed = node.relayed_ping_count() < view.relays && step != StepTrigger::Timeout;
+        let relayed = node.relayed_ping_count() < view.relays && step != NodeStepInput::Timeout;
         let probing = messages.iter().any(is_probe_message);
         let mut lacks_suspect_message = false;
         tally.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
@@ -281,7 +281,7 @@ impl InvariantChecker {
                     // after this step. Otherwise the suspicion may have started after the ping was
                     // sent.
                     let before = view.rows.get(target);
-                    let was_suspect = step == StepTrigger::Timeout
+                    let was_suspect = step == NodeStepInput::Timeout
                         && before.is_some_and(|seen| seen.state == NodeState::Suspect)
                         && node.rows().any(|row| {
                             row.name == target
@@ -302,7 +302,7 @@ impl InvariantChecker {
         }
         // Count gossip sent to suspect and dead members. Skip this on a network that corrupts
         // datagrams, where a row with a corrupted name may have the same address as the real node.
-        if step == StepTrigger::Timeout && !probing && !eager && !self.corrupts_datagrams {
+        if step == NodeStepInput::Timeout && !probing && !eager && !self.corrupts_datagrams {
             // Count the datagram only if the receiver's state did not change in this step.
             // Otherwise the change may have happened after the gossip round.
             let state = node
@@ -327,7 +327,12 @@ impl InvariantChecker {
     }
 
     /// Checks an event for a node's application. Returns whether it reports a false death.
-    pub(super) fn check_event(&mut self, id: HostId, event: &Event, now: Duration) -> bool {
+    pub(super) fn check_event_for_false_death(
+        &mut self,
+        id: HostId,
+        event: &Event,
+        now: Duration,
+    ) -> bool {
         let Event::Left(member) = event else {
             return false;
         };
@@ -351,10 +356,10 @@ impl InvariantChecker {
         node: &Node,
         local_now: Instant,
         now: Duration,
-        step: StepTrigger,
+        step: NodeStepInput,
         tally: &mut SimEventCounts,
     ) {
-        if let StepTrigger::Datagram { from } = step {
+        if let NodeStepInput::Datagram { from } = step {
             self.views[id].contacts.insert(from);
         }
         let problem = self
@@ -372,7 +377,7 @@ impl InvariantChecker {
         &self,
         id: HostId,
         node: &Node,
-        step: StepTrigger,
+        step: NodeStepInput,
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
         let config = node.config();
@@ -407,13 +412,13 @@ impl InvariantChecker {
         // relayed pings, and pings to addresses with a name conflict.
         let probing = 1 + (config.indirect_checks + view.relays + view.conflicts) as u64;
         let (name, most) = match step {
-            StepTrigger::Datagram { .. } => (
+            NodeStepInput::Datagram { .. } => (
                 "P15 amplification",
                 // The `+ 2` allows for two more pings: one that starts a queued probe round, and
                 // one to a new suspect.
                 REPLIES_PER_DATAGRAM_MAX + ended + repeated + checks + answered + moves + 2,
             ),
-            StepTrigger::Timeout => {
+            NodeStepInput::Timeout => {
                 let gossip = config.gossip_messages * config.gossip_nodes;
                 let heartbeat = u64::from(config.watch_neighbour);
                 (
@@ -421,8 +426,8 @@ impl InvariantChecker {
                     gossip as u64 + probing + heartbeat + reminded + moves,
                 )
             }
-            StepTrigger::Exchange => ("P15 amplification", rows as u64),
-            StepTrigger::Api => return None,
+            NodeStepInput::Exchange => ("P15 amplification", rows as u64),
+            NodeStepInput::Api => return None,
         };
         let sent = view.transmits;
         (sent > most).then(|| {
@@ -471,7 +476,7 @@ impl InvariantChecker {
                 format!("a timer for the unknown member {name}"),
             ));
         }
-        if let Some(timer) = node.inconsistent_timer() {
+        if let Some(timer) = node.find_wrongly_armed_or_unarmed_timer() {
             return Some(("P17 timers", format!("a timer is amiss: {timer:?}")));
         }
         let relays = node.relayed_ping_count();
@@ -483,7 +488,7 @@ impl InvariantChecker {
             return Some(("P17 timers", detail));
         }
         let most = NODE_WIDE_TIMERS_MAX
-            + REMINDER_TIMERS_MAX
+            + SUSPECT_RESEND_TIMERS_MAX
             + armed
             + 2 * relays
             + node.address_conflict_count();
@@ -499,7 +504,7 @@ impl InvariantChecker {
         id: HostId,
         node: &Node,
         local_now: Instant,
-        step: StepTrigger,
+        step: NodeStepInput,
     ) -> Option<(&'static str, String)> {
         let view = &mut self.views[id];
         let (queued, at) = (has_queued_broadcasts(node), node.next_gossip_round_at());
@@ -514,7 +519,8 @@ impl InvariantChecker {
         let idle = !queued && !view.queued && at.is_some();
         if !idle {
             view.idle_ticks = 0;
-        } else if step == StepTrigger::Timeout && at > view.gossip_at && view.gossip_at.is_some() {
+        } else if step == NodeStepInput::Timeout && at > view.gossip_at && view.gossip_at.is_some()
+        {
             // One gossip tick with empty queues is allowed, because a broadcast may have been both
             // queued and sent within the step.
             view.idle_ticks += 1;
@@ -531,7 +537,7 @@ impl InvariantChecker {
         id: HostId,
         node: &Node,
         local_now: Instant,
-        step: StepTrigger,
+        step: NodeStepInput,
         tally: &mut SimEventCounts,
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
@@ -548,7 +554,7 @@ impl InvariantChecker {
         // this node has verified.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
-            step == StepTrigger::Timeout && reported(node.counters()) == reported(&view.counters);
+            step == NodeStepInput::Timeout && reported(node.counters()) == reported(&view.counters);
         let mut old = std::mem::take(&mut self.views[id].rows);
         let old_len = self.views[id].rows_len;
         let mut rows = BTreeMap::new();
@@ -581,7 +587,7 @@ impl InvariantChecker {
             };
             let own = row.name == node.config().name;
             if own {
-                self.allow_incarnation(row.name, row.incarnation);
+                self.record_forged_incarnation(row.name, row.incarnation);
                 problem = problem.or_else(|| check_own_row_change(node, before.as_ref(), &new));
             } else {
                 problem = problem
@@ -632,7 +638,7 @@ impl InvariantChecker {
         name: &str,
         before: Option<&ObservedMemberRow>,
         new: &ObservedMemberRow,
-        step: StepTrigger,
+        step: NodeStepInput,
     ) -> Option<(&'static str, String)> {
         let was = before.map(|seen| (seen.state, seen.incarnation));
         let is = (new.state, new.incarnation);
@@ -670,7 +676,7 @@ impl InvariantChecker {
                 Some(("P19 takeover", change()))
             }
             // A state exchange must not mark a live member as dead. It may only raise a suspicion.
-            (true, false) if step == StepTrigger::Exchange && new.state == NodeState::Dead => {
+            (true, false) if step == NodeStepInput::Exchange && new.state == NodeState::Dead => {
                 Some(("P4 refutation", change()))
             }
             _ if new.incarnation < seen.incarnation && !moved => Some(("P8 incarnation", change())),
@@ -734,7 +740,7 @@ fn check_suspicion_duration(
         shortest = shortest.min(
             node.config()
                 .probe_interval
-                .mul_f64(UNRESPONSIVE_TIMEOUT_INTERVALS),
+                .mul_f64(SILENT_HOST_SUSPICION_PROBE_INTERVALS),
         );
     }
     let lasted = local_now.saturating_duration_since(seen.since);

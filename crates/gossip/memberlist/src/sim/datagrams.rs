@@ -10,14 +10,14 @@ use super::network::Network;
 use crate::node::Transmit;
 
 /// The bit that the simulated NAT flips to translate a port number.
-const NAT_PORT_BIT: u16 = 1 << 15;
+const NAT_FLIPPED_PORT_BIT: u16 = 1 << 15;
 
 impl<A: Application> Network<A> {
     pub(super) fn send_datagram(&mut self, id: HostId, transmit: Transmit) {
         let Transmit { to, bytes } = transmit;
         self.hosts[id].traffic.record_datagram(bytes.len());
         self.mix_into_trace_hash(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
-        let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_PORT_BIT).into());
+        let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_FLIPPED_PORT_BIT).into());
         let Some(peer) = self.host_at(to).or_else(behind_nat) else {
             match self.taps.get_mut(&to) {
                 Some(tapped) => tapped.push((self.now, bytes)),
@@ -39,7 +39,7 @@ impl<A: Application> Network<A> {
         let faults = self.faults;
         let mut from = self.hosts[id].addr;
         if self.links.open_firewall_for_replies(id, peer, self.now) == Some(Firewall::Nat) {
-            from.set_port(from.port() ^ NAT_PORT_BIT);
+            from.set_port(from.port() ^ NAT_FLIPPED_PORT_BIT);
         }
         let duplicated = self.rng.random_bool(faults.duplication);
         self.tally.duplicated += u64::from(duplicated);

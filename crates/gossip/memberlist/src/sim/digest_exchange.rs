@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 
-/// First byte of an encoded `TableComparison`. No application state begins with this byte.
+/// First byte of an encoded `TableDigestOrComparison`. No application state begins with this byte.
 const TABLE_COMPARISON_MAGIC: u8 = 0xb1;
 
 /// What a message says about the sender's member table, in place of the table itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TableComparison {
+pub(super) enum TableDigestOrComparison {
     /// Digest of the sender's table.
     Digest(u64),
     /// Reply to a digest: the responder's member table has the same digest.
@@ -17,7 +17,7 @@ pub(super) enum TableComparison {
     Differ,
 }
 
-impl TableComparison {
+impl TableDigestOrComparison {
     /// Returns the encoded comparison, followed by the application's `state`.
     pub(super) fn prepend_to(self, state: &[u8]) -> Bytes {
         let mut out = vec![TABLE_COMPARISON_MAGIC];
@@ -54,17 +54,17 @@ mod tests {
     #[test]
     fn digests_round_trip_and_other_states_are_not_decoded() {
         for tables in [
-            TableComparison::Digest(0x1234),
-            TableComparison::Same,
-            TableComparison::Differ,
+            TableDigestOrComparison::Digest(0x1234),
+            TableDigestOrComparison::Same,
+            TableDigestOrComparison::Differ,
         ] {
             let bytes = tables.prepend_to(b"state");
-            let read = TableComparison::decode(&bytes).expect("just written");
+            let read = TableDigestOrComparison::decode(&bytes).expect("just written");
             assert_eq!(read, (tables, Bytes::from_static(b"state")));
         }
         for other in [&b""[..], b"\xb1", b"\xb1d1234567", b"a 1  00000000"] {
             assert_eq!(
-                TableComparison::decode(&Bytes::copy_from_slice(other)),
+                TableDigestOrComparison::decode(&Bytes::copy_from_slice(other)),
                 None
             );
         }

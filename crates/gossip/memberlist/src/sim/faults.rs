@@ -129,7 +129,7 @@ pub(super) struct LinkFaults {
 
 /// Links with faults, by direction, and the sides of a partition.
 #[derive(Debug, Default)]
-pub(super) struct LinkStates {
+pub(super) struct LinkFaultsAndPartition {
     links: BTreeMap<(HostId, HostId), LinkFaults>,
     /// Partition side of each host, by host ID. Hosts without an entry are on side 0.
     sides: Vec<u32>,
@@ -138,7 +138,7 @@ pub(super) struct LinkStates {
     open: Vec<(u32, u32)>,
 }
 
-impl LinkStates {
+impl LinkFaultsAndPartition {
     pub(super) fn faults_between_mut(&mut self, from: HostId, to: HostId) -> &mut LinkFaults {
         self.links.entry((from, to)).or_default()
     }
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn asymmetric_partition_passes_one_way() {
-        let mut links = LinkStates::default();
+        let mut links = LinkFaultsAndPartition::default();
         links.partition(vec![0, 1, 1], vec![(0, 1)]);
         let now = Duration::ZERO;
         assert!(links.is_reachable(0, 1, now) && !links.is_reachable(1, 0, now));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::HostId;
 use super::application::Application;
 use super::clock::Clock;
-use crate::node::{Config, Event, Node, SharedMemberRow, StreamRequest, TcpOutcome};
+use crate::node::{Config, Event, Node, SharedMemberRow, StreamRequest, TcpPingOutcome};
 
 /// Maximum number of queued datagrams that a host with a slow processor handles before it fires its
 /// due timers.
@@ -68,7 +68,7 @@ pub(super) enum InFlightMessage {
     TcpPing {
         generation: u64,
         seq_no: u32,
-        outcome: TcpOutcome,
+        outcome: TcpPingOutcome,
     },
     User {
         payload: Bytes,

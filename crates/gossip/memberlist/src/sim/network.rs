@@ -12,9 +12,9 @@ use rand_pcg::Pcg64Mcg;
 use super::HostId;
 use super::application::Application;
 use super::catalogue::VersionedRecordApp;
-use super::checker::{InvariantChecker, StepTrigger};
+use super::checker::{InvariantChecker, NodeStepInput};
 use super::clock::Clock;
-use super::faults::{Firewall, LinkFaults, LinkStates, NetworkFaults};
+use super::faults::{Firewall, LinkFaults, LinkFaultsAndPartition, NetworkFaults};
 use super::host::{DATAGRAMS_BEFORE_TIMERS_MAX, Host, InFlightMessage, SentTraffic};
 use super::stats::SimEventCounts;
 use crate::node::{Config, ConfigError, Event, Node, SharedMemberTable, StreamRequest};
@@ -32,7 +32,7 @@ pub struct Network<A = VersionedRecordApp> {
     start: Instant,
     pub(super) rng: Pcg64Mcg,
     pub(super) faults: NetworkFaults,
-    pub(super) links: LinkStates,
+    pub(super) links: LinkFaultsAndPartition,
     pub(super) hosts: Vec<Host<A>>,
     by_addr: BTreeMap<SocketAddr, HostId>,
     /// Datagrams received at addresses without a host, for [`Network::capture_datagrams_at`].
@@ -82,7 +82,7 @@ impl<A: Application> Network<A> {
             start,
             rng: Pcg64Mcg::seed_from_u64(seed),
             faults: NetworkFaults::default(),
-            links: LinkStates::default(),
+            links: LinkFaultsAndPartition::default(),
             hosts: Vec::new(),
             by_addr: BTreeMap::new(),
             taps: BTreeMap::new(),
@@ -150,7 +150,7 @@ impl<A: Application> Network<A> {
         let former = host.application.as_ref();
         host.application = former.map(|former| former.new_after_restart(now));
         self.tally.restarts += u64::from(host.generation > 1);
-        self.run_checked_node_step(id, StepTrigger::Api, |_, _| ());
+        self.run_checked_node_step(id, NodeStepInput::Api, |_, _| ());
         Ok(())
     }
 
@@ -216,7 +216,7 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         host.busy_until = host.busy_until.min(self.now);
         host.frozen_until = host.frozen_until.min(self.now);
-        self.run_checked_node_step(id, StepTrigger::Api, |_, _| ());
+        self.run_checked_node_step(id, NodeStepInput::Api, |_, _| ());
     }
 
     /// Sets how long a host takes to process each datagram, and how many datagrams its inbox holds.
@@ -270,7 +270,7 @@ impl<A: Application> Network<A> {
 
     /// Removes all link faults and the partition.
     pub fn clear_link_faults(&mut self) {
-        self.links = LinkStates::default();
+        self.links = LinkFaultsAndPartition::default();
     }
 
     /// Blocks datagrams and streams from one host to the other for this time.
@@ -317,8 +317,9 @@ impl<A: Application> Network<A> {
     }
 
     /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them.
-    /// Default no. Also sets [`Network::set_omit_tables`] to the same value. Intended for large
-    /// clusters of one version and one cluster name, if the exchange itself is not measured.
+    /// Default no. Also sets [`Network::set_omit_tables_if_digests_match`] to the same value.
+    /// Intended for large clusters of one version and one cluster name, if the exchange itself is
+    /// not measured.
     pub fn set_skip_table_encoding(&mut self, skip: bool) {
         self.skips_table_encoding = skip;
         self.omits_tables = skip;
@@ -327,15 +328,16 @@ impl<A: Application> Network<A> {
     /// Sets whether members omit their tables from state exchanges while the digests match, as
     /// Sidecar agents do. Default no; [`Network::set_skip_table_encoding`] also changes this
     /// setting.
-    pub fn set_omit_tables(&mut self, omit: bool) {
+    pub fn set_omit_tables_if_digests_match(&mut self, omit: bool) {
         self.omits_tables = omit;
     }
 
     /// Makes host `id` add `seed` to its seeds and join it.
     pub fn join(&mut self, id: HostId, seed: HostId) {
         let to = self.hosts[seed].addr;
-        let joined = self
-            .run_checked_node_step(id, StepTrigger::Api, |node, now| node.add_seeds(now, &[to]));
+        let joined = self.run_checked_node_step(id, NodeStepInput::Api, |node, now| {
+            node.add_seeds(now, &[to]);
+        });
         if joined.is_some() {
             self.start_state_exchange(id, to, true, true);
         }
@@ -403,7 +405,7 @@ impl<A: Application> Network<A> {
         for request in act(application, local, node) {
             self.open_stream(id, request);
         }
-        self.run_checked_node_step(id, StepTrigger::Api, |_, _| ());
+        self.run_checked_node_step(id, NodeStepInput::Api, |_, _| ());
     }
 
     /// Returns the traffic sent by a host so far.
@@ -418,7 +420,7 @@ impl<A: Application> Network<A> {
         id: HostId,
         act: impl FnOnce(&mut Node, Instant) -> T,
     ) -> Option<T> {
-        self.run_checked_node_step(id, StepTrigger::Api, act)
+        self.run_checked_node_step(id, NodeStepInput::Api, act)
     }
 
     /// Sets the application state that the host sends in exchanges.
@@ -635,7 +637,7 @@ impl<A: Application> Network<A> {
             } else if due {
                 host.handled_since_timers = 0;
                 self.mix_into_trace_hash(&[3, id as u64]);
-                self.run_checked_node_step(id, StepTrigger::Timeout, Node::handle_timeout);
+                self.run_checked_node_step(id, NodeStepInput::Timeout, Node::handle_timeout);
                 self.fire_application_timers(id);
             } else {
                 break;
@@ -661,7 +663,7 @@ impl<A: Application> Network<A> {
             InFlightMessage::Datagram { from, bytes } => {
                 self.tally.delivered += 1;
                 self.mix_into_trace_hash(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
-                let step = StepTrigger::Datagram { from };
+                let step = NodeStepInput::Datagram { from };
                 let errors = self.run_checked_node_step(id, step, |node, now| {
                     node.handle_datagram(now, from, &bytes)
                 });
@@ -679,7 +681,7 @@ impl<A: Application> Network<A> {
     pub(super) fn run_checked_node_step<T>(
         &mut self,
         id: HostId,
-        step: StepTrigger,
+        step: NodeStepInput,
         act: impl FnOnce(&mut Node, Instant) -> T,
     ) -> Option<T> {
         let host = &mut self.hosts[id];
@@ -690,7 +692,7 @@ impl<A: Application> Network<A> {
         }
         node.advance_clock(local);
         let result = act(node, local);
-        self.process_outputs(id, step);
+        self.dispatch_node_messages_and_events(id, step);
         if let Some(checker) = &mut self.checker
             && let Some(node) = &self.hosts[id].node
         {
@@ -702,21 +704,28 @@ impl<A: Application> Network<A> {
 
     /// Sends the datagrams, opens the connections and delivers the events that a host's node has
     /// queued.
-    fn process_outputs(&mut self, id: HostId, step: StepTrigger) {
+    fn dispatch_node_messages_and_events(&mut self, id: HostId, step: NodeStepInput) {
         loop {
             let Some(node) = &mut self.hosts[id].node else {
                 return;
             };
             if let Some(transmit) = node.poll_transmit() {
                 if let Some(checker) = &mut self.checker {
-                    checker.check_transmit(id, node, &transmit, self.now, step, &mut self.tally);
+                    checker.check_outgoing_datagram(
+                        id,
+                        node,
+                        &transmit,
+                        self.now,
+                        step,
+                        &mut self.tally,
+                    );
                 }
                 self.send_datagram(id, transmit);
             } else if let Some(request) = node.poll_stream_request() {
                 self.open_stream(id, request);
             } else if let Some(event) = node.poll_event() {
                 if let Some(checker) = &mut self.checker {
-                    let false_death = checker.check_event(id, &event, self.now);
+                    let false_death = checker.check_event_for_false_death(id, &event, self.now);
                     self.tally.false_deaths += u64::from(false_death);
                 }
                 let wanted = self.hosts[id].deliver_event(self.now, event, self.record_events);

@@ -10,12 +10,12 @@ use rand::RngExt;
 
 use super::HostId;
 use super::application::Application;
-use super::checker::StepTrigger;
-use super::digest_exchange::TableComparison;
+use super::checker::NodeStepInput;
+use super::digest_exchange::TableDigestOrComparison;
 use super::host::{Host, InFlightMessage, InFlightPushPull};
 use super::network::Network;
 use crate::node::{
-    Event, IncompatibleVersionError, Node, SharedMemberRow, StreamRequest, TcpOutcome,
+    Event, IncompatibleVersionError, Node, SharedMemberRow, StreamRequest, TcpPingOutcome,
 };
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{ClusterNameFilter, StreamDecoder, StreamProgress, encode_stream};
@@ -57,12 +57,24 @@ impl<A: Application> Network<A> {
             self.tally.blocked += 1;
             return;
         }
-        self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Reached, connected, deadline);
+        self.report_tcp_ping(
+            id,
+            ping.seq_no,
+            TcpPingOutcome::Reached,
+            connected,
+            deadline,
+        );
         // Frozen hosts accept connections but do not answer.
         let host = &self.hosts[peer];
         let responds = host.frozen_until <= self.now + answered && host.config.name == ping.node;
         if self.try_connect(id, to).is_some() && responds && !self.rejects_stream(peer, id) {
-            self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
+            self.report_tcp_ping(
+                id,
+                ping.seq_no,
+                TcpPingOutcome::Answered,
+                answered,
+                deadline,
+            );
         }
     }
 
@@ -79,7 +91,7 @@ impl<A: Application> Network<A> {
         &mut self,
         id: HostId,
         seq_no: u32,
-        outcome: TcpOutcome,
+        outcome: TcpPingOutcome,
         after: Duration,
         deadline: Instant,
     ) {
@@ -169,7 +181,7 @@ impl<A: Application> Network<A> {
             let rows = if is_brief {
                 Vec::new()
             } else {
-                node.shared_rows()
+                node.member_table_as_shared_rows()
             };
             let length = rows
                 .iter()
@@ -212,29 +224,31 @@ impl<A: Application> Network<A> {
                 let members = node.table_digest();
                 application
                     .and_then(|application| {
-                        application.initial_state_without_table(now, &peer, members)
+                        application.digest_only_push_pull_request(now, &peer, members)
                     })
                     .or_else(|| {
                         let tables = self
                             .omits_tables
-                            .then_some(TableComparison::Digest(members))?;
+                            .then_some(TableDigestOrComparison::Digest(members))?;
                         Some(tables.prepend_to(&host.user_state_sent_with_table(now, role, false)))
                     })
             }
             ExchangeRole::Responder { theirs, .. } => {
                 let members = node.table_digest();
                 application
-                    .and_then(|application| application.reply_without_table(now, theirs, members))
+                    .and_then(|application| {
+                        application.digest_only_push_pull_reply(now, theirs, members)
+                    })
                     .or_else(|| {
-                        let (TableComparison::Digest(digest), state) =
-                            TableComparison::decode(theirs)?
+                        let (TableDigestOrComparison::Digest(digest), state) =
+                            TableDigestOrComparison::decode(theirs)?
                         else {
                             return None;
                         };
                         let tables = if digest == members {
-                            TableComparison::Same
+                            TableDigestOrComparison::Same
                         } else {
-                            TableComparison::Differ
+                            TableDigestOrComparison::Differ
                         };
                         let role = ExchangeRole::Responder {
                             theirs: &state,
@@ -276,10 +290,10 @@ impl<A: Application> Network<A> {
                         join,
                     );
                 }
-                if let DecodedExchange::Message(table) = &request
+                if let DecodedPushPull::Message(table) = &request
                     && let Some(Err(rejection)) =
-                        self.run_checked_node_step(id, StepTrigger::Exchange, |node, now| {
-                            node.check_request_cluster(now, table)
+                        self.run_checked_node_step(id, NodeStepInput::Exchange, |node, now| {
+                            node.require_request_from_own_cluster(now, table)
                         })
                 {
                     let reply = rejection
@@ -303,7 +317,7 @@ impl<A: Application> Network<A> {
                 request.take_table_comparison();
                 // Ignore a failed merge: on a real connection, the peer would not learn of it
                 // either.
-                self.run_checked_node_step(id, StepTrigger::Exchange, |node, now| {
+                self.run_checked_node_step(id, NodeStepInput::Exchange, |node, now| {
                     let _ = request.merge(node, now, join);
                 });
                 let reply = if cut_reply {
@@ -322,17 +336,20 @@ impl<A: Application> Network<A> {
                 let mut reply = decode_exchange(side, join, filter);
                 let tables = reply
                     .as_mut()
-                    .and_then(DecodedExchange::take_table_comparison);
-                let merged = self.run_checked_node_step(id, StepTrigger::Exchange, |node, now| {
-                    if let Some(DecodedExchange::Message(table)) = &reply
-                        && node.check_reply_cluster(now, from, table).is_err()
-                    {
-                        return false;
-                    }
-                    reply.is_some_and(|reply| reply.merge(node, now, join).is_ok())
-                });
+                    .and_then(DecodedPushPull::take_table_comparison);
+                let merged =
+                    self.run_checked_node_step(id, NodeStepInput::Exchange, |node, now| {
+                        if let Some(DecodedPushPull::Message(table)) = &reply
+                            && node
+                                .require_reply_from_own_cluster(now, from, table)
+                                .is_err()
+                        {
+                            return false;
+                        }
+                        reply.is_some_and(|reply| reply.merge(node, now, join).is_ok())
+                    });
                 self.tally.exchanges += u64::from(merged == Some(true));
-                if tables == Some(TableComparison::Differ) {
+                if tables == Some(TableDigestOrComparison::Differ) {
                     self.tally.tables_exchanged += 1;
                     self.start_state_exchange(id, from, join, true);
                 }
@@ -342,7 +359,7 @@ impl<A: Application> Network<A> {
                 seq_no,
                 outcome,
             } if generation == self.hosts[id].generation => {
-                self.run_checked_node_step(id, StepTrigger::Exchange, |node, _| {
+                self.run_checked_node_step(id, NodeStepInput::Exchange, |node, _| {
                     node.handle_tcp_ping(seq_no, outcome);
                 });
             }
@@ -352,7 +369,7 @@ impl<A: Application> Network<A> {
                 for request in wanted {
                     self.open_stream(id, request);
                 }
-                self.run_checked_node_step(id, StepTrigger::Exchange, |_, _| ());
+                self.run_checked_node_step(id, NodeStepInput::Exchange, |_, _| ());
             }
             // Datagrams are handled elsewhere. Replies and ping results from before the host's last
             // restart are dropped.
@@ -457,19 +474,19 @@ impl<A: Application> Host<A> {
                 application.initial_state(now, peer.as_ref(), join)
             }
             (Some(application), ExchangeRole::Responder { theirs, .. }) => {
-                application.reply_state(now, theirs, join)
+                application.app_state_for_push_pull_reply(now, theirs, join)
             }
         }
     }
 }
 
 /// A decoded request or reply of a state exchange.
-enum DecodedExchange {
+enum DecodedPushPull {
     Message(PushPull),
     Rows(Vec<SharedMemberRow>, Bytes, bool),
 }
 
-impl DecodedExchange {
+impl DecodedPushPull {
     fn is_join(&self) -> bool {
         match self {
             Self::Message(exchange) => exchange.join,
@@ -488,12 +505,12 @@ impl DecodedExchange {
 
     /// Strips the member table digest or comparison result from the front of the application's
     /// state, and returns it.
-    fn take_table_comparison(&mut self) -> Option<TableComparison> {
+    fn take_table_comparison(&mut self) -> Option<TableDigestOrComparison> {
         let (Self::Message(PushPull {
             user_state: state, ..
         })
         | Self::Rows(_, state, _)) = self;
-        let (tables, rest) = TableComparison::decode(state)?;
+        let (tables, rest) = TableDigestOrComparison::decode(state)?;
         *state = rest;
         Some(tables)
     }
@@ -526,11 +543,11 @@ fn decode_exchange(
     side: InFlightPushPull,
     join: bool,
     filter: ClusterNameFilter,
-) -> Option<DecodedExchange> {
+) -> Option<DecodedPushPull> {
     let bytes = match side {
         InFlightPushPull::Encoded(bytes) => bytes,
         InFlightPushPull::Rows(rows, state) => {
-            return Some(DecodedExchange::Rows(rows, state, join));
+            return Some(DecodedPushPull::Rows(rows, state, join));
         }
     };
     let mut decoder = StreamDecoder::new(filter);
@@ -538,7 +555,7 @@ fn decode_exchange(
     for piece in [head, tail] {
         if let Ok(StreamProgress::Complete(StreamMessage::PushPull(exchange))) = decoder.feed(piece)
         {
-            return Some(DecodedExchange::Message(exchange));
+            return Some(DecodedPushPull::Message(exchange));
         }
     }
     None

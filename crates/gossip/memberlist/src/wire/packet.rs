@@ -281,16 +281,16 @@ impl PacketBuilder {
     /// longer than [`COMPOUND_PART_BYTES_MAX`], or if the packet already has [`COMPOUND_PARTS_MAX`]
     /// messages.
     pub fn push(&mut self, message: &[u8]) -> bool {
-        self.push_with(|parts| parts.extend_from_slice(message))
+        self.push_message_written_by(|parts| parts.extend_from_slice(message))
     }
 
     /// Encodes a message as [`encode_message`] does, and adds it. Returns the same as
     /// [`push`](Self::push).
     pub fn push_message(&mut self, message: &MessageRef<'_>, cluster_name: &str) -> bool {
-        self.push_with(|parts| write_message(parts, message, cluster_name))
+        self.push_message_written_by(|parts| write_message(parts, message, cluster_name))
     }
 
-    fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+    fn push_message_written_by(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let before = self.parts.len();
         write(&mut self.parts);
         match u16::try_from(self.parts.len() - before) {

@@ -46,7 +46,7 @@ pub struct StreamDecoder {
     stage: DecodeStage,
     /// Minimum buffer length before decoding can continue.
     needed: usize,
-    entries: SkippedEntries,
+    entries: SkippedPushPullEntries,
 }
 
 /// The layer that the decoder expects next, at the start of its buffer.
@@ -61,14 +61,14 @@ enum DecodeStage {
     /// The type byte of the plaintext message.
     Start,
     Compressed(MsgpackScanner),
-    Message(UncompressedReader),
+    Message(UncompressedMessageReader),
     Ended,
 }
 
 /// The number of invalid entries that were skipped in a push/pull table, and the error of the first
 /// one.
 #[derive(Debug, Default)]
-struct SkippedEntries {
+struct SkippedPushPullEntries {
     count: usize,
     first: Option<WireError>,
 }
@@ -92,7 +92,7 @@ impl StreamDecoder {
                 StreamSide::Accepting => DecodeStage::Envelope,
             },
             needed: 1,
-            entries: SkippedEntries::default(),
+            entries: SkippedPushPullEntries::default(),
         }
     }
 
@@ -131,7 +131,7 @@ impl StreamDecoder {
     /// Returns how many more bytes are needed before the decoder may have to decrypt or decompress
     /// the message, which is slow. Returns `None` if it is not waiting for the rest of an encrypted
     /// or compressed message.
-    pub fn bytes_until_slow_decode(&self) -> Option<usize> {
+    pub fn bytes_until_decrypt_or_decompress(&self) -> Option<usize> {
         match self.stage {
             DecodeStage::Sealed(_) | DecodeStage::Compressed(_) => {
                 Some(self.needed.saturating_sub(self.buffer.len()))
@@ -210,22 +210,22 @@ impl StreamDecoder {
                         type_id::COMPRESS => {
                             DecodeStage::Compressed(MsgpackScanner::for_structure_at(1))
                         }
-                        type_id => DecodeStage::Message(UncompressedReader::new(type_id)?),
+                        type_id => DecodeStage::Message(UncompressedMessageReader::new(type_id)?),
                     };
                     continue;
                 }
                 DecodeStage::Compressed(scanner) => {
-                    match scan_named_structure(scanner, &self.buffer, "compress")? {
+                    match scan_msgpack_structure(scanner, &self.buffer, "compress")? {
                         ScanProgress::Needs(needed) => needed,
                         ScanProgress::End(end) => return self.decode_compressed(end),
                     }
                 }
                 DecodeStage::Message(reader) => {
                     match reader.read(&self.buffer, &self.filter, &mut self.entries)? {
-                        ReadProgress::Message(message) => {
+                        MessageReadProgress::Message(message) => {
                             return Ok(StreamProgress::Complete(message));
                         }
-                        ReadProgress::Needs(needed) => needed,
+                        MessageReadProgress::Needs(needed) => needed,
                     }
                 }
                 DecodeStage::Ended => return Err(WireError::Stream(StreamProblem::Ended)),
@@ -263,12 +263,12 @@ impl StreamDecoder {
         let mut reader = match message.first() {
             None => return Err(WireError::EmptyMessage),
             Some(&type_id::COMPRESS) => return Err(WireError::Nesting),
-            Some(&type_id) => UncompressedReader::new(type_id)?,
+            Some(&type_id) => UncompressedMessageReader::new(type_id)?,
         };
         reader.bytes_total = Some(message.len());
         match reader.read(&message, &self.filter, &mut self.entries)? {
-            ReadProgress::Message(message) => Ok(StreamProgress::Complete(message)),
-            ReadProgress::Needs(_) => {
+            MessageReadProgress::Message(message) => Ok(StreamProgress::Complete(message)),
+            MessageReadProgress::Needs(_) => {
                 let available = message.len();
                 Err(WireError::Stream(StreamProblem::Truncated { available }))
             }
@@ -282,7 +282,7 @@ fn too_large_error() -> WireError {
     })
 }
 
-fn scan_named_structure(
+fn scan_msgpack_structure(
     scanner: &mut MsgpackScanner,
     input: &[u8],
     structure: &'static str,
@@ -294,7 +294,7 @@ fn scan_named_structure(
 
 /// Incremental reader for an uncompressed message.
 #[derive(Debug)]
-struct UncompressedReader {
+struct UncompressedMessageReader {
     part: MessagePart,
     scanner: MsgpackScanner,
     /// Offset in the input at which `part` starts.
@@ -322,12 +322,12 @@ enum MessagePart {
     },
 }
 
-enum ReadProgress {
+enum MessageReadProgress {
     Message(StreamMessage),
     Needs(usize),
 }
 
-impl UncompressedReader {
+impl UncompressedMessageReader {
     /// Creates a reader for a message of this type. Fails if the type is not allowed on a stream.
     fn new(type_id: u8) -> Result<Self, WireError> {
         match type_id {
@@ -348,24 +348,26 @@ impl UncompressedReader {
         &mut self,
         input: &[u8],
         filter: &ClusterNameFilter,
-        skipped: &mut SkippedEntries,
-    ) -> Result<ReadProgress, WireError> {
+        skipped: &mut SkippedPushPullEntries,
+    ) -> Result<MessageReadProgress, WireError> {
         loop {
             match &mut self.part {
                 MessagePart::Head(type_id) => {
                     let type_id = *type_id;
-                    let end = match scan_named_structure(
+                    let end = match scan_msgpack_structure(
                         &mut self.scanner,
                         input,
                         first_structure_name(type_id),
                     )? {
                         ScanProgress::End(end) => end,
-                        ScanProgress::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
+                        ScanProgress::Needs(needed) => {
+                            return Ok(MessageReadProgress::Needs(needed));
+                        }
                     };
                     let head = &input[self.at..end];
                     self.at = end;
-                    if let Some(message) = self.read_first_structure(type_id, head, filter)? {
-                        return Ok(ReadProgress::Message(message));
+                    if let Some(message) = self.read_first_msgpack_map(type_id, head, filter)? {
+                        return Ok(MessageReadProgress::Message(message));
                     }
                 }
                 MessagePart::Entries {
@@ -379,11 +381,13 @@ impl UncompressedReader {
                     };
                 }
                 MessagePart::Entries { left, table, .. } => {
-                    let end = match scan_named_structure(&mut self.scanner, input, "pushNodeState")?
-                    {
-                        ScanProgress::End(end) => end,
-                        ScanProgress::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
-                    };
+                    let end =
+                        match scan_msgpack_structure(&mut self.scanner, input, "pushNodeState")? {
+                            ScanProgress::End(end) => end,
+                            ScanProgress::Needs(needed) => {
+                                return Ok(MessageReadProgress::Needs(needed));
+                            }
+                        };
                     match body::decode_push_pull_entry(&input[self.at..end]) {
                         Ok(node) => table.nodes.push(node),
                         Err(error) => {
@@ -397,10 +401,10 @@ impl UncompressedReader {
                 }
                 MessagePart::Content { bytes, table } => {
                     let Some(content) = input[self.at..].get(..*bytes) else {
-                        return Ok(ReadProgress::Needs(self.at + *bytes));
+                        return Ok(MessageReadProgress::Needs(self.at + *bytes));
                     };
                     let content = Bytes::copy_from_slice(content);
-                    return Ok(ReadProgress::Message(match table.take() {
+                    return Ok(MessageReadProgress::Message(match table.take() {
                         Some(mut table) => {
                             table.user_state = content;
                             StreamMessage::PushPull(table)
@@ -414,7 +418,7 @@ impl UncompressedReader {
 
     /// Parses the message's first msgpack map. Returns the message if it consists only of that map.
     /// Otherwise moves on to the next part of the message and returns `None`.
-    fn read_first_structure(
+    fn read_first_msgpack_map(
         &mut self,
         type_id: u8,
         head: &[u8],

@@ -81,7 +81,7 @@ impl Scenario {
         let mut network = Network::new(self.seed, Instant::now());
         network.set_checker(InvariantChecker::new(self.options.damages()));
         network.set_event_recording(false);
-        network.set_omit_tables(self.options.brief);
+        network.set_omit_tables_if_digests_match(self.options.brief);
         let mut run = ScenarioRun {
             network,
             options: self.options,
@@ -413,9 +413,15 @@ impl ScenarioRun {
     pub(super) fn forge(&mut self, to: HostId, message: &Message) {
         if let Some(checker) = self.network.checker_mut() {
             match message {
-                Message::Suspect(word) => checker.allow_incarnation(&word.node, word.incarnation),
-                Message::Dead(word) => checker.allow_incarnation(&word.node, word.incarnation),
-                Message::Alive(word) => checker.allow_incarnation(&word.node, word.incarnation),
+                Message::Suspect(word) => {
+                    checker.record_forged_incarnation(&word.node, word.incarnation);
+                }
+                Message::Dead(word) => {
+                    checker.record_forged_incarnation(&word.node, word.incarnation);
+                }
+                Message::Alive(word) => {
+                    checker.record_forged_incarnation(&word.node, word.incarnation);
+                }
                 _ => {}
             }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::report::{SpreadCurvePoint, SpreadRecorder, tests::sample};
+use crate::report::{PropagationDelayRecorder, SpreadCurvePoint, tests::sample};
 
 /// Name and direct text of an element.
 type Element = (String, String);
@@ -105,7 +105,7 @@ fn unescape(text: &str) -> Result<String, String> {
     Ok(plain)
 }
 
-fn texts(report: &Report) -> Vec<String> {
+fn texts(report: &SimulationReport) -> Vec<String> {
     let elements = parse(&render_svg(report)).unwrap();
     let texts = elements.into_iter().filter(|(name, _)| name == "text");
     texts.map(|(_, text)| text).collect()
@@ -161,13 +161,13 @@ fn full_report_has_two_panels_with_marks_and_ticks() {
 
 #[test]
 fn share_that_is_never_reached_has_no_mark() {
-    let mut recorder = SpreadRecorder::new(100);
+    let mut recorder = PropagationDelayRecorder::new(100);
     recorder.record_change(Duration::ZERO).unwrap();
     for _ in 0..60 {
         recorder.record_arrival(0, Duration::from_millis(20));
     }
-    let report = Report {
-        spread: recorder.spread_stats(),
+    let report = SimulationReport {
+        spread: recorder.propagation_delay_stats(),
         ..sample()
     };
     let texts = texts(&report);
@@ -188,9 +188,9 @@ fn empty_panels_show_the_reason() {
     assert!(has(&labels, "no change was made"), "{labels:?}");
     assert!(has(&labels, "no traffic was sampled"), "{labels:?}");
 
-    let mut recorder = SpreadRecorder::new(3);
+    let mut recorder = PropagationDelayRecorder::new(3);
     recorder.record_change(Duration::ZERO).unwrap();
-    report.spread = recorder.spread_stats();
+    report.spread = recorder.propagation_delay_stats();
     let labels = texts(&report);
     assert!(has(&labels, "no host heard of a change"), "{labels:?}");
 }

@@ -6,7 +6,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use super::{Quantiles, SlowestChange, SpreadCurvePoint, SpreadStats};
+use super::{ChangePropagationStats, Quantiles, SlowestChangePropagation, SpreadCurvePoint};
 
 /// Maximum number of recorded changes, which limits memory to some 40 MB.
 pub(super) const RECORDED_CHANGES_MAX: usize = 4_096;
@@ -33,7 +33,7 @@ static BUCKET_EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(bucket_edges_ns);
 /// Records changes and their arrivals. Times are virtual, since the start of the run; arrivals may
 /// be recorded in any order.
 #[derive(Debug)]
-pub struct SpreadRecorder {
+pub struct PropagationDelayRecorder {
     hosts_to_reach: u64,
     /// For each change, the time at which it was made and the delays of its arrivals. Indexed by
     /// the change's number.
@@ -42,7 +42,7 @@ pub struct SpreadRecorder {
     all: DelayHistogram,
 }
 
-impl SpreadRecorder {
+impl PropagationDelayRecorder {
     /// Creates a recorder. `hosts_to_reach` is the number of hosts that each change must reach,
     /// usually all but the host that made the change.
     pub fn new(hosts_to_reach: u32) -> Self {
@@ -81,7 +81,7 @@ impl SpreadRecorder {
 
     /// Returns statistics on how fast the recorded changes reached the hosts; `None` if no change
     /// was recorded.
-    pub fn spread_stats(&self) -> Option<SpreadStats> {
+    pub fn propagation_delay_stats(&self) -> Option<ChangePropagationStats> {
         let slowest_change = self.slowest_change()?;
         let pairs = self.hosts_to_reach * self.changes.len() as u64;
         let mut everywhere_ns: Vec<u64> = (self.changes.iter())
@@ -89,7 +89,7 @@ impl SpreadRecorder {
             .map(|(_, delays)| delays.max_ns)
             .collect();
         everywhere_ns.sort_unstable();
-        Some(SpreadStats {
+        Some(ChangePropagationStats {
             changes: self.changes.len(),
             hosts_to_reach: self.hosts_to_reach as usize,
             heard: self.all.count,
@@ -104,12 +104,12 @@ impl SpreadRecorder {
         })
     }
 
-    fn slowest_change(&self) -> Option<SlowestChange> {
+    fn slowest_change(&self) -> Option<SlowestChangePropagation> {
         let half = self.hosts_to_reach.div_ceil(2);
         let (number, delays, half_ns) = (self.changes.iter().enumerate())
             .map(|(number, (_, delays))| (number, delays, delays.delay_at_rank_ns(half)))
             .max_by_key(|(_, delays, half_ns)| (half_ns.unwrap_or(u64::MAX), delays.max_ns))?;
-        Some(SlowestChange {
+        Some(SlowestChangePropagation {
             change: number,
             p50_ms: half_ns.map(ns_to_ms),
             last_ms: (delays.count > 0).then(|| ns_to_ms(delays.max_ns)),

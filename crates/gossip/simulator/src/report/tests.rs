@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use super::{spread::RECORDED_CHANGES_MAX, *};
 
 /// A complete report, similar to that of a run with a thousand hosts.
-pub(crate) fn sample() -> Report {
-    let mut recorder = SpreadRecorder::new(999);
+pub(crate) fn sample() -> SimulationReport {
+    let mut recorder = PropagationDelayRecorder::new(999);
     for change in 0..20 {
         let at = Duration::from_secs(60 + change as u64);
         recorder.record_change(at).unwrap();
@@ -31,7 +31,7 @@ pub(crate) fn sample() -> Report {
             },
         }
     });
-    Report {
+    SimulationReport {
         settings: RunSettings {
             hosts: 1_000,
             services_per_host: 10,
@@ -41,18 +41,18 @@ pub(crate) fn sample() -> Report {
             virtual_s: 120.0,
         },
         phases: vec![
-            TimedWait {
+            ScenarioPhaseTiming {
                 name: "identical digests after contact",
                 outcome_s: Some(12.4),
                 limit_s: 60.0,
             },
-            TimedWait {
+            ScenarioPhaseTiming {
                 name: "dead host's services gone everywhere",
                 outcome_s: None,
                 limit_s: 30.0,
             },
         ],
-        spread: recorder.spread_stats(),
+        spread: recorder.propagation_delay_stats(),
         traffic: traffic.collect(),
         totals: RunTotals {
             datagrams: 1_234_567,
@@ -74,13 +74,13 @@ const MS: Duration = Duration::from_millis(1);
 
 #[test]
 fn quantiles_on_the_edges_of_buckets_are_exact() {
-    let mut recorder = SpreadRecorder::new(1_000);
+    let mut recorder = PropagationDelayRecorder::new(1_000);
     recorder.record_change(MS * 500).unwrap();
     for tenths in 1..=1_000_u32 {
         let at = MS * 500 + MS * tenths / 10;
         recorder.record_arrival(0, at);
     }
-    let spread = recorder.spread_stats().unwrap();
+    let spread = recorder.propagation_delay_stats().unwrap();
     let quantiles = Quantiles {
         p50: 50.0,
         p90: 90.0,
@@ -96,7 +96,7 @@ fn quantiles_on_the_edges_of_buckets_are_exact() {
 
 #[test]
 fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
-    let mut recorder = SpreadRecorder::new(4);
+    let mut recorder = PropagationDelayRecorder::new(4);
     recorder.record_change(MS).unwrap();
     recorder.record_change(MS).unwrap();
     recorder.record_change(MS).unwrap();
@@ -104,14 +104,14 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
         recorder.record_arrival(0, MS + MS * delay);
     }
     recorder.record_arrival(1, MS + MS * 9);
-    let spread = recorder.spread_stats().unwrap();
+    let spread = recorder.propagation_delay_stats().unwrap();
     assert_eq!((spread.changes, spread.heard, spread.missing), (3, 5, 7));
     assert_eq!(spread.changes_everywhere, 1);
     assert_eq!(spread.quantiles_ms.unwrap().p50, 4.0);
     assert_eq!(spread.everywhere_ms.unwrap().p50, 250.0);
     // Two changes reached fewer than half of the hosts; this is the one with the latest last
     // arrival.
-    let slowest = SlowestChange {
+    let slowest = SlowestChangePropagation {
         change: 1,
         p50_ms: None,
         last_ms: Some(9.0),
@@ -125,35 +125,38 @@ fn hosts_without_the_change_are_missing_and_not_in_quantiles() {
 
 #[test]
 fn slowest_change_is_chosen_by_median() {
-    let mut recorder = SpreadRecorder::new(2);
+    let mut recorder = PropagationDelayRecorder::new(2);
     for delays in [[1, 90], [5, 6], [2, 3]] {
         let change = recorder.record_change(MS).unwrap();
         for delay in delays {
             recorder.record_arrival(change, MS + MS * delay);
         }
     }
-    let slowest = SlowestChange {
+    let slowest = SlowestChangePropagation {
         change: 1,
         p50_ms: Some(5.0),
         last_ms: Some(6.0),
         missing: 0,
     };
     assert_eq!(
-        recorder.spread_stats().unwrap().slowest_change,
+        recorder.propagation_delay_stats().unwrap().slowest_change,
         Some(slowest)
     );
 }
 
 #[test]
 fn no_records_give_no_spread() {
-    assert_eq!(SpreadRecorder::new(5).spread_stats(), None);
+    assert_eq!(
+        PropagationDelayRecorder::new(5).propagation_delay_stats(),
+        None
+    );
 }
 
 #[test]
 fn change_that_no_host_received_has_no_quantiles() {
-    let mut recorder = SpreadRecorder::new(5);
+    let mut recorder = PropagationDelayRecorder::new(5);
     recorder.record_change(MS).unwrap();
-    let spread = recorder.spread_stats().unwrap();
+    let spread = recorder.propagation_delay_stats().unwrap();
     assert_eq!((spread.heard, spread.missing), (0, 5));
     assert_eq!((spread.quantiles_ms, spread.everywhere_ms), (None, None));
     assert_eq!(spread.curve, []);
@@ -163,7 +166,7 @@ fn change_that_no_host_received_has_no_quantiles() {
 #[test]
 #[should_panic(expected = "invariant")]
 fn arrival_before_its_change_is_a_miscount() {
-    let mut recorder = SpreadRecorder::new(1);
+    let mut recorder = PropagationDelayRecorder::new(1);
     recorder.record_change(MS * 5).unwrap();
     recorder.record_arrival(0, MS);
 }
@@ -171,7 +174,7 @@ fn arrival_before_its_change_is_a_miscount() {
 #[test]
 #[should_panic(expected = "invariant")]
 fn more_arrivals_than_hosts_are_a_miscount() {
-    let mut recorder = SpreadRecorder::new(1);
+    let mut recorder = PropagationDelayRecorder::new(1);
     recorder.record_change(MS).unwrap();
     recorder.record_arrival(0, MS);
     recorder.record_arrival(0, MS);
@@ -179,7 +182,7 @@ fn more_arrivals_than_hosts_are_a_miscount() {
 
 #[test]
 fn changes_are_bounded() {
-    let mut recorder = SpreadRecorder::new(1);
+    let mut recorder = PropagationDelayRecorder::new(1);
     for change in 0..RECORDED_CHANGES_MAX {
         assert_eq!(recorder.record_change(MS), Some(change));
     }
@@ -188,11 +191,15 @@ fn changes_are_bounded() {
 
 #[test]
 fn delay_of_any_length_is_recorded() {
-    let mut recorder = SpreadRecorder::new(2);
+    let mut recorder = PropagationDelayRecorder::new(2);
     recorder.record_change(Duration::ZERO).unwrap();
     recorder.record_arrival(0, Duration::ZERO);
     recorder.record_arrival(0, Duration::MAX);
-    let quantiles = recorder.spread_stats().unwrap().quantiles_ms.unwrap();
+    let quantiles = recorder
+        .propagation_delay_stats()
+        .unwrap()
+        .quantiles_ms
+        .unwrap();
     assert_eq!(quantiles.p50, 0.1);
     assert_eq!(quantiles.max, u64::MAX as f64 / 1e6);
 }
@@ -224,10 +231,10 @@ fn json_has_the_fields_in_order() {
         p99: 2.5,
         max: 3.0,
     };
-    let mut recorder = SpreadRecorder::new(2);
+    let mut recorder = PropagationDelayRecorder::new(2);
     recorder.record_change(MS).unwrap();
     recorder.record_arrival(0, MS * 3);
-    report.spread = recorder.spread_stats();
+    report.spread = recorder.propagation_delay_stats();
     expect![[r#"
         {
           "settings": {
@@ -316,12 +323,12 @@ proptest! {
         silent in 0_u32..50,
     ) {
         let hosts = u32::try_from(delays_ns.len()).unwrap() + silent;
-        let mut recorder = SpreadRecorder::new(hosts);
+        let mut recorder = PropagationDelayRecorder::new(hosts);
         recorder.record_change(MS).unwrap();
         for delay in &delays_ns {
             recorder.record_arrival(0, MS + Duration::from_nanos(*delay));
         }
-        let spread = recorder.spread_stats().unwrap();
+        let spread = recorder.propagation_delay_stats().unwrap();
         let mut sorted = delays_ns;
         sorted.sort_unstable();
         let exact = |thousandths: usize| {

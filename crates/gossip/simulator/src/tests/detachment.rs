@@ -8,14 +8,14 @@ use std::{
 };
 
 use cluster_state::{
-    attachment_state::Attachment,
+    attachment_state::GossipAttachmentState,
     detached::{
-        Action, AttachmentContext, AttachmentMachine, GossipProbeCounts, ReachTestPurpose,
-        TesterPeer, change_feed,
+        Action, AttachmentMachine, GossipAndCatalogSnapshot, GossipProbeCounts, ReachTestPurpose,
+        ReachabilityTestPeer, change_feed,
         source_selection::{SourceCandidate, SourceCandidates, SourceSelector},
     },
-    reachability::{REACH_REPORT_TIMEOUT, ReachReport, ReachTester},
-    sync::anti_entropy::{FeedPosition, MessageHeader},
+    reachability::{REACH_REPORT_TIMEOUT, ReachabilityReportSender, ReachabilityTestReport},
+    sync::anti_entropy::{ChangeFeedPosition, MessageHeader},
 };
 use memberlist::{node::StreamRequest, sim::HostId};
 use rand_pcg::Pcg64Mcg;
@@ -32,11 +32,16 @@ pub(super) struct Tasks {
     id: HostId,
     pub(super) decision: AttachmentMachine,
     /// Results of requests, with the times of their arrival.
-    reports: Vec<(Instant, TesterPeer, ReachTestPurpose, Option<ReachReport>)>,
+    reports: Vec<(
+        Instant,
+        ReachabilityTestPeer,
+        ReachTestPurpose,
+        Option<ReachabilityTestReport>,
+    )>,
     unreaching: Vec<SocketAddr>,
     choice: SourceSelector,
     source: Option<SourceCandidate>,
-    position: FeedPosition,
+    position: ChangeFeedPosition,
     fetch_at: Instant,
     current_until: Instant,
 }
@@ -51,7 +56,7 @@ impl Tasks {
             unreaching: Vec::new(),
             choice: SourceSelector::default(),
             source: None,
-            position: FeedPosition::default(),
+            position: ChangeFeedPosition::default(),
             fetch_at: now,
             current_until: now,
         }
@@ -66,7 +71,7 @@ impl Tasks {
         }
         self.execute_actions(machines);
         let attachment = self.decision.attachment();
-        if attachment != Attachment::Member && self.fetch_at <= now {
+        if attachment != GossipAttachmentState::Member && self.fetch_at <= now {
             self.follow(machines, rng);
         }
         if self.decision.poll_timeout() <= now {
@@ -90,7 +95,7 @@ impl Tasks {
                     machines
                         .network
                         .with_node(self.id, |node, now| match attachment {
-                            Attachment::Detached => node.enter_detached_mode(now),
+                            GossipAttachmentState::Detached => node.enter_detached_mode(now),
                             _ => node.exit_detached_mode(now),
                         });
                     self.choice = SourceSelector::default();
@@ -110,7 +115,11 @@ impl Tasks {
         peer.filter(|peer| machines.network.can_connect(self.id, *peer))
     }
 
-    fn ask(&self, machines: &Machines, peer: &TesterPeer) -> (Duration, Option<ReachReport>) {
+    fn ask(
+        &self,
+        machines: &Machines,
+        peer: &ReachabilityTestPeer,
+    ) -> (Duration, Option<ReachabilityTestReport>) {
         let Some(peer) = self.connect(machines, peer.address) else {
             return (REACH_REPORT_TIMEOUT, None);
         };
@@ -119,9 +128,12 @@ impl Tasks {
             false => (CONNECT_TIMEOUT, Some("no answer".to_owned())),
         };
         let theirs = observe(machines, peer, true);
-        let tester = ReachTester::from_catalog(&theirs.catalog, &theirs.members);
+        let tester = ReachabilityReportSender::describe_this_host(&theirs.catalog, &theirs.members);
         let address = machines.network.host_addr(self.id);
-        (delay, Some(ReachReport::new(address, error, Some(tester))))
+        (
+            delay,
+            Some(ReachabilityTestReport::new(address, error, Some(tester))),
+        )
     }
 
     fn candidates(&self, machines: &Machines) -> SourceCandidates {
@@ -133,7 +145,7 @@ impl Tasks {
         if self.source.is_none() {
             let seeds = machines.network.node(self.id).unwrap().seeds();
             self.source = self.choice.choose(self.candidates(machines), &seeds, rng);
-            self.position = FeedPosition::default();
+            self.position = ChangeFeedPosition::default();
         }
         let source = self.source.take();
         let Some(source) = source.filter(|source| self.fetch(machines, source.0).is_some()) else {
@@ -159,7 +171,7 @@ impl Tasks {
             .application(source)
             .filter(|host| host.has_joined())?;
         let catalog = host.catalog_snapshot();
-        let position = FeedPosition {
+        let position = ChangeFeedPosition {
             root: catalog.digest.root_hash(),
             version: catalog.version,
             members,
@@ -173,7 +185,8 @@ impl Tasks {
         let news = change_feed::build_feed_update(None, catalog, position).encode(&header);
         let table = network.node(source)?.push_pull_for_detached_peer();
         network.with_node(self.id, |node, now| {
-            node.check_reply_cluster(now, address, &table).ok()?;
+            node.require_reply_from_own_cluster(now, address, &table)
+                .ok()?;
             Some(node.apply_fetched_table(now, table.nodes))
         })??;
         let attachment = self.decision.attachment();
@@ -189,11 +202,11 @@ fn now(machines: &Machines) -> Instant {
     machines.clock.start + machines.network.elapsed()
 }
 
-fn observe(machines: &Machines, id: HostId, is_current: bool) -> AttachmentContext {
+fn observe(machines: &Machines, id: HostId, is_current: bool) -> GossipAndCatalogSnapshot {
     let network = &machines.network;
     let node = network.node(id).unwrap();
     let counters = node.counters();
-    AttachmentContext {
+    GossipAndCatalogSnapshot {
         address: network.host_addr(id),
         catalog: Arc::new(network.application(id).unwrap().catalog_snapshot().clone()),
         members: Arc::new(node.members()),

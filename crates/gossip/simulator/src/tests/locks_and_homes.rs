@@ -16,7 +16,7 @@ use catalog::LocalHost;
 use memberlist::{Member, sim::HostId};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
-use routes::{Router, RoutingView};
+use routes::{CatalogWithRoutes, Router};
 
 use super::{SECOND, machines::Machines, pick, seeds};
 use crate::simulated_cluster::{host_name, initial_instance};
@@ -37,7 +37,7 @@ type Event = Box<dyn FnOnce(&mut LockSimulation)>;
 /// The in-memory state that a host loses when its agent stops.
 struct Agent {
     router: Router,
-    view: Arc<RoutingView>,
+    view: Arc<CatalogWithRoutes>,
     members: Arc<Vec<Member>>,
     members_version: Option<u64>,
 }
@@ -177,7 +177,7 @@ impl LockSimulation {
         self.machines.start(id, &seeds, 0);
         self.agents[id] = Ok(Agent {
             router: Router::default(),
-            view: Arc::new(RoutingView::empty(&host_name(id), "default")),
+            view: Arc::new(CatalogWithRoutes::empty(&host_name(id), "default")),
             members: Arc::default(),
             members_version: None,
         });
@@ -189,7 +189,7 @@ impl LockSimulation {
         let services = names.enumerate().map(|(number, name)| {
             let mut service = initial_instance(id, number, epoch);
             service.name = name.to_owned();
-            service.tags.set_project_services("db");
+            service.tags.set_compose_service_names("db");
             service.tags.mark_as_storing_data();
             service
         });
@@ -293,11 +293,11 @@ impl LockSimulation {
             ..LocalHost::default()
         };
         agent.router.set_host(&host);
-        agent.view = Arc::new(RoutingView {
+        agent.view = Arc::new(CatalogWithRoutes {
             routes: Arc::new(agent.router.apply_snapshot(catalog).clone()),
             host: Arc::new(host),
             is_routing,
-            ..RoutingView::from_snapshot(catalog.clone())
+            ..CatalogWithRoutes::from_snapshot(catalog.clone())
         });
         true
     }

@@ -2,11 +2,11 @@
 
 use std::{cell::RefCell, collections::BTreeSet, net::SocketAddr, rc::Rc, time::Instant};
 
-use catalog::{Now, Status, Timestamp};
+use catalog::{Status, Timestamp, WallAndMonotonicTime};
 use cluster_state::{
     join::{known_members::KnownMembers, seeds::Seed},
     member_meta::{self, MemberMeta},
-    replica::Replica,
+    replica::CatalogReplica,
 };
 use memberlist::sim::{HostId, Network, NetworkFaults};
 
@@ -14,7 +14,7 @@ use super::SECOND;
 use crate::{
     host::{HostSettings, SimulatedHost, WallClock},
     simulated_cluster::{host_name, initial_instance},
-    watch::SpreadTracker,
+    watch::ChangePropagationTracker,
 };
 
 pub(super) struct Machines {
@@ -40,7 +40,8 @@ impl Machines {
         });
         for id in 0..count {
             let mut config = Network::default_host_config(host_name(id), id);
-            config.membership = has_identities.then_some(member_meta::MEMBERSHIP_CODEC);
+            config.membership =
+                has_identities.then_some(member_meta::CLUSTER_ID_AND_SEED_HASH_CODEC);
             config.lazy_push = Some(member_meta::is_agent);
             config.compression = false;
             network.add_host(config).unwrap();
@@ -58,7 +59,7 @@ impl Machines {
             self.stored[id]
                 .as_mut()
                 .unwrap()
-                .update(&node.members(), node.lost_members(now));
+                .update_member_lists(&node.members(), node.lost_members(now));
         });
         self.network.crash(id);
     }
@@ -81,26 +82,26 @@ impl Machines {
             self.network.host_addr(id).ip(),
         );
         if let Some(previous) = &self.stored[id] {
-            members.inherit_from(previous);
+            members.adopt_members_of_previous_agent(previous);
         }
         let mut meta = MemberMeta::new("default");
-        meta.membership = Some(members.membership());
+        meta.membership = Some(members.cluster_id_and_seed_hash());
         let config = self.network.config_mut(id);
         config.meta = meta.encode().unwrap();
         config.outsiders.clone_from(&members.outsiders);
         let clock = self.clock;
-        let watch = Rc::new(RefCell::new(SpreadTracker::new(1)));
+        let watch = Rc::new(RefCell::new(ChangePropagationTracker::new(1)));
         let settings = HostSettings {
             id,
             clock,
             seeds: seeds.clone(),
             watch,
         };
-        let replica = Replica::new(
+        let replica = CatalogReplica::new(
             &host_name(id),
             "default",
             [],
-            Now {
+            WallAndMonotonicTime {
                 wall: clock.epoch,
                 monotonic: clock.start,
             },

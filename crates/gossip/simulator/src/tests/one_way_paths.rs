@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster_state::attachment_state::Attachment;
+use cluster_state::attachment_state::GossipAttachmentState;
 use memberlist::sim::{Firewall, HostId};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_pcg::Pcg64Mcg;
@@ -91,7 +91,7 @@ impl Site {
         Ok(())
     }
 
-    fn attachment(&self, id: HostId) -> Option<Attachment> {
+    fn attachment(&self, id: HostId) -> Option<GossipAttachmentState> {
         Some(self.tasks[id].as_ref()?.decision.attachment())
     }
 
@@ -103,7 +103,7 @@ impl Site {
                 tasks.run(&mut self.machines, &mut self.rng);
             }
             if let Some(after) = self.attachment(id).filter(|after| Some(*after) != before) {
-                self.has_detached |= after == Attachment::Detached;
+                self.has_detached |= after == GossipAttachmentState::Detached;
                 self.note(&format!("{id} is {after:?}"));
             }
         }
@@ -293,7 +293,7 @@ fn detached_hosts_find_each_other_after_the_loss_of_their_member() {
         let attachments = [1, 2].map(|id| site.attachment(id));
         assert_eq!(
             attachments,
-            [Some(Attachment::Detached); 2],
+            [Some(GossipAttachmentState::Detached); 2],
             "{:?}",
             site.log
         );

@@ -18,7 +18,7 @@ const LISTED_CLIENT_CONTAINERS_MAX: usize = 32;
 
 /// Whether a container has a network route to the address on which this host's proxy listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RouteToProxyAddress {
+pub enum ProxyAddressReachability {
     Present,
     /// The container has no such route. Either it is only on internal networks (on newer Docker
     /// versions), or all its addresses are in a different IP family than the proxy's address.
@@ -27,7 +27,7 @@ pub enum RouteToProxyAddress {
 
 /// A running container that is attached only to bridge networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientContainer {
+pub struct BridgeOnlyContainer {
     /// The container's full ID.
     pub id: String,
     /// The container's display name.
@@ -53,9 +53,9 @@ pub struct ClientContainer {
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    wanted_route: RouteToProxyAddress,
+    wanted_route: ProxyAddressReachability,
     timeout: Duration,
-) -> Result<Vec<ClientContainer>, EngineError> {
+) -> Result<Vec<BridgeOnlyContainer>, EngineError> {
     with_timeout(
         timeout,
         list_client_containers(endpoint, bind_ip, wanted_route),
@@ -66,11 +66,11 @@ pub async fn client_containers(
 async fn list_client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    wanted_route: RouteToProxyAddress,
-) -> Result<Vec<ClientContainer>, EngineError> {
+    wanted_route: ProxyAddressReachability,
+) -> Result<Vec<BridgeOnlyContainer>, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
     client.negotiate_api_version().await?;
-    if !client.is_local() {
+    if !client.is_daemon_on_this_host() {
         return Ok(Vec::new());
     }
     let networks = client.list_networks().await?.into_iter();
@@ -82,7 +82,8 @@ async fn list_client_containers(
             && container
                 .network_names_and_addresses()
                 .all(|(name, _)| bridges.contains(name))
-            && container.has_route_to(bind_ip) == (wanted_route == RouteToProxyAddress::Present)
+            && container.has_route_to(bind_ip)
+                == (wanted_route == ProxyAddressReachability::Present)
     };
     let listed = client.list_containers().await?.containers;
     let mut clients = Vec::new();
@@ -95,7 +96,7 @@ async fn list_client_containers(
             .inspect_container_or_log(&container.id)
             .await
             .unwrap_or_default();
-        clients.push(ClientContainer {
+        clients.push(BridgeOnlyContainer {
             id: container.id.clone(),
             name: container.display_name().to_owned(),
             networks: container
@@ -111,7 +112,7 @@ async fn list_client_containers(
     Ok(clients)
 }
 
-impl ClientContainer {
+impl BridgeOnlyContainer {
     /// Returns the shell command that recreates the container with these DNS servers, and in
     /// `network` if given. `None` if no such command can be built, or Docker does not respond
     /// within `timeout`.

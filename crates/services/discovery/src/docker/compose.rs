@@ -86,7 +86,9 @@ pub(super) fn project_qualified_service_name(container: &Container) -> Option<St
 
 /// Returns `PROJECT/SERVICE` for each dependency of the container that has the condition
 /// `service_completed_successfully`.
-pub(super) fn job_dependencies(container: &Container) -> impl Iterator<Item = String> {
+pub(super) fn run_to_completion_dependencies(
+    container: &Container,
+) -> impl Iterator<Item = String> {
     let dependencies = container
         .label(DEPENDS_ON_LABEL)
         .unwrap_or_default()
@@ -121,9 +123,9 @@ pub(super) fn service_in_many_projects_warnings<'a>(
         names.extend((projects.len() > PROJECTS_IN_MESSAGE_MAX).then(|| "others".to_owned()));
         let what = format!("service {service:?} has containers of several Compose projects");
         Problem::warning("docker", what)
-            .about(service)
-            .because(format!("{} share its requests", names.join(" and ")))
-            .fix(format!(
+            .with_subject(service)
+            .with_cause(format!("{} share its requests", names.join(" and ")))
+            .with_remedy(format!(
                 "give each project its own service name and service port; if they are meant to share the service, \
                  give their containers the label {PROJECT_OVERRIDE_LABEL} with the same value"
             ))

@@ -11,7 +11,7 @@ use problem::{Problem, shell_quote};
 
 /// A container on this host, with the reason if it is not announced to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerDiagnosis {
+pub struct ContainerAnnouncementDiagnosis {
     /// The container's display name.
     pub name: String,
     /// The container's short ID, which is also the ID of its service record.
@@ -33,7 +33,7 @@ pub async fn diagnose_containers(
     naming: &ServiceNaming,
     resolver: &Resolver,
     timeout: Duration,
-) -> Result<Vec<ContainerDiagnosis>, EngineError> {
+) -> Result<Vec<ContainerAnnouncementDiagnosis>, EngineError> {
     let listing = async {
         let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
         client.negotiate_api_version().await?;
@@ -41,7 +41,7 @@ pub async fn diagnose_containers(
     };
     let listing = with_timeout(timeout, listing).await?;
     let containers = listing.containers.iter();
-    let diagnoses = containers.map(|container| ContainerDiagnosis {
+    let diagnoses = containers.map(|container| ContainerAnnouncementDiagnosis {
         name: container.display_name().to_owned(),
         id: short_id(&container.id).to_owned(),
         service: container
@@ -62,32 +62,33 @@ pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
         container.name_with_short_id(),
     );
     let problem = Problem::failed("docker", format!("container {subject} is not announced"));
-    let (problem, state) = (problem.about(subject), container.status_text());
+    let (problem, state) = (problem.with_subject(subject), container.status_text());
     Some(if compose::is_one_off(container) {
-        let problem = problem.because("it is a one-off container of docker compose run");
-        problem.fix(
+        let problem = problem.with_cause("it is a one-off container of docker compose run");
+        problem.with_remedy(
             "start the service with Compose's `up`; if its image is a commit of such a container, run it with \
              -l com.docker.compose.oneoff=False",
         )
     } else if let Some(service) = container.label(project::STAND_IN_LABEL) {
-        let problem = problem.because(format!(
+        let problem = problem.with_cause(format!(
             "it is a stand-in for {service}, and only forwards connections to it"
         ));
-        problem.fix("to start the service, place it on a host, and deploy the project again")
+        problem
+            .with_remedy("to start the service, place it on a host, and deploy the project again")
     } else if labels::is_hidden_from_discovery(container) {
-        let problem = problem.because("its label SidecarDiscover=false hides it");
-        problem.fix("recreate the container without the label")
+        let problem = problem.with_cause("its label SidecarDiscover=false hides it");
+        problem.with_remedy("recreate the container without the label")
     } else if container.is_paused() {
         problem
-            .because("it is paused")
+            .with_cause("it is paused")
             .with_command(format!("docker unpause {name}"))
     } else if container.is_restarting() {
-        let problem = problem.because(format!("it keeps exiting and restarting: {state}"));
+        let problem = problem.with_cause(format!("it keeps exiting and restarting: {state}"));
         problem.with_command(format!("docker logs {name}"))
     } else if !container.is_running() {
-        let problem = problem.because(format!("it is not running: {state}"));
+        let problem = problem.with_cause(format!("it is not running: {state}"));
         problem
-            .fix(format!("read docker logs {name}, then start it"))
+            .with_remedy(format!("read docker logs {name}, then start it"))
             .with_command(format!("docker start {name}"))
     } else {
         return None;

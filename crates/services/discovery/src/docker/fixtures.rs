@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{LabelValidationRules, ServiceNaming, labels::ContainerConversionContext};
 
 /// Parses a listing in which all containers are valid.
-pub(super) fn parse_all(containers: &Value) -> Vec<Container> {
+pub(super) fn parse_containers(containers: &Value) -> Vec<Container> {
     let listing = parse_listing(containers.to_string().as_bytes()).unwrap();
     assert!(listing.unreadable.is_empty(), "{:?}", listing.unreadable);
     listing.containers
@@ -16,11 +16,11 @@ pub(super) fn parse_all(containers: &Value) -> Vec<Container> {
 
 /// Parses one container of a listing.
 pub(super) fn parse(container: Value) -> Container {
-    parse_all(&Value::Array(vec![container])).remove(0)
+    parse_containers(&Value::Array(vec![container])).remove(0)
 }
 
 /// Default settings of the host `node-a` at 10.20.0.11, with a gossip key.
-pub(super) fn context() -> ContainerConversionContext<'static> {
+pub(super) fn default_conversion_context() -> ContainerConversionContext<'static> {
     static NAMING: LazyLock<ServiceNaming> = LazyLock::new(ServiceNaming::default);
     static RULES: LazyLock<LabelValidationRules> = LazyLock::new(LabelValidationRules::default);
     ContainerConversionContext {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{compose, labels, project};
 
 /// Maximum number of services whose images are listed. Each image needs an inspection.
-const INSPECTED_SERVICES_MAX: usize = 128;
+const SERVICE_IMAGES_LISTED_MAX: usize = 128;
 /// Maximum number of digests of an image.
 const DIGESTS_PER_IMAGE_MAX: usize = 4;
 
@@ -37,7 +37,7 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
         .list_containers_with_label(project::SERVICE_NAME_LABEL)
         .await?;
     let mut images = Vec::new();
-    for container in newest_per_service(&containers) {
+    for container in newest_running_container_per_service(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
         let image = match client.inspect_image(id).await {
             // The image may no longer exist, because a new build has replaced it.
@@ -52,7 +52,7 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
             .unwrap_or_default();
         digests.truncate(DIGESTS_PER_IMAGE_MAX);
         images.push(ServiceImage {
-            service: project::qualified_name(container)
+            service: project::multi_host_service_name(container)
                 .unwrap_or_default()
                 .to_owned(),
             project: compose::compose_project_name(container)
@@ -67,7 +67,7 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
 }
 
 /// Returns the newest running container of each service, sorted by service name.
-fn newest_per_service(containers: &[Container]) -> Vec<&Container> {
+fn newest_running_container_per_service(containers: &[Container]) -> Vec<&Container> {
     let mut newest: Vec<&Container> = Vec::new();
     for container in containers {
         let is_instance = !container.is_stopped()
@@ -79,14 +79,14 @@ fn newest_per_service(containers: &[Container]) -> Vec<&Container> {
         {
             continue;
         }
-        match newest.binary_search_by_key(&project::qualified_name(container), |other| {
-            project::qualified_name(other)
+        match newest.binary_search_by_key(&project::multi_host_service_name(container), |other| {
+            project::multi_host_service_name(other)
         }) {
             Ok(index) if newest[index].created < container.created => newest[index] = container,
             Ok(_) => {}
             Err(index) => newest.insert(index, container),
         }
     }
-    newest.truncate(INSPECTED_SERVICES_MAX);
+    newest.truncate(SERVICE_IMAGES_LISTED_MAX);
     newest
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     compose,
-    placement::{self, StatefulService, StoredPlacement},
+    placement::{self, StatefulService, StoredProjectPlacement},
     project,
 };
 use crate::parse_bool;
@@ -20,29 +20,33 @@ const DATA_INVENTORY_ENTRIES_MAX: usize = 256;
 /// The containers and volumes of one Compose project, on all hosts of the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Inventories")]
-pub struct ProjectDataInventories {
+pub struct ProjectContainersAndVolumesByHost {
     /// The inventory of each host that responded.
-    pub hosts: Vec<ProjectDataInventory>,
+    pub hosts: Vec<HostProjectServicesAndVolumes>,
     /// Hosts without an inventory: the host or its Docker daemon is down or did not respond, or its
     /// agent is older than 0.6.0.
     pub unanswered: Vec<String>,
 }
 
-impl ProjectDataInventories {
+impl ProjectContainersAndVolumesByHost {
     /// Returns the inventory of a host.
-    pub fn for_host(&self, host: &str) -> Option<&ProjectDataInventory> {
+    pub fn for_host(&self, host: &str) -> Option<&HostProjectServicesAndVolumes> {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
     /// Adds a host's inventory, or records the host as unanswered if `response` is `None`. The
     /// hosts stay sorted by name, so that a command's output does not depend on the order of the
     /// responses.
-    pub fn add_response(&mut self, host: String, response: Option<ProjectDataInventory>) {
+    pub fn add_host_inventory(
+        &mut self,
+        host: String,
+        response: Option<HostProjectServicesAndVolumes>,
+    ) {
         match response {
             Some(inventory) => {
                 let place = self.hosts.partition_point(|other| other.host < host);
                 self.hosts
-                    .insert(place, ProjectDataInventory { host, ..inventory });
+                    .insert(place, HostProjectServicesAndVolumes { host, ..inventory });
             }
             None => self.unanswered.push(host),
         }
@@ -53,7 +57,7 @@ impl ProjectDataInventories {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Inventory")]
-pub struct ProjectDataInventory {
+pub struct HostProjectServicesAndVolumes {
     /// Name of the host.
     pub host: String,
     /// The services that may have stored data: first those found by their containers, then those
@@ -76,10 +80,10 @@ pub async fn take_project_data_inventory(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
     project: &str,
-) -> Result<ProjectDataInventory, EngineError> {
+) -> Result<HostProjectServicesAndVolumes, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
     let label = format!("{}={project}", compose::PROJECT_LABEL);
-    let mut inventory = ProjectDataInventory::default();
+    let mut inventory = HostProjectServicesAndVolumes::default();
     let mut containers = client.list_containers_with_label(&label).await?;
     containers.retain(may_hold_persistent_data);
     containers.truncate(DATA_INVENTORY_ENTRIES_MAX);
@@ -93,9 +97,9 @@ pub async fn take_project_data_inventory(
             .extend(last_run.map(|nanos| to_stateful_service(container, nanos)));
     }
     let choices = client
-        .list_volumes(&[Filter::Label(placement::PLACEMENT_LABEL)])
+        .list_volumes(&[Filter::Label(placement::PROJECT_PLACEMENT_VOLUME_LABEL)])
         .await?;
-    if let Some(stored) = StoredPlacement::latest_by_project(&choices).remove(project) {
+    if let Some(stored) = StoredProjectPlacement::latest_by_project(&choices).remove(project) {
         let body = stored.body.unwrap_or_default();
         inventory.services.extend(body.data);
         inventory.chosen = body
@@ -152,7 +156,7 @@ fn to_stateful_service(container: &Container, last_run: i64) -> StatefulService 
             .to_owned(),
         is_running: !container.is_stopped(),
         last_run: Some(Timestamp::from_unix_nanos(last_run.into())),
-        volume_paths: paths(ContainerMount::is_data_volume),
-        directory_paths: paths(project::is_data_directory),
+        volume_paths: paths(ContainerMount::is_writable_non_temp_volume),
+        directory_paths: paths(project::is_likely_data_bind_mount),
     }
 }

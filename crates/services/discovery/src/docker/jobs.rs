@@ -28,15 +28,15 @@ const DOCKER_API_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// exit event.
 const RUNNING_JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of jobs, those that are not running are forgotten.
-const TRACKED_JOBS_MAX: usize = 1024;
+const TRACKED_COMPOSE_JOBS_MAX: usize = 1024;
 
 /// The state of this host's Compose jobs (services that run to completion).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Jobs {
+pub struct LocalComposeJobs {
     /// Whether the agent is connected to Docker's event stream. If not, the jobs are as last seen.
     pub is_current: bool,
     /// The jobs, keyed by names such as `shop/migrate`.
-    pub by_name: BTreeMap<String, Job>,
+    pub by_name: BTreeMap<String, ComposeJobState>,
     /// Names of the jobs that have a container.
     pub existing: BTreeSet<String>,
     /// Names of the existing jobs that run without the helper container that takes the job's lock.
@@ -46,7 +46,7 @@ pub struct Jobs {
 
 /// The combined state of all containers of one job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Job {
+pub struct ComposeJobState {
     /// Whether any of the job's containers is running, paused or restarting.
     pub is_running: bool,
     /// Number of container starts that this agent has seen for the job.
@@ -69,7 +69,7 @@ struct JobContainer {
 pub(crate) async fn watch_jobs(
     endpoint: EngineEndpoint,
     resolver: Resolver,
-    jobs_tx: watch::Sender<Jobs>,
+    jobs_tx: watch::Sender<LocalComposeJobs>,
 ) {
     let mut client = DockerClient::new(endpoint, resolver);
     loop {
@@ -82,7 +82,7 @@ pub(crate) async fn watch_jobs(
 
 async fn update_jobs_from_events(
     client: &mut DockerClient,
-    jobs_tx: &watch::Sender<Jobs>,
+    jobs_tx: &watch::Sender<LocalComposeJobs>,
 ) -> Result<Infallible, EngineError> {
     client.negotiate_api_version().await?;
     let mut events = client.watch_lifecycle_by_label(SERVICE_NAME_LABEL).await?;
@@ -97,7 +97,7 @@ async fn update_jobs_from_events(
         ) = (&listing, &action)
         {
             listed.remove(id);
-            jobs_tx.send_modify(|jobs| jobs.update(&listed, None));
+            jobs_tx.send_modify(|jobs| jobs.update_from_container_listing(&listed, None));
         }
         let current = job_containers(&listing?);
         let earlier = std::mem::replace(&mut listed, current);
@@ -105,7 +105,7 @@ async fn update_jobs_from_events(
             EventAction::Started(id) => listed.get(id).or_else(|| earlier.get(id)),
             _ => None,
         };
-        jobs_tx.send_modify(|jobs| jobs.update(&listed, started));
+        jobs_tx.send_modify(|jobs| jobs.update_from_container_listing(&listed, started));
         action = match listed.values().any(|container| container.is_running) {
             true => match timeout(RUNNING_JOB_POLL_INTERVAL, events.next()).await {
                 Ok(event) => event?.action,
@@ -120,10 +120,14 @@ async fn update_jobs_from_events(
 /// recognised as hidden containers that another container depends on, according to Compose's
 /// labels.
 fn job_containers(containers: &[Container]) -> JobContainers {
-    let required = BTreeSet::from_iter(containers.iter().flat_map(compose::job_dependencies));
+    let required = BTreeSet::from_iter(
+        containers
+            .iter()
+            .flat_map(compose::run_to_completion_dependencies),
+    );
     let describe = |container: &Container| {
         let (job, label) = (
-            project::qualified_name(container)?,
+            project::multi_host_service_name(container)?,
             container.label(JOB_LABEL),
         );
         let is_job = label.is_some()
@@ -143,13 +147,17 @@ fn job_containers(containers: &[Container]) -> JobContainers {
     containers.iter().filter_map(describe).collect()
 }
 
-impl Jobs {
+impl LocalComposeJobs {
     /// Updates the jobs from the `listed` containers. `started` is the container whose start event
     /// caused the listing, if any.
     ///
     /// The listing and the start are applied in one step. A reader can therefore conclude that a
     /// job has finished if its start was counted and it is not running.
-    fn update(&mut self, listed: &JobContainers, started: Option<&JobContainer>) {
+    fn update_from_container_listing(
+        &mut self,
+        listed: &JobContainers,
+        started: Option<&JobContainer>,
+    ) {
         self.is_current = true;
         let job = |container: &JobContainer| container.job.clone();
         self.existing = listed.values().map(job).collect();
@@ -157,7 +165,7 @@ impl Jobs {
             .values()
             .filter(|container| !container.has_lock_container);
         self.without_lock = without_lock.map(job).collect();
-        if self.by_name.len() > TRACKED_JOBS_MAX {
+        if self.by_name.len() > TRACKED_COMPOSE_JOBS_MAX {
             self.by_name.retain(|_, job| job.is_running);
         }
         for job in self.by_name.values_mut() {
@@ -196,14 +204,14 @@ mod tests {
 
     #[test]
     fn job_runs_until_all_its_containers_have_ended() {
-        let mut jobs = Jobs::default();
+        let mut jobs = LocalComposeJobs::default();
         for (states, is_running) in [
             (&["exited", "running"][..], true),
             (&["restarting"], true),
             (&["paused"], true),
             (&["exited", "created"], false),
         ] {
-            jobs.update(&listed(states), None);
+            jobs.update_from_container_listing(&listed(states), None);
             let job = &jobs.by_name["shop/migrate"];
             assert_eq!(job.is_running, is_running, "{states:?}");
             assert_eq!(job.dependencies, ["shop/db", "shop/redis"]);
@@ -228,20 +236,20 @@ mod tests {
             container("db", ""),
             container("migrate", ""),
         ];
-        let mut jobs = Jobs::default();
-        jobs.update(&job_containers(&containers), None);
+        let mut jobs = LocalComposeJobs::default();
+        jobs.update_from_container_listing(&job_containers(&containers), None);
         assert!(jobs.existing.iter().eq(["shop/migrate"]));
         assert_eq!(jobs.without_lock, jobs.existing);
         assert!(jobs.by_name["shop/migrate"].is_running);
 
-        jobs.update(&listed(&["exited"]), None);
+        jobs.update_from_container_listing(&listed(&["exited"]), None);
         assert!(jobs.without_lock.is_empty());
     }
 
     #[test]
     fn start_counts_although_no_listing_shows_the_job_running() {
-        let mut jobs = Jobs::default();
-        jobs.update(&JobContainers::new(), listed(&["created"]).get("0"));
+        let mut jobs = LocalComposeJobs::default();
+        jobs.update_from_container_listing(&JobContainers::new(), listed(&["created"]).get("0"));
         let job = &jobs.by_name["shop/migrate"];
         assert_eq!((job.starts, job.is_running), (1, false));
     }

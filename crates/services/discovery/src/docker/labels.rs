@@ -26,7 +26,7 @@ use docker::{Container, PublishedPort, SERVICE_PORT_LABEL_PREFIX, short_id};
 use net::http_client::without_credentials;
 
 pub(super) use self::ports::{
-    may_have_private_ports, private_ports, unpublishable_ports, with_unlisted_ports,
+    may_have_private_ports, private_ports, unpublishable_ports, with_ports_omitted_from_listing,
 };
 use super::{compose, names::ServiceNaming, project};
 use crate::{
@@ -67,11 +67,11 @@ const KNOWN_LABELS: [&str; 22] = [
     NETWORK_LABEL,
     compose::PROJECT_OVERRIDE_LABEL,
     project::SERVICE_NAME_LABEL,
-    project::SERVICES_LABEL,
+    project::PROJECT_SERVICE_LIST_LABEL,
     project::JOB_LABEL,
     project::STATEFUL_LABEL,
     project::PUBLISHED_BY_STAND_IN_LABEL,
-    project::CALLED_DIRECTLY_LABEL,
+    project::BYPASSES_STAND_IN_LABEL,
     balancing::STICKY_LABEL,
     balancing::BACKUP_LABEL,
     balancing::ON_UNHEALTHY_LABEL,
@@ -164,7 +164,7 @@ fn ignored_label_diagnostic(label: &str, value: &str, reason: &str) -> Diagnosti
         "label {label}={:?} {reason}",
         redacted_excerpt(value)
     ))
-    .remove_label(label)
+    .with_label_removal_fix(label)
 }
 
 /// Whether the container has the `SidecarNetwork` label. All its ports are then announced at its
@@ -231,7 +231,8 @@ pub(super) fn convert_container_to_instance(
     // warnings.
     warnings
         .extend(misspelt_label_diagnostics(container, context).take(WARNINGS_PER_CONTAINER_MAX));
-    let mut ports = ports::collect_public_ports(container, context.advertise_ip, &mut warnings);
+    let mut ports =
+        ports::collect_published_or_direct_ports(container, context.advertise_ip, &mut warnings);
     // Other hosts can only reach a port on a loopback address through a tunnel, and tunnels need a
     // gossip key.
     if context.has_gossip_key {
@@ -243,7 +244,7 @@ pub(super) fn convert_container_to_instance(
     let mut service = build_service(container, context, ports.announced, &mut warnings);
     warn_about_label_values(container, context, &service.name, &mut warnings);
     let check = parse_check_spec(container, &mut warnings);
-    if service.tags.is_in_project() && has_only_docker_healthcheck(container) {
+    if service.tags.is_in_compose_project() && has_only_docker_healthcheck(container) {
         service.tags.mark_as_last_resort();
     }
     let listener = event_listener_url(container, &service, &mut warnings);
@@ -312,7 +313,7 @@ fn build_service(
     let locality = container.label(LOCALITY_LABEL).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
-        service.tags.set_any_locality();
+        service.tags.add_any_locality_tag();
     }
     warnings.extend(balancing::apply_load_balancing_settings(
         &mut service,
@@ -358,7 +359,10 @@ fn rejection_diagnostic(
     naming: &ServiceNaming,
     service: &Service,
 ) -> Option<Diagnostic> {
-    let diagnostic = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
+    let diagnostic = Diagnostic::new(format!(
+        "it is ignored: {}",
+        record_validation_error(service)?
+    ));
     // The suggested fix uses the container's name as the service name. Offer no such fix if the
     // proxy mode is unknown, because a new name would not help.
     Some(
@@ -380,7 +384,7 @@ fn diagnose_service_name_label(
 ) -> Option<Diagnostic> {
     let label = naming
         .service_name_label()
-        .filter(|_| project::qualified_name(container).is_none())?;
+        .filter(|_| project::multi_host_service_name(container).is_none())?;
     let value = container.label(label)?;
     if name.is_empty() {
         let text = format!("label {label} is empty, so the service has no name");
@@ -422,7 +426,7 @@ fn network_namespace_info(
 }
 
 /// Returns why a service record is invalid and must not be announced; `None` if it is valid.
-fn rejection_reason(service: &Service) -> Option<String> {
+fn record_validation_error(service: &Service) -> Option<String> {
     if let Err(error) = service.validate() {
         return Some(error.to_string());
     }
@@ -439,7 +443,8 @@ fn created_at(container: &Container) -> Timestamp {
 fn parse_proxy_mode(container: &Container, warnings: &mut Vec<Diagnostic>) -> String {
     // Services of multi-host projects default to TCP mode, because their clients expect connections
     // to behave as on a plain Docker network.
-    let default = project::qualified_name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
+    let default =
+        project::multi_host_service_name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
     let value = container
         .label(PROXY_MODE_LABEL)
         .unwrap_or_else(|| default.as_str());
@@ -490,8 +495,8 @@ fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> Ch
     }
     let labelled =
         read_check_label(container, CHECK_KIND_LABEL, warnings).map(normalise_check_kind);
-    let follows_engine =
-        project::qualified_name(container).is_some() && container.healthcheck_result().is_some();
+    let follows_engine = project::multi_host_service_name(container).is_some()
+        && container.healthcheck_result().is_some();
     CheckSpec {
         kind: labelled.or_else(|| follows_engine.then(|| DOCKER_HEALTH_CHECK_KIND.to_owned())),
         args: read_check_label(container, CHECK_ARGS_LABEL, warnings),
@@ -535,7 +540,7 @@ fn validate_check_value(
     } else {
         return (!value.is_empty()).then(|| value.to_owned());
     };
-    warnings.push(Diagnostic::new(format!("label {label} {reason}")).remove_label(label));
+    warnings.push(Diagnostic::new(format!("label {label} {reason}")).with_label_removal_fix(label));
     None
 }
 
@@ -594,10 +599,10 @@ fn misspelt_label_diagnostics(
             // The suggested label name lacks a concrete port number, so no automatic fix can be
             // offered.
             Some(first) if first.ends_with(',') => diagnostic,
-            Some(first) if container.label(first).is_none() => {
-                diagnostic.remove_label(label).set_label(first, value)
-            }
-            _ => diagnostic.remove_label(label),
+            Some(first) if container.label(first).is_none() => diagnostic
+                .with_label_removal_fix(label)
+                .set_label(first, value),
+            _ => diagnostic.with_label_removal_fix(label),
         })
     })
 }

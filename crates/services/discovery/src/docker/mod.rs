@@ -67,8 +67,8 @@ use tokio_util::sync::CancellationToken;
 use self::watcher::DockerWatcher;
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
-    clients::{ClientContainer, RouteToProxyAddress, client_containers},
-    diagnose::{ContainerDiagnosis, diagnose_containers},
+    clients::{BridgeOnlyContainer, ProxyAddressReachability, client_containers},
+    diagnose::{ContainerAnnouncementDiagnosis, diagnose_containers},
     labels::LabelValidationRules,
     names::ServiceNaming,
 };

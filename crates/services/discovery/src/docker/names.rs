@@ -61,7 +61,7 @@ impl ServiceNaming {
 
     /// The name of a container's service.
     pub(super) fn service_name<'a>(&self, container: &'a Container) -> &'a str {
-        if let Some(name) = project::qualified_name(container) {
+        if let Some(name) = project::multi_host_service_name(container) {
             return name;
         }
         match self {

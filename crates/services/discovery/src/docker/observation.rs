@@ -2,8 +2,8 @@
 //!
 //! No event reports a new port, so the container is polled. A poll reads the container's socket
 //! counters, and only reads the expensive socket tables if the counters changed. The counters stay
-//! equal if one port closes and another opens. Connection tests and [`ForcedSocketReadSchedule`]
-//! cover this case.
+//! equal if one port closes and another opens. Connection tests and
+//! [`UnconditionalSocketReadSchedule`] cover this case.
 //!
 //! A port that is only observed never displaces a port that the container exposes or publishes.
 
@@ -13,7 +13,7 @@ use std::{
 
 use catalog::Protocol;
 
-use net::container_sockets::{BoundSockets, ContainerProcess, SocketCounts};
+use net::container_sockets::{BoundSockets, ContainerPid, SocketCounts};
 use tokio::time::Instant;
 
 use super::project::STAND_IN_PORTS_MAX;
@@ -24,8 +24,8 @@ const FAST_POLLING_PHASE_DURATION: Duration = Duration::from_secs(60);
 /// newly opened port gets traffic within 1 s and 10 s respectively.
 const FAST_SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`ForcedSocketReadSchedule`]) for new containers and for all
-/// others. One read takes up to 7 ms.
+/// Intervals between forced reads ([`UnconditionalSocketReadSchedule`]) for new containers and for
+/// all others. One read takes up to 7 ms.
 const FAST_FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_millis(300);
 const FORCED_SOCKET_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
@@ -48,7 +48,7 @@ pub(super) type ContainerPort = (u16, Protocol);
 
 /// Whether the agent sees the processes of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ProcessVisibility {
+pub(super) enum ContainerProcessVisibility {
     Visible,
     /// The last poll found no process. The container may have exited.
     Lost,
@@ -62,7 +62,7 @@ pub(super) enum ProcessVisibility {
 pub(super) struct SocketObserver {
     /// Full ID of the container.
     pub(super) id: String,
-    pub(super) visibility: ProcessVisibility,
+    pub(super) visibility: ContainerProcessVisibility,
     pub(super) due_at: Instant,
     /// When the socket tables were last read.
     read_at: Option<Instant>,
@@ -70,7 +70,7 @@ pub(super) struct SocketObserver {
     pub(super) listeners: Vec<SocketAddr>,
     /// Whether the container has been seen listening on a TCP port that it declares.
     pub(super) has_listened: bool,
-    process: Option<ContainerProcess>,
+    process: Option<ContainerPid>,
     starting_until: Instant,
     /// The socket counters just before the tables were last read; `None` forces the next poll to
     /// read the tables.
@@ -86,13 +86,13 @@ pub(super) struct SocketObserver {
 /// unchanged. Containers take turns, so the rate of these forced reads does not grow with the
 /// number of containers.
 #[derive(Debug, Default)]
-pub(super) struct ForcedSocketReadSchedule {
+pub(super) struct UnconditionalSocketReadSchedule {
     /// When the next forced read is due, for new containers and for all others.
     next_for_new: Option<Instant>,
     next_for_others: Option<Instant>,
 }
 
-impl ForcedSocketReadSchedule {
+impl UnconditionalSocketReadSchedule {
     /// If a forced read of socket tables is due, schedules it for the container whose tables were
     /// read least recently. New containers and all others have separate schedules.
     pub(super) fn force_due_socket_reads(
@@ -113,7 +113,8 @@ impl ForcedSocketReadSchedule {
             ),
         ] {
             let candidates = observations.iter_mut().filter(|one| {
-                one.visibility == ProcessVisibility::Visible && (now < one.starting_until) == is_new
+                one.visibility == ContainerProcessVisibility::Visible
+                    && (now < one.starting_until) == is_new
             });
             if next.is_none_or(|at| at <= now)
                 && let Some(oldest) = candidates.min_by_key(|one| one.read_at)
@@ -131,12 +132,12 @@ impl SocketObserver {
     pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
         Self {
             id: id.to_owned(),
-            visibility: ProcessVisibility::Visible,
+            visibility: ContainerProcessVisibility::Visible,
             due_at: now,
             read_at: None,
             listeners: Vec::new(),
             has_listened: false,
-            process: process.map(ContainerProcess),
+            process: process.map(ContainerPid),
             starting_until: if is_new {
                 now + FAST_POLLING_PHASE_DURATION
             } else {
@@ -149,13 +150,13 @@ impl SocketObserver {
     }
 
     /// Returns the observed ports that belong in the service record, the lowest first.
-    pub(super) fn ports(&self) -> Vec<ContainerPort> {
+    pub(super) fn observed_listening_ports(&self) -> Vec<ContainerPort> {
         self.ports.iter().map(|(port, _)| *port).collect()
     }
 
     /// Forces an immediate poll that reads the socket tables.
     pub(super) fn force_read_on_next_poll(&mut self, now: Instant) {
-        if self.visibility == ProcessVisibility::Visible {
+        if self.visibility == ContainerProcessVisibility::Visible {
             self.counts = None;
             self.due_at = now;
         }
@@ -171,14 +172,14 @@ impl SocketObserver {
         self.due_at = next_aligned_tick(interval, now);
         self.expire_closed_ports(now);
         if self.counts.is_some()
-            && self.counts == self.process.and_then(ContainerProcess::socket_counts)
+            && self.counts == self.process.and_then(ContainerPid::socket_counts)
         {
             return;
         }
-        self.process = ContainerProcess::find(&self.id, self.process);
+        self.process = ContainerPid::find(&self.id, self.process);
         // Read the counters first, so that the next poll notices a port that opens while the tables
         // are being read.
-        self.counts = self.process.and_then(ContainerProcess::socket_counts);
+        self.counts = self.process.and_then(ContainerPid::socket_counts);
         match self
             .process
             .and_then(|process| process.bound_sockets(&self.id))
@@ -195,7 +196,7 @@ impl SocketObserver {
     }
 
     fn record_sockets(&mut self, sockets: BoundSockets, now: Instant) {
-        let known = self.ports();
+        let known = self.observed_listening_ports();
         // A new UDP port is only announced once two reads have seen it. The very first read is
         // exempt, because a restarted agent must not withdraw a port that the previous agent
         // announced.
@@ -205,8 +206,9 @@ impl SocketObserver {
                 || known.contains(port)
                 || self.unconfirmed.contains(port)
         };
-        let (open, unconfirmed): (Vec<_>, Vec<_>) =
-            server_ports(&sockets).into_iter().partition(is_confirmed);
+        let (open, unconfirmed): (Vec<_>, Vec<_>) = connectable_listening_ports(&sockets)
+            .into_iter()
+            .partition(is_confirmed);
         if !unconfirmed.is_empty() {
             self.counts = None;
             // Schedule an early poll to confirm the new UDP ports. Do not do so twice in a row: a
@@ -228,15 +230,17 @@ impl SocketObserver {
         self.unconfirmed = unconfirmed;
         self.listeners = sockets.tcp;
         self.read_at = Some(now);
-        self.visibility = ProcessVisibility::Visible;
+        self.visibility = ContainerProcessVisibility::Visible;
     }
 
     fn record_failure(&mut self, now: Instant) {
         self.counts = None;
         (self.visibility, self.due_at) = match self.visibility {
-            ProcessVisibility::Visible => (ProcessVisibility::Lost, now + EXIT_EVENT_TIMEOUT),
-            ProcessVisibility::Lost | ProcessVisibility::Hidden => (
-                ProcessVisibility::Hidden,
+            ContainerProcessVisibility::Visible => {
+                (ContainerProcessVisibility::Lost, now + EXIT_EVENT_TIMEOUT)
+            }
+            ContainerProcessVisibility::Lost | ContainerProcessVisibility::Hidden => (
+                ContainerProcessVisibility::Hidden,
                 next_aligned_tick(HIDDEN_PROCESS_SEARCH_INTERVAL, now),
             ),
         };
@@ -245,7 +249,7 @@ impl SocketObserver {
 
 /// Returns the ports that other containers can connect to, lowest first. Returns at most one more
 /// than [`STAND_IN_PORTS_MAX`], so that callers can tell when that limit is exceeded.
-fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
+fn connectable_listening_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     let tcp = sockets.tcp.iter().map(|address| (address, Protocol::Tcp));
     let udp = sockets
         .udp
@@ -292,7 +296,7 @@ mod tests {
 
     #[test]
     fn turns_follow_the_clock_and_not_the_number_of_polls() {
-        let (start, mut turns) = (Instant::now(), ForcedSocketReadSchedule::default());
+        let (start, mut turns) = (Instant::now(), UnconditionalSocketReadSchedule::default());
         for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
             let mut observations = [observed("", "", start)];
             let now = start + Duration::from_secs(seconds);
@@ -307,7 +311,7 @@ mod tests {
             "0.0.0.0:80 [::]:80 172.18.0.2:50051 127.0.0.11:81 [::1]:82 [::ffff:127.0.0.1]:83";
         let udp = "[::]:53 127.0.0.1:54 224.0.0.251:5353 0.0.0.0:41000";
         assert_eq!(
-            observed(tcp, udp, Instant::now()).ports(),
+            observed(tcp, udp, Instant::now()).observed_listening_ports(),
             [(53, Udp), (80, Tcp), (50051, Tcp)]
         );
     }
@@ -317,10 +321,10 @@ mod tests {
         let now = Instant::now();
         let mut observation = observed("", "", now);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
-        assert_eq!(observation.ports(), []);
+        assert_eq!(observation.observed_listening_ports(), []);
         assert_eq!(observation.due_at, now + FAST_SOCKET_POLL_INTERVAL);
         observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
-        assert_eq!(observation.ports(), [(53, Udp)]);
+        assert_eq!(observation.observed_listening_ports(), [(53, Udp)]);
     }
 
     #[test]
@@ -329,23 +333,32 @@ mod tests {
         let mut observation = observed("[::]:80 [::]:81", "", now);
         observation.record_sockets(sockets("[::]:81", ""), now);
         observation.expire_closed_ports(now + CLOSED_PORT_ANNOUNCEMENT_TTL / 2);
-        assert_eq!(observation.ports(), [(80, Tcp), (81, Tcp)]);
+        assert_eq!(
+            observation.observed_listening_ports(),
+            [(80, Tcp), (81, Tcp)]
+        );
         observation.expire_closed_ports(now + CLOSED_PORT_ANNOUNCEMENT_TTL);
-        assert_eq!(observation.ports(), [(81, Tcp)]);
+        assert_eq!(observation.observed_listening_ports(), [(81, Tcp)]);
         let many = String::from_iter((1000..2000).map(|port| format!("[::]:{port} ")));
         observation.record_sockets(sockets(&many, ""), now);
-        assert_eq!(observation.ports()[0], (1000, Tcp));
-        assert_eq!(observation.ports().len(), STAND_IN_PORTS_MAX + 1);
+        assert_eq!(observation.observed_listening_ports()[0], (1000, Tcp));
+        assert_eq!(
+            observation.observed_listening_ports().len(),
+            STAND_IN_PORTS_MAX + 1
+        );
     }
 
     #[test]
     fn unreadable_container_keeps_its_ports_and_is_hidden_at_the_second_poll() {
         let now = Instant::now();
         let mut observation = observed("[::]:80", "", now);
-        for expected in [ProcessVisibility::Lost, ProcessVisibility::Hidden] {
+        for expected in [
+            ContainerProcessVisibility::Lost,
+            ContainerProcessVisibility::Hidden,
+        ] {
             observation.record_failure(now);
             assert_eq!(observation.visibility, expected);
-            assert_eq!(observation.ports(), [(80, Tcp)]);
+            assert_eq!(observation.observed_listening_ports(), [(80, Tcp)]);
         }
     }
 }

@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catalog::{LocalComposeStatus, PlacementStatus, Tags, Timestamp, UnplacedContainer};
+use catalog::{
+    LocalComposeContainerIssues, ServiceHostAssignment, Tags, Timestamp, UnmanagedComposeContainer,
+};
 pub use docker::PLACEMENT_VOLUME_PREFIX as VOLUME_PREFIX;
 use docker::{Container, Volume};
 use schemars::JsonSchema;
@@ -18,8 +20,8 @@ use serde_json::Value;
 use super::{compose, project};
 use crate::parse_bool;
 
-/// The volume label that holds a [`StoredPlacement`] as JSON.
-pub const PLACEMENT_LABEL: &str = "SidecarComposeChoice";
+/// The volume label that holds a [`StoredProjectPlacement`] as JSON.
+pub const PROJECT_PLACEMENT_VOLUME_LABEL: &str = "SidecarComposeChoice";
 /// Version of the label's format. Adding a key that older releases can ignore does not change it.
 pub const PLACEMENT_FORMAT_VERSION: u32 = 1;
 /// Compose's label with the comma-separated Compose files from which a container was created.
@@ -27,7 +29,7 @@ pub const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 
 /// The fields of the placement label that all format versions share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacementHeader {
+pub struct ProjectPlacementLabelHeader {
     /// The label's format version; see [`PLACEMENT_FORMAT_VERSION`].
     pub version: u32,
     /// The Compose project name.
@@ -39,17 +41,17 @@ pub struct PlacementHeader {
 
 /// A project's placement on this host, decoded from a volume's label.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredPlacement {
+pub struct StoredProjectPlacement {
     /// Format version, project and sequence number.
-    pub head: PlacementHeader,
+    pub head: ProjectPlacementLabelHeader,
     /// The placement itself; `None` if it was written in a newer format.
-    pub body: Option<PlacementBody>,
+    pub body: Option<ProjectPlacementLabelBody>,
 }
 
 /// The version-specific part of the placement label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PlacementBody {
+pub struct ProjectPlacementLabelBody {
     /// File name of the project's first Compose file. Other Compose files in the same directory get
     /// the same project name by default.
     pub file: String,
@@ -118,7 +120,7 @@ pub struct ComposeNetworkPeer {
     pub ingress: Option<String>,
 }
 
-impl StoredPlacement {
+impl StoredProjectPlacement {
     /// Returns the latest placement of each project found on these volumes.
     pub fn latest_by_project<'a>(
         volumes: impl IntoIterator<Item = &'a Volume>,
@@ -135,10 +137,12 @@ impl StoredPlacement {
 
     /// Decodes the placement from a volume's label; `None` if the volume holds no valid placement.
     pub fn from_volume(volume: &Volume) -> Option<Self> {
-        let label: Value = sys::json::decode(volume.label(PLACEMENT_LABEL)?).ok()?;
-        let head = PlacementHeader::deserialize(&label).ok()?;
+        let label: Value = sys::json::decode(volume.label(PROJECT_PLACEMENT_VOLUME_LABEL)?).ok()?;
+        let head = ProjectPlacementLabelHeader::deserialize(&label).ok()?;
         let body = match head.version {
-            ..=PLACEMENT_FORMAT_VERSION => Some(PlacementBody::deserialize(&label["choice"]).ok()?),
+            ..=PLACEMENT_FORMAT_VERSION => {
+                Some(ProjectPlacementLabelBody::deserialize(&label["choice"]).ok()?)
+            }
             _ => None,
         };
         Some(Self { head, body })
@@ -155,7 +159,7 @@ impl StoredPlacement {
 /// The placements stored in Docker, and the running Compose containers.
 #[derive(Debug, Default)]
 pub(super) struct ComposeProjects {
-    pub(super) placements: BTreeMap<String, StoredPlacement>,
+    pub(super) placements: BTreeMap<String, StoredProjectPlacement>,
     /// Running Compose containers, by full ID.
     containers: BTreeMap<String, Container>,
     /// Projects that have had a container created with the Compose override file of `sidecar
@@ -166,7 +170,7 @@ pub(super) struct ComposeProjects {
 
 impl ComposeProjects {
     /// Applies a complete listing, stopped containers included.
-    pub(super) fn apply_listing<'a>(
+    pub(super) fn sync_with_container_listing<'a>(
         &mut self,
         containers: impl Iterator<Item = &'a Container> + Clone,
     ) {
@@ -191,7 +195,7 @@ impl ComposeProjects {
         }
     }
 
-    pub(super) fn record_exit(&mut self, id: &str) {
+    pub(super) fn forget_container(&mut self, id: &str) {
         self.containers.remove(id);
     }
 
@@ -203,18 +207,18 @@ impl ComposeProjects {
     /// one.
     pub(super) fn drop_removed_services_from_tags(&self, container: &Container, tags: &mut Tags) {
         if let Some(placement) = self.placement_of(container) {
-            tags.retain_project_services(|name| placement.has_data.contains_key(name));
+            tags.retain_compose_service_names(|name| placement.has_data.contains_key(name));
         }
     }
 
-    /// Whether the service of a container is one of [`PlacementBody::portless`].
+    /// Whether the service of a container is one of [`ProjectPlacementLabelBody::portless`].
     pub(super) fn is_deployed_without_ports(&self, container: &Container) -> bool {
         let service = container.label(compose::SERVICE_LABEL).unwrap_or_default();
         self.placement_of(container)
             .is_some_and(|placement| placement.portless.contains(service))
     }
 
-    fn placement_of(&self, container: &Container) -> Option<&PlacementBody> {
+    fn placement_of(&self, container: &Container) -> Option<&ProjectPlacementLabelBody> {
         self.placements
             .get(compose::compose_project_name(container)?)?
             .body
@@ -230,13 +234,13 @@ impl ComposeProjects {
         !self.known_multi_host.is_empty()
     }
 
-    pub(super) fn local_projects(&self) -> LocalComposeStatus {
+    pub(super) fn local_compose_status(&self) -> LocalComposeContainerIssues {
         let mut by_project = BTreeMap::<&str, Vec<&Container>>::new();
         for container in self.containers.values() {
             let name = compose::compose_project_name(container).unwrap_or_default();
             by_project.entry(name).or_default().push(container);
         }
-        let mut facts = LocalComposeStatus::default();
+        let mut facts = LocalComposeContainerIssues::default();
         for (name, containers) in by_project {
             let placement = self.placements.get(name);
             if placement.is_none() && !self.known_multi_host.contains(name) {
@@ -255,7 +259,7 @@ impl ComposeProjects {
             facts
                 .absent_stand_ins
                 .extend(project.services_missing_stand_in());
-            facts.direct.extend(project.directly_called_services());
+            facts.direct.extend(project.services_bypassing_stand_ins());
             for container in containers {
                 facts
                     .uncovered
@@ -281,7 +285,7 @@ impl ComposeProjects {
 }
 
 struct MultiHostProject<'a> {
-    placement: Option<&'a PlacementBody>,
+    placement: Option<&'a ProjectPlacementLabelBody>,
     /// Whether Docker holds a placement for the project, even one in a newer format.
     is_stored: bool,
     with_override: Vec<&'a Container>,
@@ -291,7 +295,7 @@ impl MultiHostProject<'_> {
     fn find_placement_mismatch(
         &self,
         container: &Container,
-    ) -> Option<(String, UnplacedContainer)> {
+    ) -> Option<(String, UnmanagedComposeContainer)> {
         let service = container.label(compose::SERVICE_LABEL)?;
         let in_file = self
             .placement
@@ -302,24 +306,30 @@ impl MultiHostProject<'_> {
                 if was_created_with_override_file(container)
                     && placement.tools.contains(service) =>
             {
-                PlacementStatus::Tool
+                ServiceHostAssignment::Tool
             }
             _ if was_created_with_override_file(container) => return None,
-            Some(placement) if placement.local.contains(service) => PlacementStatus::PlacedHere,
-            _ if in_file.is_some() => PlacementStatus::PlacedElsewhere,
+            Some(placement) if placement.local.contains(service) => {
+                ServiceHostAssignment::PlacedHere
+            }
+            _ if in_file.is_some() => ServiceHostAssignment::PlacedElsewhere,
             _ if self.is_from_other_compose_file(container) => return None,
-            _ if self.is_stored || !self.with_override.is_empty() => PlacementStatus::Unknown,
-            _ => PlacementStatus::FormerPlacement,
+            _ if self.is_stored || !self.with_override.is_empty() => ServiceHostAssignment::Unknown,
+            _ => ServiceHostAssignment::FormerPlacement,
         };
         let has_mount = || {
             container.has_data_volume()
-                || in_file
-                    .unwrap_or_else(|| container.mounts().iter().any(project::is_data_directory))
+                || in_file.unwrap_or_else(|| {
+                    container
+                        .mounts()
+                        .iter()
+                        .any(project::is_likely_data_bind_mount)
+                })
         };
         let labelled = container
             .label(project::STATEFUL_LABEL)
             .and_then(parse_bool);
-        let uncovered = UnplacedContainer {
+        let uncovered = UnmanagedComposeContainer {
             container: container.display_name().to_owned(),
             has_data: labelled.unwrap_or_else(has_mount),
             placement_status: coverage,
@@ -341,40 +351,43 @@ impl MultiHostProject<'_> {
         };
         let closed = |peer: &ComposeNetworkPeer| {
             peer.ingress.as_ref().filter(|name| is_absent(name))?;
-            project::qualified_name(self.running_containers(&peer.service).first()?)
+            project::multi_host_service_name(self.running_containers(&peer.service).first()?)
                 .map(str::to_owned)
         };
-        let peers = self.peers().iter();
+        let peers = self.compose_network_peers().iter();
         peers
             .filter_map(|peer| absent(peer).or_else(|| closed(peer)))
             .collect()
     }
 
     /// Returns the services that local containers call without a stand-in, each with the short IDs
-    /// of its running containers; see [`LocalComposeStatus::direct`].
-    fn directly_called_services(&self) -> Vec<(String, Vec<String>)> {
+    /// of its running containers; see [`LocalComposeContainerIssues::direct`].
+    fn services_bypassing_stand_ins(&self) -> Vec<(String, Vec<String>)> {
         let with_ids = |peer: &ComposeNetworkPeer| {
             let running = self.running_containers(&peer.service).into_iter();
             let ids = running.map(|container| docker::short_id(&container.id).to_owned());
             Some((self.qualified_name_if_has_callers(peer)?, ids.collect()))
         };
-        let direct = self.peers().iter().filter(|peer| peer.is_direct);
+        let direct = self
+            .compose_network_peers()
+            .iter()
+            .filter(|peer| peer.is_direct);
         direct.filter_map(with_ids).collect()
     }
 
     /// Returns the `PROJECT/SERVICE` name of `callee` if it has a possible caller: a running
     /// container of another service on one of its networks.
     fn qualified_name_if_has_callers(&self, callee: &ComposeNetworkPeer) -> Option<String> {
-        let mut callers = self.peers().iter().filter(|caller| {
+        let mut callers = self.compose_network_peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
         });
         let caller = callers.find_map(|caller| {
-            project::qualified_name(self.running_containers(&caller.service).first()?)
+            project::multi_host_service_name(self.running_containers(&caller.service).first()?)
         })?;
         Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
     }
 
-    fn peers(&self) -> &[ComposeNetworkPeer] {
+    fn compose_network_peers(&self) -> &[ComposeNetworkPeer] {
         self.placement.map_or(&[], |placement| &placement.peers)
     }
 
@@ -419,7 +432,8 @@ impl MultiHostProject<'_> {
             .iter()
             .flat_map(|placement| placement.has_data.keys());
         let labels = self.with_override.iter().flat_map(|sibling| {
-            [project::SERVICES_LABEL, compose::SERVICE_LABEL].map(|label| sibling.label(label))
+            [project::PROJECT_SERVICE_LIST_LABEL, compose::SERVICE_LABEL]
+                .map(|label| sibling.label(label))
         });
         let labelled = labels.flatten().flat_map(|names| names.split(','));
         let services = stored.cloned().chain(labelled.map(str::to_owned));
@@ -430,7 +444,7 @@ impl MultiHostProject<'_> {
 /// Whether the container was created with the Compose override file that `sidecar compose`
 /// generates.
 pub(super) fn was_created_with_override_file(container: &Container) -> bool {
-    project::qualified_name(container).is_some()
+    project::multi_host_service_name(container).is_some()
         || container.label(project::STAND_IN_LABEL).is_some()
 }
 

@@ -13,7 +13,7 @@ use crate::parse_bool;
 /// Label with the name of the service, such as `shop/db`.
 pub const SERVICE_NAME_LABEL: &str = "SidecarCompose";
 /// Label that lists all services of the project, comma-separated.
-pub const SERVICES_LABEL: &str = "SidecarComposeServices";
+pub const PROJECT_SERVICE_LIST_LABEL: &str = "SidecarComposeServices";
 /// Label that says whether the container is stateful. Without it, a container counts as stateful if
 /// it has a writable volume that is not scratch space.
 pub const STATEFUL_LABEL: &str = "SidecarData";
@@ -25,7 +25,7 @@ pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 /// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
 pub const PUBLISHED_BY_STAND_IN_LABEL: &str = "SidecarIngress";
 /// Label that marks a service that containers on the same host call directly, without a stand-in.
-pub const CALLED_DIRECTLY_LABEL: &str = "SidecarDirect";
+pub const BYPASSES_STAND_IN_LABEL: &str = "SidecarDirect";
 /// Label that marks a job (a service that runs to completion) that holds a lock while it runs. The
 /// value lists the job's dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
@@ -34,7 +34,7 @@ pub const JOB_LABEL: &str = "SidecarComposeJob";
 pub const ROLLBACK_SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a container that forwards a service's temporary address. The value is the Compose
 /// project and service, as in `shop/web`.
-pub const ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";
+pub const TEMPORARY_ADDRESS_FORWARDER_LABEL: &str = "SidecarForwarder";
 /// Maximum number of a container's named ports (the ports that stand-ins forward to). Each needs a
 /// socket in every stand-in.
 pub const STAND_IN_PORTS_MAX: usize = 128;
@@ -60,14 +60,14 @@ pub fn is_system_path(path: &Path) -> bool {
 
 /// Guesses whether a bind mount is a data directory. Unlike the CLI, the agent may be unable to
 /// inspect the path, so it assumes that configuration files and sockets have an extension.
-pub(super) fn is_data_directory(mount: &ContainerMount) -> bool {
+pub(super) fn is_likely_data_bind_mount(mount: &ContainerMount) -> bool {
     let path = Path::new(&mount.source);
     mount.is_writable_bind() && !is_system_path(path) && path.extension().is_none()
 }
 
 /// Returns the container's `PROJECT/SERVICE` name; `None` if it is not part of a multi-host
 /// project.
-pub(super) fn qualified_name(container: &Container) -> Option<&str> {
+pub(super) fn multi_host_service_name(container: &Container) -> Option<&str> {
     container
         .label(SERVICE_NAME_LABEL)
         .filter(|name| name.contains('/'))
@@ -85,7 +85,7 @@ pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
 /// project, and must not use the `host` or `none` network. Docker's DNS does not resolve such
 /// containers either.
 pub(super) fn is_reachable_via_stand_ins(container: &Container) -> bool {
-    qualified_name(container).is_some()
+    multi_host_service_name(container).is_some()
         && container
             .network_names_and_addresses()
             .all(|(network, _)| !["host", "none"].contains(&network))
@@ -134,10 +134,14 @@ pub(super) fn ports_forwarded_by_stand_ins(
 /// Builds the project-related tags of a container's service record. `ports` are the record's ports.
 pub(super) fn service_record_tags(container: &Container, ports: &[Port]) -> Tags {
     let mut tags = Tags::default();
-    if qualified_name(container).is_none() {
+    if multi_host_service_name(container).is_none() {
         return tags;
     }
-    tags.set_project_services(container.label(SERVICES_LABEL).unwrap_or_default());
+    tags.set_compose_service_names(
+        container
+            .label(PROJECT_SERVICE_LIST_LABEL)
+            .unwrap_or_default(),
+    );
     let exposed = exposed_ports(container);
     let named = ports
         .iter()

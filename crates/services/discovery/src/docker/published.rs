@@ -42,7 +42,7 @@ pub(super) async fn watch_published_ports(
     host_tx: watch::Sender<LocalHost>,
     sources_tx: watch::Sender<DiscoveryStatus>,
 ) {
-    let mut ports = PublishedPorts {
+    let mut ports = PublishedPortsTracker {
         host_tx,
         sources_tx,
         containers: BTreeMap::new(),
@@ -53,12 +53,12 @@ pub(super) async fn watch_published_ports(
     loop {
         let Err(error) = ports.update_ports_from_events(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
-        ports.unblock_initial_routes();
+        ports.stop_waiting_for_published_ports();
         tokio::time::sleep(DOCKER_API_RETRY_DELAY).await;
     }
 }
 
-struct PublishedPorts {
+struct PublishedPortsTracker {
     host_tx: watch::Sender<LocalHost>,
     sources_tx: watch::Sender<DiscoveryStatus>,
     /// Each container's network settings, by full ID.
@@ -71,7 +71,7 @@ struct NetworkSettings {
     has_host_network: bool,
 }
 
-impl PublishedPorts {
+impl PublishedPortsTracker {
     async fn update_ports_from_events(
         &mut self,
         client: &mut DockerClient,
@@ -87,19 +87,20 @@ impl PublishedPorts {
                 self.add_container(client, id).await;
             }
         }
-        self.publish_ports_and_network_mode(client.is_local());
-        self.unblock_initial_routes();
+        self.publish_ports_and_network_mode(client.is_daemon_on_this_host());
+        self.stop_waiting_for_published_ports();
         loop {
             match events.next().await?.action {
                 EventAction::Created { id, service_ports } => {
-                    self.add_created_container(client, id, service_ports).await;
+                    self.record_created_container_ports(client, id, service_ports)
+                        .await;
                 }
                 EventAction::Exited(id) | EventAction::Removed(id) => {
                     drop(self.containers.remove(&id));
                 }
                 _ => continue,
             }
-            self.publish_ports_and_network_mode(client.is_local());
+            self.publish_ports_and_network_mode(client.is_daemon_on_this_host());
         }
     }
 
@@ -119,7 +120,7 @@ impl PublishedPorts {
     /// If Docker is already starting the container, the inspection blocks until the start is
     /// complete. During that wait, `ports` are marked as pending, because the container may turn
     /// out to publish them.
-    async fn add_created_container(
+    async fn record_created_container_ports(
         &mut self,
         client: &DockerClient,
         id: String,
@@ -137,7 +138,7 @@ impl PublishedPorts {
         }
     }
 
-    fn unblock_initial_routes(&self) {
+    fn stop_waiting_for_published_ports(&self) {
         self.host_tx
             .send_if_modified(|host| std::mem::take(&mut host.awaits_published_ports));
     }

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    fixtures::{context, parse},
+    fixtures::{default_conversion_context, parse},
     labels::convert_container_to_instance,
 };
 
@@ -18,7 +18,7 @@ fn describe_instance_for_labels(labels: &[&str]) -> String {
         "Ports": [{ "IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp" }],
         "NetworkSettings": { "Networks": { "lan": { "IPAddress": "172.18.0.2" } } },
     }));
-    let instance = convert_container_to_instance(&container, context()).instance;
+    let instance = convert_container_to_instance(&container, default_conversion_context()).instance;
     format!("{instance:?}")
 }
 
@@ -32,7 +32,7 @@ fn released_labels_have_an_effect() {
         describe_instance_for_labels(&[base, "NoSuchLabel=true"]),
         describe_instance_for_labels(&[base])
     );
-    for line in sys::release_fixtures::fixture_lines("labels") {
+    for line in sys::release_fixtures::distinct_lines_across_releases("labels") {
         let labels = Vec::from_iter([base].into_iter().chain(line.split(' ')));
         let (_, preconditions) = labels.split_last().unwrap();
         assert_ne!(

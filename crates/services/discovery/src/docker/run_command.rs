@@ -50,7 +50,7 @@ const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
 ];
 /// Space-separated container settings that need no `docker run` option of their own, because they
 /// are handled separately or follow from other settings.
-const SEPARATELY_HANDLED_SETTINGS: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
+const SETTINGS_WITHOUT_OWN_RUN_OPTION: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
     AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
 /// Docker's default values, which need no option.
 const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
@@ -70,7 +70,7 @@ pub(super) fn recreate_command(
     correction: &ContainerCorrection,
     name_label: Option<&str>,
 ) -> Result<String, String> {
-    let mut line = RunCommand {
+    let mut line = DockerRunCommandBuilder {
         old,
         image,
         id: short_id(str_or_empty(&old["Id"])),
@@ -101,7 +101,7 @@ pub(super) fn recreate_command(
     ))
 }
 
-struct RunCommand<'a> {
+struct DockerRunCommandBuilder<'a> {
     old: &'a Value,
     image: &'a Value,
     id: &'a str,
@@ -112,7 +112,7 @@ struct RunCommand<'a> {
     needs_old: bool,
 }
 
-impl<'a> RunCommand<'a> {
+impl<'a> DockerRunCommandBuilder<'a> {
     fn add_options(&mut self) -> Result<(), String> {
         let networks = object_entries(&self.old["NetworkSettings"]["Networks"]);
         // Docker adds these aliases automatically.
@@ -128,11 +128,15 @@ impl<'a> RunCommand<'a> {
                 return Err("Networks".to_owned());
             }
         }
-        self.add_setting("/HostConfig", &self.old["HostConfig"])?;
-        self.add_setting("/Config", &self.old["Config"])
+        self.add_option_for_container_setting("/HostConfig", &self.old["HostConfig"])?;
+        self.add_option_for_container_setting("/Config", &self.old["Config"])
     }
 
-    fn add_setting(&mut self, pointer: &str, value: &Value) -> Result<(), String> {
+    fn add_option_for_container_setting(
+        &mut self,
+        pointer: &str,
+        value: &Value,
+    ) -> Result<(), String> {
         let (_, key) = pointer.rsplit_once('/').unwrap_or_default();
         let mode = str_or_empty(&self.old["HostConfig"]["NetworkMode"]);
         let has_foreign_name = mode == "host" || mode.starts_with("container:");
@@ -142,7 +146,7 @@ impl<'a> RunCommand<'a> {
             _ => is_unset(value) || self.image.pointer(pointer) == Some(value),
         };
         let setting = format!("{key}={}", json_to_plain_text(value));
-        let mut ignored = SEPARATELY_HANDLED_SETTINGS
+        let mut ignored = SETTINGS_WITHOUT_OWN_RUN_OPTION
             .split(' ')
             .chain(DOCKER_DEFAULT_SETTINGS.split(' '));
         if is_implied || ignored.any(|name| name == key || name == setting) {
@@ -172,7 +176,7 @@ impl<'a> RunCommand<'a> {
                 .as_object()
                 .filter(|_| RUN_OPTIONS_BY_SETTING.iter().any(is_group));
             for (key, value) in settings.ok_or(key)? {
-                self.add_setting(&format!("{pointer}/{key}"), value)?;
+                self.add_option_for_container_setting(&format!("{pointer}/{key}"), value)?;
             }
         }
         Ok(())

@@ -53,7 +53,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::docker::fixtures::parse_all;
+    use crate::docker::fixtures::parse_containers;
 
     fn owners_of(listed: &[Container]) -> String {
         match resolve_network(&listed[0], listed) {
@@ -86,7 +86,11 @@ mod tests {
             // No engine allows this.
             (json!([user("a", "container:a")]), "own"),
         ] {
-            assert_eq!(owners_of(&parse_all(&containers)), expected, "{containers}");
+            assert_eq!(
+                owners_of(&parse_containers(&containers)),
+                expected,
+                "{containers}"
+            );
         }
     }
 
@@ -94,7 +98,7 @@ mod tests {
     fn user_gets_the_networks_and_labelled_ports_of_the_owner() {
         let port =
             |private, public| json!({"PrivatePort": private, "PublicPort": public, "Type": "tcp"});
-        let listed = parse_all(&json!([
+        let listed = parse_containers(&json!([
             {"Id": "a", "Labels": {"ServicePort_8080": "10080"}, "Ports": [], "NetworkSettings": {"Networks": {}}},
             {"Id": "b", "Labels": {"ServicePort_9090": "10090"}, "Ports": [port(9090, 1), port(8080, 2)],
              "NetworkSettings": {"Networks": {"web": {"IPAddress": "172.18.0.2"}}}},

@@ -28,7 +28,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks this host's running containers, to find the callers of stand-ins. Clones share the state.
 #[derive(Debug, Clone)]
-pub struct StandInCallers {
+pub struct StandInCallerTracker {
     endpoint: EngineEndpoint,
     resolver: Resolver,
     /// The running containers. Empty while there is no event stream, since exits would be missed.
@@ -44,7 +44,7 @@ struct RunningContainer {
     stands_in_for: Option<String>,
 }
 
-impl StandInCallers {
+impl StandInCallerTracker {
     /// Creates a tracker, which stays empty until [`Self::track_running_containers`] runs.
     pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
         Self {
@@ -57,12 +57,14 @@ impl StandInCallers {
     /// Whether a stand-in of a service has to keep serving after its stop signal.
     pub async fn must_serve_after_stop_signal(&self, service: &str) -> bool {
         let running = self.running_tx.borrow().clone();
-        if !has_callers(&running, service) {
+        if !has_callers_on_stand_in_network(&running, service) {
             return false;
         }
         let commands = sys::task::run_blocking_work(|| command_lines_of_program("docker")).await;
-        has_callers(&containers_stopped_by(&commands, &running), service)
-            || self.client().ping(PING_TIMEOUT).await.is_err()
+        has_callers_on_stand_in_network(
+            &containers_stopped_by_commands(&commands, &running),
+            service,
+        ) || self.client().ping(PING_TIMEOUT).await.is_err()
     }
 
     /// Follows Docker's events, starting once this host has a stand-in.
@@ -86,7 +88,7 @@ impl StandInCallers {
                 // Ignore a failed listing instead of closing the event stream: the daemon may be
                 // shutting down, and would not accept a new stream.
                 EventAction::Started(id) => {
-                    if let Ok(listing) = client.list_running_by_id(&id).await {
+                    if let Ok(listing) = client.list_running_container_by_id(&id).await {
                         self.add_containers(&listing.containers);
                     }
                 }
@@ -127,7 +129,7 @@ impl StandInCallers {
 }
 
 /// The containers that these `docker` commands stop.
-fn containers_stopped_by(
+fn containers_stopped_by_commands(
     commands: &[Vec<String>],
     all: &[RunningContainer],
 ) -> Vec<RunningContainer> {
@@ -141,7 +143,7 @@ fn containers_stopped_by(
     all.iter().filter(is_named).cloned().collect()
 }
 
-fn has_callers(all: &[RunningContainer], service: &str) -> bool {
+fn has_callers_on_stand_in_network(all: &[RunningContainer], service: &str) -> bool {
     let stand_ins = all
         .iter()
         .filter(|one| one.stands_in_for.as_deref() == Some(service));
@@ -169,7 +171,11 @@ mod tests {
             (running("back", Some("shop/api")), false),
         ] {
             let all = [running("back", Some("shop/db")), other];
-            assert_eq!(has_callers(&all, "shop/db"), expected, "{all:?}");
+            assert_eq!(
+                has_callers_on_stand_in_network(&all, "shop/db"),
+                expected,
+                "{all:?}"
+            );
         }
     }
 }

@@ -56,7 +56,7 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
         return Some("it is ignored".to_owned());
     };
     let mut ports = instance.service.port_list().iter();
-    if instance.service.tags.is_in_project() || ports.any(|port| port.service_port != 0) {
+    if instance.service.tags.is_in_compose_project() || ports.any(|port| port.service_port != 0) {
         return None;
     }
     if container.has_service_port_labels() {
@@ -77,13 +77,15 @@ mod tests {
 
     use super::*;
     use crate::docker::{
-        fixtures::{context, parse_all},
+        fixtures::{default_conversion_context, parse_containers},
         labels::convert_container_to_instance,
     };
 
     fn summarize(containers: &Value) -> String {
-        let containers = parse_all(containers);
-        let instance = |container| convert_container_to_instance(container, context()).instance;
+        let containers = parse_containers(containers);
+        let instance = |container| {
+            convert_container_to_instance(container, default_conversion_context()).instance
+        };
         let by_id = |instance: Instance| (instance.service.id.clone(), instance);
         let announced = containers.iter().filter_map(instance).map(by_id).collect();
         summarize_reachable_containers(&containers, &announced)

@@ -27,7 +27,7 @@ use docker::{
     SIGKILL, UndecodableContainer, is_stop_signal, short_id,
 };
 use net::resolver::Resolver;
-use problem::Reporter;
+use problem::ProblemReporter;
 use sys::{
     backoff::{Backoff, jittered},
     task::sleep_until_or_forever,
@@ -35,18 +35,18 @@ use sys::{
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{
-    callers::ListingScope,
+    callers::ContainerListingScope,
     crash::mark_as_crashed,
     instance::has_docker_check,
     isolation::ReachabilityTests,
-    placements::PlacementsReadState,
+    placements::StoredPlacementsReadState,
     restart::DaemonRestartState,
     tracked::{
-        LastKnownDockerHealth, ListedContainerState, ListingContradiction, TrackedContainers,
+        LastKnownDockerHealth, ListedContainerState, ListingEventMismatch, TrackedContainers,
     },
 };
 use super::{
-    DockerConfig, observation::ForcedSocketReadSchedule, placement::ComposeProjects,
+    DockerConfig, observation::UnconditionalSocketReadSchedule, placement::ComposeProjects,
     rechecks::ScheduledContainerRefreshes, stop, summary,
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
@@ -77,7 +77,7 @@ const SESSION_UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Why a session with the Docker daemon ended.
 #[derive(Debug, thiserror::Error)]
-enum SessionEnd {
+enum DockerSessionEndReason {
     #[error(transparent)]
     Client(#[from] EngineError),
     #[error("the receiver is closed")]
@@ -90,13 +90,13 @@ pub(super) struct DockerWatcher {
     events_tx: SourceSender,
     report: StatusReporter,
     /// Reports containers that have crashed or are in a restart loop.
-    exits: Reporter,
+    exits: ProblemReporter,
     /// Reports the problems of Compose projects, such as a service with containers in several
     /// projects.
-    projects: Reporter,
+    projects: ProblemReporter,
     /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
     compose_projects: ComposeProjects,
-    placements_state: PlacementsReadState,
+    placements_state: StoredPlacementsReadState,
     /// The time after which the watcher stops inspecting containers in order to suggest fixes for
     /// them.
     inspect_deadline: Instant,
@@ -108,7 +108,7 @@ pub(super) struct DockerWatcher {
     reachability_tests: ReachabilityTests,
     /// When the containers' listening sockets are polled next.
     poll_at: Option<Instant>,
-    forced_reads: ForcedSocketReadSchedule,
+    forced_reads: UnconditionalSocketReadSchedule,
     /// Networks that were inspected since the latest listing, by name.
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
@@ -137,10 +137,10 @@ impl DockerWatcher {
         Self {
             client: DockerClient::new(config.endpoint.clone(), resolver),
             report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
-            exits: Reporter::default(),
-            projects: Reporter::default(),
+            exits: ProblemReporter::default(),
+            projects: ProblemReporter::default(),
             compose_projects: ComposeProjects::default(),
-            placements_state: PlacementsReadState::Due,
+            placements_state: StoredPlacementsReadState::Due,
             inspect_deadline: now,
             config,
             events_tx,
@@ -149,7 +149,7 @@ impl DockerWatcher {
             rechecks: ScheduledContainerRefreshes::default(),
             reachability_tests: ReachabilityTests::default(),
             poll_at: None,
-            forced_reads: ForcedSocketReadSchedule::default(),
+            forced_reads: UnconditionalSocketReadSchedule::default(),
             networks: HashMap::new(),
             latest_event: None,
             replay_until: None,
@@ -168,8 +168,8 @@ impl DockerWatcher {
     pub(super) async fn run(&mut self) {
         let mut backoff = Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX);
         loop {
-            let Err(end) = self.run_session().await;
-            let SessionEnd::Client(error) = end else {
+            let Err(end) = self.run_docker_event_session().await;
+            let DockerSessionEndReason::Client(error) = end else {
                 return;
             };
             let Ok(delay) = self.handle_session_end(&error, &mut backoff).await else {
@@ -185,7 +185,7 @@ impl DockerWatcher {
         &mut self,
         error: &EngineError,
         backoff: &mut Backoff,
-    ) -> Result<Duration, SessionEnd> {
+    ) -> Result<Duration, DockerSessionEndReason> {
         self.handle_possible_daemon_exit(error).await?;
         self.withdraw_exited_containers().await?;
         let now = Instant::now();
@@ -225,7 +225,7 @@ impl DockerWatcher {
     }
 
     /// Removes the instances of a Docker daemon that was unreachable for too long.
-    async fn withdraw_instances_after_outage(&mut self) -> Result<(), SessionEnd> {
+    async fn withdraw_instances_after_outage(&mut self) -> Result<(), DockerSessionEndReason> {
         if self.is_expired {
             return Ok(());
         }
@@ -243,8 +243,8 @@ impl DockerWatcher {
 
     /// Runs one session with the Docker daemon: subscribes to its events, lists the containers, and
     /// handles events until an error occurs.
-    async fn run_session(&mut self) -> Result<Infallible, SessionEnd> {
-        self.withdraw_if_daemon_starting().await?;
+    async fn run_docker_event_session(&mut self) -> Result<Infallible, DockerSessionEndReason> {
+        self.withdraw_instances_if_daemon_starting().await?;
         self.client.negotiate_api_version().await?;
 
         // Subscribe to events before listing the containers, so that no change falls between the
@@ -269,7 +269,7 @@ impl DockerWatcher {
                 // Socket polls and connection tests do not show that the daemon is alive, so they
                 // do not postpone the ping.
                 () = sleep_until_or_forever(self.poll_at) => {
-                    self.poll_sockets().await?;
+                    self.poll_due_container_sockets().await?;
                     continue;
                 }
                 step = self.reachability_tests.next_event() => {
@@ -284,7 +284,7 @@ impl DockerWatcher {
     /// Returns when to list all containers next. That is after the regular interval, or earlier if
     /// a listing is needed to confirm the state that an event reported.
     fn next_resync_at(&self) -> Instant {
-        let wanted = self.tracked.next_override_expiry();
+        let wanted = self.tracked.next_event_state_expiry();
         let soon = wanted.map(|at| at.max(self.latest_listing + RESYNC_DEBOUNCE_DELAY));
         soon.map_or(self.resync_at, |soon| soon.min(self.resync_at))
     }
@@ -293,7 +293,7 @@ impl DockerWatcher {
         self.resync_at = self.resync_at.min(Instant::now() + RESYNC_DEBOUNCE_DELAY);
     }
 
-    async fn handle_event(&mut self, event: EngineEvent) -> Result<(), SessionEnd> {
+    async fn handle_event(&mut self, event: EngineEvent) -> Result<(), DockerSessionEndReason> {
         self.latest_event = self.latest_event.max(event.at);
         self.record_ip_lease_times(&event);
         let now = Instant::now();
@@ -359,7 +359,7 @@ impl DockerWatcher {
             // Skip unknown containers: Docker connects a container to its networks before starting
             // it.
             EventAction::NetworkChanged(id)
-                if self.is_announced_or_network_owner(&id) || self.is_in_caller_index(&id) =>
+                if self.is_announced_or_network_shared(&id) || self.is_in_caller_index(&id) =>
             {
                 self.refresh_container(&id).await?;
                 self.refresh_containers_sharing_network(&id).await?;
@@ -384,13 +384,13 @@ impl DockerWatcher {
         id: &str,
         crash: Option<Crash>,
         at: Option<i64>,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), DockerSessionEndReason> {
         if self.has_restarted_since(id, at).await {
             return Ok(());
         }
         let short = short_id(id);
         self.tracked.entry(id).on_exit(Instant::now());
-        self.compose_projects.record_exit(id);
+        self.compose_projects.forget_container(id);
         if let Some(crash) = crash
             && let Some(instance) = self.announced.get_mut(short)
         {
@@ -433,9 +433,9 @@ impl DockerWatcher {
         id: &str,
         signal: Option<u8>,
         at: Option<i64>,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), DockerSessionEndReason> {
         let short = short_id(id);
-        let Some(signal) = signal.filter(|_| self.is_announced_or_network_owner(id)) else {
+        let Some(signal) = signal.filter(|_| self.is_announced_or_network_shared(id)) else {
             return Ok(());
         };
         if self.has_restarted_since(id, at).await {
@@ -453,7 +453,7 @@ impl DockerWatcher {
         if signal == SIGKILL {
             self.tracked
                 .entry(id)
-                .set_killed(now + stop::default_grace_period());
+                .record_sigkill(now + stop::default_grace_period());
             self.delete_instance(short).await?;
             return self.refresh_containers_sharing_network(id).await;
         }
@@ -475,11 +475,11 @@ impl DockerWatcher {
     }
 
     /// Whether a container is announced, or its network is used by others.
-    fn is_announced_or_network_owner(&self, id: &str) -> bool {
+    fn is_announced_or_network_shared(&self, id: &str) -> bool {
         self.announced.contains_key(short_id(id)) || self.is_network_shared_by_others(id)
     }
 
-    async fn run_due_container_refreshes(&mut self) -> Result<(), SessionEnd> {
+    async fn run_due_container_refreshes(&mut self) -> Result<(), DockerSessionEndReason> {
         for id in self.rechecks.take_due(Instant::now()) {
             self.tracked.entry(&id).health = LastKnownDockerHealth::Unknown;
             self.refresh_container(&id).await?;
@@ -489,7 +489,7 @@ impl DockerWatcher {
     }
 
     /// Announces a complete listing. Sends nothing before the whole listing has arrived.
-    async fn resync(&mut self) -> Result<(), SessionEnd> {
+    async fn resync(&mut self) -> Result<(), DockerSessionEndReason> {
         // Reset the deadline first, so that a resync requested during this listing is not lost.
         self.resync_at = Instant::now() + CONTAINER_RESYNC_INTERVAL;
         let ContainerListing {
@@ -499,12 +499,12 @@ impl DockerWatcher {
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
-        self.record_callers(&containers, ListingScope::AllContainers)
+        self.record_container_ips_and_cgroups(&containers, ContainerListingScope::AllContainers)
             .await;
         self.update_tracked_from_listing(&containers, &stopped, &unreadable);
         self.compose_projects
-            .apply_listing(containers.iter().chain(&stopped));
-        self.placements_state = PlacementsReadState::Due;
+            .sync_with_container_listing(containers.iter().chain(&stopped));
+        self.placements_state = StoredPlacementsReadState::Due;
         self.load_placements_if_due().await;
         self.inspect_deadline = self.latest_listing + LISTING_INSPECTION_TIME_LIMIT;
         self.networks.clear();
@@ -520,7 +520,7 @@ impl DockerWatcher {
             // instance.
             instances.extend(self.handle_undecodable_container(skipped));
         }
-        instances.extend(self.retained_crashed_instances(&instances));
+        instances.extend(self.crashed_autoremoved_instances(&instances));
         let instances: BTreeMap<_, _> = instances
             .into_iter()
             .map(|instance| (instance.service.id.clone(), instance))
@@ -571,13 +571,16 @@ impl DockerWatcher {
         for container in stopped {
             listing.insert(short_id(&container.id), ListedContainerState::Stopped);
         }
-        for (id, contradiction) in self.tracked.apply_listing(&listing, self.latest_listing) {
+        for (id, contradiction) in self
+            .tracked
+            .reconcile_with_docker_listing(&listing, self.latest_listing)
+        {
             match contradiction {
                 // On a busy host, Docker still lists a container for seconds after it exited.
-                ListingContradiction::StillListed => {
+                ListingEventMismatch::StillListed => {
                     self.resync_at = self.latest_listing + STALE_LISTING_RESYNC_DELAY;
                 }
-                ListingContradiction::Survived => tracing::warn!(
+                ListingEventMismatch::Survived => tracing::warn!(
                     instance = %id.as_str(),
                     "the container received a stop signal but is still running; announcing it again"
                 ),
@@ -588,14 +591,17 @@ impl DockerWatcher {
     /// Calls [`Self::announce_container`] through a boxed future, to save stack space. In
     /// unoptimised builds, each call site reserves the full size of an unboxed future, and many
     /// event handlers call this function.
-    fn refresh_container(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
+    fn refresh_container(
+        &mut self,
+        id: &str,
+    ) -> impl Future<Output = Result<(), DockerSessionEndReason>> {
         Box::pin(self.announce_container(id))
     }
 
     /// Fetches one container and announces its current state, or schedules a full listing if that
     /// fails.
-    async fn announce_container(&mut self, id: &str) -> Result<(), SessionEnd> {
-        let listing = match self.client.list_running_by_id(id).await {
+    async fn announce_container(&mut self, id: &str) -> Result<(), DockerSessionEndReason> {
+        let listing = match self.client.list_running_container_by_id(id).await {
             Ok(listing) => listing,
             Err(error) => {
                 tracing::debug!(container = short_id(id), %error, "cannot inspect a container");
@@ -613,8 +619,11 @@ impl DockerWatcher {
             // needed.
             return self.resync().await;
         }
-        self.record_callers(&listing.containers, ListingScope::OneContainer)
-            .await;
+        self.record_container_ips_and_cgroups(
+            &listing.containers,
+            ContainerListingScope::OneContainer,
+        )
+        .await;
         if let Some(container) = container {
             self.record_compose_container(container).await;
         }
@@ -649,7 +658,10 @@ impl DockerWatcher {
     }
 
     /// Announces that an instance is stopping or paused.
-    async fn announce_stopping_or_paused(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn announce_stopping_or_paused(
+        &mut self,
+        id: &str,
+    ) -> Result<(), DockerSessionEndReason> {
         let Some(instance) = self.announced.get_mut(id) else {
             return Ok(());
         };
@@ -661,7 +673,7 @@ impl DockerWatcher {
         self.send(SourceEvent::Apply(instance)).await
     }
 
-    async fn delete_instance(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn delete_instance(&mut self, id: &str) -> Result<(), DockerSessionEndReason> {
         if self.announced.remove(id).is_none() {
             return Ok(());
         }
@@ -677,13 +689,13 @@ impl DockerWatcher {
         self.report.record_container_names(self.announced.values());
         self.publish_exit_problems();
         self.publish_compose_projects();
-        self.publish_address_ownership();
+        self.publish_container_ip_ownership();
     }
 
-    async fn send(&self, event: SourceEvent) -> Result<(), SessionEnd> {
+    async fn send(&self, event: SourceEvent) -> Result<(), DockerSessionEndReason> {
         self.events_tx
             .send((SourceName::Docker, event))
             .await
-            .map_err(|_| SessionEnd::ReceiverClosed)
+            .map_err(|_| DockerSessionEndReason::ReceiverClosed)
     }
 }

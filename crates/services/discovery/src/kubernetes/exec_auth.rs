@@ -44,12 +44,12 @@ struct PluginEnvVariable {
 /// An `ExecCredential`, reduced to its status.
 #[derive(Deserialize)]
 struct CredentialPluginOutput {
-    status: Credential,
+    status: ExecPluginCredential,
 }
 
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Credential {
+pub(super) struct ExecPluginCredential {
     pub(super) token: Option<String>,
     /// The client certificate, in PEM format.
     pub(super) client_certificate_data: Option<String>,
@@ -57,7 +57,7 @@ pub(super) struct Credential {
     expiration_timestamp: Option<String>,
 }
 
-impl Credential {
+impl ExecPluginCredential {
     fn is_valid(&self) -> bool {
         let text = self.expiration_timestamp.as_ref();
         let Some(end) = text.and_then(|time| time.parse::<jiff::Timestamp>().ok()) else {
@@ -73,7 +73,7 @@ pub(super) struct CredentialPluginRunner {
     /// Reaps the plug-ins' orphaned child processes.
     pub(super) orphans: ProcessReaper,
     /// The last plug-in that ran, its input, and the credential that it returned.
-    cached: Option<(CredentialPlugin, String, Credential)>,
+    cached: Option<(CredentialPlugin, String, ExecPluginCredential)>,
 }
 
 impl CredentialPluginRunner {
@@ -92,7 +92,7 @@ impl CredentialPluginRunner {
         plugin: &CredentialPlugin,
         directory: &Path,
         cluster: &Value,
-    ) -> Result<Credential, String> {
+    ) -> Result<ExecPluginCredential, String> {
         let info = plugin.exec_info_json(cluster);
         if let Some((cached, input, credential)) = &self.cached
             && (cached, input) == (plugin, &info)
@@ -124,7 +124,7 @@ impl CredentialPlugin {
         directory: &Path,
         info: &str,
         orphans: &ProcessReaper,
-    ) -> Result<Credential, String> {
+    ) -> Result<ExecPluginCredential, String> {
         // A name without a slash is searched for in PATH.
         let program = match self.command.contains('/') {
             true => directory.join(&self.command),

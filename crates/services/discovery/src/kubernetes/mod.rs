@@ -48,9 +48,9 @@ use self::{
     access::CredentialCache,
     objects::{DISCOVER_LABEL, KubeService, KubernetesObject, NAME_LABEL, Node, Pod},
     reflector::{Reflector, ReflectorEvent},
-    store::{KubernetesStore, StoreUpdate, TERMINATING_NOTICE},
+    store::{KubernetesStore, PodInstanceChanges, TERMINATING_NOTICE},
     transport::ApiConnector,
-    watch::{ObjectEvent, ObjectSelection},
+    watch::{ObjectEvent, ObjectListFilter},
 };
 use super::{DiscoveryStatus, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 use net::{connector::Dialer, resolver::Resolver};
@@ -108,11 +108,11 @@ pub async fn preview_discovery(
 ) -> Result<(usize, Vec<Problem>), Problem> {
     let mut store = KubernetesStore::new((!config.all_nodes).then(|| node.to_owned()));
     let mut reflectors = Reflectors::new(config, node, resolver);
-    let mut latest = StoreUpdate::default();
+    let mut latest = PodInstanceChanges::default();
     while !store.is_synced() {
         latest = tokio::select! {
-            event = reflectors.pods.next_change() => store.apply_pod(event?),
-            event = reflectors.services.next_change() => store.apply_service(event?),
+            event = reflectors.pods.next_change() => store.apply_pod_event(event?),
+            event = reflectors.services.next_change() => store.apply_service_event(event?),
             event = reflectors.nodes.next_change() => store.apply_node(event?),
         };
     }
@@ -127,7 +127,8 @@ fn diagnostics_to_problems(subject: &str, diagnostics: &[String]) -> Vec<Problem
     let faults = diagnostics
         .iter()
         .filter(|diagnostic| *diagnostic != TERMINATING_NOTICE);
-    let problem = |fault| Problem::warning("pods", format!("{subject}: {fault}")).about(subject);
+    let problem =
+        |fault| Problem::warning("pods", format!("{subject}: {fault}")).with_subject(subject);
     faults.map(problem).collect()
 }
 
@@ -149,19 +150,19 @@ impl Reflectors {
         // a large cluster then receives only its own pods and node.
         let from_cache = !config.all_nodes;
         let this_node = |field: &str| from_cache.then(|| format!("{field}={node}"));
-        let pods = ObjectSelection {
+        let pods = ObjectListFilter {
             namespace: config.namespace.clone(),
             labels: Some(format!("{NAME_LABEL},{DISCOVER_LABEL}!=false")),
             fields: this_node("spec.nodeName"),
             from_cache,
         };
-        let services = ObjectSelection {
+        let services = ObjectListFilter {
             namespace: config.namespace.clone(),
             labels: Some(NAME_LABEL.to_owned()),
             fields: None,
             from_cache,
         };
-        let nodes = ObjectSelection {
+        let nodes = ObjectListFilter {
             namespace: None,
             labels: None,
             fields: this_node("metadata.name"),
@@ -196,10 +197,10 @@ impl KubernetesSource {
         loop {
             let taken = tokio::select! {
                 event = reflectors.pods.next() => {
-                    self.handle_reflector_event(event, KubernetesStore::apply_pod).await
+                    self.handle_reflector_event(event, KubernetesStore::apply_pod_event).await
                 }
                 event = reflectors.services.next() => {
-                    self.handle_reflector_event(event, KubernetesStore::apply_service).await
+                    self.handle_reflector_event(event, KubernetesStore::apply_service_event).await
                 }
                 event = reflectors.nodes.next() => {
                     self.handle_reflector_event(event, KubernetesStore::apply_node).await
@@ -215,7 +216,7 @@ impl KubernetesSource {
     async fn handle_reflector_event<T: KubernetesObject>(
         &mut self,
         event: ReflectorEvent<T>,
-        apply: impl FnOnce(&mut KubernetesStore, ObjectEvent<T>) -> StoreUpdate,
+        apply: impl FnOnce(&mut KubernetesStore, ObjectEvent<T>) -> PodInstanceChanges,
     ) -> Result<(), ReceiverClosed> {
         match event {
             ReflectorEvent::Event(event) => {
@@ -243,7 +244,7 @@ impl KubernetesSource {
             ReflectorEvent::Listing => {
                 self.unwatched.entry(T::PLURAL_RESOURCE_NAME).or_default();
                 if self.lost_at.is_none() {
-                    self.report.set_state("listing");
+                    self.report.replace_source_state("listing");
                 }
             }
             ReflectorEvent::Watching => {
@@ -264,7 +265,7 @@ impl KubernetesSource {
         Ok(())
     }
 
-    async fn send_update(&mut self, update: StoreUpdate) -> Result<(), ReceiverClosed> {
+    async fn send_update(&mut self, update: PodInstanceChanges) -> Result<(), ReceiverClosed> {
         if update.is_complete {
             let subjects: BTreeSet<&str> = update
                 .diagnostics
@@ -313,7 +314,7 @@ impl KubernetesSource {
         self.is_expired = true;
         self.report
             .report_instances_expired(self.store.instance_count(), "SIDECAR_KUBERNETES_HOLD");
-        let update = self.store.withdraw_all();
+        let update = self.store.withdraw_all_instances();
         self.send_update(update).await
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{
     objects::KubernetesObject,
     transport::{ApiConnector, ApiError, ApiResponse, Transport},
-    watch::{ListWatch, ObjectEvent, ObjectSelection, WATCH_TIMEOUT_SECONDS, WatchError},
+    watch::{ListWatch, ObjectEvent, ObjectListFilter, WATCH_TIMEOUT_SECONDS, WatchError},
 };
 use sys::backoff::{Backoff, jittered};
 
@@ -53,7 +53,7 @@ pub(super) struct Reflector<T> {
 }
 
 impl<T: KubernetesObject> Reflector<T> {
-    pub(super) fn new(connector: &ApiConnector, selection: ObjectSelection) -> Self {
+    pub(super) fn new(connector: &ApiConnector, selection: ObjectListFilter) -> Self {
         let task = ReflectorTask::new(connector.clone(), selection);
         Self {
             next: Box::pin(task.next()),
@@ -110,7 +110,7 @@ struct ReflectorTask<T> {
 }
 
 impl<T: KubernetesObject> ReflectorTask<T> {
-    fn new(connector: ApiConnector, selection: ObjectSelection) -> Self {
+    fn new(connector: ApiConnector, selection: ObjectListFilter) -> Self {
         Self {
             outage: Problem::failed(
                 "pods",
@@ -189,22 +189,23 @@ impl<T: KubernetesObject> ReflectorTask<T> {
     }
 
     fn outage_problem(&self, error: &ReflectorError) -> Problem {
-        let problem = self.outage.clone().because(describe_error(error));
+        let problem = self.outage.clone().with_cause(describe_error(error));
         let ReflectorError::Watch(WatchError::Refused { code, .. }) = error else {
-            return problem.fix("check K8S_KUBE_API_IP, K8S_CREDS_PATH and SIDECAR_KUBECONFIG");
+            return problem
+                .with_remedy("check K8S_KUBE_API_IP, K8S_CREDS_PATH and SIDECAR_KUBECONFIG");
         };
         match code {
-            400 => problem.fix("if the API server uses TLS, use an https:// URL in SIDECAR_KUBECONFIG"),
-            401 => problem.fix(
+            400 => problem.with_remedy("if the API server uses TLS, use an https:// URL in SIDECAR_KUBECONFIG"),
+            401 => problem.with_remedy(
                 "renew the token or certificate; without TLS, credentials are sent only to a server on this host",
             ),
             403 => {
                 let namespace = self.list_watch.selection.namespace.as_deref();
                 let problem = problem
-                    .fix("grant the permission, using the manifests in the sidecar repository");
+                    .with_remedy("grant the permission, using the manifests in the sidecar repository");
                 problem.with_command(rbac_grant_command(T::PLURAL_RESOURCE_NAME, namespace))
             }
-            _ => problem.fix("read the log of the API server"),
+            _ => problem.with_remedy("read the log of the API server"),
         }
     }
 
@@ -300,7 +301,7 @@ mod tests {
             dialer: Dialer::new(Resolver::default()),
             timeout: Duration::from_secs(10),
         };
-        let selection = ObjectSelection {
+        let selection = ObjectListFilter {
             namespace: None,
             labels: None,
             fields: None,

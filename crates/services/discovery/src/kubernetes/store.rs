@@ -32,7 +32,7 @@ pub(super) const TERMINATING_NOTICE: &str = "it is terminating and gets no new c
 
 /// The result of applying a Kubernetes event: instance events, and the pods' diagnostics.
 #[derive(Debug, Default)]
-pub(super) struct StoreUpdate {
+pub(super) struct PodInstanceChanges {
     /// Instance events to send to the health checker.
     pub(super) events: Vec<SourceEvent>,
     /// The name of each affected pod, with the diagnostics that replace the pod's earlier ones.
@@ -76,10 +76,10 @@ impl KubernetesStore {
 
     /// Applies a watch event about a pod, and returns the resulting changes to instances and
     /// diagnostics.
-    pub(super) fn apply_pod(&mut self, event: ObjectEvent<Pod>) -> StoreUpdate {
+    pub(super) fn apply_pod_event(&mut self, event: ObjectEvent<Pod>) -> PodInstanceChanges {
         match self.pods.apply(event) {
-            ObjectChange::Nothing => StoreUpdate::default(),
-            _ if !self.is_synced() => StoreUpdate::default(),
+            ObjectChange::Nothing => PodInstanceChanges::default(),
+            _ if !self.is_synced() => PodInstanceChanges::default(),
             ObjectChange::One(before, key) => self.update_pod(before, &key),
             ObjectChange::All => self.rebuild_all_instances(),
         }
@@ -87,30 +87,33 @@ impl KubernetesStore {
 
     /// Applies a watch event about a Service, and returns the resulting changes to instances and
     /// diagnostics.
-    pub(super) fn apply_service(&mut self, event: ObjectEvent<KubeService>) -> StoreUpdate {
+    pub(super) fn apply_service_event(
+        &mut self,
+        event: ObjectEvent<KubeService>,
+    ) -> PodInstanceChanges {
         match self.services.apply(event) {
-            ObjectChange::Nothing => StoreUpdate::default(),
+            ObjectChange::Nothing => PodInstanceChanges::default(),
             ObjectChange::One(..) | ObjectChange::All => self.rebuild_all_instances(),
         }
     }
 
     /// Applies a watch event about a node, and returns the resulting changes to instances and
     /// diagnostics.
-    pub(super) fn apply_node(&mut self, event: ObjectEvent<Node>) -> StoreUpdate {
+    pub(super) fn apply_node(&mut self, event: ObjectEvent<Node>) -> PodInstanceChanges {
         match self.nodes.apply(event) {
-            ObjectChange::Nothing => StoreUpdate::default(),
+            ObjectChange::Nothing => PodInstanceChanges::default(),
             ObjectChange::One(..) | ObjectChange::All => self.rebuild_all_instances(),
         }
     }
 
     /// Derives all instances again, and returns them as a complete listing.
-    pub(super) fn rebuild_all_instances(&mut self) -> StoreUpdate {
+    pub(super) fn rebuild_all_instances(&mut self) -> PodInstanceChanges {
         if !self.is_synced() {
-            return StoreUpdate::default();
+            return PodInstanceChanges::default();
         }
-        let mut update = StoreUpdate {
+        let mut update = PodInstanceChanges {
             is_complete: true,
-            ..StoreUpdate::default()
+            ..PodInstanceChanges::default()
         };
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for service in self.services.current.values() {
@@ -157,16 +160,16 @@ impl KubernetesStore {
     }
 
     /// Withdraws all instances, until the next [`KubernetesStore::rebuild_all_instances`].
-    pub(super) fn withdraw_all(&mut self) -> StoreUpdate {
+    pub(super) fn withdraw_all_instances(&mut self) -> PodInstanceChanges {
         self.announced.clear();
-        StoreUpdate {
+        PodInstanceChanges {
             events: vec![SourceEvent::Init, SourceEvent::InitDone],
-            ..StoreUpdate::default()
+            ..PodInstanceChanges::default()
         }
     }
 
-    fn update_pod(&mut self, before: Option<Pod>, key: &str) -> StoreUpdate {
-        let mut update = StoreUpdate::default();
+    fn update_pod(&mut self, before: Option<Pod>, key: &str) -> PodInstanceChanges {
+        let mut update = PodInstanceChanges::default();
         let pod = self.pods.current.get(key);
         let (instance, diagnostics) = pod.map_or_else(Default::default, |pod| {
             let services = self.services.current.values();
@@ -343,8 +346,8 @@ fn node_ports_for_pod(
                     port: port.node_port,
                     service_port: port.port,
                     ip: ip.to_string(),
-                    access: catalog::PortAccess::Public,
-                    claim_state: catalog::ClaimState::Holding,
+                    access: catalog::PortReachability::Public,
+                    claim_state: catalog::ServicePortOwnership::Holding,
                 });
             }
         }

@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 use serde_json::Value;
 
 /// Returns a recorded response as received, including its headers.
-pub(crate) fn raw_response(name: &str) -> Vec<u8> {
+pub(crate) fn recorded_raw_response(name: &str) -> Vec<u8> {
     let file = format!("crates/services/discovery/tests/vectors/kubernetes/{name}.http");
     let directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let path = directories
@@ -17,8 +17,8 @@ pub(crate) fn raw_response(name: &str) -> Vec<u8> {
 }
 
 /// Returns the body of a recorded response.
-pub(crate) fn body(name: &str) -> String {
-    let response = String::from_utf8(raw_response(name)).expect("recordings are UTF-8");
+pub(crate) fn recorded_response_body(name: &str) -> String {
+    let response = String::from_utf8(recorded_raw_response(name)).expect("recordings are UTF-8");
     let (head, mut rest) = response
         .split_once("\r\n\r\n")
         .expect("answers have a head");
@@ -35,8 +35,9 @@ pub(crate) fn body(name: &str) -> String {
 }
 
 /// Returns the `items` of a recorded list response.
-pub(crate) fn items(name: &str) -> Vec<Value> {
-    let mut list: Value = serde_json::from_str(&body(name)).expect("lists are JSON");
+pub(crate) fn recorded_list_items(name: &str) -> Vec<Value> {
+    let mut list: Value =
+        serde_json::from_str(&recorded_response_body(name)).expect("lists are JSON");
     match list["items"].take() {
         Value::Array(items) => items,
         other => panic!("{name} has {other} instead of items"),

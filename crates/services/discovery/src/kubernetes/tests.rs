@@ -37,12 +37,12 @@ impl Server {
         let is_known = head.to_lowercase().contains(&self.authorization);
         let is_found = head.starts_with(&format!("GET {}/api/v1/", self.prefix));
         match fault {
-            Some(fault) => test_recordings::raw_response(fault),
-            None if !is_known || !is_found => test_recordings::raw_response("401-expired"),
+            Some(fault) => test_recordings::recorded_raw_response(fault),
+            None if !is_known || !is_found => test_recordings::recorded_raw_response("401-expired"),
             None if head.contains("watch=true") => {
                 b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec()
             }
-            None => test_recordings::raw_response("list-empty"),
+            None => test_recordings::recorded_raw_response("list-empty"),
         }
     }
 
@@ -168,11 +168,11 @@ proptest! {
         let service: objects::KeyedObject<KubeService> = serde_json::from_str(&text).unwrap();
         let node: objects::KeyedObject<Node> = serde_json::from_str(&text).unwrap();
         use ObjectEvent::{Apply, InitDone};
-        store.apply_pod(InitDone);
-        store.apply_service(InitDone);
+        store.apply_pod_event(InitDone);
+        store.apply_service_event(InitDone);
         store.apply_node(InitDone);
         store.apply_node(Apply(node));
-        store.apply_service(Apply(service));
-        store.apply_pod(Apply(pod));
+        store.apply_service_event(Apply(service));
+        store.apply_pod_event(Apply(pod));
     }
 }

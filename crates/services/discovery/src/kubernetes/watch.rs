@@ -29,7 +29,7 @@ const HTTP_GONE: u16 = 410;
 
 /// The namespace, label selector and field selector of the objects to list and watch.
 #[derive(Debug, Clone)]
-pub(super) struct ObjectSelection {
+pub(super) struct ObjectListFilter {
     /// The namespace to watch; `None` for all namespaces, or for cluster-scoped objects.
     pub(super) namespace: Option<String>,
     pub(super) labels: Option<String>,
@@ -99,7 +99,7 @@ enum ListWatchPosition {
 
 /// Watch state for the objects of one kind.
 pub(super) struct ListWatch<T> {
-    pub(super) selection: ObjectSelection,
+    pub(super) selection: ObjectListFilter,
     position: ListWatchPosition,
     /// Splits the current watch's response into lines.
     lines: LineBuffer,
@@ -107,7 +107,7 @@ pub(super) struct ListWatch<T> {
 }
 
 impl<T: KubernetesObject> ListWatch<T> {
-    pub(super) fn new(selection: ObjectSelection) -> Self {
+    pub(super) fn new(selection: ObjectListFilter) -> Self {
         Self {
             position: match selection.from_cache {
                 true => ListWatchPosition::Cached,
@@ -211,7 +211,7 @@ impl<T: KubernetesObject> ListWatch<T> {
             let Line::Whole(line) = line else {
                 return Err(WatchError::TooLong);
             };
-            let WatchLine { kind, object } = serde_json::from_slice(&line)?;
+            let WatchEventJsonLine { kind, object } = serde_json::from_slice(&line)?;
             let version = object["metadata"]["resourceVersion"].as_str();
             let version = version.filter(|version| !version.is_empty());
             self.position = version.map_or(position, |version| {
@@ -288,7 +288,7 @@ struct ObjectListPageMetadata {
 
 /// One event in a watch response, which has one JSON object per line.
 #[derive(Deserialize)]
-struct WatchLine {
+struct WatchEventJsonLine {
     #[serde(rename = "type")]
     kind: String,
     object: Value,

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    failover::{AddressHealth, CombinedCheckResult, DnsNameOutage},
-    former_addresses::FormerAddresses,
-    own_hostname::ListenScope,
+    failover::{AnnouncedDnsAddressHealth, DnsNameInstancesHealth, DnsNameOutage},
+    former_addresses::FormerDnsAddresses,
+    own_hostname::ServerListenAddresses,
     port_tests::{PortKey, PortTests},
 };
 
@@ -28,10 +28,10 @@ pub(super) struct DnsName {
     /// The ports that use this name.
     pub(super) ports: BTreeSet<PortKey>,
     pub(super) address: Option<IpAddr>,
-    pub(super) former: FormerAddresses,
+    pub(super) former: FormerDnsAddresses,
     /// The addresses on which each port's server was seen listening. Only set if the name is this
     /// host's own name.
-    pub(super) own_ports: Option<BTreeMap<PortKey, ListenScope>>,
+    pub(super) own_ports: Option<BTreeMap<PortKey, ServerListenAddresses>>,
     outage: Option<DnsNameOutage>,
 }
 
@@ -61,10 +61,10 @@ impl DnsName {
         if listed.contains(&old) {
             return;
         }
-        let was_rotating = self.former.is_rotating();
+        let was_rotating = self.former.is_round_robin();
         self.former.record_former_address(old, address);
         self.former.count_dns_address_change(now);
-        if self.former.is_rotating() && !was_rotating {
+        if self.former.is_round_robin() && !was_rotating {
             info!(
                 name,
                 "the DNS name rotates among several addresses, so its changes close no connections"
@@ -100,14 +100,18 @@ impl DnsName {
 
     /// If this DNS name is the host's own name, records from the port `tests` which addresses each
     /// server listens on. Returns whether that changed.
-    pub(super) fn update_listen_scopes(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
+    pub(super) fn record_server_listen_addresses(
+        &mut self,
+        tests: &PortTests,
+        local_ip: IpAddr,
+    ) -> bool {
         let (Some(own_ports), Some(address)) = (&mut self.own_ports, self.address) else {
             return false;
         };
         let before = own_ports.clone();
         own_ports.retain(|port, _| self.ports.contains(port));
         own_ports.extend(self.ports.iter().filter_map(|&port| {
-            let listening = ListenScope::from_tests(
+            let listening = ServerListenAddresses::from_port_test_results(
                 tests.is_open(address, port)?,
                 tests.is_open(local_ip, port)?,
             );
@@ -119,7 +123,7 @@ impl DnsName {
     /// If the address in use has failed, switches to one of the `alternatives` and returns it.
     /// `failing` holds the addresses at which each instance's health check fails
     /// ([`catalog::LocalHost::failing_targets`]).
-    pub(super) fn fail_over(
+    pub(super) fn switch_address_if_failed(
         &mut self,
         alternatives: &[IpAddr],
         tests: &PortTests,
@@ -134,17 +138,17 @@ impl DnsName {
             results.sum()
         };
         let checks = self.instances.iter().map(|id| match failing.get(id) {
-            None => CombinedCheckResult::Passing,
-            Some(addresses) if addresses.contains(&old) => CombinedCheckResult::Failed,
-            Some(_) => CombinedCheckResult::Pending,
+            None => DnsNameInstancesHealth::Passing,
+            Some(addresses) if addresses.contains(&old) => DnsNameInstancesHealth::Failed,
+            Some(_) => DnsNameInstancesHealth::Pending,
         });
-        let current = AddressHealth {
+        let current = AnnouncedDnsAddressHealth {
             address: old,
             checks: checks.min()?,
             ports: self.tcp_ports().count(),
             open_ports: open_ports(old)?,
         };
-        if current.is_working() {
+        if current.is_healthy_and_not_all_closed() {
             self.outage = None;
             return None;
         }
@@ -154,14 +158,14 @@ impl DnsName {
                 .filter_map(|ip| Some((*ip, open_ports(*ip)?))),
         );
         let outage = self.outage.get_or_insert_with(|| DnsNameOutage::new(now));
-        let new = outage.next_address(current, &tested, now)?;
+        let new = outage.next_failover_address(current, &tested, now)?;
         self.former.record_former_address(old, new);
         self.address = Some(new);
         Some(new)
     }
 
     /// Where the server of a port listens, if this is the host's own name.
-    pub(super) fn listen_scope(&self, port: PortKey) -> ListenScope {
+    pub(super) fn server_listen_addresses(&self, port: PortKey) -> ServerListenAddresses {
         let listening = self.own_ports.as_ref().and_then(|ports| ports.get(&port));
         listening.copied().unwrap_or_default()
     }

@@ -26,7 +26,7 @@ use tracing::info;
 use super::{
     StaticConfig,
     dns_name::DnsName,
-    own_hostname::{ListenScope, is_own_hostname_on_loopback},
+    own_hostname::{ServerListenAddresses, is_own_hostname_on_loopback},
     port_tests::{PortKey, PortTests},
 };
 use crate::Instance;
@@ -92,12 +92,12 @@ impl DnsNames {
     pub async fn track_names(&mut self, instances: &[Instance], timeout: Duration) {
         self.rebuild_names_from_instances(instances);
         self.tracker.wait_for_first_results(timeout).await;
-        self.apply_lookups();
+        self.apply_dns_lookup_results();
         // Test the host's own name first, so that its ports are never announced at the wrong
         // address. These tests are local and fast.
         let tests = PortTests::run(self.ports_to_test(|name| name.own_ports.is_some())).await;
-        self.apply_port_tests(&tests);
-        self.publish_addresses();
+        self.apply_port_connect_results(&tests);
+        self.publish_resolved_addresses();
     }
 
     fn rebuild_names_from_instances(&mut self, instances: &[Instance]) {
@@ -125,11 +125,11 @@ impl DnsNames {
     }
 
     /// Waits until an address or a problem changes. Cancel safe.
-    pub(super) async fn changed(&mut self) {
+    pub(super) async fn wait_for_address_or_problem_change(&mut self) {
         loop {
             let has_changed = tokio::select! {
-                () = self.tracker.changed() => {
-                    self.apply_lookups();
+                () = self.tracker.wait_for_lookup_change() => {
+                    self.apply_dns_lookup_results();
                     true
                 }
                 () = sleep_until_or_forever(self.tests_due) => {
@@ -138,17 +138,17 @@ impl DnsNames {
                     self.tests_due = None;
                     false
                 }
-                Some(Ok(tests)) = self.tests.join_next() => self.apply_port_tests(&tests),
+                Some(Ok(tests)) = self.tests.join_next() => self.apply_port_connect_results(&tests),
             };
             if has_changed {
-                return self.publish_addresses();
+                return self.publish_resolved_addresses();
             }
         }
     }
 
     /// Applies the results of the DNS lookups.
-    fn apply_lookups(&mut self) {
-        for (text, address) in self.tracker.selected_addresses() {
+    fn apply_dns_lookup_results(&mut self) {
+        for (text, address) in self.tracker.selected_address_per_name() {
             let Some(name) = self.names.get_mut(&text) else {
                 continue;
             };
@@ -170,7 +170,7 @@ impl DnsNames {
         let local_ip = self.local_ip();
         let names = self.names.iter().filter(|(_, name)| is_wanted(name));
         Vec::from_iter(names.flat_map(|(text, name)| {
-            name.ports_to_test(&self.tracker.alternative_addresses(text), local_ip)
+            name.ports_to_test(&self.tracker.other_addresses_of_same_family(text), local_ip)
         }))
     }
 
@@ -181,16 +181,18 @@ impl DnsNames {
 
     /// Applies the results of port tests and any expired timeouts, and schedules the next tests.
     /// Returns whether a service record may have to change.
-    fn apply_port_tests(&mut self, tests: &PortTests) -> bool {
+    fn apply_port_connect_results(&mut self, tests: &PortTests) -> bool {
         let (now, local_ip) = (Instant::now(), self.local_ip());
         let failing = self.host_tx.borrow().failing_targets.clone();
         let mut has_changed = false;
         for (text, name) in &mut self.names {
-            has_changed |= name.update_listen_scopes(tests, local_ip);
-            let alternatives = self.tracker.alternative_addresses(text);
-            if let Some(address) = name.fail_over(&alternatives, tests, &failing, now) {
+            has_changed |= name.record_server_listen_addresses(tests, local_ip);
+            let alternatives = self.tracker.other_addresses_of_same_family(text);
+            if let Some(address) =
+                name.switch_address_if_failed(&alternatives, tests, &failing, now)
+            {
                 info!(name = text, %address, "an address of a DNS name has failed, so another one is used");
-                self.tracker.switch_address(text, address);
+                self.tracker.set_selected_address(text, address);
                 has_changed = true;
             }
             if name.former.end_rotation_if_overdue(now) {
@@ -202,8 +204,8 @@ impl DnsNames {
         has_changed
     }
 
-    fn publish_addresses(&self) {
-        let addresses = BTreeMap::from_iter(self.tracker.selected_addresses());
+    fn publish_resolved_addresses(&self) {
+        let addresses = BTreeMap::from_iter(self.tracker.selected_address_per_name());
         let (mut own_names, mut loopback_ports) = (BTreeSet::new(), BTreeMap::new());
         for (text, name) in self
             .names
@@ -214,7 +216,7 @@ impl DnsNames {
             let ports = name
                 .ports
                 .iter()
-                .filter(|port| name.listen_scope(**port) == ListenScope::Both);
+                .filter(|port| name.server_listen_addresses(**port) == ServerListenAddresses::Both);
             loopback_ports.extend(ports.filter_map(|port| Some((*port, name.address?))));
         }
         self.host_tx.send_if_modified(|host| {
@@ -251,11 +253,13 @@ impl DnsNames {
             else {
                 continue;
             };
-            port.ip = match name.listen_scope(key) {
-                ListenScope::Loopback => address.to_string(),
-                ListenScope::Advertised | ListenScope::Both => self.advertise_ip.to_string(),
+            port.ip = match name.server_listen_addresses(key) {
+                ServerListenAddresses::Loopback => address.to_string(),
+                ServerListenAddresses::Advertised | ServerListenAddresses::Both => {
+                    self.advertise_ip.to_string()
+                }
             };
-            former.extend(name.former.abandoned_addresses());
+            former.extend(name.former.addresses_to_disconnect());
             if name.own_ports.is_some() {
                 // A service listed under this host's own name may be meant for local clients, like
                 // a per-host cache. So prefer the local instance by default.
@@ -267,7 +271,7 @@ impl DnsNames {
         // of its service have tags.
         if self.closing_services.contains(&service.name) {
             let former = former.into_iter().take(FORMER_ADDRESSES_PER_RECORD_MAX);
-            tags.set_former_addresses(&Vec::from_iter(former));
+            tags.set_former_dns_addresses(&Vec::from_iter(former));
         }
         if ports == service.port_list() && tags == service.tags && locality == service.locality {
             return false;
@@ -286,9 +290,11 @@ impl DnsNames {
                 None => "its ports have no route".to_owned(),
             };
             Problem::warning("static", format!("cannot resolve {name}; {effect}"))
-                .about(name)
-                .because(reason)
-                .fix("check the name in the static file, and the name servers in /etc/resolv.conf")
+                .with_subject(name)
+                .with_cause(reason)
+                .with_remedy(
+                    "check the name in the static file, and the name servers in /etc/resolv.conf",
+                )
         };
         self.tracker.failed_lookups().map(problem).collect()
     }

@@ -19,7 +19,7 @@ const FAILOVER_ROUND_BACKOFF: Backoff =
 
 /// Combined health check result of all instances that use the DNS name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum CombinedCheckResult {
+pub(super) enum DnsNameInstancesHealth {
     /// At least one instance is healthy, or not known to be failing.
     Passing,
     /// All instances are failing, but the failures are from an earlier address: not all have been
@@ -30,9 +30,9 @@ pub(super) enum CombinedCheckResult {
 
 /// The health of the address that is currently announced for a DNS name.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AddressHealth {
+pub(super) struct AnnouncedDnsAddressHealth {
     pub(super) address: IpAddr,
-    pub(super) checks: CombinedCheckResult,
+    pub(super) checks: DnsNameInstancesHealth,
     /// Number of the name's TCP ports.
     pub(super) ports: usize,
     /// Number of TCP ports that accept connections.
@@ -51,13 +51,13 @@ pub(super) struct DnsNameOutage {
     next_trial: Instant,
 }
 
-impl AddressHealth {
+impl AnnouncedDnsAddressHealth {
     fn are_all_ports_closed(self) -> bool {
         self.ports > 0 && self.open_ports == 0
     }
 
-    pub(super) fn is_working(self) -> bool {
-        self.checks == CombinedCheckResult::Passing && !self.are_all_ports_closed()
+    pub(super) fn is_healthy_and_not_all_closed(self) -> bool {
+        self.checks == DnsNameInstancesHealth::Passing && !self.are_all_ports_closed()
     }
 }
 
@@ -73,9 +73,9 @@ impl DnsNameOutage {
 
     /// Returns the address to switch to, if any. `alternatives` holds the other addresses with
     /// their number of open ports, in the order in which to try them.
-    pub(super) fn next_address(
+    pub(super) fn next_failover_address(
         &mut self,
-        current: AddressHealth,
+        current: AnnouncedDnsAddressHealth,
         alternatives: &[(IpAddr, usize)],
         now: Instant,
     ) -> Option<IpAddr> {
@@ -83,7 +83,7 @@ impl DnsNameOutage {
             .are_all_ports_closed()
             .then(|| self.closed_since.unwrap_or(now));
         let mut candidates = alternatives.iter().filter_map(|&(address, open_ports)| {
-            let is_closed = AddressHealth {
+            let is_closed = AnnouncedDnsAddressHealth {
                 open_ports,
                 ..current
             }
@@ -97,11 +97,11 @@ impl DnsNameOutage {
 
         let is_due = match self.closed_since {
             Some(since) => {
-                current.checks == CombinedCheckResult::Failed
+                current.checks == DnsNameInstancesHealth::Failed
                     || now - since >= CLOSED_PORTS_FAILOVER_DELAY
             }
             None => {
-                current.checks == CombinedCheckResult::Failed
+                current.checks == DnsNameInstancesHealth::Failed
                     && (first.is_some() || now >= self.next_trial)
             }
         };
@@ -122,17 +122,17 @@ mod tests {
 
     /// Simulates three minutes with one server per entry of `open_ports` (out of two ports). A
     /// check takes 1 s. Returns the second of each switch, and the server switched to.
-    fn switches(checks: CombinedCheckResult, open_ports: &[usize]) -> Vec<(u64, u8)> {
+    fn switches(checks: DnsNameInstancesHealth, open_ports: &[usize]) -> Vec<(u64, u8)> {
         let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
         let servers = u8::try_from(open_ports.len()).unwrap();
         let mut outage = DnsNameOutage::new(start);
         let (mut server, mut switches) = (0, Vec::new());
         for second in 0..180 {
             let is_new = switches.last().is_some_and(|(at, _)| at + 1 == second);
-            let current = AddressHealth {
+            let current = AnnouncedDnsAddressHealth {
                 address: address(server),
                 checks: if is_new {
-                    checks.min(CombinedCheckResult::Pending)
+                    checks.min(DnsNameInstancesHealth::Pending)
                 } else {
                     checks
                 },
@@ -144,7 +144,7 @@ mod tests {
                 others.map(|other| (address(other), open_ports[usize::from(other)])),
             );
             if let Some(next) =
-                outage.next_address(current, &others, start + Duration::from_secs(second))
+                outage.next_failover_address(current, &others, start + Duration::from_secs(second))
             {
                 server = (0..servers)
                     .find(|server| address(*server) == next)
@@ -157,23 +157,32 @@ mod tests {
 
     #[test]
     fn closed_address_is_left_when_its_checks_fail_or_after_ten_seconds() {
-        assert_eq!(switches(CombinedCheckResult::Failed, &[0, 0, 2]), [(0, 2)]);
-        assert_eq!(switches(CombinedCheckResult::Passing, &[0, 2]), [(10, 1)]);
+        assert_eq!(
+            switches(DnsNameInstancesHealth::Failed, &[0, 0, 2]),
+            [(0, 2)]
+        );
+        assert_eq!(
+            switches(DnsNameInstancesHealth::Passing, &[0, 2]),
+            [(10, 1)]
+        );
     }
 
     #[test]
     fn first_address_is_used_between_trials_that_become_rarer() {
         let trial = |at| [(at, 1), (at + 2, 2), (at + 4, 0)];
         let expected = [0, 14, 38, 82, 146].map(trial).concat();
-        assert_eq!(switches(CombinedCheckResult::Failed, &[2, 2, 2]), expected);
+        assert_eq!(
+            switches(DnsNameInstancesHealth::Failed, &[2, 2, 2]),
+            expected
+        );
     }
 
     #[test]
     fn address_stays_if_it_works_or_the_others_have_fewer_open_ports() {
         for (checks, open_ports) in [
-            (CombinedCheckResult::Passing, [1, 2]),
-            (CombinedCheckResult::Failed, [0, 0]),
-            (CombinedCheckResult::Failed, [2, 1]),
+            (DnsNameInstancesHealth::Passing, [1, 2]),
+            (DnsNameInstancesHealth::Failed, [0, 0]),
+            (DnsNameInstancesHealth::Failed, [2, 1]),
         ] {
             assert_eq!(switches(checks, &open_ports), []);
         }

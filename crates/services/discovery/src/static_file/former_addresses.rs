@@ -20,17 +20,17 @@ const ROTATION_QUIET_TIME_GAP_MULTIPLE: u32 = 3;
 /// Minimum time for which a DNS name's address must be stable before the name stops counting as
 /// round-robin. After a failover, name servers with inconsistent caches briefly make a name look
 /// like a round-robin one.
-const ROTATION_QUIET_TIME_MIN: Duration = Duration::from_secs(15);
+const ROUND_ROBIN_STABLE_TIME_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of former addresses to remember per DNS name. They are gossiped, and a name may
 /// keep resolving to new ones indefinitely.
 const FORMER_ADDRESSES_PER_NAME_MAX: usize = 4;
 
 /// The recent addresses of one name.
 #[derive(Debug, Default)]
-pub(super) struct FormerAddresses {
+pub(super) struct FormerDnsAddresses {
     /// The name's previous addresses, oldest first. Excludes the current one.
     addresses: Vec<IpAddr>,
-    series: Option<AddressChangeSeries>,
+    series: Option<DnsAddressChangeBurst>,
     /// When the DNS name stops counting as round-robin, unless its address changes again before
     /// then.
     rotates_until: Option<Instant>,
@@ -39,13 +39,13 @@ pub(super) struct FormerAddresses {
 /// A series of address changes, each less than [`RELATED_ADDRESS_CHANGES_GAP_MAX`] after the
 /// previous one.
 #[derive(Debug, Clone, Copy)]
-struct AddressChangeSeries {
+struct DnsAddressChangeBurst {
     changes: u32,
     last_change: Instant,
     longest_gap: Duration,
 }
 
-impl FormerAddresses {
+impl FormerDnsAddresses {
     /// Records that the address in use has changed from `old` to `new`, for whatever reason.
     pub(super) fn record_former_address(&mut self, old: IpAddr, new: IpAddr) {
         self.addresses
@@ -60,20 +60,20 @@ impl FormerAddresses {
     pub(super) fn count_dns_address_change(&mut self, now: Instant) {
         let series = match self.series {
             Some(series) if now - series.last_change < RELATED_ADDRESS_CHANGES_GAP_MAX => {
-                AddressChangeSeries {
+                DnsAddressChangeBurst {
                     changes: series.changes.saturating_add(1),
                     last_change: now,
                     longest_gap: series.longest_gap.max(now - series.last_change),
                 }
             }
-            _ => AddressChangeSeries {
+            _ => DnsAddressChangeBurst {
                 changes: 1,
                 last_change: now,
                 longest_gap: Duration::ZERO,
             },
         };
         let quiet_time = (series.longest_gap * ROTATION_QUIET_TIME_GAP_MULTIPLE)
-            .clamp(ROTATION_QUIET_TIME_MIN, RELATED_ADDRESS_CHANGES_GAP_MAX);
+            .clamp(ROUND_ROBIN_STABLE_TIME_MIN, RELATED_ADDRESS_CHANGES_GAP_MAX);
         self.rotates_until =
             (series.changes > ADDRESS_CHANGES_AS_FAILOVER_MAX).then(|| now + quiet_time);
         self.series = Some(series);
@@ -85,14 +85,14 @@ impl FormerAddresses {
         self.rotates_until.take_if(|until| *until <= now).is_some()
     }
 
-    pub(super) fn is_rotating(&self) -> bool {
+    pub(super) fn is_round_robin(&self) -> bool {
         self.rotates_until.is_some()
     }
 
     /// Returns the former addresses whose connections should be closed. Empty while the name
     /// rotates.
-    pub(super) fn abandoned_addresses(&self) -> &[IpAddr] {
-        if self.is_rotating() {
+    pub(super) fn addresses_to_disconnect(&self) -> &[IpAddr] {
+        if self.is_round_robin() {
             &[]
         } else {
             &self.addresses
@@ -109,7 +109,7 @@ mod tests {
     /// current address.
     fn disconnects(servers: u8, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
         let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
-        let mut former = FormerAddresses::default();
+        let mut former = FormerDnsAddresses::default();
         let (mut current, mut connected, mut disconnects) = (0, 0, Vec::new());
         for second in 1..3600 {
             let now = start + Duration::from_secs(second);
@@ -120,9 +120,12 @@ mod tests {
                 current = next;
             }
             former.end_rotation_if_overdue(now);
-            assert!(!former.abandoned_addresses().contains(&address(current)));
+            assert!(!former.addresses_to_disconnect().contains(&address(current)));
             assert!(former.addresses.len() <= FORMER_ADDRESSES_PER_NAME_MAX);
-            if former.abandoned_addresses().contains(&address(connected)) {
+            if former
+                .addresses_to_disconnect()
+                .contains(&address(connected))
+            {
                 connected = current;
                 disconnects.push(second);
             }

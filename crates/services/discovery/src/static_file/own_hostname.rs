@@ -23,7 +23,7 @@ pub(super) fn is_own_hostname_on_loopback(
 
 /// The addresses on which the server of a port listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum ListenScope {
+pub(super) enum ServerListenAddresses {
     /// The server listens only on the loopback address that the name resolves to, so that address
     /// is announced.
     #[default]
@@ -35,9 +35,9 @@ pub(super) enum ListenScope {
     Both,
 }
 
-impl ListenScope {
+impl ServerListenAddresses {
     /// Classifies the results of the two port tests; `None` while the server is down.
-    pub(super) fn from_tests(on_loopback: bool, on_advertised: bool) -> Option<Self> {
+    pub(super) fn from_port_test_results(on_loopback: bool, on_advertised: bool) -> Option<Self> {
         match (on_loopback, on_advertised) {
             (true, true) => Some(Self::Both),
             (true, false) => Some(Self::Loopback),

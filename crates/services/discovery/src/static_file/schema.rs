@@ -37,10 +37,10 @@ pub(super) struct RawService {
     pub(super) proxy_mode: String,
     pub(super) weight: Weight,
     pub(super) locality: LocalitySetting,
-    sticky: BalancingValue,
-    backup: BalancingValue,
-    plain_backup: LenientBalancingValue,
-    on_unhealthy: BalancingValue,
+    sticky: LoadBalancingSettingValue,
+    backup: LoadBalancingSettingValue,
+    plain_backup: LenientLoadBalancingSettingValue,
+    on_unhealthy: LoadBalancingSettingValue,
     pub(super) ports: Option<ListWithIndexedErrors<RawPort>>,
 }
 
@@ -119,7 +119,7 @@ impl StaticFileEntry {
 impl RawService {
     /// The instance's record; `hostname` and `ip` are the defaults for missing values.
     pub(super) fn to_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
-        let mut record = self.record_without_balancing(hostname, ip, created);
+        let mut record = self.record_without_load_balancing_tags(hostname, ip, created);
         // Ignore the diagnostics: `check` has already validated these settings.
         self.apply_load_balancing_settings(&mut record);
         record
@@ -134,7 +134,12 @@ impl RawService {
         })
     }
 
-    fn record_without_balancing(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
+    fn record_without_load_balancing_tags(
+        &self,
+        hostname: &str,
+        ip: IpAddr,
+        created: Timestamp,
+    ) -> Service {
         let or = |text: &str, default: &str| {
             let text = text.trim_matches(is_invisible);
             if text.is_empty() {
@@ -148,8 +153,8 @@ impl RawService {
             port: raw.port.0,
             service_port: raw.service_port.0,
             ip: or(&raw.ip, &ip.to_string()),
-            access: catalog::PortAccess::Public,
-            claim_state: catalog::ClaimState::Holding,
+            access: catalog::PortReachability::Public,
+            claim_state: catalog::ServicePortOwnership::Holding,
         };
         let proxy_mode = self.proxy_mode.trim_matches(is_invisible);
         Service {
@@ -175,8 +180,11 @@ impl RawService {
     }
 
     fn validate(&self) -> Result<(), String> {
-        let mut record =
-            self.record_without_balancing("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
+        let mut record = self.record_without_load_balancing_tags(
+            "any",
+            IpAddr::from([0, 0, 0, 0]),
+            Timestamp::EPOCH,
+        );
         record.id.push_str("any");
         if let Some(diagnostic) = self.apply_load_balancing_settings(&mut record).pop() {
             return Err(diagnostic.text);
@@ -319,22 +327,22 @@ impl<'de> Deserialize<'de> for Headers {
 
 /// The value of a load-balancing setting, written as a string or a boolean; empty when not given.
 #[derive(Debug, Default)]
-struct BalancingValue(String);
+struct LoadBalancingSettingValue(String);
 
-scalar!(BalancingValue, "a text, true or false",
-    visit_bool(Bool: bool) => |value| Some(BalancingValue(value.to_string())),
-    visit_str(Str: &str) => |text| Some(BalancingValue(text.to_owned()))
+scalar!(LoadBalancingSettingValue, "a text, true or false",
+    visit_bool(Bool: bool) => |value| Some(LoadBalancingSettingValue(value.to_string())),
+    visit_str(Str: &str) => |text| Some(LoadBalancingSettingValue(text.to_owned()))
 );
 
-/// Like [`BalancingValue`], but a value that is neither a string nor a boolean is ignored instead
-/// of rejected. Used for a key that other tools also put in the file.
+/// Like [`LoadBalancingSettingValue`], but a value that is neither a string nor a boolean is
+/// ignored instead of rejected. Used for a key that other tools also put in the file.
 #[derive(Debug, Default)]
-struct LenientBalancingValue(String);
+struct LenientLoadBalancingSettingValue(String);
 
-impl<'de> Deserialize<'de> for LenientBalancingValue {
+impl<'de> Deserialize<'de> for LenientLoadBalancingSettingValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = serde_json::Value::deserialize(deserializer)?;
-        let setting = BalancingValue::deserialize(value).unwrap_or_default();
+        let setting = LoadBalancingSettingValue::deserialize(value).unwrap_or_default();
         Ok(Self(setting.0))
     }
 }

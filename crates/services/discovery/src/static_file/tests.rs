@@ -545,30 +545,30 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
         events_tx,
         announced: BTreeMap::new(),
     };
-    let error = read(&watcher.config).await.unwrap_err();
+    let error = read_static_services(&watcher.config).await.unwrap_err();
     assert!(matches!(error, StaticError::Missing { .. }), "{error}");
     std::fs::create_dir(&path).unwrap();
-    let error = read(&watcher.config).await.unwrap_err();
+    let error = read_static_services(&watcher.config).await.unwrap_err();
     assert!(matches!(error, StaticError::NoFile { .. }), "{error}");
     std::fs::remove_dir(&path).unwrap();
     std::fs::write(&path, b"[\"\xff\"]").unwrap();
     assert!(matches!(
-        read(&watcher.config).await,
+        read_static_services(&watcher.config).await,
         Err(StaticError::Read { error, .. }) if error.kind() == io::ErrorKind::InvalidData
     ));
     std::fs::write(&path, "[7]").unwrap();
-    let error = read(&watcher.config).await.unwrap_err();
+    let error = read_static_services(&watcher.config).await.unwrap_err();
     let problem = error.to_problem(&path);
     assert_eq!(
-        (error.source_state(), &problem.what),
+        (error.discovery_source_state_name(), &problem.what),
         ("invalid", &error.to_string())
     );
     watcher
         .reporter
-        .mark_source_unavailable(error.source_state(), problem, 0, None);
+        .mark_source_unavailable(error.discovery_source_state_name(), problem, 0, None);
     assert_eq!(watcher.reporter.outage.problems().len(), 1);
     std::fs::write(&path, "[]").unwrap();
-    let instances = read(&watcher.config).await.unwrap();
+    let instances = read_static_services(&watcher.config).await.unwrap();
     watcher.announce_instances(instances).await.unwrap();
     assert_eq!(watcher.reporter.outage.problems(), []);
 }
@@ -624,11 +624,14 @@ async fn routed_name_has_its_stored_address_until_the_first_answer() {
     assert!(names.write_resolved_addresses(&mut instance));
     assert_eq!(ips(&instance), ["10.0.0.7", "DB.localhost"]);
 
-    names.changed().await;
+    names.wait_for_address_or_problem_change().await;
     assert!(names.write_resolved_addresses(&mut instance));
     assert_eq!(ips(&instance), ["127.0.0.1", "DB.localhost"]);
     assert!(!names.write_resolved_addresses(&mut instance));
-    assert_eq!(instance.with_unresolved_names().as_ref(), written.first());
+    assert_eq!(
+        instance.with_dns_names_instead_of_ips().as_ref(),
+        written.first()
+    );
     assert_eq!(
         instance.names_kept_across_replacement()[0],
         "DB.localhost:1"
@@ -648,8 +651,14 @@ async fn address_of_the_previous_agent_is_a_former_one_even_if_dns_answers_befor
         static_addresses: [("db.localhost".to_owned(), previous)].into(),
         ..LocalHost::default()
     });
-    names.changed().await;
+    names.wait_for_address_or_problem_change().await;
     names.track_names(&written, FIRST_DNS_LOOKUP_TIMEOUT).await;
     names.write_resolved_addresses(&mut written[0]);
-    assert!(written[0].service.tags.former_addresses().eq([previous]));
+    assert!(
+        written[0]
+            .service
+            .tags
+            .former_dns_addresses()
+            .eq([previous])
+    );
 }

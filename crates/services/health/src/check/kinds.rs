@@ -54,7 +54,9 @@ pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) 
             (_, Err(_)) => "its value has characters that are not allowed in header fields",
         };
         let text = format!("header {name:?} of the health check is ignored: {reason}");
-        notices.push(Diagnostic::new(text).remove_label(&format!("{HEADER_LABEL_PREFIX}{name}")));
+        notices.push(
+            Diagnostic::new(text).with_label_removal_fix(&format!("{HEADER_LABEL_PREFIX}{name}")),
+        );
     }
     headers
 }
@@ -95,7 +97,8 @@ pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String
 /// enough: a worker may open a port briefly, and has not failed when it closes it.
 pub(super) fn any_open_port_check(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
-    let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
+    let ports =
+        ports.filter(|port| port.has_host_only_address() && port.protocol() == Some(Protocol::Tcp));
     ports
         .clone()
         .find(|port| !port.is_routed_by_name() || instance.container_ports.contains(&port.port))?;

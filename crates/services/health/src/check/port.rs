@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use catalog::{Port, Protocol, Service};
 
 use super::ARGS_LABEL;
-use crate::arguments::TemplatePortCall;
+use crate::arguments::TemplatePortFunctionCall;
 use discovery::{Diagnostic, Instance, binding::PublishedTcpPort};
 use net::connector::Address;
 
@@ -39,7 +39,7 @@ pub(super) fn default_check_host_port(instance: &Instance, advertise_ip: IpAddr)
         .flat_map(PublishedTcpPort::container_endpoints);
     if let Some(endpoint) = endpoints
         .next()
-        .filter(|_| port.is_none_or(Port::is_private))
+        .filter(|_| port.is_none_or(Port::has_host_only_address))
     {
         return Some(endpoint.to_string());
     }
@@ -60,19 +60,25 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
     let order = |port: &&Port| {
-        let binding = binding_of(instance, port)?;
+        let binding = published_binding_of_port(instance, port)?;
         Some((binding.container_port, binding.host, binding.port))
     };
-    tcp.min_by_key(|port| (port.is_private(), port.service_port == 0, order(port)))
+    tcp.min_by_key(|port| {
+        (
+            port.has_host_only_address(),
+            port.service_port == 0,
+            order(port),
+        )
+    })
 }
 
 /// Whether all of an instance's public ports are UDP. Such an instance gets no default check, since
 /// a failing check of a private TCP port would take the UDP ports out of service.
 pub(super) fn are_public_ports_all_udp(instance: &Instance) -> bool {
     let ports = instance.service.port_list();
-    ports.iter().any(|port| !port.is_private())
+    ports.iter().any(|port| !port.has_host_only_address())
         && instance.bindings.is_empty()
-        && default_port(instance).is_none_or(Port::is_private)
+        && default_port(instance).is_none_or(Port::has_host_only_address)
 }
 
 /// Whether the [`default_port`] has the well-known container port number of a non-HTTP server. For
@@ -92,11 +98,14 @@ pub(super) fn has_known_non_http_port(instance: &Instance) -> bool {
 
 /// The number of a port inside its container.
 pub(super) fn container_port_of(instance: &Instance, port: &Port) -> u16 {
-    binding_of(instance, port).map_or(port.port, |binding| binding.container_port)
+    published_binding_of_port(instance, port).map_or(port.port, |binding| binding.container_port)
 }
 
-fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a PublishedTcpPort> {
-    let address = Service::port_ip_address(port).filter(|_| !port.is_private())?;
+fn published_binding_of_port<'a>(
+    instance: &'a Instance,
+    port: &Port,
+) -> Option<&'a PublishedTcpPort> {
+    let address = Service::port_ip_address(port).filter(|_| !port.has_host_only_address())?;
     let mut bindings = instance.bindings.iter();
     bindings.find(|binding| binding.accepts(address, port.port))
 }
@@ -112,8 +121,9 @@ pub(super) fn container_endpoints(
         "" => Some(IpAddr::from(Ipv4Addr::LOCALHOST)),
         host => host.parse::<IpAddr>().ok(),
     };
-    let is_private =
-        |port: &Port| port.is_private() && port.port == address.port && port.ip == address.host;
+    let is_private = |port: &Port| {
+        port.has_host_only_address() && port.port == address.port && port.ip == address.host
+    };
     if instance.service.port_list().iter().any(is_private) {
         return None;
     }
@@ -136,7 +146,8 @@ fn suggest_service_ports(instance: &Instance, number: i64, protocol: Protocol) -
     let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
     let mut ranked: Vec<(bool, u16)> = offered
         .map(|port| {
-            let inside = binding_of(instance, port).map(|binding| binding.container_port);
+            let inside =
+                published_binding_of_port(instance, port).map(|binding| binding.container_port);
             let numbers = [Some(port.port), inside];
             let is_meant = numbers
                 .into_iter()
@@ -165,12 +176,12 @@ fn bracket_if_ipv6(address: IpAddr) -> String {
 
 /// Notice for a template call that found no port, with a suggested call.
 pub(super) fn unmatched_template_port_notice(
-    call: TemplatePortCall,
+    call: TemplatePortFunctionCall,
     instance: &Instance,
 ) -> Diagnostic {
-    let TemplatePortCall { protocol, number } = call;
+    let TemplatePortFunctionCall { protocol, number } = call;
     let ports = suggest_service_ports(instance, number, protocol);
-    let calls = ports.iter().map(|port| TemplatePortCall {
+    let calls = ports.iter().map(|port| TemplatePortFunctionCall {
         protocol,
         number: (*port).into(),
     });
@@ -193,9 +204,9 @@ pub(super) fn unmatched_template_port_notice(
 }
 
 /// Suggests an example template call, and the ServicePort to add so that it works.
-fn suggest_adding_service_port(call: TemplatePortCall, instance: &Instance) -> String {
+fn suggest_adding_service_port(call: TemplatePortFunctionCall, instance: &Instance) -> String {
     let number = SERVICE_PORT_EXAMPLE.into();
-    let example = TemplatePortCall { number, ..call };
+    let example = TemplatePortFunctionCall { number, ..call };
     let inside = instance
         .bindings
         .iter()

@@ -18,7 +18,7 @@ use net::connector::Address;
 
 /// Commands that certainly send their HTTP request from the host. Other commands, such as `docker
 /// exec`, may send it from inside the container.
-const HTTP_CLIENTS: [&str; 2] = ["curl", "wget"];
+const HTTP_CLIENT_COMMANDS: [&str; 2] = ["curl", "wget"];
 /// The DNS zones in which a service's name resolves to the proxy's address rather than to an
 /// instance.
 const SERVICE_DNS_ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
@@ -64,7 +64,7 @@ pub(super) fn diagnose_wrong_check_address(
             let text = format!("{text}; use {} without arguments", kind.as_str());
             Diagnostic::new(text)
                 .set_label(KIND_LABEL, kind.as_str())
-                .remove_label(ARGS_LABEL)
+                .with_label_removal_fix(ARGS_LABEL)
         }
     };
     Some(match error.is_certain {
@@ -73,7 +73,7 @@ pub(super) fn diagnose_wrong_check_address(
     })
 }
 
-struct CheckAddressError<'a> {
+struct WrongCheckAddressReason<'a> {
     /// Explains what is wrong with the address. Completes "the health check connects to ADDRESS,
     /// …".
     reason: &'static str,
@@ -87,7 +87,7 @@ fn find_check_address_error<'a>(
     kind: CheckKind,
     instance: &'a Instance,
     defaults: &CheckDefaults,
-) -> Option<CheckAddressError<'a>> {
+) -> Option<WrongCheckAddressReason<'a>> {
     let (name, number) = (address.host.to_ascii_lowercase(), address.port);
     let ip = name.parse::<IpAddr>().ok();
     let is_loopback = ["", "localhost"].contains(&&*name)
@@ -105,12 +105,14 @@ fn find_check_address_error<'a>(
         // networking and has this port itself. The instance may then listen on all addresses, and
         // answer the check directly.
         let may_respond_directly = instance.own_network.is_none() && by_real_port.is_some();
-        return (by_service_port.is_some() && !may_respond_directly).then_some(CheckAddressError {
-            reason: "the port of its own service, which is routed to any \
+        return (by_service_port.is_some() && !may_respond_directly).then_some(
+            WrongCheckAddressReason {
+                reason: "the port of its own service, which is routed to any \
                      healthy instance rather than this one",
-            meant: by_service_port,
-            is_certain: true,
-        });
+                meant: by_service_port,
+                is_certain: true,
+            },
+        );
     }
 
     let network = instance.own_network.as_ref()?;
@@ -129,24 +131,26 @@ fn find_check_address_error<'a>(
         // check is certainly wrong if its port is only a ServicePort, since the container has no
         // such port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
-        return Some(CheckAddressError {
+        return Some(WrongCheckAddressReason {
             reason: "but the check runs on the host, and only containers know that name",
             meant,
             is_certain: is_plain && is_service_port,
         });
     }
     let is_suspect = is_own_port || (is_loopback && kind != CheckKind::External);
-    (is_host && is_suspect && !network.published.contains(&number)).then_some(CheckAddressError {
-        reason: "which is a port of this host and not of the container",
-        meant,
-        is_certain: is_plain && is_own_port,
-    })
+    (is_host && is_suspect && !network.published.contains(&number)).then_some(
+        WrongCheckAddressReason {
+            reason: "which is a port of this host and not of the container",
+            meant,
+            is_certain: is_plain && is_own_port,
+        },
+    )
 }
 
 /// Returns the correct `host:port` template for the instance, if there is one. `number` is the port
 /// that the check currently uses.
 fn suggest_host_port_template(
-    error: &CheckAddressError<'_>,
+    error: &WrongCheckAddressReason<'_>,
     number: u16,
     instance: &Instance,
     defaults: &CheckDefaults,
@@ -156,12 +160,14 @@ fn suggest_host_port_template(
         Some(port) => (port, format!("{{{{ tcp {} }}}}", port.service_port)),
         // With only private ports, `{{ host }}` is the container's address, where all its ports are
         // reachable.
-        None if ports.iter().all(Port::is_private) => (ports.first()?, number.to_string()),
+        None if ports.iter().all(Port::has_host_only_address) => {
+            (ports.first()?, number.to_string())
+        }
         None => return None,
     };
     let ip = port.ip.parse::<IpAddr>().unwrap_or(defaults.advertise_ip);
     let has_ip = |network: &ContainerNetworkInfo| network.addresses.contains(&ip);
-    let host = if port.is_private() || ip == defaults.advertise_ip {
+    let host = if port.has_host_only_address() || ip == defaults.advertise_ip {
         "{{ host }}"
     } else if instance.own_network.as_ref().is_some_and(has_ip) {
         // Do not suggest the container's own IP: it changes when the container is recreated.
@@ -184,7 +190,7 @@ fn find_host_port_range(kind: CheckKind, args: &str) -> Option<(Range<usize>, u1
         let words = before.split([' ', '\'', '"']);
         let mut programs = words.filter_map(|word| word.rsplit('/').next());
         let program = programs.find(|word| !["", "sh", "bash", "-c"].contains(word))?;
-        if !HTTP_CLIENTS.contains(&program) {
+        if !HTTP_CLIENT_COMMANDS.contains(&program) {
             return None;
         }
     }
@@ -212,7 +218,7 @@ fn find_host_port_range(kind: CheckKind, args: &str) -> Option<(Range<usize>, u1
 mod tests {
     use std::time::Duration;
 
-    use catalog::PortAccess;
+    use catalog::PortReachability;
     use discovery::{
         ContainerEdit,
         binding::{HostAddress, PublishedTcpPort},
@@ -252,7 +258,8 @@ mod tests {
             }
             Place::Private => {
                 let port = &mut instance.service.ports.as_mut().unwrap()[0];
-                (port.ip, port.port, port.access) = ("172.17.0.2".into(), 80, PortAccess::Tunnel);
+                (port.ip, port.port, port.access) =
+                    ("172.17.0.2".into(), 80, PortReachability::Tunnel);
             }
         }
         instance.own_network = Some(network);

@@ -162,8 +162,8 @@ fn default_check_uses_the_first_tcp_port() {
         port: 32768,
         service_port: 0,
         ip: ip.to_owned(),
-        access: catalog::PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: catalog::PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     };
     let tcp = |ip| port("tcp", ip);
     let mixed = vec![port("udp", "10.0.0.8"), tcp("10.0.0.9"), tcp("10.0.0.7")];
@@ -388,11 +388,14 @@ fn instance_with_an_unreachable_port_is_checked_at_another_or_fails() {
     let mut standalone = tests::instance("a", None, None);
     standalone.guidance.is_unreachable = true;
     let mut member = standalone.clone();
-    member.service.tags.set_project_services("web");
+    member.service.tags.set_compose_service_names("web");
     assert!(matches!(planned(&member).0, Check::Tcp { .. }));
     for mut instance in [standalone, member] {
         instance.service.ports = None;
-        assert_eq!(planned(&instance).0, Check::failing_as_unreachable());
+        assert_eq!(
+            planned(&instance).0,
+            Check::failing_for_unreachable_container()
+        );
         instance.guidance.is_unreachable = false;
         assert_eq!(planned(&instance).0, Check::AlwaysSuccessful);
     }

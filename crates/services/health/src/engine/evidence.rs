@@ -9,7 +9,7 @@ use crate::{check::CheckPlan, probe::ProbeFailure, status::CheckResultReport};
 use discovery::rfc3339_from_now;
 
 /// Maximum length of an instance's output that is shown, in bytes.
-const SHOWN_OUTPUT_BYTES_MAX: usize = 1024;
+const SHOWN_CHECK_OUTPUT_BYTES_MAX: usize = 1024;
 
 /// Builds the operator-facing record of a check result, including the known cause of a failure.
 pub(super) fn build_check_result_report(
@@ -34,16 +34,16 @@ pub(super) fn build_check_result_report(
         summary,
         verdict: match &outcome.result {
             Ok(success) => success.summary.clone(),
-            Err(failure) => failure.public_summary(),
+            Err(failure) => failure.summary_without_secrets(),
         },
-        output: truncate(output).to_owned(),
+        output: truncate_check_output(output).to_owned(),
     }
 }
 
-fn truncate(text: &str) -> &str {
+fn truncate_check_output(text: &str) -> &str {
     let bounds = text.char_indices().map(|(at, char)| at + char.len_utf8());
     let end = bounds
-        .take_while(|end| *end <= SHOWN_OUTPUT_BYTES_MAX)
+        .take_while(|end| *end <= SHOWN_CHECK_OUTPUT_BYTES_MAX)
         .last();
     &text[..end.unwrap_or(0)]
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catalog::Service;
 use discovery::Instance;
-use problem::Reporter;
+use problem::ProblemReporter;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -15,9 +15,9 @@ use super::{
 use crate::{
     LocalInstanceUpdate,
     check::CheckPlan,
-    flap_damping::CheckState,
+    flap_damping::InstanceHealthState,
     listening::{self, ConnectionRefusalCause},
-    named_ports::StandInPortTests,
+    named_ports::StandInTargetPortProber,
     probe::{Probe, ProbeFailure},
     status::CheckResultReport,
 };
@@ -33,7 +33,7 @@ struct CarriedOverMonitorState {
     findings: CheckResultDetails,
     /// Carried over because a new reporter would log each ongoing problem as resolved, and then as
     /// new.
-    reporter: Reporter,
+    reporter: ProblemReporter,
     starting_until: Option<Instant>,
     fault: Option<ConnectionRefusalCause>,
     refusing: Option<Vec<u16>>,
@@ -68,11 +68,13 @@ impl<P: Probe> HealthChecker<P> {
 
         // Discard the previous results if the container has crashed or has restarted after a crash:
         // they describe a different process.
-        let previous =
-            previous.filter(|previous| previous.plan.crash().is_some() == plan.crash().is_some());
-        let state = self.initial_state(&instance.service, &plan, previous.as_ref(), predecessor);
+        let previous = previous.filter(|previous| {
+            previous.plan.container_crash().is_some() == plan.container_crash().is_some()
+        });
+        let state =
+            self.initial_health_state(&instance.service, &plan, previous.as_ref(), predecessor);
         let kept = match previous {
-            Some(previous) => previous.into_carried_state(&plan),
+            Some(previous) => previous.into_state_for_next_check_plan(&plan),
             None => CarriedOverMonitorState {
                 starting_until: instance
                     .guidance
@@ -100,16 +102,16 @@ impl<P: Probe> HealthChecker<P> {
 
     /// Returns the check state with which `plan` starts, based on the instance's `previous` state
     /// or that of its `predecessor`.
-    fn initial_state(
+    fn initial_health_state(
         &self,
         service: &Service,
         plan: &CheckPlan,
         previous: Option<&MonitoredInstance>,
         predecessor: Option<&str>,
-    ) -> CheckState {
+    ) -> InstanceHealthState {
         let mut state = match previous {
             Some(previous) => previous.state.clone(),
-            None => self.inherited_state(predecessor),
+            None => self.health_state_from_predecessor(predecessor),
         };
         // If the check has changed, keep the status but reset the streak: results of the old check
         // must not count towards the new check's thresholds.
@@ -127,18 +129,18 @@ impl<P: Probe> HealthChecker<P> {
         &mut self,
         instance: Instance,
         plan: CheckPlan,
-        state: CheckState,
+        state: InstanceHealthState,
         kept: CarriedOverMonitorState,
     ) -> MonitoredInstance {
         // Outcomes of the previous task may still be queued. The new generation makes
         // `handle_outcome` drop them.
         self.generation += 1;
-        let container = listening::ListenDiagnosisTarget::from_instance(&instance)
-            .filter(|_| plan.crash().is_none());
+        let container = listening::ConnectionRefusingContainer::from_instance(&instance)
+            .filter(|_| plan.container_crash().is_none());
         let (fault, examination) = match container {
             // Discovery already knows on which sockets a project container listens, so they need
             // not be read again here.
-            Some(container) if instance.service.tags.is_in_project() => {
+            Some(container) if instance.service.tags.is_in_compose_project() => {
                 (container.find_loopback_only_fault(&plan.sockets), None)
             }
             // Keep the known fault until the container's sockets have been examined again.
@@ -162,7 +164,7 @@ impl<P: Probe> HealthChecker<P> {
             state,
             reporter: kept.reporter,
             starting_until: kept.starting_until,
-            start_reporter: Reporter::default(),
+            start_reporter: ProblemReporter::default(),
             refusing_ports: kept.refusing,
             fault,
             examination,
@@ -179,9 +181,9 @@ impl<P: Probe> HealthChecker<P> {
         mut monitored: MonitoredInstance,
     ) -> LocalInstanceUpdate {
         monitored.report_problems();
-        let update = monitored.to_local_update();
+        let update = monitored.to_local_instance_update();
         let id = monitored.service.id.clone();
-        let crash = monitored.plan.crash().map(|crash| CheckOutcome {
+        let crash = monitored.plan.container_crash().map(|crash| CheckOutcome {
             id: id.clone(),
             generation: monitored.generation,
             result: Err(ProbeFailure::Crashed(crash.clone())),
@@ -201,9 +203,9 @@ impl<P: Probe> HealthChecker<P> {
 
     /// Returns the initial check state of a new instance: a copy of its predecessor's state, if it
     /// replaces one.
-    fn inherited_state(&self, predecessor: Option<&str>) -> CheckState {
+    fn health_state_from_predecessor(&self, predecessor: Option<&str>) -> InstanceHealthState {
         let former = predecessor.and_then(|id| self.monitored.get(id));
-        let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
+        let mut state = former.map_or_else(InstanceHealthState::new, |former| former.state.clone());
         // Reset the predecessor's flap penalty, since the replacement may have fixed the cause of
         // the flapping.
         state.clear_flap_penalty();
@@ -211,14 +213,14 @@ impl<P: Probe> HealthChecker<P> {
     }
 
     fn spawn_check(&self, service: &Service, plan: &CheckPlan) -> Option<AbortOnDropHandle<()>> {
-        if plan.crash().is_some() || plan.is_deferred {
+        if plan.container_crash().is_some() || plan.is_deferred {
             return None;
         }
         let task = CheckTask {
             id: service.id.clone(),
             generation: self.generation,
             probe: self.probe.clone(),
-            ports: StandInPortTests::from_service(service),
+            ports: StandInTargetPortProber::from_service(service),
             reports_tx: self.reports_tx.clone(),
         };
         let run = task.run(plan.check.clone(), plan.trial.clone(), plan.policy);
@@ -238,7 +240,7 @@ impl MonitoredInstance {
             self.is_leaving != instance.is_leaving || self.container_names != container_names;
         self.is_leaving = instance.is_leaving;
         self.container_names = container_names;
-        let update = differs.then(|| self.to_local_update());
+        let update = differs.then(|| self.to_local_instance_update());
         self.is_unlabelled = instance.is_unlabelled;
         self.guidance = instance.guidance;
         self.report_problems();
@@ -246,7 +248,7 @@ impl MonitoredInstance {
     }
 
     /// Aborts the instance's tasks, and returns the state to carry over to the `next` plan.
-    fn into_carried_state(self, next: &CheckPlan) -> CarriedOverMonitorState {
+    fn into_state_for_next_check_plan(self, next: &CheckPlan) -> CarriedOverMonitorState {
         CarriedOverMonitorState {
             last: self.last,
             findings: match self.plan.check == next.check {

@@ -14,10 +14,11 @@ impl MonitoredInstance {
     pub(super) fn report_problems(&mut self) {
         let lacks_port =
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
-        let is_explained = self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port;
+        let is_explained =
+            self.guidance.is_restarting || self.plan.container_crash().is_some() || lacks_port;
         if is_explained || self.is_unlabelled {
             self.start_reporter.set_without_logging(None);
-            return self.reporter.set(None);
+            return self.reporter.replace_problems(None);
         }
         // Keep reporting the last failure until the instance has passed enough checks to be alive.
         let has_passed = self.last.as_ref().is_some_and(|last| last.healthy);
@@ -36,7 +37,7 @@ impl MonitoredInstance {
         };
         self.start_reporter.set_without_logging(starting);
         self.reporter
-            .set(self.config_problem().into_iter().chain(after_startup));
+            .replace_problems(self.config_problem().into_iter().chain(after_startup));
     }
 
     /// Whether the instance is in its start period, in which check failures are expected. Always
@@ -52,8 +53,8 @@ impl MonitoredInstance {
         let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
         let problem = self
             .warning_with_instance_name(" cannot be reached")
-            .because(&fault.cause);
-        Some(problem.fix(&fault.remedy))
+            .with_cause(&fault.cause);
+        Some(problem.with_remedy(&fault.remedy))
     }
 
     /// Returns the diagnostics about the check that are reported as warnings: all but the notice
@@ -98,8 +99,8 @@ impl MonitoredInstance {
             );
             return Some(
                 problem
-                    .because(cause)
-                    .fix("check its log for the cause of the intermittent failures")
+                    .with_cause(cause)
+                    .with_remedy("check its log for the cause of the intermittent failures")
                     .with_command(&self.guidance.inspect_command),
             );
         }
@@ -109,21 +110,21 @@ impl MonitoredInstance {
             format!(" ({})", last.output)
         };
         let cause = format!("{}: {}{output}", plan.kind.as_str(), last.summary);
-        let problem = problem.because(&cause);
+        let problem = problem.with_cause(&cause);
         let has_answered = self.findings.has_answered;
         let is_explained = plan.failure_cause(has_answered).is_some();
         // If the container is known to listen on the wrong address, that explains the failure even
         // if the check seemed to get a response. Docker's userland proxy accepts connections that
         // the container then refuses.
         if let Some(fault) = &self.fault
-            && (fault.is_certain || (!has_answered && plan.check.needs_connection()))
+            && (fault.is_certain || (!has_answered && plan.check.must_connect_to_instance()))
             && !is_explained
         {
-            let problem = problem.because(format!("{cause}; {}", fault.cause));
+            let problem = problem.with_cause(format!("{cause}; {}", fault.cause));
             return Some(match fault.is_certain {
-                true => problem.fix(&fault.remedy),
+                true => problem.with_remedy(&fault.remedy),
                 false => problem
-                    .fix(format!(
+                    .with_remedy(format!(
                         "{}; its log may show the address that it listens on",
                         fault.remedy
                     ))
@@ -131,9 +132,11 @@ impl MonitoredInstance {
             });
         }
         if let Some(default) = plan.default_notice.as_ref().filter(|_| has_answered) {
-            let problem = problem.because(format!("{cause}; it has no health check of its own"));
+            let problem = problem.with_cause(format!("{cause}; it has no health check of its own"));
             return Some(match default.edits.is_empty() {
-                true => problem.fix("set the label HealthCheck, or Check in the static file"),
+                true => {
+                    problem.with_remedy("set the label HealthCheck, or Check in the static file")
+                }
                 false => self.with_fix_from_discovery(problem),
             });
         }
@@ -152,13 +155,13 @@ impl MonitoredInstance {
                     address.port
                 )),
             Check::External { .. } => problem
-                .fix("run the command as the agent's user")
+                .with_remedy("run the command as the agent's user")
                 .with_command(plan.check.to_string()),
             Check::Docker { .. } => problem.with_command(format!(
                 "docker inspect --format '{{{{json .State.Health}}}}' {id}"
             )),
             _ => problem
-                .fix("read the log of the service")
+                .with_remedy("read the log of the service")
                 .with_command(&self.guidance.inspect_command),
         })
     }
@@ -172,14 +175,14 @@ impl MonitoredInstance {
     /// public; details added later are visible only to operators.
     fn warning_with_instance_name(&self, fault: &'static str) -> Problem {
         let what = self.display_name() + fault;
-        let problem = Problem::warning("check", &what).about(&self.service.id);
-        problem.mark_confidential(&what)
+        let problem = Problem::warning("check", &what).with_subject(&self.service.id);
+        problem.redact_for_unauthorized_readers(&what)
     }
 
     /// Adds the remedy and fix command that the discovery source suggests.
     fn with_fix_from_discovery(&self, problem: Problem) -> Problem {
         problem
-            .fix(&self.guidance.remedy)
+            .with_remedy(&self.guidance.remedy)
             .with_command(&self.guidance.command)
     }
 }

@@ -11,10 +11,10 @@ use tokio::{
 
 use crate::{
     check::{Check, HttpProtocolDetection},
-    named_ports::StandInPortTests,
+    named_ports::StandInTargetPortProber,
     policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
-    schedule::Schedule,
+    schedule::HealthCheckSchedule,
     trial::HttpDetectionVerdict,
 };
 
@@ -24,7 +24,7 @@ const PORT_TEST_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const PORT_TEST_BACKOFF_MAX: Duration = Duration::from_secs(3);
 
 /// A message from an instance's check task to the health checker.
-pub(super) enum TaskReport {
+pub(super) enum CheckTaskMessage {
     Checked(Box<CheckOutcome>),
     /// Lists the ports that stand-ins forward to and that refuse connections.
     Refusing {
@@ -48,8 +48,8 @@ pub(super) struct CheckTask<P> {
     pub(super) id: String,
     pub(super) generation: u64,
     pub(super) probe: P,
-    pub(super) ports: StandInPortTests,
-    pub(super) reports_tx: mpsc::Sender<TaskReport>,
+    pub(super) ports: StandInTargetPortProber,
+    pub(super) reports_tx: mpsc::Sender<CheckTaskMessage>,
 }
 
 impl<P: Probe> CheckTask<P> {
@@ -59,7 +59,7 @@ impl<P: Probe> CheckTask<P> {
         mut trial: Option<HttpProtocolDetection>,
         policy: CheckPolicy,
     ) {
-        let mut schedule = Schedule::new(policy.interval, &self.id);
+        let mut schedule = HealthCheckSchedule::new(policy.interval, &self.id);
         let mut pauses = Backoff::new(PORT_TEST_BACKOFF_MIN, PORT_TEST_BACKOFF_MAX);
         // If Docker's own health check has no result yet, there is nothing to report. Discovery
         // sends the instance again once it has one.
@@ -75,12 +75,15 @@ impl<P: Probe> CheckTask<P> {
                     Box::pin(self.run_check_once(&mut check, &mut trial, policy.timeout)).await;
                 let due = schedule.next_check_at(started, Instant::now(), checked.result.is_ok());
                 check_at = (!check.has_constant_result()).then_some(due);
-                outcome = Some(TaskReport::Checked(Box::new(checked)));
+                outcome = Some(CheckTaskMessage::Checked(Box::new(checked)));
             }
             // Test the named ports after the check, but report them before the check's outcome.
             // Otherwise a client that waited for the instance to be healthy could be refused.
-            let refusing = self.ports.test_pending_ports(&mut self.probe).await;
-            let refusing = refusing.map(|ports| TaskReport::Refusing {
+            let refusing = self
+                .ports
+                .find_refusing_ports_if_changed(&mut self.probe)
+                .await;
+            let refusing = refusing.map(|ports| CheckTaskMessage::Refusing {
                 id: self.id.clone(),
                 generation: self.generation,
                 ports,

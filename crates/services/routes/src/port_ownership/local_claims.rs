@@ -9,7 +9,7 @@
 //! 2. When the holder of a port goes away, the port stays reserved for its service for a minute,
 //!    unless the holder was draining. The waiting host measures that minute on its monotonic clock.
 //!    A mode is not reserved, since a deploy may change it. A reservation does not block the same
-//!    [`Workload`] under a new service name.
+//!    [`RenameStableWorkload`] under a new service name.
 //! 3. A waiting claim takes a free port only while its health check passes.
 //! 4. A claim that has never passed a health check yields to any conflicting claim once its check
 //!    has failed.
@@ -19,8 +19,8 @@
 //!    and for a minute after it lost the contested port.
 //!
 //! A host cannot tell whether it is cut off or the owner's host has died. A claim that takes a port
-//! from a lost host therefore only gets the weaker state [`ClaimState::Acting`]. By rule 5, it
-//! gives the port back when that host returns.
+//! from a lost host therefore only gets the weaker state [`ServicePortOwnership::Acting`]. By rule
+//! 5, it gives the port back when that host returns.
 //!
 //! A full state sync carries no tombstones, so an agent only knows the reservations that began
 //! while it was running. Claims that were already waiting when the agent started wait for a minute.
@@ -32,75 +32,77 @@ use std::{
 };
 
 use catalog::{
-    Change, ClaimState, LocalHost, Now, Port, PortAccess, PortClaim, Service, Status, Timestamp,
+    CatalogInstanceChange, LocalHost, Port, PortReachability, Service, ServicePortClaim,
+    ServicePortOwnership, Status, Timestamp, WallAndMonotonicTime,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClaimRank,
-    reservations::{RESERVATION_TTL, Reservation, Reservations},
-    strongest_claim,
-    waiting_claims::{ClaimWait, WaitingClaims},
-    workload_identity::Workload,
+    ClaimRank, highest_ranked_port_claim,
+    reservations::{RESERVATION_TTL, ServicePortReservation, ServicePortReservations},
+    waiting_claims::{PortClaimWait, WaitingPortClaims},
+    workload_identity::RenameStableWorkload,
 };
-use crate::instance_address::{is_loopback, is_reachable_only_from_own_host, target_from_record};
+use crate::instance_address::{
+    is_loopback, is_reachable_only_from_own_host, port_target_from_record,
+};
 
 /// The state of one of this host's claims on a ServicePort. Its serialised form is part of a state
 /// file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum LocalClaimState {
+pub enum LocalPortClaimState {
     /// The claim holds the port, but no instance has passed a health check yet. It is announced as
     /// `Holding`, so that passing the first check does not change the claim state in the record.
     Untried,
-    /// The claim holds the port ([`ClaimState::Holding`]).
+    /// The claim holds the port ([`ServicePortOwnership::Holding`]).
     Holding,
     /// The claim holds the port provisionally, because the previous holder's host is unreachable.
-    /// It gives the port back if that host returns ([`ClaimState::Acting`]).
+    /// It gives the port back if that host returns ([`ServicePortOwnership::Acting`]).
     Acting,
-    /// The claim waits for the port to become free ([`ClaimState::Waiting`]).
+    /// The claim waits for the port to become free ([`ServicePortOwnership::Waiting`]).
     Waiting,
 }
 
-impl LocalClaimState {
+impl LocalPortClaimState {
     /// The claim state to announce.
-    pub fn claim_state(self) -> ClaimState {
+    pub fn to_announced_claim_state(self) -> ServicePortOwnership {
         match self {
-            Self::Untried | Self::Holding => ClaimState::Holding,
-            Self::Acting => ClaimState::Acting,
-            Self::Waiting => ClaimState::Waiting,
+            Self::Untried | Self::Holding => ServicePortOwnership::Holding,
+            Self::Acting => ServicePortOwnership::Acting,
+            Self::Waiting => ServicePortOwnership::Waiting,
         }
     }
 
-    fn from_claim_state(claim_state: ClaimState) -> Self {
+    fn from_claim_state(claim_state: ServicePortOwnership) -> Self {
         match claim_state {
-            ClaimState::Holding => Self::Holding,
-            ClaimState::Acting => Self::Acting,
-            ClaimState::Waiting => Self::Waiting,
+            ServicePortOwnership::Holding => Self::Holding,
+            ServicePortOwnership::Acting => Self::Acting,
+            ServicePortOwnership::Waiting => Self::Waiting,
         }
     }
 }
 
 /// An instance on this host that claims a ServicePort.
 #[derive(Debug)]
-pub struct LocalClaimant<'a> {
+pub struct LocalPortClaimant<'a> {
     /// The instance's service record.
     pub service: &'a Service,
     /// The workload behind the instance, used to recognise it after a rename.
-    pub workload: Workload<'a>,
+    pub workload: RenameStableWorkload<'a>,
     /// The creation time that the instance's record will have.
     pub created: Timestamp,
     /// The instance's live record in the catalog, which a previous agent may have written.
     pub announced: Option<&'a Service>,
     /// Result of this agent's health check of the instance.
-    pub check: ClaimCheckResult,
+    pub check: PortClaimantHealth,
     /// Whether the instance already existed when this agent started.
     pub is_found_at_start: bool,
 }
 
-/// The health check result of a [`LocalClaimant`]. The best result sorts first.
+/// The health check result of a [`LocalPortClaimant`]. The best result sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ClaimCheckResult {
+pub enum PortClaimantHealth {
     /// The instance can serve.
     Passed,
     /// There is no result yet.
@@ -111,63 +113,63 @@ pub enum ClaimCheckResult {
 
 /// This host's port claims, and the cluster history on which they depend.
 #[derive(Debug, Default)]
-pub struct LocalClaims {
+pub struct LocalPortClaims {
     hostname: String,
     host: LocalHost,
-    entries: BTreeMap<PortClaim, ClaimEntry>,
-    /// The claims that this agent has put in the state [`LocalClaimState::Untried`].
-    untried: BTreeSet<PortClaim>,
-    waits: WaitingClaims,
-    reservations: Reservations,
-    /// Claims whose local state has changed since [`LocalClaims::take_changed_claims`].
-    changed: BTreeSet<PortClaim>,
+    entries: BTreeMap<ServicePortClaim, LocalPortClaimEntry>,
+    /// The claims that this agent has put in the state [`LocalPortClaimState::Untried`].
+    untried: BTreeSet<ServicePortClaim>,
+    waits: WaitingPortClaims,
+    reservations: ServicePortReservations,
+    /// Claims whose local state has changed since [`LocalPortClaims::take_changed_claims`].
+    changed: BTreeSet<ServicePortClaim>,
     swept_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct ClaimEntry {
-    state: LocalClaimState,
+struct LocalPortClaimEntry {
+    state: LocalPortClaimState,
     /// Whether the running agent has decided the state; false for a state loaded from the previous
     /// agent's file.
     is_decided: bool,
     /// Whether no instance was making this claim when
-    /// [`LocalClaims::prune_unused_claims_and_reservations`] last looked for unused claims.
+    /// [`LocalPortClaims::prune_unused_claims_and_reservations`] last looked for unused claims.
     is_unused: bool,
 }
 
 /// A summary of the live records that are relevant to a claim.
 #[derive(Debug, Default)]
-struct RelatedClaims<'a> {
+struct CompetingPortClaims<'a> {
     has_conflict: bool,
     /// The strongest conflicting claim that is not waiting.
-    holder: Option<(ClaimState, &'a Service)>,
+    holder: Option<(ServicePortOwnership, &'a Service)>,
     /// The strongest record with the same claim that is not waiting.
-    sibling: Option<(ClaimState, &'a Service)>,
+    sibling: Option<(ServicePortOwnership, &'a Service)>,
     /// The strongest claim state among the other instances that make the same claim, hold the port,
     /// and are alive or draining.
-    proven: Option<ClaimState>,
+    proven: Option<ServicePortOwnership>,
 }
 
 /// The port reservations that affect whether one claim may take its ServicePort.
 #[derive(Debug)]
-struct ClaimReservations {
+struct ReservationsAffectingPortClaim {
     /// If the port is still reserved for the claim's own service, the claim state that the service
     /// last had.
-    own: Option<ClaimState>,
+    own: Option<ServicePortOwnership>,
     /// The claims that the same workload made before its service was renamed. Reservations for
     /// those claims do not block the current claim.
-    former_claims: Vec<PortClaim>,
+    former_claims: Vec<ServicePortClaim>,
     /// The longest-lasting reservation for another workload.
-    conflicting: Option<Reservation>,
+    conflicting: Option<ServicePortReservation>,
 }
 
-impl LocalClaims {
+impl LocalPortClaims {
     /// Creates a host's claim table, starting from the claim states that its previous agent stored.
     pub fn new(
         hostname: &str,
-        stored: impl IntoIterator<Item = (PortClaim, LocalClaimState)>,
+        stored: impl IntoIterator<Item = (ServicePortClaim, LocalPortClaimState)>,
     ) -> Self {
-        let entry = |state| ClaimEntry {
+        let entry = |state| LocalPortClaimEntry {
             state,
             is_decided: false,
             is_unused: false,
@@ -191,29 +193,31 @@ impl LocalClaims {
     }
 
     /// Returns the local state of a claim of this host.
-    pub fn local_state(&self, claim: &PortClaim) -> Option<LocalClaimState> {
+    pub fn local_port_claim_state(&self, claim: &ServicePortClaim) -> Option<LocalPortClaimState> {
         self.entries.get(claim).map(|entry| entry.state)
     }
 
     /// Returns the claims whose local state has changed since the last call, with `None` for those
     /// that are forgotten.
-    pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
+    pub fn take_changed_claims(&mut self) -> Vec<(ServicePortClaim, Option<LocalPortClaimState>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
-        let changed = changed.map(|claim| (self.local_state(&claim), claim));
+        let changed = changed.map(|claim| (self.local_port_claim_state(&claim), claim));
         changed.map(|(state, claim)| (claim, state)).collect()
     }
 
     /// Returns the ServicePort claims of a record, each with its port. Ports that cannot receive
     /// traffic are skipped.
-    pub fn claims_of(record: &Service) -> impl Iterator<Item = (PortClaim, &Port)> {
+    pub fn service_port_claims_of(
+        record: &Service,
+    ) -> impl Iterator<Item = (ServicePortClaim, &Port)> {
         let ports = record.port_list().iter();
-        ports.filter_map(move |port| claim_of(record, port))
+        ports.filter_map(move |port| service_port_claim_of(record, port))
     }
 
     /// Whether a claim is waiting, or its port is reserved for another service. Such a claim
     /// depends on other instances even if no live record conflicts with it.
-    pub fn is_waiting_or_reserved_by_other(&self, claim: &PortClaim, now: Instant) -> bool {
-        self.local_state(claim) == Some(LocalClaimState::Waiting)
+    pub fn is_waiting_or_reserved_by_other(&self, claim: &ServicePortClaim, now: Instant) -> bool {
+        self.local_port_claim_state(claim) == Some(LocalPortClaimState::Waiting)
             || self
                 .reservations
                 .held_by_other_services(claim, now)
@@ -223,23 +227,24 @@ impl LocalClaims {
 
     /// Whether `record` has a claim that conflicts with `claim`, ignoring ports that only another
     /// host can route to.
-    pub fn conflicts_with(&self, record: &Service, claim: &PortClaim) -> bool {
-        let mut claims = self.routable_claims(record);
+    pub fn record_has_conflicting_claim(&self, record: &Service, claim: &ServicePortClaim) -> bool {
+        let mut claims = self.routable_port_claims(record);
         claims.any(|(other, _)| other.conflicts_with(claim))
     }
 
     /// Records that an instance is going away and gives up its claims. This lets its `workload` be
     /// recognised if it returns under another service name. Call this before the affected claims
     /// are decided again.
-    pub fn record_claims_released(
+    pub fn record_port_claims_released(
         &mut self,
         record: &Service,
-        workload: Workload<'_>,
+        workload: RenameStableWorkload<'_>,
         now: Instant,
     ) {
-        for (claim, _) in Self::claims_of(record) {
-            for identity in workload.identities(record, &claim) {
-                self.reservations.record_release(&claim, identity, now);
+        for (claim, _) in Self::service_port_claims_of(record) {
+            for identity in workload.identifying_attributes(record, &claim) {
+                self.reservations
+                    .record_port_claim_release(&claim, identity, now);
             }
         }
     }
@@ -247,27 +252,34 @@ impl LocalClaims {
     /// Processes a catalog change, and returns this host's claims that must be decided again.
     /// `is_own` means that this host announces the changed instance. `has_conflicting_claim` tells
     /// whether the catalog has a claim that conflicts with a given one.
-    pub fn observe_catalog_change(
+    pub fn port_claims_affected_by_change(
         &mut self,
-        change: &Change,
+        change: &CatalogInstanceChange,
         is_own: bool,
-        has_conflicting_claim: impl Fn(&PortClaim) -> bool,
-        now: Now,
-    ) -> Vec<PortClaim> {
+        has_conflicting_claim: impl Fn(&ServicePortClaim) -> bool,
+        now: WallAndMonotonicTime,
+    ) -> Vec<ServicePortClaim> {
         let record = &*change.service;
         let mut due = self.waits.claims_waiting_for_holder(record);
         for claim in &due {
-            self.waits.update_wait(claim, |wait| {
+            self.waits.modify_port_claim_wait(claim, |wait| {
                 wait.extend_if_holder_lost_port(claim, change, now.monotonic);
             });
         }
-        for (claim, claim_state) in Vec::from_iter(self.routable_claims(record)) {
-            if claim_state != ClaimState::Waiting {
+        for (claim, claim_state) in Vec::from_iter(self.routable_port_claims(record)) {
+            if claim_state != ServicePortOwnership::Waiting {
                 let is_reserved = record.is_tombstone()
-                    && self.reservations.reserve(&claim, claim_state, change, now);
+                    && self.reservations.reserve_port_of_ended_instance(
+                        &claim,
+                        claim_state,
+                        change,
+                        now,
+                    );
                 let is_proven = is_reserved || !is_own && is_alive_or_draining(record);
-                if is_proven && self.local_state(&claim) == Some(LocalClaimState::Untried) {
-                    self.set_claim_state(&claim, LocalClaimState::Holding);
+                if is_proven
+                    && self.local_port_claim_state(&claim) == Some(LocalPortClaimState::Untried)
+                {
+                    self.set_claim_state(&claim, LocalPortClaimState::Holding);
                 }
             }
             if has_conflicting_claim(&claim) {
@@ -275,9 +287,9 @@ impl LocalClaims {
                 // passed a health check, so only they are decided again. If all conflicting claims
                 // were decided again, each of many such claims would trigger a new decision for all
                 // the others.
-                let is_conflicting = |own: &&PortClaim| own.conflicts_with(&claim);
+                let is_conflicting = |own: &&ServicePortClaim| own.conflicts_with(&claim);
                 match claim_state {
-                    ClaimState::Waiting => {
+                    ServicePortOwnership::Waiting => {
                         due.extend(self.untried.iter().filter(is_conflicting).cloned());
                     }
                     _ => due.extend(self.entries.keys().filter(is_conflicting).cloned()),
@@ -296,22 +308,23 @@ impl LocalClaims {
     }
 
     /// Returns the claims whose wait has ended by now. They have to be decided again.
-    pub fn take_claims_with_expired_wait(&mut self, now: Instant) -> Vec<PortClaim> {
+    pub fn take_claims_with_expired_wait(&mut self, now: Instant) -> Vec<ServicePortClaim> {
         let ended = self
             .waits
-            .deadlines()
+            .wait_deadlines()
             .take_while(|(until, _)| *until <= now);
         let due = Vec::from_iter(ended.map(|(_, claim)| claim.clone()));
         for claim in &due {
-            self.waits.update_wait(claim, |wait| wait.until = None);
+            self.waits
+                .modify_port_claim_wait(claim, |wait| wait.until = None);
         }
         due
     }
 
-    /// Returns when the next wait ends, so that [`LocalClaims::take_claims_with_expired_wait`] has
-    /// a claim to return.
+    /// Returns when the next wait ends, so that [`LocalPortClaims::take_claims_with_expired_wait`]
+    /// has a claim to return.
     pub fn next_wait_expiry(&self) -> Option<Instant> {
-        self.waits.deadlines().next().map(|(until, _)| *until)
+        self.waits.wait_deadlines().next().map(|(until, _)| *until)
     }
 
     /// Decides whether `claim` holds its port or waits. `contenders` are this host's instances that
@@ -322,41 +335,47 @@ impl LocalClaims {
     /// if the previous agent left no record of that. Such an instance does not wait like a new one.
     /// If `may_be_newer` returns true for the current holder, the instance and the holder are
     /// ranked by age instead.
-    pub fn decide_claim(
+    pub fn decide_hold_or_wait_for_port(
         &mut self,
-        claim: &PortClaim,
-        contenders: &[LocalClaimant<'_>],
+        claim: &ServicePortClaim,
+        contenders: &[LocalPortClaimant<'_>],
         records: &[&Service],
         may_be_newer: impl Fn(&Service) -> bool,
         now: Instant,
     ) -> bool {
-        let before = self.local_state(claim).map(LocalClaimState::claim_state);
+        let before = self
+            .local_port_claim_state(claim)
+            .map(LocalPortClaimState::to_announced_claim_state);
         let is_first = !self
             .entries
             .get(claim)
             .is_some_and(|entry| entry.is_decided);
         let current = match is_first {
-            true => self.state_after_restart(claim, contenders, now),
-            false => self.local_state(claim).unwrap_or(LocalClaimState::Untried),
+            true => self.port_claim_state_after_agent_restart(claim, contenders, now),
+            false => self
+                .local_port_claim_state(claim)
+                .unwrap_or(LocalPortClaimState::Untried),
         };
-        let related = self.find_related_claims(claim, contenders, records);
-        let reserved = self.reservations_for(claim, contenders, now);
+        let related = self.find_competing_port_claims(claim, contenders, records);
+        let reserved = self.port_reservations_affecting_claim(claim, contenders, now);
         let wait = self.waits.remove(claim).unwrap_or_default();
 
         // First determine the state that the claim would get if nothing blocked it. Then check
         // whether a conflicting claim blocks it.
-        let check = best_check_result(contenders);
-        let wanted = state_if_unblocked(current, check, &related, &reserved, &wait, now);
+        let check = best_claimant_health(contenders);
+        let wanted = port_claim_state_if_unblocked(current, check, &related, &reserved, &wait, now);
         // If the service holds the port, or did a moment ago, the claim is not new. It then need
         // not wait for a conflicting holder (rule 1 in the module documentation).
         let is_established = related.sibling.is_some() || reserved.own.is_some();
-        let is_unknown = |own: &LocalClaimant<'_>| own.is_found_at_start && own.announced.is_none();
+        let is_unknown =
+            |own: &LocalPortClaimant<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
         let may_contend = |holder| is_established || has_unknown_past && may_be_newer(holder);
         let is_blocked = match related.holder {
-            // Rules 1 and 5 in the module documentation: a new claim always waits for the holder.
-            // An established claim waits only if the holder outranks it. A new claim must not win
-            // by its instance's age, or an old container that starts again would take the port.
+            // Another claim holds the port (rules 1 and 5 in the module documentation). An
+            // established claim waits only if the holder outranks it. A new claim always waits:
+            // rank depends on the instance's age, so an old container that starts again would
+            // otherwise take the port.
             Some((_, holder)) => {
                 !may_contend(holder) || related.holder_outranks_all_claimants(wanted, contenders)
             }
@@ -364,15 +383,15 @@ impl LocalClaims {
             None => !is_established && reserved.conflicting.is_some(),
         };
         let decided = match is_blocked {
-            true => LocalClaimState::Waiting,
+            true => LocalPortClaimState::Waiting,
             false => wanted,
         };
 
         match decided {
-            LocalClaimState::Holding => self
+            LocalPortClaimState::Holding => self
                 .reservations
                 .transfer_to_renamed_service(claim, &reserved.former_claims),
-            LocalClaimState::Waiting => {
+            LocalPortClaimState::Waiting => {
                 let holder = related.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
                     // Another service holds the port, so drop this claim's reservation. The
@@ -380,16 +399,18 @@ impl LocalClaims {
                     // never marked claims as waiting.
                     self.reservations.remove(claim);
                 }
-                self.waits
-                    .insert(claim, wait.with_blocker(holder, reserved.conflicting));
+                self.waits.insert(
+                    claim,
+                    wait.waiting_for_holder_or_reservation(holder, reserved.conflicting),
+                );
             }
-            LocalClaimState::Untried | LocalClaimState::Acting => {}
+            LocalPortClaimState::Untried | LocalPortClaimState::Acting => {}
         }
         self.set_claim_state(claim, decided);
         if let Some(entry) = self.entries.get_mut(claim) {
             (entry.is_decided, entry.is_unused) = (true, false);
         }
-        before != Some(decided.claim_state())
+        before != Some(decided.to_announced_claim_state())
     }
 
     /// Forgets expired reservations, and the claims that were missing from `in_use` in two
@@ -399,7 +420,7 @@ impl LocalClaims {
     /// and while the host shuts down or starts its containers.
     pub fn prune_unused_claims_and_reservations(
         &mut self,
-        in_use: impl FnOnce() -> BTreeSet<PortClaim>,
+        in_use: impl FnOnce() -> BTreeSet<ServicePortClaim>,
         now: Instant,
     ) {
         if now < *self.swept_at.get_or_insert(now) + RESERVATION_TTL {
@@ -422,12 +443,12 @@ impl LocalClaims {
 
     /// Returns a claim's initial state after the agent starts, from the previous agent's catalog
     /// record and state file. The record is more reliable than the file, but less detailed.
-    fn state_after_restart(
+    fn port_claim_state_after_agent_restart(
         &mut self,
-        claim: &PortClaim,
-        contenders: &[LocalClaimant<'_>],
+        claim: &ServicePortClaim,
+        contenders: &[LocalPortClaimant<'_>],
         now: Instant,
-    ) -> LocalClaimState {
+    ) -> LocalPortClaimState {
         let records = contenders.iter().filter_map(|own| own.announced);
         let announced = records.flat_map(|record| {
             // Filter by port number before building claims, as a record may have a thousand ports.
@@ -436,80 +457,83 @@ impl LocalClaims {
                 .iter()
                 .filter(|port| port.service_port == claim.port);
             let same = ports
-                .filter_map(|port| claim_of(record, port))
+                .filter_map(|port| service_port_claim_of(record, port))
                 .filter(|(other, _)| other == claim);
             // Without a state file, assume that the instance was healthy before the restart, and
             // let it keep the port. There is one exception: the instance is not serving, and only
             // its own host can reach the port. Other hosts have never routed such a claim, so it
             // must not start to block the port's owner.
-            let is_doubtful =
-                |port| self.is_host_only_port(record, port) && !is_alive_or_draining(record);
+            let is_doubtful = |port| {
+                self.is_routable_only_from_own_host(record, port) && !is_alive_or_draining(record)
+            };
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
-        let state = match (announced.min(), self.local_state(claim)) {
-            (Some((ClaimState::Waiting, _)), _) | (None, Some(LocalClaimState::Waiting)) => {
-                LocalClaimState::Waiting
-            }
-            (_, Some(stored)) if stored != LocalClaimState::Waiting => stored,
-            (Some((claim_state, false)), _) => LocalClaimState::from_claim_state(claim_state),
-            _ => LocalClaimState::Untried,
+        let state = match (announced.min(), self.local_port_claim_state(claim)) {
+            (Some((ServicePortOwnership::Waiting, _)), _)
+            | (None, Some(LocalPortClaimState::Waiting)) => LocalPortClaimState::Waiting,
+            (_, Some(stored)) if stored != LocalPortClaimState::Waiting => stored,
+            (Some((claim_state, false)), _) => LocalPortClaimState::from_claim_state(claim_state),
+            _ => LocalPortClaimState::Untried,
         };
-        if state == LocalClaimState::Waiting {
+        if state == LocalPortClaimState::Waiting {
             // Wait for a full reservation period: the holder may have only just gone away, or its
             // agent may be restarting too.
-            let wait = ClaimWait {
+            let wait = PortClaimWait {
                 until: Some(now + RESERVATION_TTL),
                 is_holder_lost: true,
-                ..ClaimWait::default()
+                ..PortClaimWait::default()
             };
             self.waits.insert(claim, wait);
         }
         state
     }
 
-    fn find_related_claims<'a>(
+    fn find_competing_port_claims<'a>(
         &self,
-        claim: &PortClaim,
-        contenders: &[LocalClaimant<'_>],
+        claim: &ServicePortClaim,
+        contenders: &[LocalPortClaimant<'_>],
         records: &[&'a Service],
-    ) -> RelatedClaims<'a> {
+    ) -> CompetingPortClaims<'a> {
         let own = contenders
             .iter()
             .map(|own| (&own.service.hostname, &own.service.id));
         let own: BTreeSet<_> = own.collect();
-        let mut related = RelatedClaims::default();
+        let mut related = CompetingPortClaims::default();
         for &record in records {
             // Recognise this claim's own instances by host and ID, since their catalog records may
             // still have an old service name or proxy mode.
             let is_own = own.contains(&(&record.hostname, &record.id));
-            for (other, claim_state) in self.routable_claims(record) {
-                let holding = (claim_state != ClaimState::Waiting).then_some((claim_state, record));
+            for (other, claim_state) in self.routable_port_claims(record) {
+                let holding =
+                    (claim_state != ServicePortOwnership::Waiting).then_some((claim_state, record));
                 if other == *claim {
-                    related.sibling = strongest_claim(related.sibling.into_iter().chain(holding));
+                    related.sibling =
+                        highest_ranked_port_claim(related.sibling.into_iter().chain(holding));
                     if holding.is_some() && !is_own && is_alive_or_draining(record) {
                         related.proven = related.proven.into_iter().chain([claim_state]).min();
                     }
                 } else if !is_own && other.conflicts_with(claim) {
                     related.has_conflict = true;
-                    related.holder = strongest_claim(related.holder.into_iter().chain(holding));
+                    related.holder =
+                        highest_ranked_port_claim(related.holder.into_iter().chain(holding));
                 }
             }
         }
         related
     }
 
-    fn reservations_for(
+    fn port_reservations_affecting_claim(
         &self,
-        claim: &PortClaim,
-        contenders: &[LocalClaimant<'_>],
+        claim: &ServicePortClaim,
+        contenders: &[LocalPortClaimant<'_>],
         now: Instant,
-    ) -> ClaimReservations {
+    ) -> ReservationsAffectingPortClaim {
         let conflicting = self.reservations.held_by_other_services(claim, now);
         let (of_former_names, of_others): (Vec<_>, Vec<_>) = conflicting
             .partition(|(other, _)| self.is_claim_from_before_rename(other, contenders, now));
         let former_claims = of_former_names.into_iter().map(|(claim, _)| claim.clone());
         let of_others = of_others.into_iter().map(|(_, reservation)| *reservation);
-        ClaimReservations {
+        ReservationsAffectingPortClaim {
             own: self.reservations.reserved_claim_state(claim, now),
             former_claims: former_claims.collect(),
             conflicting: of_others.max_by_key(|reservation| reservation.until),
@@ -518,22 +542,25 @@ impl LocalClaims {
 
     /// Returns a record's claims with their states. If the record belongs to another host, ports
     /// that only that host can reach are left out.
-    fn routable_claims(&self, record: &Service) -> impl Iterator<Item = (PortClaim, ClaimState)> {
+    fn routable_port_claims(
+        &self,
+        record: &Service,
+    ) -> impl Iterator<Item = (ServicePortClaim, ServicePortOwnership)> {
         let is_here = record.hostname == self.hostname;
-        let claims = Self::claims_of(record);
-        let claims =
-            claims.filter(move |(_, port)| is_here || !self.is_host_only_port(record, port));
+        let claims = Self::service_port_claims_of(record);
+        let claims = claims
+            .filter(move |(_, port)| is_here || !self.is_routable_only_from_own_host(record, port));
         claims.map(|(claim, port)| (claim, port.claim_state))
     }
 
     /// Whether the port is at a host-local address, such as loopback, so that only the instance's
     /// own host can route to it.
-    fn is_host_only_port(&self, record: &Service, port: &Port) -> bool {
+    fn is_routable_only_from_own_host(&self, record: &Service, port: &Port) -> bool {
         let is_loopback_shared = self.host.address.as_ref().is_some_and(is_loopback);
         let target = port
             .protocol()
-            .and_then(|protocol| target_from_record(record, port, protocol).ok());
-        port.access == PortAccess::Local
+            .and_then(|protocol| port_target_from_record(record, port, protocol).ok());
+        port.access == PortReachability::Local
             || target.is_some_and(|target| {
                 is_reachable_only_from_own_host(port, target, &self.host, is_loopback_shared)
             })
@@ -543,28 +570,29 @@ impl LocalClaims {
     /// its service was renamed.
     fn is_claim_from_before_rename(
         &self,
-        claim: &PortClaim,
-        contenders: &[LocalClaimant<'_>],
+        claim: &ServicePortClaim,
+        contenders: &[LocalPortClaimant<'_>],
         now: Instant,
     ) -> bool {
         let contenders = contenders.iter();
-        let mut identities = contenders.flat_map(|own| own.workload.identities(own.service, claim));
+        let mut identities =
+            contenders.flat_map(|own| own.workload.identifying_attributes(own.service, claim));
         identities.any(|identity| {
             self.reservations
                 .was_recently_released_by(claim, identity, now)
         })
     }
 
-    fn set_claim_state(&mut self, claim: &PortClaim, state: LocalClaimState) {
+    fn set_claim_state(&mut self, claim: &ServicePortClaim, state: LocalPortClaimState) {
         match state {
-            LocalClaimState::Untried => self.untried.insert(claim.clone()),
+            LocalPortClaimState::Untried => self.untried.insert(claim.clone()),
             _ => self.untried.remove(claim),
         };
-        if self.local_state(claim) == Some(state) {
+        if self.local_port_claim_state(claim) == Some(state) {
             return;
         }
         self.changed.insert(claim.clone());
-        let new = ClaimEntry {
+        let new = LocalPortClaimEntry {
             state,
             is_decided: false,
             is_unused: false,
@@ -574,15 +602,15 @@ impl LocalClaims {
 }
 
 /// Returns the state that a claim gets unless a holder or a reservation blocks it.
-fn state_if_unblocked(
-    current: LocalClaimState,
-    check: ClaimCheckResult,
-    related: &RelatedClaims<'_>,
-    reserved: &ClaimReservations,
-    wait: &ClaimWait,
+fn port_claim_state_if_unblocked(
+    current: LocalPortClaimState,
+    check: PortClaimantHealth,
+    related: &CompetingPortClaims<'_>,
+    reserved: &ReservationsAffectingPortClaim,
+    wait: &PortClaimWait,
     now: Instant,
-) -> LocalClaimState {
-    use LocalClaimState::{Acting, Holding, Untried, Waiting};
+) -> LocalPortClaimState {
+    use LocalPortClaimState::{Acting, Holding, Untried, Waiting};
     let is_renamed = !reserved.former_claims.is_empty();
     let is_free = related.holder.is_none() && (is_renamed || wait.has_expired(now));
     match (current, related.proven.or(reserved.own), check) {
@@ -591,29 +619,29 @@ fn state_if_unblocked(
         (Holding | Acting, ..) => current,
         // The service already owns the port, so an additional or replacement instance inherits that
         // state without passing a check first.
-        (_, Some(inherited), _) => LocalClaimState::from_claim_state(inherited),
-        (Untried, None, ClaimCheckResult::Passed) => Holding,
+        (_, Some(inherited), _) => LocalPortClaimState::from_claim_state(inherited),
+        (Untried, None, PortClaimantHealth::Passed) => Holding,
         // Rule 4 in the module documentation: an instance that has never passed a check gives up
         // the port, so that a conflicting one can try.
-        (Untried, None, ClaimCheckResult::Failed) if related.has_conflict => Waiting,
+        (Untried, None, PortClaimantHealth::Failed) if related.has_conflict => Waiting,
         // Rule 3 in the module documentation: only a healthy instance takes a free port. Otherwise
         // two failing claims would pass the port back and forth under rule 4.
-        (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.claim_state_on_taking_port(),
+        (Waiting, None, PortClaimantHealth::Passed) if is_free => wait.claim_state_on_taking_port(),
         (Untried | Waiting, None, _) => current,
     }
 }
 
-impl RelatedClaims<'_> {
+impl CompetingPortClaims<'_> {
     /// Whether the port's current holder outranks every instance that makes this claim. The local
     /// instances, `contenders`, are ranked as if their claim were in `state`.
     fn holder_outranks_all_claimants(
         &self,
-        state: LocalClaimState,
-        contenders: &[LocalClaimant<'_>],
+        state: LocalPortClaimState,
+        contenders: &[LocalPortClaimant<'_>],
     ) -> bool {
         let own = contenders.iter().map(|own| ClaimRank {
             created: own.created,
-            ..ClaimRank::new(state.claim_state(), own.service)
+            ..ClaimRank::new(state.to_announced_claim_state(), own.service)
         });
         let rank = |(claim_state, record)| ClaimRank::new(claim_state, record);
         let mut own = own.chain(self.sibling.map(rank));
@@ -624,14 +652,17 @@ impl RelatedClaims<'_> {
 
 /// Returns the port's claim on its ServicePort; `None` if it has no ServicePort or cannot receive
 /// traffic.
-fn claim_of<'a>(record: &Service, port: &'a Port) -> Option<(PortClaim, &'a Port)> {
-    let claim = PortClaim::from_port(record, port)?;
-    target_from_record(record, port, claim.protocol).ok()?;
+fn service_port_claim_of<'a>(
+    record: &Service,
+    port: &'a Port,
+) -> Option<(ServicePortClaim, &'a Port)> {
+    let claim = ServicePortClaim::from_port(record, port)?;
+    port_target_from_record(record, port, claim.protocol).ok()?;
     Some((claim, port))
 }
 
-impl ClaimWait {
-    fn is_waiting_for(&self, record: &Service) -> bool {
+impl PortClaimWait {
+    fn is_waiting_for_port_holder(&self, record: &Service) -> bool {
         let holder = self.holder.as_ref();
         holder.is_some_and(|(host, id)| *host == record.hostname && *id == record.id)
     }
@@ -643,9 +674,15 @@ impl ClaimWait {
     /// Extends the wait if the holder's record no longer has the contested port, as for a container
     /// in a restart loop (rule 6 in the module documentation). A reservation would not cover this
     /// case, since a tombstone only reserves the ports that it still lists.
-    fn extend_if_holder_lost_port(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
+    fn extend_if_holder_lost_port(
+        &mut self,
+        claim: &ServicePortClaim,
+        change: &CatalogInstanceChange,
+        now: Instant,
+    ) {
         let record = &*change.service;
-        let claims = Vec::from_iter(LocalClaims::claims_of(record).map(|(claim, _)| claim));
+        let claims =
+            Vec::from_iter(LocalPortClaims::service_port_claims_of(record).map(|(claim, _)| claim));
         let has_port = claims.iter().any(|other| other.has_same_port(claim));
         let is_other_service = record.name != claim.service;
         let has_lapsed = self.has_holder_served && is_other_service && !has_port;
@@ -656,21 +693,25 @@ impl ClaimWait {
     }
 
     /// Returns the local state of a claim that takes the port after this wait.
-    fn claim_state_on_taking_port(&self) -> LocalClaimState {
+    fn claim_state_on_taking_port(&self) -> LocalPortClaimState {
         match self.is_holder_lost {
-            true => LocalClaimState::Acting,
-            false => LocalClaimState::Holding,
+            true => LocalPortClaimState::Acting,
+            false => LocalPortClaimState::Holding,
         }
     }
 
     /// Returns this wait updated to wait for `holder` or, if there is none, for the end of
     /// `reservation`. With neither, the wait keeps its deadline.
-    fn with_blocker(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
+    fn waiting_for_holder_or_reservation(
+        self,
+        holder: Option<&Service>,
+        reservation: Option<ServicePortReservation>,
+    ) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),
                 has_holder_served: is_alive_or_draining(holder)
-                    || self.has_holder_served && self.is_waiting_for(holder),
+                    || self.has_holder_served && self.is_waiting_for_port_holder(holder),
                 ..Self::default()
             },
             (None, _) if self.is_holder_portless => self,
@@ -687,9 +728,9 @@ impl ClaimWait {
     }
 }
 
-fn best_check_result(contenders: &[LocalClaimant<'_>]) -> ClaimCheckResult {
+fn best_claimant_health(contenders: &[LocalPortClaimant<'_>]) -> PortClaimantHealth {
     let results = contenders.iter().map(|own| own.check);
-    results.min().unwrap_or(ClaimCheckResult::Pending)
+    results.min().unwrap_or(PortClaimantHealth::Pending)
 }
 
 /// Whether the status of an instance shows that it serves or has served.

@@ -6,9 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Change, ClaimState, Now, PortClaim, Status};
+use catalog::{
+    CatalogInstanceChange, ServicePortClaim, ServicePortOwnership, Status, WallAndMonotonicTime,
+};
 
-use super::workload_identity::WorkloadIdentity;
+use super::workload_identity::WorkloadNameOrAddress;
 
 /// How long a ServicePort stays reserved for a service that has lost its last instance. This is
 /// long enough to replace a container or to restart an agent.
@@ -18,8 +20,8 @@ const RESERVATIONS_MAX: usize = 1 << 17;
 
 /// Keeps a ServicePort for its service after the instance that held it has gone.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reservation {
-    claim_state: ClaimState,
+pub(super) struct ServicePortReservation {
+    claim_state: ServicePortOwnership,
     pub(super) until: Instant,
     /// Whether contact with the holder's host was lost, so that the holder may still be running.
     pub(super) is_holder_lost: bool,
@@ -31,33 +33,33 @@ pub(super) struct Reservation {
 /// The ServicePorts that this host knows to be reserved for services whose instance has recently
 /// gone.
 #[derive(Debug, Default)]
-pub(super) struct Reservations {
-    by_claim: BTreeMap<PortClaim, Reservation>,
+pub(super) struct ServicePortReservations {
+    by_claim: BTreeMap<ServicePortClaim, ServicePortReservation>,
     /// The workloads that recently gave up a claim, each with the time at which any resulting
     /// reservation expires.
-    ended: BTreeMap<(PortClaim, WorkloadIdentity), Instant>,
+    ended: BTreeMap<(ServicePortClaim, WorkloadNameOrAddress), Instant>,
 }
 
-impl Reservations {
+impl ServicePortReservations {
     /// If the claim's port is still reserved for its service, returns the claim state that the
     /// service had when it left the port.
     pub(super) fn reserved_claim_state(
         &self,
-        claim: &PortClaim,
+        claim: &ServicePortClaim,
         now: Instant,
-    ) -> Option<ClaimState> {
+    ) -> Option<ServicePortOwnership> {
         let own = self.by_claim.get(claim).filter(|own| own.until > now);
         own.map(|own| own.claim_state)
     }
 
     /// Handles the end of an instance that held a claim. Returns whether the port is now reserved
     /// for its service.
-    pub(super) fn reserve(
+    pub(super) fn reserve_port_of_ended_instance(
         &mut self,
-        claim: &PortClaim,
-        claim_state: ClaimState,
-        change: &Change,
-        now: Now,
+        claim: &ServicePortClaim,
+        claim_state: ServicePortOwnership,
+        change: &CatalogInstanceChange,
+        now: WallAndMonotonicTime,
     ) -> bool {
         let passed = match change.previous {
             Status::Tombstone => return false,
@@ -77,7 +79,7 @@ impl Reservations {
         if passed >= RESERVATION_TTL || self.by_claim.len() >= RESERVATIONS_MAX {
             return false;
         }
-        let reservation = Reservation {
+        let reservation = ServicePortReservation {
             claim_state,
             until: now.monotonic + (RESERVATION_TTL - passed),
             is_holder_lost: change.derived,
@@ -93,9 +95,9 @@ impl Reservations {
     /// Returns the reservations of the claim's port for other services.
     pub(super) fn held_by_other_services(
         &self,
-        claim: &PortClaim,
+        claim: &ServicePortClaim,
         now: Instant,
-    ) -> impl Iterator<Item = (&PortClaim, &Reservation)> {
+    ) -> impl Iterator<Item = (&ServicePortClaim, &ServicePortReservation)> {
         let of_port = self.by_claim.range(claim.lowest_claim_for_same_port()..);
         let of_port = of_port.take_while(|(other, _)| other.has_same_port(claim));
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
@@ -113,8 +115,8 @@ impl Reservations {
     /// before the renamed service's record shows that the service holds the port.
     pub(super) fn transfer_to_renamed_service(
         &mut self,
-        claim: &PortClaim,
-        former_claims: &[PortClaim],
+        claim: &ServicePortClaim,
+        former_claims: &[ServicePortClaim],
     ) {
         for former in former_claims {
             if let Some(mut reservation) = self.by_claim.remove(former) {
@@ -124,15 +126,15 @@ impl Reservations {
         }
     }
 
-    pub(super) fn remove(&mut self, claim: &PortClaim) {
+    pub(super) fn remove(&mut self, claim: &ServicePortClaim) {
         self.by_claim.remove(claim);
     }
 
     /// Records that a workload on this host is giving up a claim.
-    pub(super) fn record_release(
+    pub(super) fn record_port_claim_release(
         &mut self,
-        claim: &PortClaim,
-        identity: WorkloadIdentity,
+        claim: &ServicePortClaim,
+        identity: WorkloadNameOrAddress,
         now: Instant,
     ) {
         if self.ended.len() < RESERVATIONS_MAX {
@@ -144,8 +146,8 @@ impl Reservations {
     /// Whether this workload recently gave up the claim.
     pub(super) fn was_recently_released_by(
         &self,
-        claim: &PortClaim,
-        identity: WorkloadIdentity,
+        claim: &ServicePortClaim,
+        identity: WorkloadNameOrAddress,
         now: Instant,
     ) -> bool {
         let until = self.ended.get(&(claim.clone(), identity));

@@ -6,13 +6,13 @@ use std::{
     time::Instant,
 };
 
-use catalog::{PortClaim, Service};
+use catalog::{Service, ServicePortClaim};
 
 /// Host and ID of an instance.
 type InstanceKey = (String, String);
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct ClaimWait {
+pub(super) struct PortClaimWait {
     /// The instance that holds the port.
     pub(super) holder: Option<InstanceKey>,
     /// When the reservation of the port for another service expires, which ends the wait.
@@ -28,19 +28,19 @@ pub(super) struct ClaimWait {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct WaitingClaims {
-    by_claim: BTreeMap<PortClaim, ClaimWait>,
+pub(super) struct WaitingPortClaims {
+    by_claim: BTreeMap<ServicePortClaim, PortClaimWait>,
     /// The claims that wait for each holder. No set is empty.
-    by_holder: BTreeMap<InstanceKey, BTreeSet<PortClaim>>,
-    by_end: BTreeSet<(Instant, PortClaim)>,
+    by_holder: BTreeMap<InstanceKey, BTreeSet<ServicePortClaim>>,
+    by_end: BTreeSet<(Instant, ServicePortClaim)>,
 }
 
-impl WaitingClaims {
-    pub(super) fn contains(&self, claim: &PortClaim) -> bool {
+impl WaitingPortClaims {
+    pub(super) fn contains(&self, claim: &ServicePortClaim) -> bool {
         self.by_claim.contains_key(claim)
     }
 
-    pub(super) fn insert(&mut self, claim: &PortClaim, wait: ClaimWait) {
+    pub(super) fn insert(&mut self, claim: &ServicePortClaim, wait: PortClaimWait) {
         self.remove(claim);
         if let Some(holder) = wait.holder.clone() {
             self.by_holder
@@ -54,7 +54,7 @@ impl WaitingClaims {
         self.by_claim.insert(claim.clone(), wait);
     }
 
-    pub(super) fn remove(&mut self, claim: &PortClaim) -> Option<ClaimWait> {
+    pub(super) fn remove(&mut self, claim: &ServicePortClaim) -> Option<PortClaimWait> {
         let wait = self.by_claim.remove(claim)?;
         if let Some(holder) = &wait.holder
             && let Some(behind) = self.by_holder.get_mut(holder)
@@ -70,7 +70,11 @@ impl WaitingClaims {
         Some(wait)
     }
 
-    pub(super) fn update_wait(&mut self, claim: &PortClaim, change: impl FnOnce(&mut ClaimWait)) {
+    pub(super) fn modify_port_claim_wait(
+        &mut self,
+        claim: &ServicePortClaim,
+        change: impl FnOnce(&mut PortClaimWait),
+    ) {
         if let Some(mut wait) = self.remove(claim) {
             change(&mut wait);
             self.insert(claim, wait);
@@ -78,7 +82,7 @@ impl WaitingClaims {
     }
 
     /// Returns the claims that wait for this instance.
-    pub(super) fn claims_waiting_for_holder(&self, record: &Service) -> Vec<PortClaim> {
+    pub(super) fn claims_waiting_for_holder(&self, record: &Service) -> Vec<ServicePortClaim> {
         let claims = self
             .by_holder
             .get(&(record.hostname.clone(), record.id.clone()));
@@ -86,7 +90,7 @@ impl WaitingClaims {
     }
 
     /// Returns the claims that wait for the end of a reservation, the earliest first.
-    pub(super) fn deadlines(&self) -> impl Iterator<Item = &(Instant, PortClaim)> {
+    pub(super) fn wait_deadlines(&self) -> impl Iterator<Item = &(Instant, ServicePortClaim)> {
         self.by_end.iter()
     }
 }

@@ -4,11 +4,11 @@
 //! The image is no evidence, since two projects may use the same database image. Nor is a
 //! container's published port, which Docker may give to any other container.
 
-use catalog::{PortClaim, Service};
+use catalog::{Service, ServicePortClaim};
 
 /// What identifies an instance on this host across a rename of its service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Workload<'a> {
+pub enum RenameStableWorkload<'a> {
     /// An entry of the static file. It is identified by its address.
     Static,
     /// Any other instance, with the names of its container and its Compose service, if it has any.
@@ -17,21 +17,29 @@ pub enum Workload<'a> {
 
 /// One identifying attribute of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WorkloadIdentity {
+pub(super) enum WorkloadNameOrAddress {
     Target { host: String, ip: String, port: u16 },
     Name(String),
 }
 
-impl Workload<'_> {
+impl RenameStableWorkload<'_> {
     /// Returns the identities of the workload behind a claim of `record`.
-    pub(super) fn identities(self, record: &Service, claim: &PortClaim) -> Vec<WorkloadIdentity> {
+    pub(super) fn identifying_attributes(
+        self,
+        record: &Service,
+        claim: &ServicePortClaim,
+    ) -> Vec<WorkloadNameOrAddress> {
         match self {
-            Self::Named(names) => names.iter().cloned().map(WorkloadIdentity::Name).collect(),
+            Self::Named(names) => names
+                .iter()
+                .cloned()
+                .map(WorkloadNameOrAddress::Name)
+                .collect(),
             Self::Static => {
                 let ports = record.port_list().iter().filter(|port| {
                     port.service_port == claim.port && port.protocol() == Some(claim.protocol)
                 });
-                let targets = ports.map(|port| WorkloadIdentity::Target {
+                let targets = ports.map(|port| WorkloadNameOrAddress::Target {
                     host: record.hostname.clone(),
                     ip: port.ip.clone(),
                     port: port.port,

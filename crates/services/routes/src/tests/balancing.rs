@@ -30,7 +30,7 @@ fn oldest_backup_serves_only_without_a_healthy_primary() {
         (primary(), &["primary"][..], &["primary"][..]),
         // This host has no tunnel to it.
         (
-            with_access(PortAccess::Tunnel, primary()),
+            with_access(PortReachability::Tunnel, primary()),
             &[],
             &["primary"],
         ),
@@ -48,8 +48,8 @@ fn oldest_backup_serves_only_without_a_healthy_primary() {
         let routes = routes_here(
             &[
                 primary,
-                labelled("old", 1, Tags::set_backup),
-                labelled("here", 2, Tags::set_backup),
+                labelled("old", 1, Tags::mark_as_backup_instance),
+                labelled("here", 2, Tags::mark_as_backup_instance),
             ],
             &host,
         );
@@ -57,7 +57,10 @@ fn oldest_backup_serves_only_without_a_healthy_primary() {
         assert!(routes.by_port[&9000].reserve.is_empty());
         assert_eq!(
             *routes.retained_instances,
-            lasting.iter().map(|id| instance_token(id, id)).collect()
+            lasting
+                .iter()
+                .map(|id| stable_instance_hash(id, id))
+                .collect()
         );
     }
 }
@@ -107,7 +110,7 @@ fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
 
 #[test]
 fn service_has_only_backups_while_no_primary_exists() {
-    let backup = labelled("backup", 1, Tags::set_backup);
+    let backup = labelled("backup", 1, Tags::mark_as_backup_instance);
     let primary = |status| with_status(status, labelled("primary", 2, |_| ()));
     let (mut router, mut state) = (Router::default(), state("here", []));
     for (record, expected) in [

@@ -51,7 +51,11 @@ fn tcp_port_is_vacant_while_it_is_claimed_but_not_served() {
     for (record, is_vacant) in [
         (failed(db.clone()), true),
         (db.clone(), false),
-        (db.clone().with_claim_state(ClaimState::Waiting), true),
+        (
+            db.clone()
+                .with_service_port_ownership(ServicePortOwnership::Waiting),
+            true,
+        ),
         (with_status(Status::Tombstone, db), false),
     ] {
         announce(&mut state, record);
@@ -65,17 +69,17 @@ fn built_in_proxy_gets_udp_and_private_ports_also_while_they_are_vacant() {
     let routes = Routes {
         host: Some([10, 0, 0, 1].into()),
         number: 7,
-        tunnels: Arc::new(Tunnels {
+        tunnels: Arc::new(TunnelProxyConfig {
             is_expected: true,
-            ..Tunnels::default()
+            ..TunnelProxyConfig::default()
         }),
         ..routes([
             &failed(service("public", 1)),
-            &failed(with_access(PortAccess::Tunnel, service("private", 2))),
+            &failed(with_access(PortReachability::Tunnel, service("private", 2))),
             &failed(over_udp(service("dns", 3))),
         ])
     };
-    let fallback = routes.for_builtin_proxy();
+    let fallback = routes.subset_served_by_builtin_proxy();
     assert!(
         fallback
             .vacant
@@ -93,9 +97,9 @@ fn proxy_is_needed_for_any_port_or_expected_tunnel() {
     for service in [db.clone(), over_udp(db.clone()), failed(db)] {
         assert!(!routes([&service]).is_empty(), "{service:?}");
     }
-    let tunnels = Arc::new(Tunnels {
+    let tunnels = Arc::new(TunnelProxyConfig {
         is_expected: true,
-        ..Tunnels::default()
+        ..TunnelProxyConfig::default()
     });
     assert!(
         !Routes {
@@ -117,10 +121,10 @@ fn reserve_serves_when_a_data_plane_can_use_none_of_the_endpoints() {
             .map(|endpoint| &endpoint.hostname)
             .eq(["a", "b", "c"])
     );
-    let without_b = route.filtered(|endpoint| endpoint.hostname != "b");
+    let without_b = route.with_matching_endpoints(|endpoint| endpoint.hostname != "b");
     assert_eq!(hostnames(&without_b.endpoints), ["a"]);
     assert_eq!(hostnames(&without_b.reserve), ["c"]);
-    let without_a = route.filtered(|endpoint| endpoint.hostname != "a");
+    let without_a = route.with_matching_endpoints(|endpoint| endpoint.hostname != "a");
     assert_eq!(hostnames(&without_a.endpoints), ["b", "c"]);
     assert!(without_a.reserve.is_empty());
 }

@@ -31,7 +31,7 @@ fn udp_port_that_cannot_answer_is_not_listed() {
     let usable = resolver("a", "10.0.0.1", &[(53, 8053)]);
     for service in [
         with_status(Status::Unhealthy, usable.clone()),
-        with_access(PortAccess::Tunnel, usable),
+        with_access(PortReachability::Tunnel, usable),
         resolver("a", "10.0.0.1", &[(53, 0)]),
         resolver("a", "0.0.0.0", &[(53, 8053)]),
         instance("a", "1", "dns", 1, &[(53, 8053)]),
@@ -55,16 +55,16 @@ fn udp_port_on_loopback_is_listed_on_its_own_machine_only() {
 fn endpoint_is_public_unless_its_port_is_private_or_behind_a_tunnel() {
     const PORT: PortKey = (Protocol::Tcp, 80);
     let web = |id| instance("here", id, "web", 1, &[(80, 8080)]);
-    let snapshot = snapshot([&web("1"), &with_access(PortAccess::Tunnel, web("2"))]);
+    let snapshot = snapshot([&web("1"), &with_access(PortReachability::Tunnel, web("2"))]);
     let routes = Routes::from_snapshot(&snapshot);
     let [public, private] = [0, 1].map(|at| routes.by_port[&80].endpoints[at].clone());
-    assert!(public.is_public(PORT, &snapshot));
-    assert!(!private.is_public(PORT, &snapshot));
+    assert!(public.is_reachable_from_outside_cluster(PORT, &snapshot));
+    assert!(!private.is_reachable_from_outside_cluster(PORT, &snapshot));
     let tunnel = Some(TunneledPort {
         address: public.address,
         tag: 1,
     });
-    assert!(!Endpoint { tunnel, ..public }.is_public(PORT, &snapshot));
+    assert!(!Endpoint { tunnel, ..public }.is_reachable_from_outside_cluster(PORT, &snapshot));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn draining_instance_keeps_its_public_tcp_addresses() {
     let mut service = with_status(Status::Draining, instance("a", "1", "web", 1, &ports));
     let ports = service.ports.as_mut().unwrap();
     ports[1].kind = "udp".into();
-    ports[2].access = PortAccess::Tunnel;
+    ports[2].access = PortReachability::Tunnel;
     assert_eq!(
         public_tcp_addresses(&Arc::new(service)),
         [(80, "10.0.0.1:8080".parse().unwrap())]

@@ -8,12 +8,12 @@ mod restarts;
 
 use std::time::Duration;
 
-use catalog::{Change, PortClaim};
+use catalog::{CatalogInstanceChange, ServicePortClaim};
 
 use super::*;
 use crate::{
-    ClaimCheckResult::{Failed, Passed, Pending},
-    LocalClaimState::{Acting, Holding, Untried, Waiting},
+    LocalPortClaimState::{Acting, Holding, Untried, Waiting},
+    PortClaimantHealth::{Failed, Passed, Pending},
 };
 
 fn web() -> Service {
@@ -52,14 +52,17 @@ fn failing(service: Service) -> Service {
     with_status(Status::Unhealthy, service)
 }
 
-fn claim(service: &Service) -> PortClaim {
-    LocalClaims::claims_of(service).next().unwrap().0
+fn claim(service: &Service) -> ServicePortClaim {
+    LocalPortClaims::service_port_claims_of(service)
+        .next()
+        .unwrap()
+        .0
 }
 
-fn contender(service: &Service, check: ClaimCheckResult) -> LocalClaimant<'_> {
-    LocalClaimant {
+fn contender(service: &Service, check: PortClaimantHealth) -> LocalPortClaimant<'_> {
+    LocalPortClaimant {
         service,
-        workload: Workload::Named(&[]),
+        workload: RenameStableWorkload::Named(&[]),
         created: service.created,
         announced: None,
         check,
@@ -68,8 +71,8 @@ fn contender(service: &Service, check: ClaimCheckResult) -> LocalClaimant<'_> {
 }
 
 /// The change that a received record causes.
-fn change(previous: Status, record: Service) -> Change {
-    Change {
+fn change(previous: Status, record: Service) -> CatalogInstanceChange {
+    CatalogInstanceChange {
         time: record.updated,
         service: Arc::new(record),
         previous,
@@ -80,7 +83,7 @@ fn change(previous: Status, record: Service) -> Change {
 
 /// The agent of this host, with a clock that the test sets.
 struct Agent {
-    local_claims: LocalClaims,
+    local_claims: LocalPortClaims,
     start: Instant,
     second: u64,
 }
@@ -91,10 +94,10 @@ impl Agent {
     }
 
     /// Starts with the local state of [`web`] in its state file.
-    fn with_stored(local_state: Option<LocalClaimState>) -> Self {
+    fn with_stored(local_state: Option<LocalPortClaimState>) -> Self {
         let stored = local_state.map(|local_state| (claim(&web()), local_state));
         Self {
-            local_claims: LocalClaims::new("here", stored),
+            local_claims: LocalPortClaims::new("here", stored),
             start: Instant::now(),
             second: 0,
         }
@@ -116,35 +119,43 @@ impl Agent {
         self.start + Duration::from_secs(self.second)
     }
 
-    fn local_state(&self) -> Option<LocalClaimState> {
-        self.local_claims.local_state(&claim(&web()))
+    fn local_state(&self) -> Option<LocalPortClaimState> {
+        self.local_claims.local_port_claim_state(&claim(&web()))
     }
 
     /// Decides the claim of [`web`], given the live records.
-    fn decide(&mut self, check: ClaimCheckResult, records: &[&Service]) -> LocalClaimState {
+    fn decide(&mut self, check: PortClaimantHealth, records: &[&Service]) -> LocalPortClaimState {
         self.decide_for(contender(&web(), check), records)
     }
 
-    fn decide_for(&mut self, own: LocalClaimant<'_>, records: &[&Service]) -> LocalClaimState {
+    fn decide_for(
+        &mut self,
+        own: LocalPortClaimant<'_>,
+        records: &[&Service],
+    ) -> LocalPortClaimState {
         let (claim, now) = (claim(own.service), self.now());
         self.local_claims
-            .decide_claim(&claim, &[own], records, |_| true, now);
-        self.local_claims.local_state(&claim).unwrap()
+            .decide_hold_or_wait_for_port(&claim, &[own], records, |_| true, now);
+        self.local_claims.local_port_claim_state(&claim).unwrap()
     }
 
     /// Observes a record of a contested port. Returns the claims to decide again.
-    fn see(&mut self, previous: Status, record: Service) -> Vec<PortClaim> {
+    fn see(&mut self, previous: Status, record: Service) -> Vec<ServicePortClaim> {
         self.observe(&change(previous, record), true)
     }
 
-    fn observe(&mut self, change: &Change, has_rival: bool) -> Vec<PortClaim> {
-        let now = Now {
+    fn observe(
+        &mut self,
+        change: &CatalogInstanceChange,
+        has_rival: bool,
+    ) -> Vec<ServicePortClaim> {
+        let now = WallAndMonotonicTime {
             wall: seconds(1_000 + i128::from(self.second)),
             monotonic: self.now(),
         };
         let is_own = change.service.hostname == "here";
         self.local_claims
-            .observe_catalog_change(change, is_own, |_| has_rival, now)
+            .port_claims_affected_by_change(change, is_own, |_| has_rival, now)
     }
 
     fn sweep(&mut self, in_use: &[Service]) {

@@ -11,17 +11,17 @@ const PORT: PortKey = (Protocol::Tcp, 5432);
 
 fn member(host: &str, name: &str) -> Service {
     let mut service = with_access(
-        PortAccess::Tunnel,
+        PortReachability::Tunnel,
         instance(host, name, name, 1, &[(0, PORT.1)]),
     );
-    service.tags.set_project_services("db");
+    service.tags.set_compose_service_names("db");
     service
 }
 
 /// Routes of the host `here`, which has a tunnel to `there`.
 fn routes_here(services: &[Service]) -> Routes {
     let mut state = state("here", services);
-    state.set_tunnel_host(
+    state.set_member_tunnel_endpoint(
         "there",
         Some(TunnelHost {
             address: ([10, 0, 0, 2], 7946).into(),
@@ -77,25 +77,25 @@ fn locality_applies() {
 fn availability_needs_a_healthy_instance_that_this_host_reaches() {
     let database = || member("there", "shop/db");
     for (record, expected) in [
-        (database(), Some(Availability::Routed)),
+        (database(), Some(ServiceAvailability::Routed)),
         (
             Service {
                 ports: Some(Vec::new()),
                 ..database()
             },
-            Some(Availability::Routed),
+            Some(ServiceAvailability::Routed),
         ),
         (
             with_status(Status::Unknown, database()),
-            Some(Availability::Starting),
+            Some(ServiceAvailability::Starting),
         ),
         (
             with_status(Status::Draining, database()),
-            Some(Availability::Down),
+            Some(ServiceAvailability::Down),
         ),
         (
             member("without-tunnel", "shop/db"),
-            Some(Availability::Down),
+            Some(ServiceAvailability::Down),
         ),
         (with_status(Status::Tombstone, database()), None),
         // A container without labels whose image has the name.
@@ -166,7 +166,7 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
         address: ([10, 0, 0, 2], 7946).into(),
         is_private: false,
     };
-    state.set_tunnel_host("there", Some(there));
+    state.set_member_tunnel_endpoint("there", Some(there));
     let mut router = Router::default();
     let before = derive(&mut router, &state, &with_home("here"));
     assert_eq!(hosts(&before, "shop/db"), ["here"]);
@@ -178,9 +178,11 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
     assert!(before.homes.is_disjoint(&moved.homes));
     let route = moved.named["shop/db"].route(PORT).unwrap();
     assert!(
-        moved
-            .homes
-            .contains(&route.home_token(&route.endpoints[0]).unwrap())
+        moved.homes.contains(
+            &route
+                .home_hash_if_endpoint_on_home(&route.endpoints[0])
+                .unwrap()
+        )
     );
     let problem = moved.excluded[0].to_problem();
     assert_eq!(
@@ -190,8 +192,11 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
 
     announce(&mut state, with_status(Status::Tombstone, newer));
     let stopped = derive(&mut router, &state, &with_home("there"));
-    assert_eq!(stopped.named["shop/db"].availability, Availability::Down);
-    assert!(stopped.routed_instance_tokens().is_empty());
+    assert_eq!(
+        stopped.named["shop/db"].availability,
+        ServiceAvailability::Down
+    );
+    assert!(stopped.routed_instance_hashes().is_empty());
     assert_eq!(stopped.homes, moved.homes);
 }
 
@@ -204,7 +209,10 @@ fn port_is_served_once_a_healthy_instance_has_opened_it() {
             refusing.clone(),
             with_status(status, member("there", "shop/db")),
         ]);
-        assert_eq!(routes.named["shop/db"].serves(PORT), is_served);
+        assert_eq!(
+            routes.named["shop/db"].has_accepting_endpoint(PORT),
+            is_served
+        );
     }
 }
 
@@ -228,9 +236,15 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
             &["here"],
         ),
         (refusing, &["here"]),
-        (other(Status::Unhealthy, Tags::clear_last_resort), &["here"]),
-        (other(Status::Alive, Tags::clear_last_resort), &["there"]),
-        (other(Status::Unhealthy, Tags::set_backup), &[]),
+        (
+            other(Status::Unhealthy, Tags::clear_routable_when_all_unhealthy),
+            &["here"],
+        ),
+        (
+            other(Status::Alive, Tags::clear_routable_when_all_unhealthy),
+            &["there"],
+        ),
+        (other(Status::Unhealthy, Tags::mark_as_backup_instance), &[]),
         (
             other(Status::Unhealthy, Tags::set_closes_connections_on_failure),
             &[],
@@ -242,7 +256,7 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
         ]);
         assert_eq!(hosts(&routes, "shop/db"), expected, "{other:?}");
         assert_eq!(
-            routes.named["shop/db"].availability == Availability::Routed,
+            routes.named["shop/db"].availability == ServiceAvailability::Routed,
             other.is_alive()
         );
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catalog::{ExpiryPolicy, Locality, LocalityPolicy};
+use catalog::{Locality, LocalityPolicy, RecordExpiryPolicy};
 
 use super::*;
 
@@ -30,7 +30,7 @@ impl Cluster {
 
     fn place(&mut self, host: &str, zone: &str, region: &str) {
         self.state
-            .mark_member_up(host, ExpiryPolicy::Membership, now());
+            .mark_member_up(host, RecordExpiryPolicy::Membership, now());
         let locality = Locality {
             zone: zone.to_owned(),
             region: region.to_owned(),

@@ -1,18 +1,18 @@
 //! Problems of the Compose projects of this host.
 
-use catalog::{LocalComposeStatus, PlacementStatus, UnplacedContainer};
+use catalog::{LocalComposeContainerIssues, ServiceHostAssignment, UnmanagedComposeContainer};
 use problem::{Problem, Severity};
 
 use super::*;
 
 fn database(name: &str, services: &str) -> Service {
     let mut service = instance("there", "a", name, 1, &[]);
-    service.tags.set_project_services(services);
+    service.tags.set_compose_service_names(services);
     service.tags.mark_as_storing_data();
     service
 }
 
-fn problems(local: &LocalComposeStatus, services: &[Service]) -> Vec<Problem> {
+fn problems(local: &LocalComposeContainerIssues, services: &[Service]) -> Vec<Problem> {
     let host = LocalHost {
         projects: local.clone(),
         ..LocalHost::default()
@@ -22,7 +22,7 @@ fn problems(local: &LocalComposeStatus, services: &[Service]) -> Vec<Problem> {
 
 #[test]
 fn uncovered_container_is_a_failure_if_it_has_data() {
-    use PlacementStatus::*;
+    use ServiceHostAssignment::*;
     let (failure, warning) = (("data", Severity::Failed), ("compose", Severity::Warning));
     for (coverage, has_data, is_elsewhere, expected) in [
         (PlacedElsewhere, true, false, Some(failure)),
@@ -35,14 +35,14 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
         (FormerPlacement, true, true, Some(failure)),
         (FormerPlacement, true, false, None),
     ] {
-        let container = UnplacedContainer {
+        let container = UnmanagedComposeContainer {
             container: "shop-db-1".into(),
             has_data,
             placement_status: coverage,
         };
-        let local = LocalComposeStatus {
+        let local = LocalComposeContainerIssues {
             uncovered: [("shop/db".into(), container)].into(),
-            ..LocalComposeStatus::default()
+            ..LocalComposeContainerIssues::default()
         };
         let services = Vec::from_iter(is_elsewhere.then(|| database("shop/db", "db")));
         let problem = problems(&local, &services).pop();
@@ -69,7 +69,7 @@ fn called_service_without_a_record_names_its_departed_home() {
         .record_decision("shop/db", Some("gone"), occasion)
         .unwrap();
     let found = |host: &LocalHost, services: &[Service]| {
-        missing_services::missing_service_problems(
+        missing_services::stand_in_without_service_problems(
             host,
             &routes(services).named,
             &snapshot(services),
@@ -88,10 +88,10 @@ fn called_service_without_a_record_names_its_departed_home() {
 
 #[test]
 fn awaited_service_names_a_project_with_the_same_services() {
-    let local = LocalComposeStatus {
+    let local = LocalComposeContainerIssues {
         stand_ins: ["blog-main/db".into()].into(),
         pending: [("blog-main/db".into(), ["db".into(), "site".into()].into())].into(),
-        ..LocalComposeStatus::default()
+        ..LocalComposeContainerIssues::default()
     };
     let found = problems(&local, &[database("blog/db", "db,site")]);
     assert_eq!(
@@ -115,7 +115,7 @@ fn awaited_service_names_a_project_with_the_same_services() {
 
 #[test]
 fn service_is_missing_only_while_containers_wait_for_it() {
-    let mut local = LocalComposeStatus::default();
+    let mut local = LocalComposeContainerIssues::default();
     local.stand_ins.insert("shop/db".into());
     assert_eq!(problems(&local, &[]), []);
     local.blocking.insert("shop/db".into());

@@ -12,10 +12,10 @@ fn any_service() -> impl Strategy<Value = Service> {
         prop::sample::select(vec![0_u16, 80, 81]),
         prop::sample::select(vec!["10.0.0.1", "10.0.0.2", "fd00::1", "", "0.0.0.0", "x"]),
         prop::sample::select(vec![
-            ClaimState::Holding,
-            ClaimState::Holding,
-            ClaimState::Acting,
-            ClaimState::Waiting,
+            ServicePortOwnership::Holding,
+            ServicePortOwnership::Holding,
+            ServicePortOwnership::Acting,
+            ServicePortOwnership::Waiting,
         ]),
     );
     let port = port.prop_map(|(kind, port, service_port, ip, claim_state)| Port {
@@ -23,7 +23,7 @@ fn any_service() -> impl Strategy<Value = Service> {
         port,
         service_port,
         ip: ip.into(),
-        access: PortAccess::Public,
+        access: PortReachability::Public,
         claim_state,
     });
     let status = prop::sample::select(vec![0_i64, 0, 0, 1, 2, 3, 4]).prop_map(Status::from_wire);
@@ -121,7 +121,7 @@ proptest! {
                 prop_assert!(pair[0] != pair[1], "doubled {:?}", pair[0]);
             }
             for endpoint in &route.endpoints {
-                let service = snapshot.service(&endpoint.hostname, &endpoint.id).unwrap();
+                let service = snapshot.instance_by_host_and_id(&endpoint.hostname, &endpoint.id).unwrap();
                 prop_assert!(service.is_alive());
                 prop_assert_eq!(&service.name, &route.service);
                 if protocol == Protocol::Tcp {

@@ -7,11 +7,11 @@ use super::*;
 /// An instance with the port 8000 at the address 172.18.0.`last`.
 fn replica(host: &str, id: &str, last: u8, status: Status) -> Service {
     let service = with_access(
-        PortAccess::Tunnel,
+        PortReachability::Tunnel,
         instance(host, id, "shop/api", 1, &[(0, 8000)]),
     );
     let mut service = at_ip(&format!("172.18.0.{last}"), with_status(status, service));
-    service.tags.set_project_services("api");
+    service.tags.set_compose_service_names("api");
     service
 }
 
@@ -22,7 +22,7 @@ fn catalog(own: &str, services: &[Service]) -> CatalogState {
         address: ([10, 0, 0, 2], 7946).into(),
         is_private: false,
     };
-    state.set_tunnel_host("there", Some(there));
+    state.set_member_tunnel_endpoint("there", Some(there));
     state
 }
 

@@ -1,6 +1,8 @@
 //! Routes while the host `away` is silent.
 
-use catalog::{ExpiryPolicy, SILENT_HOST_GRACE_PERIOD, StickyMode, Tags, TunnelHost, TunnelKey};
+use catalog::{
+    RecordExpiryPolicy, SILENT_HOST_GRACE_PERIOD, StickyMode, Tags, TunnelHost, TunnelKey,
+};
 
 use super::*;
 
@@ -13,7 +15,7 @@ fn on(host: &str, label: impl FnOnce(&mut Tags)) -> Service {
 fn end_stage(state: &mut CatalogState) {
     let monotonic = state.next_expiry().unwrap();
     assert!(monotonic <= Instant::now() + SILENT_HOST_GRACE_PERIOD);
-    state.process_expired_deadlines(Now { monotonic, ..now() });
+    state.expire_records_and_tombstones(WallAndMonotonicTime { monotonic, ..now() });
 }
 
 struct Outage {
@@ -26,7 +28,7 @@ impl Outage {
     fn of(services: &[Service]) -> Self {
         let (mut state, mut router) = (state("here", services), Router::default());
         let address = ([10, 0, 0, 1], 7946).into();
-        state.set_tunnel_host(
+        state.set_member_tunnel_endpoint(
             "away",
             Some(TunnelHost {
                 address,
@@ -38,7 +40,7 @@ impl Outage {
             ..LocalHost::default()
         };
         let before = derive(&mut router, &state, &host);
-        state.mark_host_silent("away", address, now());
+        state.start_silent_host_grace_period("away", address, now());
         state.mark_member_down("away", now());
         Self {
             state,
@@ -58,7 +60,7 @@ impl Outage {
         let route = &routes.by_port[&9000];
         let lasts = routes
             .retained_instances
-            .contains(&instance_token("away", "away"));
+            .contains(&stable_instance_hash("away", "away"));
         (hostnames(&route.endpoints), hostnames(&route.silent), lasts)
     }
 }
@@ -70,7 +72,7 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
     for (other, used, is_kept) in [
         (plain.clone(), "here", false),
         (with_status(Status::Unhealthy, plain), "away", true),
-        (on("here", Tags::set_backup), "away", true),
+        (on("here", Tags::mark_as_backup_instance), "away", true),
         (sticky(StickyMode::OwnCookie), "here", true),
         (sticky(StickyMode::Client), "here", true),
     ] {
@@ -81,7 +83,7 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
         assert_eq!(outage.seen(), (vec![used], kept, is_kept));
         outage
             .state
-            .mark_member_up("away", ExpiryPolicy::Membership, now());
+            .mark_member_up("away", RecordExpiryPolicy::Membership, now());
         assert_eq!(outage.routes().clone(), outage.before);
     }
 }
@@ -90,14 +92,14 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
 fn time_a_failed_check_and_a_promotion_end_the_wait() {
     let ends: [fn(&mut CatalogState); 4] = [
         end_stage,
-        |state| state.unmark_host_silent("away"),
+        |state| state.end_silent_host_grace_period("away"),
         |state| announce(state, with_status(Status::Unhealthy, on("away", |_| ()))),
         |state| announce(state, on("here", |_| ())),
     ];
     for end in ends {
         let mut outage = Outage::of(&[
             on("away", Tags::set_closes_connections_on_failure),
-            on("here", Tags::set_backup),
+            on("here", Tags::mark_as_backup_instance),
         ]);
         end_stage(&mut outage.state);
         assert_eq!(outage.seen(), (vec!["away"], vec!["away"], true));
@@ -108,7 +110,7 @@ fn time_a_failed_check_and_a_promotion_end_the_wait() {
 
 #[test]
 fn silent_instance_keeps_its_tunnel_while_this_host_has_a_key() {
-    let mut outage = Outage::of(&[with_access(PortAccess::Tunnel, on("away", |_| ()))]);
+    let mut outage = Outage::of(&[with_access(PortReachability::Tunnel, on("away", |_| ()))]);
     let before = outage.before.by_port[&9000].endpoints.clone();
     assert_eq!(outage.routes().by_port[&9000].endpoints, before);
     outage.router.set_host(&LocalHost::default());

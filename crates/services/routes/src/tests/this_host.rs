@@ -48,7 +48,7 @@ fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
         ..LocalHost::default()
     };
     let private = with_access(
-        PortAccess::Tunnel,
+        PortReachability::Tunnel,
         instance("here", "1", "web", 1, &[(80, 80)]),
     );
     for (service, expected) in [
@@ -75,7 +75,7 @@ fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
 #[test]
 fn private_port_on_loopback_is_a_target_of_tunnels() {
     let web = at_ip("127.0.0.1", instance("here", "1", "web", 1, &[(80, 8080)]));
-    let state = state("here", [&with_access(PortAccess::Tunnel, web)]);
+    let state = state("here", [&with_access(PortReachability::Tunnel, web)]);
     let host = LocalHost {
         tunnel_keys: vec![catalog::TunnelKey([1; 32])],
         ..LocalHost::default()

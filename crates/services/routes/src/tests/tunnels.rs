@@ -1,6 +1,9 @@
 //! Routes to private ports, and between private hosts.
 
-use catalog::{AddressOwnership, NetworkNamespace, PrivateContainer, TunnelHost, TunnelKey};
+use catalog::{
+    ContainerIpOwnershipEvidence, ContainerWithPrivatePorts, NetworkNamespace, TunnelHost,
+    TunnelKey,
+};
 
 use super::*;
 
@@ -8,7 +11,7 @@ const CONTAINER: &str = "172.17.0.2:80";
 const TUNNELED: &str = "172.17.0.2:80 via 10.0.0.2:7946";
 
 /// An instance at [`CONTAINER`], with the ServicePort 9500.
-fn container(host: &str, name: &str, access: PortAccess) -> Service {
+fn container(host: &str, name: &str, access: PortReachability) -> Service {
     let mut service = instance(host, name, name, 1, &[(9500, 80)]);
     for port in service.ports.iter_mut().flatten() {
         (port.ip, port.access) = ("172.17.0.2".into(), access);
@@ -42,7 +45,7 @@ fn destinations(routes: &Routes) -> Vec<String> {
 #[test]
 fn tunnel_use_follows_access_keys_and_privacy() {
     use ExclusionReason::{NoKey, NoTunnel};
-    use PortAccess::{Local, Public, Tunnel};
+    use PortReachability::{Local, Public, Tunnel};
     // One router and one state for each access, so that the changes between the rows are followed,
     // too.
     let (mut router, mut current) = (Router::default(), None);
@@ -63,7 +66,7 @@ fn tunnel_use_follows_access_keys_and_privacy() {
             router = Router::default();
             (access, state("here", &[container("there", "web", access)]))
         });
-        state.set_tunnel_host("there", other);
+        state.set_member_tunnel_endpoint("there", other);
         let routes = derive(&mut router, state, &own);
         let (routed, excluded) = match expected.clone() {
             Ok(destination) => (vec![destination], vec![]),
@@ -73,17 +76,20 @@ fn tunnel_use_follows_access_keys_and_privacy() {
         assert_eq!(destinations(&routes), routed, "{case}");
         assert_eq!(reasons(&routes), excluded);
         let builtin_ports = usize::from(expected == Ok(TUNNELED));
-        assert_eq!(routes.for_builtin_proxy().by_port.len(), builtin_ports);
+        assert_eq!(
+            routes.subset_served_by_builtin_proxy().by_port.len(),
+            builtin_ports
+        );
     }
 }
 
 #[test]
 fn same_address_on_three_hosts_gives_three_endpoints() {
     let services =
-        ["here", "there", "yonder"].map(|host| container(host, "web", PortAccess::Tunnel));
+        ["here", "there", "yonder"].map(|host| container(host, "web", PortReachability::Tunnel));
     let mut state = state("here", &services);
-    state.set_tunnel_host("there", peer(2, false));
-    state.set_tunnel_host("yonder", peer(3, false));
+    state.set_member_tunnel_endpoint("there", peer(2, false));
+    state.set_member_tunnel_endpoint("yonder", peer(3, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     assert_eq!(
         destinations(&routes),
@@ -95,10 +101,13 @@ fn same_address_on_three_hosts_gives_three_endpoints() {
 
 /// An instance that is published only at 127.0.0.1, on a host with a key.
 fn on_loopback(host: &str) -> Service {
-    let mut service = at_ip("127.0.0.1", container(host, "web", PortAccess::Public));
+    let mut service = at_ip(
+        "127.0.0.1",
+        container(host, "web", PortReachability::Public),
+    );
     let ports = service.ports.as_mut().unwrap();
     ports.push(Port {
-        access: PortAccess::Tunnel,
+        access: PortReachability::Tunnel,
         ..ports[0].clone()
     });
     service
@@ -113,7 +122,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
         own
     };
     let (there, both) = (on_loopback("there"), &["here", "there"][..]);
-    let unpublished = |host| container(host, "web", PortAccess::Tunnel);
+    let unpublished = |host| container(host, "web", PortReachability::Tunnel);
     for (own, other, used, reserve) in [
         (own(|_| ()), &there, &["here"][..], 1),
         (
@@ -134,7 +143,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
             &["there"],
             0,
         ),
-        (own(|own| own.tags.set_any_locality()), &there, both, 0),
+        (own(|own| own.tags.add_any_locality_tag()), &there, both, 0),
         (
             own(|own| own.locality = Some(LocalityPolicy::Zone)),
             &there,
@@ -151,7 +160,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
         (unpublished("here"), &there, both, 0),
     ] {
         let mut state = state("here", [&own, other]);
-        state.set_tunnel_host("there", peer(2, false));
+        state.set_member_tunnel_endpoint("there", peer(2, false));
         let routes = derive(&mut Router::default(), &state, &host(true, false));
         let route = &routes.by_port[&9500];
         let hosts = Vec::from_iter(route.endpoints.iter().map(|endpoint| &*endpoint.hostname));
@@ -161,13 +170,13 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
 
 #[test]
 fn tunnel_tag_identifies_host_service_and_port() {
-    let web = container("there", "web", PortAccess::Tunnel);
+    let web = container("there", "web", PortReachability::Tunnel);
     let mut sender = state("here", [&web]);
-    sender.set_tunnel_host("there", peer(2, false));
+    sender.set_member_tunnel_endpoint("there", peer(2, false));
     let routes = derive(&mut Router::default(), &sender, &host(true, false));
     let tag = routes.by_port[&9500].endpoints[0].tunnel.unwrap().tag;
     let web_in = |status| with_status(status, web.clone());
-    let database = container("there", "database", PortAccess::Tunnel);
+    let database = container("there", "database", PortReachability::Tunnel);
     for (own, service, is_target) in [
         ("there", web.clone(), true),
         ("there", web_in(Status::Draining), true),
@@ -175,7 +184,7 @@ fn tunnel_tag_identifies_host_service_and_port() {
         ("there", database, false),
         (
             "yonder",
-            container("yonder", "web", PortAccess::Tunnel),
+            container("yonder", "web", PortReachability::Tunnel),
             false,
         ),
         ("yonder", web.clone(), false),
@@ -190,8 +199,11 @@ fn tunnel_tag_identifies_host_service_and_port() {
 
 #[test]
 fn private_port_of_this_host_has_the_residence_of_its_own_container() {
-    let state = state("here", &[container("here", "web", PortAccess::Tunnel)]);
-    let known = |process| AddressOwnership::Known {
+    let state = state(
+        "here",
+        &[container("here", "web", PortReachability::Tunnel)],
+    );
+    let known = |process| ContainerIpOwnershipEvidence::Known {
         port: None,
         process: Some(process),
     };
@@ -200,11 +212,21 @@ fn private_port_of_this_host_has_the_residence_of_its_own_container() {
     for (id, ip, process, expected) in [
         ("web", "172.17.0.2", 1, known(1)),
         ("web", "172.17.0.2", 2, known(2)),
-        ("web", "172.17.0.3", 3, AddressOwnership::Unknown),
+        (
+            "web",
+            "172.17.0.3",
+            3,
+            ContainerIpOwnershipEvidence::Unknown,
+        ),
         ("web", "172.17.0.2", 4, known(4)),
-        ("admin", "172.17.0.2", 5, AddressOwnership::Unknown),
+        (
+            "admin",
+            "172.17.0.2",
+            5,
+            ContainerIpOwnershipEvidence::Unknown,
+        ),
     ] {
-        let container = PrivateContainer {
+        let container = ContainerWithPrivatePorts {
             ip: ip.parse().unwrap(),
             residence: known(process),
             namespace: None,
@@ -229,11 +251,11 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
     );
     let mut state = state(
         "here",
-        &[container("here", "web", PortAccess::Public), hidden],
+        &[container("here", "web", PortReachability::Public), hidden],
     );
     let mut router = Router::default();
     for is_private in [false, true, false] {
-        state.set_tunnel_host("there", peer(2, is_private));
+        state.set_member_tunnel_endpoint("there", peer(2, is_private));
         let tunnels = derive(&mut router, &state, &host(true, false)).tunnels;
         assert_eq!(
             (tunnels.targets.len(), tunnels.is_expected),
@@ -248,9 +270,9 @@ fn public_ports_expect_tunnels_only_from_private_hosts() {
 
 #[test]
 fn destination_tells_the_instance_from_its_tunnel() {
-    let services = ["here", "there"].map(|host| container(host, "web", PortAccess::Tunnel));
+    let services = ["here", "there"].map(|host| container(host, "web", PortReachability::Tunnel));
     let mut state = state("here", &services);
-    state.set_tunnel_host("there", peer(2, false));
+    state.set_member_tunnel_endpoint("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     let [near, far] = [0, 1].map(|at| routes.by_port[&9500].endpoints[at].destination());
     assert_eq!(
@@ -267,7 +289,7 @@ fn destination_tells_the_instance_from_its_tunnel() {
 fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
     let remote = |name, port| {
         with_access(
-            PortAccess::Tunnel,
+            PortReachability::Tunnel,
             instance("there", name, name, 1, &[(port, 80)]),
         )
     };
@@ -277,7 +299,7 @@ fn proxy_without_tunnels_refuses_tcp_and_answers_http_itself() {
         over_udp(remote("dns", 3)),
     ];
     let mut state = state("here", &services);
-    state.set_tunnel_host("there", peer(2, false));
+    state.set_member_tunnel_endpoint("there", peer(2, false));
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     assert_eq!(
         (routes.tcp_routes_with_endpoints().count(), routes.udp.len()),
@@ -296,9 +318,9 @@ fn proxy_gets_the_keys_and_the_namespaces_of_containers() {
         inode: 8,
         ip,
     };
-    let rootless = PrivateContainer {
+    let rootless = ContainerWithPrivatePorts {
         ip,
-        residence: AddressOwnership::Unknown,
+        residence: ContainerIpOwnershipEvidence::Unknown,
         namespace: Some(namespace),
     };
     let mut own = host(true, false);
@@ -310,7 +332,7 @@ fn proxy_gets_the_keys_and_the_namespaces_of_containers() {
 
 #[test]
 fn tunnels_lead_to_instances_of_this_host_from_their_start_to_their_end() {
-    let services = ["web", "wiki"].map(|name| container("here", name, PortAccess::Tunnel));
+    let services = ["web", "wiki"].map(|name| container("here", name, PortReachability::Tunnel));
     let (mut router, mut state) = (Router::default(), state("here", []));
     for (status, expected) in [
         (Status::Tombstone, (0, false)),
@@ -327,8 +349,11 @@ fn tunnels_lead_to_instances_of_this_host_from_their_start_to_their_end() {
 
 #[test]
 fn several_changes_of_this_host_between_two_snapshots_all_apply() {
-    let mut state = state("here", &[container("there", "web", PortAccess::Public)]);
-    state.set_tunnel_host("there", peer(2, false));
+    let mut state = state(
+        "here",
+        &[container("there", "web", PortReachability::Public)],
+    );
+    state.set_member_tunnel_endpoint("there", peer(2, false));
     let mut router = Router::default();
     let routes = derive(&mut router, &state, &host(false, false));
     assert_eq!(destinations(&routes), [CONTAINER]);
@@ -340,10 +365,11 @@ fn several_changes_of_this_host_between_two_snapshots_all_apply() {
 #[test]
 fn only_instances_of_the_owner_make_a_port_private() {
     for (owner, rival, is_private) in [
-        (PortAccess::Public, PortAccess::Tunnel, false),
-        (PortAccess::Tunnel, PortAccess::Public, true),
+        (PortReachability::Public, PortReachability::Tunnel, false),
+        (PortReachability::Tunnel, PortReachability::Public, true),
     ] {
-        let rival = container("here", "wiki", rival).with_claim_state(ClaimState::Waiting);
+        let rival = container("here", "wiki", rival)
+            .with_service_port_ownership(ServicePortOwnership::Waiting);
         let routes = routes([&container("here", "web", owner), &rival]);
         assert_eq!(routes.by_port[&9500].is_private, is_private);
     }

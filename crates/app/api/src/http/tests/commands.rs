@@ -2,7 +2,7 @@
 
 use cluster_state::{
     replica::DrainResult,
-    route_ack::{Confirmation, RouteAckResult},
+    route_ack::{HostRouteAck, RouteAckResult},
 };
 use tokio::sync::oneshot;
 
@@ -54,7 +54,7 @@ async fn drain_returns_its_end_and_the_confirmations() {
         assert_eq!(request.operation, DrainOperation::Drain { timeout });
         assert_eq!(request.wait, Some(Duration::from_secs(30)));
         let (applied_tx, applied_rx) = oneshot::channel();
-        let confirmed = ["web-01", "web-02"].map(|host| Confirmation {
+        let confirmed = ["web-01", "web-02"].map(|host| HostRouteAck {
             host: host.to_owned(),
             after: Duration::from_millis(3),
         });

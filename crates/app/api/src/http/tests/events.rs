@@ -183,7 +183,7 @@ async fn traffic_events_need_a_subscription() {
     plane.ports.insert(8080, Arc::new(port));
     agent.reports.publish(
         "proxy",
-        PlaneReport::from_detail(PlaneSpecificStatus::Builtin(plane.into())),
+        PlaneReport::from_plane_status(PlaneSpecificStatus::Builtin(plane.into())),
     );
     let second = stream.expect("traffic").await;
     assert_eq!(second.data["ports"][0]["connections_total"], 7);

@@ -2,7 +2,7 @@
 
 use cluster_state::{
     drains::{HostDrain, drains_file::StoredDrains},
-    route_ack::{Confirmation, RouteAckResult},
+    route_ack::{HostRouteAck, RouteAckResult},
 };
 
 use super::*;
@@ -17,8 +17,8 @@ fn catalog(own: usize, other: Status) -> Snapshot {
         port: 8080,
         service_port: 80,
         ip: "192.0.2.1".to_owned(),
-        access: catalog::PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: catalog::PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     };
     merged(Vec::from_iter(records.map(|record| Service {
         ports: Some(vec![port.clone()]),
@@ -55,7 +55,7 @@ impl Agent {
         let (host, after) = ("web-02".to_owned(), Duration::ZERO);
         let mut applied = RouteAckResult::default();
         match is_confirmed {
-            true => applied.confirmed.push(Confirmation { host, after }),
+            true => applied.confirmed.push(HostRouteAck { host, after }),
             false => applied.unconfirmed.push(host),
         }
         request.applied_tx.send(applied).unwrap();

@@ -113,14 +113,14 @@ async fn readiness_lists_the_awaited_parts() {
 #[tokio::test]
 async fn readiness_reports_the_trouble_of_a_lagging_data_plane() {
     let (handler, agent) = handler(empty());
-    let mut haproxy = PlaneReport::from_detail(PlaneSpecificStatus::Haproxy(Arc::default()));
+    let mut haproxy = PlaneReport::from_plane_status(PlaneSpecificStatus::Haproxy(Arc::default()));
     haproxy.served = Some(ServedRoutes::default());
     haproxy.error = Some(Problem::failed("haproxy", "\"/run\" is read-only"));
     agent.reports.publish("haproxy", haproxy);
     agent.ready_tx.send_replace(vec!["proxy"]);
     let expected = r#"{"status":"waiting","awaited":["proxy"],"trouble":"\"/run\" is read-only"}"#;
     assert_eq!(handler.get("/ready").await.text(), expected);
-    let haproxy = PlaneReport::from_detail(PlaneSpecificStatus::Haproxy(Arc::default()));
+    let haproxy = PlaneReport::from_plane_status(PlaneSpecificStatus::Haproxy(Arc::default()));
     agent.reports.publish("haproxy", haproxy);
     let mut proxy = Arc::<BuiltinProxyStatus>::default().report();
     proxy.error = Some(Problem::failed("proxy", "no answer"));

@@ -128,7 +128,7 @@ async fn connect(
     permit: Option<OwnedSemaphorePermit>,
 ) -> (DuplexStream, JoinHandle<()>) {
     let ((mut client, stream), stop) = (tokio::io::duplex(buffer), CancellationToken::new());
-    let task = tokio::spawn(connection::serve(
+    let task = tokio::spawn(connection::serve_connection(
         Box::new(stream),
         None,
         handler.clone(),

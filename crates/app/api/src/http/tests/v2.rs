@@ -22,9 +22,9 @@ pub(super) fn member(name: &str, last: u8, state: NodeState, meta: &str) -> Memb
     }
 }
 
-pub(super) fn at(second: u64) -> Now {
+pub(super) fn at(second: u64) -> WallAndMonotonicTime {
     let wall: Timestamp = "2026-02-03T09:15:00Z".parse().unwrap();
-    Now {
+    WallAndMonotonicTime {
         wall: wall.plus(Duration::from_secs(second)),
         monotonic: Instant::now(),
     }
@@ -34,7 +34,7 @@ pub(super) fn at(second: u64) -> Now {
 pub(super) fn cluster() -> CatalogState {
     let mut state = CatalogState::new("web-01", "lab");
     for name in ["web-01", "web-02", "web-03", "web-04"] {
-        state.mark_member_up(name, ExpiryPolicy::Membership, at(0));
+        state.mark_member_up(name, RecordExpiryPolicy::Membership, at(0));
     }
     for (host, status) in [
         ("web-01", Status::Alive),
@@ -237,12 +237,17 @@ async fn host_states_follow_from_gossip_and_records() {
 #[tokio::test]
 async fn dead_host_and_its_instances_outlast_their_records() {
     let mut state = cluster();
-    let hours_later = Now {
+    let hours_later = WallAndMonotonicTime {
         monotonic: Instant::now() + catalog::TOMBSTONE_LIFESPAN,
         ..at(4)
     };
-    state.process_expired_deadlines(hours_later);
-    assert!(state.snapshot().service("web-03", "0f").is_none());
+    state.expire_records_and_tombstones(hours_later);
+    assert!(
+        state
+            .snapshot()
+            .instance_by_host_and_id("web-03", "0f")
+            .is_none()
+    );
     let (handler, _agent) = handler(state.snapshot().clone());
     let hosts = handler.document("/api/v2/hosts").await;
     let mut hosts = hosts["hosts"].as_array().unwrap().iter();

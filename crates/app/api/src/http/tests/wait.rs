@@ -1,6 +1,6 @@
 //! Tests for `/api/v2/wait`.
 
-use cluster_state::route_ack::{Confirmation, RouteAckResult};
+use cluster_state::route_ack::{HostRouteAck, RouteAckResult};
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn wait(instances: &[Service], query: &str) -> (Agent, JoinHandle<Value>) {
 fn confirmed() -> RouteAckResult {
     let (host, after) = ("web-01".to_owned(), Duration::from_micros(2500));
     let mut applied = RouteAckResult::default();
-    applied.confirmed.push(Confirmation { host, after });
+    applied.confirmed.push(HostRouteAck { host, after });
     applied
 }
 

@@ -4,18 +4,21 @@
 use std::time::SystemTime;
 
 use catalog::{Fingerprint, Timestamp};
-use history::{Event, EventKind, RosterAction};
+use history::{AdmissionChange, Event, EventKind};
 
 use keys::roster::{self, ActorAndTime};
 
 use crate::{
     http::Api,
-    schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
+    schema::{
+        AdmittedHost, ClusterAccessRecords, Expulsion, Guest, GuestState, Invitation,
+        InvitationState,
+    },
 };
 
 /// Returns the admissions response with all its lists empty. Only the field `exclusion` may be set:
 /// it says why this host does not have its cluster's keys.
-pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
+pub(super) fn admissions_with_only_exclusion_reason(api: &Api) -> ClusterAccessRecords {
     let exclusion = match api.agent_command_channels() {
         Ok(member) => {
             let keys = member.keys.as_ref();
@@ -23,19 +26,19 @@ pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
         }
         Err(rejection) => Some(rejection.to_owned()),
     };
-    Admissions {
+    ClusterAccessRecords {
         exclusion,
-        ..Admissions::default()
+        ..ClusterAccessRecords::default()
     }
 }
 
-pub(super) fn admissions_response(api: &Api) -> Admissions {
+pub(super) fn list_invites_guests_and_expulsions(api: &Api) -> ClusterAccessRecords {
     let Some(keys) = api
         .agent_command_channels()
         .ok()
         .and_then(|member| member.keys.as_ref())
     else {
-        return admissions_without_lists(api);
+        return admissions_with_only_exclusion_reason(api);
     };
     let trust = keys.trust_state();
     let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
@@ -48,7 +51,7 @@ pub(super) fn admissions_response(api: &Api) -> Admissions {
         by: expulsion.made.host.clone(),
         at: expulsion.made.at,
     });
-    let mut admissions = Admissions {
+    let mut admissions = ClusterAccessRecords {
         invitations: trust
             .roster
             .invitations
@@ -57,7 +60,7 @@ pub(super) fn admissions_response(api: &Api) -> Admissions {
             .collect(),
         expulsions: expulsions.collect(),
         guests: trust.roster.guests.iter().map(to_api_guest).collect(),
-        ..admissions_without_lists(api)
+        ..admissions_with_only_exclusion_reason(api)
     };
     admissions
         .invitations
@@ -110,7 +113,10 @@ pub(in crate::http) fn to_api_invitation(invitation: &roster::Invitation) -> Inv
 }
 
 /// Returns the invitations, admissions and expulsions since `since` as history events.
-pub(super) fn history_events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
+pub(super) fn admission_history_events(
+    admissions: &ClusterAccessRecords,
+    since: Timestamp,
+) -> Vec<Event> {
     let mut events = Vec::new();
     let mut add = |at, host: &str, action, by: &str, fingerprints: &[String]| {
         let incident = EventKind::Roster {
@@ -130,7 +136,7 @@ pub(super) fn history_events(admissions: &Admissions, since: Timestamp) -> Vec<E
         by, at, admitted, ..
     } in &admissions.invitations
     {
-        add(*at, by, RosterAction::Invited, by, &[]);
+        add(*at, by, AdmissionChange::Invited, by, &[]);
         for AdmittedHost {
             name,
             fingerprint,
@@ -140,7 +146,7 @@ pub(super) fn history_events(admissions: &Admissions, since: Timestamp) -> Vec<E
             add(
                 *at,
                 name,
-                RosterAction::Admitted,
+                AdmissionChange::Admitted,
                 by,
                 std::slice::from_ref(fingerprint),
             );
@@ -153,19 +159,19 @@ pub(super) fn history_events(admissions: &Admissions, since: Timestamp) -> Vec<E
         at,
     } in &admissions.expulsions
     {
-        add(*at, name, RosterAction::Expelled, by, fingerprints);
+        add(*at, name, AdmissionChange::Expelled, by, fingerprints);
     }
     for guest in &admissions.guests {
         let key = std::slice::from_ref(&guest.fingerprint);
         add(
             guest.at,
             &guest.name,
-            RosterAction::GuestInvited,
+            AdmissionChange::GuestInvited,
             &guest.by,
             key,
         );
         if let Some((at, by)) = guest.expelled_at.zip(guest.expelled_by.as_ref()) {
-            add(at, &guest.name, RosterAction::GuestExpelled, by, key);
+            add(at, &guest.name, AdmissionChange::GuestExpelled, by, key);
         }
     }
     events.retain(|event| event.at >= since);

@@ -17,9 +17,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use catalog::{Change, Timestamp};
+use catalog::{CatalogInstanceChange, Timestamp};
 use serde_json::value::RawValue;
-use sys::journal::{Cursor, Journal, Lagged};
+use sys::journal::{Cursor, Journal, MissedEntryCount};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -27,7 +27,7 @@ use tokio::{
 
 use crate::{
     http::streaming::ChunkSource,
-    schema::{self, InstanceChanges, ResetEvent, encode},
+    schema::{self, InstanceChanges, MissedChangesEvent, encode},
 };
 
 /// Maximum number of instance changes that the event log keeps for clients that resume or lag
@@ -46,7 +46,7 @@ const WAKEUP_DELAY_PER_CLIENT: Duration = Duration::from_micros(20);
 const WAKEUP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Number of groups into which clients are divided. The groups are woken one after the other, so
 /// that other tasks can run in between.
-const WAKEUP_GROUP_COUNT: usize = 16;
+const CLIENT_WAKEUP_GROUP_COUNT: usize = 16;
 
 /// A category of events. When several topics have pending events, a client receives them in the
 /// order of these variants.
@@ -74,7 +74,7 @@ pub struct EventLog {
     /// wake all of them at once.
     journals_tx: watch::Sender<[Journal<Bytes>; TOPIC_COUNT]>,
     /// The channels that wake clients when there are new events, one for each group of clients.
-    wakeups_tx: [watch::Sender<()>; WAKEUP_GROUP_COUNT],
+    wakeups_tx: [watch::Sender<()>; CLIENT_WAKEUP_GROUP_COUNT],
     /// Number of clients that have subscribed since the agent started.
     pub(super) clients_tx: watch::Sender<usize>,
     /// One `Arc` per topic, whose reference count shows whether the topic has subscribers. Each
@@ -116,7 +116,10 @@ impl EventLog {
     }
 
     /// Records changes and wakes clients until the catalog writer drops its journal.
-    pub async fn record_changes_and_wake_clients(self: Arc<Self>, changes: Cursor<Change>) {
+    pub async fn record_changes_and_wake_clients(
+        self: Arc<Self>,
+        changes: Cursor<CatalogInstanceChange>,
+    ) {
         tokio::select! {
             () = self.record_changes(changes) => {}
             () = self.wake_clients() => {}
@@ -145,7 +148,7 @@ impl EventLog {
         hello: impl FnOnce(String) -> String,
     ) -> Subscriber {
         let wakeups_rx =
-            self.wakeups_tx[*self.clients_tx.borrow() % WAKEUP_GROUP_COUNT].subscribe();
+            self.wakeups_tx[*self.clients_tx.borrow() % CLIENT_WAKEUP_GROUP_COUNT].subscribe();
         let journals = self.journals_tx.borrow();
         let resumed = resume.and_then(|id| self.parse_change_id(id));
         let resumed = resumed.filter(|cursor| {
@@ -161,9 +164,10 @@ impl EventLog {
         let hello = self.encode_event(
             from,
             "hello",
-            &hello(self.change_id(lasts[CHANGES_TOPIC_INDEX])),
+            &hello(self.format_change_id(lasts[CHANGES_TOPIC_INDEX])),
         );
-        let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset(from));
+        let reset =
+            (resume.is_some() && resumed.is_none()).then(|| self.encode_missed_changes_event(from));
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
                 EventTopic::Changes => from,
@@ -207,15 +211,15 @@ impl EventLog {
             sys::json::decode(data).ok()
         });
         encode(&InstanceChanges::<&RawValue> {
-            first: (kept > 0).then(|| self.change_id(last + 1 - kept as u64)),
-            last: self.change_id(last),
+            first: (kept > 0).then(|| self.format_change_id(last + 1 - kept as u64)),
+            last: self.format_change_id(last),
             complete,
             changes: changes.collect(),
         })
     }
 
     /// Returns the ID of the change with this sequence number.
-    fn change_id(&self, number: u64) -> String {
+    fn format_change_id(&self, number: u64) -> String {
         format!("{}-{number}", self.epoch)
     }
 
@@ -233,33 +237,33 @@ impl EventLog {
     fn encode_event(&self, number: u64, name: &str, data: &str) -> String {
         format!(
             "id: {}\nevent: {name}\ndata: {data}\n\n",
-            self.change_id(number)
+            self.format_change_id(number)
         )
     }
 
     /// Encodes the `reset` event, which tells a client that it has missed changes and where the
     /// stream continues.
-    fn encode_reset(&self, number: u64) -> String {
-        let last = self.change_id(number);
-        self.encode_event(number, "reset", &encode(&ResetEvent { last }))
+    fn encode_missed_changes_event(&self, number: u64) -> String {
+        let last = self.format_change_id(number);
+        self.encode_event(number, "reset", &encode(&MissedChangesEvent { last }))
     }
 
-    async fn record_changes(&self, mut changes: Cursor<Change>) {
+    async fn record_changes(&self, mut changes: Cursor<CatalogInstanceChange>) {
         while let Some(next) = changes.next().await {
             match next {
                 Ok(change) => self.append_change(&change, SystemTime::now().into()),
-                Err(Lagged(lost)) => self.journals_tx.send_modify(|journals| {
+                Err(MissedEntryCount(lost)) => self.journals_tx.send_modify(|journals| {
                     journals[CHANGES_TOPIC_INDEX].record_lost_entries(lost);
                 }),
             }
         }
     }
 
-    fn append_change(&self, change: &Change, at: Timestamp) {
+    fn append_change(&self, change: &CatalogInstanceChange, at: Timestamp) {
         let number = self.journals_tx.borrow()[CHANGES_TOPIC_INDEX].last_entry_number() + 1;
         let latency = at.since(change.service.updated);
         let data = encode(&schema::InstanceChange {
-            id: self.change_id(number),
+            id: self.format_change_id(number),
             at: at.to_string(),
             latency_ms: (!change.derived).then(|| super::to_millis(latency)),
             derived: change.derived,
@@ -274,14 +278,15 @@ impl EventLog {
 
     /// Wakes the client groups round-robin, each only if there are events since its last wake-up.
     async fn wake_clients(&self) {
-        let mut journals_rx = [(); WAKEUP_GROUP_COUNT].map(|()| self.journals_tx.subscribe());
+        let mut journals_rx =
+            [(); CLIENT_WAKEUP_GROUP_COUNT].map(|()| self.journals_tx.subscribe());
         // Mark each receiver as changed, because events may have been published before this task
         // began.
         journals_rx
             .iter_mut()
             .for_each(watch::Receiver::mark_changed);
         let mut next_wakeup = Instant::now();
-        for group in (0..WAKEUP_GROUP_COUNT).cycle() {
+        for group in (0..CLIENT_WAKEUP_GROUP_COUNT).cycle() {
             // Waiting cannot fail, because `self` owns the sender.
             let _ = journals_rx[group].changed().await;
             self.wakeups_tx[group].send_replace(());
@@ -313,7 +318,7 @@ impl Subscriber {
             match topic {
                 EventTopic::Changes => self
                     .pending
-                    .push_back(self.log.encode_reset(*cursor).into()),
+                    .push_back(self.log.encode_missed_changes_event(*cursor).into()),
                 _ => self.pending.extend(journal.entries().cloned()),
             }
         }

@@ -61,11 +61,13 @@ impl RequestHandler {
         Ok(response::no_cache(response))
     }
 
-    pub(super) fn handle_changes(&self, head: &Parts) -> HandlerResult {
+    pub(super) fn handle_catalog_changes_since(&self, head: &Parts) -> HandlerResult {
         let query = QueryParameters::parse(head, &["since"])?;
         let expected = "the id of a change, such as 62fb1a04d8f2e-17";
         match query.get("since") {
-            Some(id) if !is_change_id(id) => Err(invalid_parameter("since", id, expected)),
+            Some(id) if !is_well_formed_change_id(id) => {
+                Err(invalid_parameter("since", id, expected))
+            }
             since => Ok(uncached_json(
                 self.api.event_log.changes_since_as_json(since),
             )),
@@ -74,7 +76,7 @@ impl RequestHandler {
 }
 
 /// Returns `true` if `id` has the format of a change ID, from this run of the agent or any other.
-fn is_change_id(id: &str) -> bool {
+fn is_well_formed_change_id(id: &str) -> bool {
     id.rsplit_once('-').is_some_and(|(epoch, number)| {
         let is_hex = epoch.bytes().all(|byte| byte.is_ascii_hexdigit());
         !epoch.is_empty() && is_hex && number.parse::<u64>().is_ok()

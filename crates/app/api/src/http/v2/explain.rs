@@ -7,7 +7,7 @@ use sys::task::run_blocking_work;
 
 use super::{overview, uncached_json};
 use crate::{
-    audience::Audience,
+    audience::ClientTrustLevel,
     explain::{ExplainContext, explain},
     http::{
         Api,
@@ -42,15 +42,15 @@ impl RequestHandler {
         let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), bodies.clone()));
             let mut context = run_blocking_work(move || {
-                build_context(&sources.0, &sources.1, api_port, audience)
+                build_explain_context(&sources.0, &sources.1, api_port, audience)
             })
             .await;
             let snapshot = &bodies.snapshot;
             let elsewhere = context
                 .remote_instances_matching_subject(&subject)
                 .into_iter();
-            let elsewhere =
-                elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
+            let elsewhere = elsewhere
+                .filter_map(|other| snapshot.instance_by_host_and_id(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
             context.failures = api
                 .fetch_check_failures(snapshot, elsewhere, audience)
@@ -71,15 +71,15 @@ impl RequestHandler {
     }
 }
 
-fn build_context(
+fn build_explain_context(
     api: &Api,
     bodies: &SnapshotBodyCache,
     api_port: u16,
-    audience: Audience,
+    audience: ClientTrustLevel,
 ) -> ExplainContext {
     let (snapshot, routes) = (&bodies.snapshot, api.views_rx.borrow().routes.clone());
     ExplainContext {
-        overview: overview::build(api, snapshot, bodies.counts()),
+        overview: overview::build_overview(api, snapshot, bodies.catalog_totals()),
         instances: Vec::from_iter(
             snapshot
                 .services_including_departed()

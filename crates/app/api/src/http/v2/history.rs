@@ -10,20 +10,24 @@ use catalog::Timestamp;
 use history::{
     EVENT_RETENTION, EventKind,
     collect::{EVENTS_PER_RESPONSE_MAX, HistoryQuery},
-    merge::merge,
+    merge::merge_host_histories,
 };
 
 use super::{admissions, uncached_json};
 use crate::{
-    audience::{Audience, REDACTED_PLACEHOLDER},
+    audience::{ClientTrustLevel, REDACTED_PLACEHOLDER},
     http::{Api, homes, query::QueryParameters, response::HandlerResult},
-    schema::{History, encode},
+    schema::{ClusterEventHistory, encode},
 };
 
 /// Handles a request for the history of the cluster or of a service.
-pub(super) async fn handle_history(api: &Api, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_event_history(api: &Api, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["service", "since"])?;
-    let within = query.duration("since", EVENT_RETENTION, "a duration such as 2h, up to 24h")?;
+    let within = query.parse_duration_parameter(
+        "since",
+        EVENT_RETENTION,
+        "a duration such as 2h, up to 24h",
+    )?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let since = now.unwrap_or_default().as_secs();
     let since = since.saturating_sub(within.unwrap_or(EVENT_RETENTION).as_secs());
@@ -36,13 +40,16 @@ pub(super) async fn handle_history(api: &Api, head: &Parts) -> HandlerResult {
     let mut collected = api.history.collect(&snapshot, &history_query).await;
     let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
     if let Some(own) = collected.reports.first_mut() {
-        let events = admissions::history_events(&admissions::admissions_response(api), since);
+        let events = admissions::admission_history_events(
+            &admissions::list_invites_guests_and_expulsions(api),
+            since,
+        );
         own.events.extend(events.into_iter().map(Arc::new));
     }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.sort_unstable();
-    let mut events = merge(&collected.reports, service, EVENTS_PER_RESPONSE_MAX);
-    if api.access.audience_of(head) == Audience::Anonymous {
+    let mut events = merge_host_histories(&collected.reports, service, EVENTS_PER_RESPONSE_MAX);
+    if api.access.audience_of(head) == ClientTrustLevel::Anonymous {
         for merged in &mut events {
             if let EventKind::Instance {
                 reason: Some(evidence),
@@ -53,7 +60,7 @@ pub(super) async fn handle_history(api: &Api, head: &Parts) -> HandlerResult {
             }
         }
     }
-    Ok(uncached_json(encode(&History {
+    Ok(uncached_json(encode(&ClusterEventHistory {
         since,
         hosts,
         unanswered: collected.unanswered,

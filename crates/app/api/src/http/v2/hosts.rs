@@ -20,12 +20,12 @@ use tokio::sync::watch;
 
 use crate::schema::{self, Host, HostCounts, HostKind, HostState, InstanceCounts};
 use cluster_state::member_meta::{Kind, MemberMeta};
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 /// Builds and caches the list of all hosts that this agent knows.
 #[derive(Debug)]
 pub struct HostListCache {
-    views_rx: watch::Receiver<Arc<RoutingView>>,
+    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
     latest: Mutex<Option<Arc<HostListSnapshot>>>,
 }
@@ -45,7 +45,7 @@ pub(super) struct HostListSnapshot {
 /// The attributes of a host whose change triggers a `hosts` event. Clients cannot derive them from
 /// the events about instances.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TrackedHostAttributes<'a> {
+pub(super) struct HostAttributesThatTriggerEvents<'a> {
     name: &'a str,
     state: &'a HostState,
     address: Option<&'a str>,
@@ -59,23 +59,28 @@ pub(super) struct TrackedHostAttributes<'a> {
 impl HostListSnapshot {
     /// Returns the attributes of each host that the `hosts` event tracks. A new event is sent only
     /// when they change.
-    pub(super) fn tracked_attributes(&self) -> impl Iterator<Item = TrackedHostAttributes<'_>> {
-        self.list.hosts.iter().map(|host| TrackedHostAttributes {
-            name: &host.name,
-            state: &host.state,
-            address: host.address.as_deref(),
-            // Ignore `last_heard` for a suspect host: it is recomputed each time, and varies
-            // slightly.
-            last_heard: host
-                .last_heard
-                .as_deref()
-                .filter(|_| host.state == HostState::Dead),
-            version: Version {
-                number: &host.agent_version,
-                commit: &host.agent_commit,
-            },
-            fingerprint: &host.fingerprint,
-        })
+    pub(super) fn tracked_attributes(
+        &self,
+    ) -> impl Iterator<Item = HostAttributesThatTriggerEvents<'_>> {
+        self.list
+            .hosts
+            .iter()
+            .map(|host| HostAttributesThatTriggerEvents {
+                name: &host.name,
+                state: &host.state,
+                address: host.address.as_deref(),
+                // Ignore `last_heard` for a suspect host: it is recomputed each time, and varies
+                // slightly.
+                last_heard: host
+                    .last_heard
+                    .as_deref()
+                    .filter(|_| host.state == HostState::Dead),
+                version: Version {
+                    number: &host.agent_version,
+                    commit: &host.agent_commit,
+                },
+                fingerprint: &host.fingerprint,
+            })
     }
 
     pub(super) fn counts(&self) -> HostCounts {
@@ -95,7 +100,7 @@ impl HostListSnapshot {
 impl HostListCache {
     /// Creates the cache. Its list combines the gossip members with the hosts in the catalog.
     pub fn new(
-        views_rx: watch::Receiver<Arc<RoutingView>>,
+        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
         members_rx: watch::Receiver<Arc<Vec<Member>>>,
     ) -> Self {
         Self {
@@ -209,7 +214,11 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
     let fingerprint = meta.and_then(|meta| meta.host_key);
     let down = departed.map(|host| &*host.instances).unwrap_or_default();
     let unrecorded = down.iter();
-    let unrecorded = unrecorded.filter(|instance| snapshot.service(name, &instance.id).is_none());
+    let unrecorded = unrecorded.filter(|instance| {
+        snapshot
+            .instance_by_host_and_id(name, &instance.id)
+            .is_none()
+    });
     let instances = records.into_iter().flat_map(HostRecords::services);
     let place = snapshot.localities.get(name);
     let if_set = |time: Timestamp| (time > Timestamp::EPOCH).then_some(time);
@@ -240,7 +249,7 @@ fn host_state_from_records(records: Option<&HostRecords>) -> HostState {
         Some(records) if records.live_records().next().is_some() => HostState::Alive,
         // The host counts as having left if it announced the removal of each of its instances
         // itself. If this agent had to infer a removal, the host counts as dead.
-        Some(records) if records.records_as_written().count() == records.services().len() => {
+        Some(records) if records.records_as_announced().count() == records.services().len() => {
             HostState::Left
         }
         _ => HostState::Dead,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Protocol, Service};
 use proxy::builtin::BuiltinProxyStatus;
-use routes::{Endpoint, RouteExclusion, Routes, RoutingView};
+use routes::{CatalogWithRoutes, Endpoint, RouteExclusion, Routes};
 
 use super::uncached_json;
 use crate::{
@@ -28,7 +28,11 @@ pub(super) async fn handle_instance_detail(
     let view = api.views_rx.borrow().clone();
     let dead = view.catalog.departed.get(hostname);
     let of_dead_host = || dead?.instances.iter().find(|instance| instance.id == id);
-    let Some(service) = view.catalog.service(hostname, id).or_else(of_dead_host) else {
+    let Some(service) = view
+        .catalog
+        .instance_by_host_and_id(hostname, id)
+        .or_else(of_dead_host)
+    else {
         let message = format!("there is no instance {id} on host {hostname}");
         return reject(StatusCode::NOT_FOUND, message);
     };
@@ -64,7 +68,7 @@ pub(super) async fn handle_instance_detail(
 
 fn ports_reached_by_proxy(
     service: &Service,
-    view: &RoutingView,
+    view: &CatalogWithRoutes,
     proxy: &BuiltinProxyStatus,
 ) -> BTreeSet<u16> {
     // Return no ports for a remote or removed instance, because its address may belong to a
@@ -73,7 +77,8 @@ fn ports_reached_by_proxy(
         return BTreeSet::new();
     }
     let ports = service.port_list().iter();
-    let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
+    let ports =
+        ports.filter(|port| port.has_host_only_address() && port.protocol() == Some(Protocol::Tcp));
     let addresses =
         ports.filter_map(|port| Some(SocketAddr::new(Service::port_ip_address(port)?, port.port)));
     let called = addresses.filter(|address| {

@@ -40,7 +40,7 @@ use catalog::{Service, Status};
 pub use self::{
     event_log::{EventLog, RETAINED_CHANGES_MAX},
     hosts::HostListCache,
-    poller::publish_state_events as poll_status,
+    poller::publish_host_status_and_traffic_events as poll_status,
 };
 use super::{
     embedded::{EmbeddedFile, embed},
@@ -51,7 +51,7 @@ use super::{
     response_cache::{CatalogBodyKind, ServiceBodyKind, SnapshotBodyCache},
     routes_response, service_responses,
 };
-use crate::schema::{Permissions, ServedRoutes, encode, to_pretty_json};
+use crate::schema::{ClientPermissions, ServedRoutes, encode, to_pretty_json};
 
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -168,7 +168,7 @@ impl RequestHandler {
             }
             V2Endpoint::Homes => homes::handle_list_homes(&self.api, head).await,
             V2Endpoint::Inventories(project) => Ok(uncached_json(encode(
-                &inventories::collect_project_inventories(&self.api, &project).await,
+                &inventories::collect_project_data_inventories(&self.api, &project).await,
             ))),
             V2Endpoint::DeployStatus(project) => Ok(uncached_json(encode(
                 &problems::deploy_status(&self.api, &project, head).await?,
@@ -180,8 +180,10 @@ impl RequestHandler {
                 // Unlike most v2 endpoints, this one ignores unknown query parameters, for backward
                 // compatibility.
                 let document = match head.uri.query() {
-                    Some("lists=false") => admissions::admissions_without_lists(&self.api),
-                    _ => admissions::admissions_response(&self.api),
+                    Some("lists=false") => {
+                        admissions::admissions_with_only_exclusion_reason(&self.api)
+                    }
+                    _ => admissions::list_invites_guests_and_expulsions(&self.api),
                 };
                 Ok(uncached_json(encode(&document)))
             }
@@ -204,8 +206,10 @@ impl RequestHandler {
                 problems::cluster_problems_json(&self.api).await,
             )),
             V2Endpoint::Access => {
-                let commands = self.api.access.command_access(head);
-                Ok(response::no_cache(json(encode(&Permissions { commands }))))
+                let commands = self.api.access.write_access_for_request(head);
+                Ok(response::no_cache(json(encode(&ClientPermissions {
+                    commands,
+                }))))
             }
             V2Endpoint::Proxy => {
                 let document = proxy_response::builtin_proxy_stats(&self.api.local.proxy_status());
@@ -213,8 +217,8 @@ impl RequestHandler {
                     &document,
                 ))))
             }
-            V2Endpoint::Changes => self.handle_changes(head),
-            V2Endpoint::History => history::handle_history(&self.api, head).await,
+            V2Endpoint::Changes => self.handle_catalog_changes_since(head),
+            V2Endpoint::History => history::handle_event_history(&self.api, head).await,
             V2Endpoint::Traffic => self.handle_traffic(head).await,
             V2Endpoint::Wait(subject) => wait::handle_wait(&self.api, subject, head).await,
             V2Endpoint::Explain(subject) => self.handle_explain(subject, head).await,
@@ -235,7 +239,8 @@ impl RequestHandler {
 
     fn overview_response(&self) -> Response {
         let bodies = self.response_cache.latest();
-        let overview = overview::build(&self.api, &bodies.snapshot, bodies.counts());
+        let overview =
+            overview::build_overview(&self.api, &bodies.snapshot, bodies.catalog_totals());
         uncached_json(encode(&overview))
     }
 
@@ -261,7 +266,8 @@ impl RequestHandler {
     fn service_response(&self, name: &str, head: &Parts) -> HandlerResult {
         QueryParameters::parse(head, &[])?;
         let bodies = self.response_cache.latest();
-        let Some(content) = bodies.service_body(ServiceBodyKind::Instances, name) else {
+        let Some(content) = bodies.cached_service_response_body(ServiceBodyKind::Instances, name)
+        else {
             let message = format!("no instances of {name} found");
             return reject(StatusCode::NOT_FOUND, message);
         };

@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use discovery::{
     SourceName,
-    docker::{ContainerDiagnosis, diagnose_containers},
+    docker::{ContainerAnnouncementDiagnosis, diagnose_containers},
 };
 use tokio::time::{Instant, timeout};
 
 use super::uncached_json;
 use crate::{
     http::{request_handler::RequestHandler, response::HandlerResult},
-    schema::{AgentHostContainer, NameLookupResponse, encode},
+    schema::{AgentHostContainer, ServiceOrContainerLookupResponse, encode},
 };
 
 /// Timeout for listing the Docker daemon's containers.
 const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shorter timeout for listing containers, used if the name already matches a service. Commands for
 /// a service should not be delayed by a hung Docker daemon.
-const SHORT_CONTAINER_LIST_TIMEOUT: Duration = Duration::from_millis(500);
+const KNOWN_NAME_CONTAINER_LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl RequestHandler {
     pub(super) async fn look_up_name(&self, name: &str) -> HandlerResult {
@@ -31,14 +31,14 @@ impl RequestHandler {
         let instances = of_service.filter(|record| !record.is_tombstone()).count();
         let within = match instances {
             0 => CONTAINER_LIST_TIMEOUT,
-            _ => SHORT_CONTAINER_LIST_TIMEOUT,
+            _ => KNOWN_NAME_CONTAINER_LIST_TIMEOUT,
         };
         let listing = self.list_local_containers(within).await;
         let mut containers = listing.iter().flatten();
         // Ignore a leading slash, because `docker inspect` prints container names with one.
         let container = containers.find(|container| container.name == name.trim_start_matches('/'));
         let container = container.map(|container| {
-            let record = catalog.service(&catalog.hostname, &container.id);
+            let record = catalog.instance_by_host_and_id(&catalog.hostname, &container.id);
             AgentHostContainer {
                 id: container.id.clone(),
                 service: container.service.clone(),
@@ -47,7 +47,7 @@ impl RequestHandler {
         });
         let sources = self.api.local.sources_rx.borrow();
         let last = sources.last_container_id(name.trim_start_matches('/'));
-        let record = last.and_then(|id| catalog.service(&catalog.hostname, id));
+        let record = last.and_then(|id| catalog.instance_by_host_and_id(&catalog.hostname, id));
         let record = record.filter(|_| listing.is_ok() && container.is_none());
         let removed = record.map(|record| AgentHostContainer {
             id: record.id.clone(),
@@ -55,7 +55,7 @@ impl RequestHandler {
             status: Some(record.status.into()),
         });
         let listing_error = listing.err();
-        Ok(uncached_json(encode(&NameLookupResponse {
+        Ok(uncached_json(encode(&ServiceOrContainerLookupResponse {
             instances,
             container,
             removed,
@@ -67,7 +67,7 @@ impl RequestHandler {
     pub(in crate::http) async fn find_one_off_container(
         &self,
         id: &str,
-    ) -> Option<ContainerDiagnosis> {
+    ) -> Option<ContainerAnnouncementDiagnosis> {
         let mut containers = self
             .list_local_containers(CONTAINER_LIST_TIMEOUT)
             .await
@@ -80,11 +80,11 @@ impl RequestHandler {
     async fn list_local_containers(
         &self,
         within: Duration,
-    ) -> Result<Vec<ContainerDiagnosis>, String> {
+    ) -> Result<Vec<ContainerAnnouncementDiagnosis>, String> {
         let has_source = self
             .api
             .local
-            .sources()
+            .discovery_source_statuses()
             .contains_key(SourceName::Docker.as_str());
         let Some(engine) = self.api.engine.as_ref().filter(|_| has_source) else {
             return Ok(Vec::new());

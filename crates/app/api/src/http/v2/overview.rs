@@ -7,7 +7,7 @@ use catalog::{Snapshot, Timestamp};
 use super::AGENT_VERSION;
 use crate::http::service_responses::CatalogTotals;
 use crate::{
-    audience::Audience,
+    audience::ClientTrustLevel,
     http::{Api, ProcessRole},
     schema::{AgentStatus, Overview},
 };
@@ -17,7 +17,7 @@ use problem::Severity;
 /// status events.
 pub(super) fn redacted_agent_status(api: &Api) -> AgentStatus {
     let pending = api.ready_rx.borrow().clone();
-    let problems = api.local.problems_for(Audience::Anonymous);
+    let problems = api.local.redacted_problems_for(ClientTrustLevel::Anonymous);
     let failures = problems.iter();
     let failures = failures.filter(|problem| problem.severity == Severity::Failed);
     AgentStatus {
@@ -26,12 +26,12 @@ pub(super) fn redacted_agent_status(api: &Api) -> AgentStatus {
         encrypted: Some((api.encrypted)()),
         trouble: Vec::from_iter(failures.map(|problem| format!("{}: {problem}", problem.part))),
         problems: Some(problems.len()),
-        sources: api.local.sources(),
+        sources: api.local.discovery_source_statuses(),
     }
 }
 
 /// Builds the `/api/v2/overview` response.
-pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &CatalogTotals) -> Overview {
+pub(super) fn build_overview(api: &Api, snapshot: &Snapshot, totals: &CatalogTotals) -> Overview {
     Overview {
         agent_version: AGENT_VERSION.to_owned(),
         hostname: snapshot.hostname.to_string(),
@@ -44,7 +44,7 @@ pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &CatalogTotals) -> O
         hosts: api.hosts.current().counts(),
         instances: totals.instances,
         services: totals.services,
-        closed_to_public: api.access.is_closed_to_public(),
+        closed_to_public: api.access.requires_token_from_public_ips(),
         guest: match &api.role {
             ProcessRole::Member(_) => None,
             ProcessRole::Guest(reader) => reader.status(),

@@ -12,7 +12,7 @@ use crate::http::{
     request_handler::RequestHandler,
     response::{self, HandlerResult},
     service_responses::mark_down_services,
-    traffic_cache::CachedSummary,
+    traffic_cache::CachedTrafficSummary,
 };
 use crate::schema::encode;
 
@@ -43,7 +43,7 @@ impl RequestHandler {
                 mark_down_services(&view.catalog, &view.host.homes, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = CachedEncodings::default();
-                let cached = CachedSummary {
+                let cached = CachedTrafficSummary {
                     summary,
                     encoded,
                     expires_at: due,

@@ -14,7 +14,7 @@ use cluster_state::{
     writer::{ConfirmRoutingRequest, InstanceKey},
 };
 
-use routes::{RouteExclusion, Routes, RoutingView};
+use routes::{CatalogWithRoutes, RouteExclusion, Routes};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -22,13 +22,15 @@ use tokio::{
 
 use super::{to_millis, uncached_json};
 use crate::{
-    audience::Audience,
+    audience::ClientTrustLevel,
     http::{
         Api,
         query::{QueryParameters, invalid_parameter},
         response::HandlerResult,
     },
-    schema::{ConfirmedHost, Instance, WaitInstanceState, WaitOutcome, WaitResponse, encode},
+    schema::{
+        AwaitedInstanceState, ConfirmedHost, Instance, InstanceWaitResponse, WaitOutcome, encode,
+    },
 };
 
 /// Default and maximum of the `timeout` parameter.
@@ -52,7 +54,7 @@ struct WaitCondition {
 
 /// Whether the current catalog meets a wait condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum WaitProgress {
+enum WaitConditionStatus {
     /// The condition is met by these instances.
     Met(Vec<InstanceKey>),
     /// The condition is not met yet.
@@ -77,7 +79,7 @@ impl WaitCondition {
             is_gone,
         };
         let expected = "a duration such as 60s, up to 1h";
-        let within = query.duration("timeout", WAIT_TIMEOUT_MAX, expected)?;
+        let within = query.parse_duration_parameter("timeout", WAIT_TIMEOUT_MAX, expected)?;
         Ok((condition, within.unwrap_or(DEFAULT_WAIT_TIMEOUT)))
     }
 
@@ -94,22 +96,22 @@ impl WaitCondition {
         Vec::from_iter(all().filter(|record| matches_id_prefix(&self.subject, &record.id)))
     }
 
-    fn evaluate(&self, view: &RoutingView) -> WaitProgress {
+    fn evaluate_against_view(&self, view: &CatalogWithRoutes) -> WaitConditionStatus {
         let mut expected = self.matching_instances(&view.catalog);
         if self.is_gone {
             if expected.is_empty() {
-                return WaitProgress::Unknown;
+                return WaitConditionStatus::Unknown;
             }
             // An instance counts as gone only if it is not healthy, and the other hosts apply this
             // rule too. It is not enough that the routes exclude the instance, because a healthy
             // instance may return to its route at any time.
             if expected.iter().any(|record| record.is_alive()) {
-                return WaitProgress::Pending;
+                return WaitConditionStatus::Pending;
             }
         } else {
-            expected.retain(|record| is_routed(&view.routes, record));
+            expected.retain(|record| is_alive_and_routed(&view.routes, record));
             if expected.len() < self.count {
-                return WaitProgress::Pending;
+                return WaitConditionStatus::Pending;
             }
         }
         // If there are too many instances, ask the other hosts to confirm only the newest. They
@@ -118,22 +120,25 @@ impl WaitCondition {
         expected.truncate(INSTANCES_PER_WAIT_MAX);
         let keys = expected.into_iter();
         let keys = keys.map(|record| (record.hostname.clone(), record.id.clone()));
-        WaitProgress::Met(keys.collect())
+        WaitConditionStatus::Met(keys.collect())
     }
 
     /// Returns whether the condition has stopped holding in `view`. `met` are the instances that
     /// satisfied it earlier.
-    fn is_no_longer_met(&self, view: &RoutingView, met: &[InstanceKey]) -> bool {
+    fn is_no_longer_met(&self, view: &CatalogWithRoutes, met: &[InstanceKey]) -> bool {
         if self.is_gone {
-            return self.evaluate(view) == WaitProgress::Pending;
+            return self.evaluate_against_view(view) == WaitConditionStatus::Pending;
         }
-        let mut instances = met.iter().map(|(host, id)| view.catalog.service(host, id));
-        !instances.all(|record| record.is_some_and(|record| is_routed(&view.routes, record)))
+        let mut instances = met
+            .iter()
+            .map(|(host, id)| view.catalog.instance_by_host_and_id(host, id));
+        !instances
+            .all(|record| record.is_some_and(|record| is_alive_and_routed(&view.routes, record)))
     }
 }
 
 /// Whether an instance is healthy and no route excludes it.
-pub(in crate::http) fn is_routed(routes: &Routes, service: &Service) -> bool {
+pub(in crate::http) fn is_alive_and_routed(routes: &Routes, service: &Service) -> bool {
     service.is_alive() && first_route_exclusion(routes, service).is_none()
 }
 
@@ -147,7 +152,7 @@ fn first_route_exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'
 ///
 /// A wait request counts such an instance as routed. Otherwise the deploy of a backup could never
 /// finish.
-fn standby_instances(routes: &Routes) -> Vec<(&String, &String)> {
+fn standby_backup_instances(routes: &Routes) -> Vec<(&String, &String)> {
     let numbered = routes.by_port.iter().chain(routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
     let all = numbered
@@ -163,7 +168,7 @@ pub(super) async fn handle_wait(api: &Api, subject: String, head: &Parts) -> Han
     let query = QueryParameters::parse(head, &["version", "count", "gone", "timeout"])?;
     let (condition, within) = WaitCondition::parse(subject, &query)?;
     let until = Instant::now() + within;
-    let applied = await_condition_confirmed(api, &condition, until).await;
+    let applied = await_condition_confirmed_by_hosts(api, &condition, until).await;
     let view = api.views_rx.borrow().clone();
     let audience = api.access.audience_of(head);
     let document = encode_wait_response(api, &condition, &view, applied, audience).await;
@@ -172,7 +177,7 @@ pub(super) async fn handle_wait(api: &Api, subject: String, head: &Parts) -> Han
 
 /// Waits until the condition is met and all hosts have responded, or until the deadline passes.
 /// Returns the hosts' confirmations; `None` if the condition was not met.
-async fn await_condition_confirmed(
+async fn await_condition_confirmed_by_hosts(
     api: &Api,
     condition: &WaitCondition,
     until: Instant,
@@ -180,10 +185,10 @@ async fn await_condition_confirmed(
     let mut views_rx = api.views_rx.clone();
     loop {
         let view = views_rx.borrow_and_update().clone();
-        let changed = match condition.evaluate(&view) {
-            WaitProgress::Unknown => return None,
-            WaitProgress::Pending => timeout_at(until, views_rx.changed()).await,
-            WaitProgress::Met(instances) => {
+        let changed = match condition.evaluate_against_view(&view) {
+            WaitConditionStatus::Unknown => return None,
+            WaitConditionStatus::Pending => timeout_at(until, views_rx.changed()).await,
+            WaitConditionStatus::Met(instances) => {
                 let (applied_tx, mut applied_rx) = oneshot::channel();
                 let request = ConfirmRoutingRequest {
                     instances: instances.clone(),
@@ -194,7 +199,7 @@ async fn await_condition_confirmed(
                 // Sending fails only if the agent is stopping.
                 api.routing_tx.send(request).await.ok()?;
                 let is_outdated =
-                    |view: &Arc<RoutingView>| condition.is_no_longer_met(view, &instances);
+                    |view: &Arc<CatalogWithRoutes>| condition.is_no_longer_met(view, &instances);
                 tokio::select! {
                     applied = &mut applied_rx => return applied.ok(),
                     outdated = views_rx.wait_for(is_outdated) => Ok(outdated.map(drop)),
@@ -209,9 +214,9 @@ async fn await_condition_confirmed(
 async fn encode_wait_response(
     api: &Api,
     condition: &WaitCondition,
-    view: &RoutingView,
+    view: &CatalogWithRoutes,
     applied: Option<RouteAckResult>,
-    audience: Audience,
+    audience: ClientTrustLevel,
 ) -> String {
     let mut instances = condition.matching_instances(&view.catalog);
     if !condition.is_gone {
@@ -223,7 +228,7 @@ async fn encode_wait_response(
     let are_alive = instances.iter().all(|record| record.is_alive());
     let are_routed = instances
         .iter()
-        .all(|record| is_routed(&view.routes, record));
+        .all(|record| is_alive_and_routed(&view.routes, record));
     let outcome = match &applied {
         Some(applied) if is_complete(applied) => WaitOutcome::Confirmed,
         Some(_) => WaitOutcome::Unconfirmed,
@@ -235,12 +240,12 @@ async fn encode_wait_response(
     let mut failures = api
         .fetch_check_failures(&view.catalog, instances.clone(), audience)
         .await;
-    let standby = standby_instances(&view.routes);
+    let standby = standby_backup_instances(&view.routes);
     let waited = instances.iter().map(|service| {
         let excluded = first_route_exclusion(&view.routes, service)
             .map(|exclusion| exclusion.reason.to_string());
         let evidence = failures.remove(&(service.hostname.clone(), service.id.clone()));
-        WaitInstanceState {
+        AwaitedInstanceState {
             instance: Instance::from_record(&view.catalog, service),
             reason: evidence.or(excluded),
             standby: standby.contains(&(&service.hostname, &service.id)),
@@ -252,7 +257,7 @@ async fn encode_wait_response(
         name: confirmation.host,
         after_ms: to_millis(confirmation.after),
     });
-    encode(&WaitResponse {
+    encode(&InstanceWaitResponse {
         outcome,
         instances: waited.collect(),
         hosts: hosts.collect(),

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
-use deploy_state::{ServiceStatus, StateDifference};
+use deploy_state::{DesiredStateMismatch, ServiceStatus};
 use drivers::{
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
@@ -11,8 +11,8 @@ use drivers::{
 use health::{CheckStatuses, CheckTotals};
 use proxy::{
     builtin::{
-        BuiltinProxyStatus, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS, PortStatus,
-        RequestStatus, TunnelStatus,
+        BuiltinProxyStatus, EndpointRequestMetrics, EndpointStatus, LATENCY_BUCKET_BOUNDS_MICROS,
+        PortStatus, TunnelStatus,
     },
     plane::{PlaneReport, PlaneReports, PlaneSpecificStatus},
 };
@@ -27,7 +27,7 @@ const PATH: &str = concat!(
 );
 
 /// The status of a host on which every part runs.
-fn status() -> LocalStatus {
+fn status() -> ComponentStatusReceivers {
     let checks = CheckStatuses {
         by_instance: passed_check("a"),
         results: [("Tcp".into(), CheckTotals::default())].into(),
@@ -58,36 +58,36 @@ fn status() -> LocalStatus {
     let planes = PlaneReports::default();
     planes.publish(
         "proxy",
-        PlaneReport::from_detail(PlaneSpecificStatus::Builtin(plane().into())),
+        PlaneReport::from_plane_status(PlaneSpecificStatus::Builtin(plane().into())),
     );
     planes.publish(
         "haproxy",
-        PlaneReport::from_detail(PlaneSpecificStatus::Haproxy(haproxy.into())),
+        PlaneReport::from_plane_status(PlaneSpecificStatus::Haproxy(haproxy.into())),
     );
     planes.publish(
         "kernel",
-        PlaneReport::from_detail(PlaneSpecificStatus::Kernel(kernel.into())),
+        PlaneReport::from_plane_status(PlaneSpecificStatus::Kernel(kernel.into())),
     );
     planes.publish(
         "envoy",
-        PlaneReport::from_detail(PlaneSpecificStatus::Envoy(Arc::default())),
+        PlaneReport::from_plane_status(PlaneSpecificStatus::Envoy(Arc::default())),
     );
-    LocalStatus {
+    ComponentStatusReceivers {
         problems: || vec![Problem::failed("docker", "down")],
         sources_rx: sources("following"),
         checks_rx: watch::channel(checks).1,
         listeners_rx: watch::channel(listeners).1,
         planes,
         dns: Some(Arc::default()),
-        ..LocalStatus::with_no_running_components()
+        ..ComponentStatusReceivers::with_no_running_components()
     }
 }
 
 /// A data plane with one endpoint that has received a request.
 fn plane() -> BuiltinProxyStatus {
-    let requests = RequestStatus {
+    let requests = EndpointRequestMetrics {
         buckets: [1; LATENCY_BUCKET_BOUNDS_MICROS.len() + 1],
-        ..RequestStatus::default()
+        ..EndpointRequestMetrics::default()
     };
     let endpoint = EndpointStatus {
         tunnel: None,
@@ -158,7 +158,7 @@ fn table(text: &str) -> String {
 async fn full_scrape() -> String {
     let (mut metrics, _events_rx) = metrics(status()).await;
     // The families of calls have a sample for each route.
-    let mut view = RoutingView::clone(&metrics.views_rx.borrow());
+    let mut view = CatalogWithRoutes::clone(&metrics.views_rx.borrow());
     Arc::make_mut(&mut view.routes)
         .by_port
         .insert(80, Arc::default());
@@ -169,10 +169,10 @@ async fn full_scrape() -> String {
     datagrams.send_to(b"\xff", address).await.unwrap();
     scraped(&metrics, "sidecar_gossip_malformed_total{").await;
     let differing = ServiceStatus {
-        difference: Some(StateDifference::default()),
+        difference: Some(DesiredStateMismatch::default()),
         ..ServiceStatus::default()
     };
-    metrics.render() + &deploys::deploy_difference_metrics(&[differing])
+    metrics.render() + &deploys::render_deploy_drift_metrics(&[differing])
 }
 
 /// Splits `name{label,label}` into the name and the labels.
@@ -190,7 +190,7 @@ async fn released_metrics_are_exported_with_their_types_and_labels() {
     // labels.
     let retired = ["sidecar_kernel_bytes_total", "sidecar_kernel_packets_total"];
     let table = table(&full_scrape().await);
-    for line in release_fixtures::fixture_lines("metrics") {
+    for line in release_fixtures::distinct_lines_across_releases("metrics") {
         let (family, kind) = line.split_once(' ').unwrap();
         let (name, labels) = name_and_labels(family);
         let is_exported = table.lines().skip(2).any(|row| {
@@ -212,7 +212,7 @@ async fn released_statsd_metrics_are_read() {
     let values = reading.counters.iter().chain(&reading.gauges);
     let mut names = Vec::from_iter(values.map(|(name, _)| *name));
     names.extend(reading.timers.iter().map(|(name, _)| *name));
-    for name in release_fixtures::fixture_lines("statsd") {
+    for name in release_fixtures::distinct_lines_across_releases("statsd") {
         assert!(names.contains(&name.as_str()), "{name}");
     }
 }

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::Services;
 use clap::{Arg, Args, Command, FromArgMatches as _, ValueEnum, ValueHint};
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, queries::InstanceFilter},
@@ -42,13 +42,16 @@ pub struct PartialCommandLine {
     words: Vec<String>,
 }
 
-pub(super) fn print_script(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) fn print_script(
+    options: &Options,
+    output: &mut Output,
+) -> Result<CommandExitCode, Error> {
     output.write_unwrapped(match options.shell {
         Shell::Bash => include_str!("sidecar.bash"),
         Shell::Zsh => include_str!("sidecar.zsh"),
         Shell::Fish => include_str!("sidecar.fish"),
     })?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Prints one completion candidate per line, with its description after a tab. Returns [`Exit::No`]
@@ -58,10 +61,10 @@ pub(super) async fn print_completion_candidates(
     line: &PartialCommandLine,
     mut program: Command,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     program.build();
     let Some((word, before)) = line.words.split_last() else {
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     };
     let position = CompletionContext::from_preceding_words(&program, before);
     let attached = word.split_once('=').filter(|_| word.starts_with("--"));
@@ -70,7 +73,7 @@ pub(super) async fn print_completion_candidates(
         None => (position.argument_being_completed(word), String::new()),
     };
     let candidates = match argument {
-        Some(argument) if takes_path_value(argument) => return Ok(Exit::No),
+        Some(argument) if takes_path_value(argument) => return Ok(CommandExitCode::No),
         Some(argument) => position.value_candidates(argument).await,
         None if attached.is_some() => Vec::new(),
         None => position.subcommands_or_flags(word),
@@ -79,7 +82,7 @@ pub(super) async fn print_completion_candidates(
     output.write_unwrapped(&String::from_iter(
         lines.filter(|line| line.starts_with(word)),
     ))?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// The state of parsing a command line, up to the word that is being completed.
@@ -210,7 +213,7 @@ impl<'a> CompletionContext<'a> {
                     .deserialize()
                     .ok()?;
                 let own = own.instances.into_iter();
-                let own = own.filter(|instance| !instance.is_gone());
+                let own = own.filter(|instance| !instance.is_tombstone());
                 Some(own.map(|instance| instance.name).collect())
             }
             _ => {
@@ -258,7 +261,7 @@ mod tests {
             print_completion_candidates(&PartialCommandLine { words }, program, &mut output).await;
         let text = output.buffered_text();
         let names = Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next()));
-        (exit.unwrap() == Exit::Ok).then(|| names.join(" "))
+        (exit.unwrap() == CommandExitCode::Ok).then(|| names.join(" "))
     }
 
     #[tokio::test]

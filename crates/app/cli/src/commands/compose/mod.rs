@@ -12,7 +12,7 @@ use clap::Args;
 use compose::{
     compose_cli::ComposeFileSelection,
     engine::{PlacementStore, image},
-    files::DeployPhase,
+    files::MountedFileUpdatePhase,
     image_check, notes,
     options::DeployOptions,
     override_file::{recreation::plan_dependent_recreations, unmanaged},
@@ -20,26 +20,28 @@ use compose::{
 };
 use deploy_state::DeployEvent;
 use multi_host::session::machine::MemberAgent as _;
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 use sys::text::format_list;
 
-pub(super) use self::options::ProjectOptions;
-use super::{home, local_host::CONSOLE};
+pub(super) use self::options::ProjectPlacementOptions;
+use super::{home, local_host::STDERR_CONSOLE};
 use crate::terminal::Output;
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    project: ProjectOptions,
+    project: ProjectPlacementOptions,
     /// Remove the override file and the stored service list, so that Compose runs all services on
     /// this host.
     #[arg(long, conflicts_with_all = ["services", "none", "http"])]
     off: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let invocation = &options.project.to_invocation(DeployOptions::default());
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
+    let invocation = &options
+        .project
+        .to_deploy_invocation(DeployOptions::default());
     let connection = &options.project.connection;
     let source = ProjectSource::find(invocation).await?;
     if options.off {
@@ -47,9 +49,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         connection
             .report_deploy_event(&source.project.name, DeployEvent::Withdrawn)
             .await;
-        return remove_override(&source, output).await;
+        return remove_compose_override_file(&source, output).await;
     }
-    let inputs = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
+    let inputs = PlanInputs::gather(source, invocation, connection, STDERR_CONSOLE).await?;
     let ProjectSource {
         docker,
         compose,
@@ -64,13 +66,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &plan,
         |_| true,
         &invocation.options,
-        CONSOLE,
+        STDERR_CONSOLE,
     )
     .await?;
     let provide_image = async { image::ensure_stand_in_image(docker).await };
     let ((draft, meant), ()) =
         tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
-    let moved = inputs.commit_plan(&plan, draft, connection).await?;
+    let moved = inputs
+        .persist_plan_and_data_homes(&plan, draft, connection)
+        .await?;
     // Tell the agent to stop comparing this project with its last deploy: from now on, the user
     // starts and stops the containers with plain Compose.
     connection
@@ -79,7 +83,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // Put the files that `sidecar up` sent to this host in place. The labels in the override file
     // refer to them, and plain Compose would not install them.
     if let Some(mut sent) = inputs.source.sent.clone() {
-        sent.update_mounted_files_for_phase(DeployPhase::Start, None)?;
+        sent.update_mounted_files_for_phase(MountedFileUpdatePhase::Start, None)?;
     }
     let is_passed =
         unmanaged::user_passes_override_file(target, files, &plan.previous, plan.containers);
@@ -96,8 +100,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let seen = seen.as_ref().unwrap_or(project);
     let displacement = files.shadowed_override_warning(target);
     let is_read = displacement.is_none() && unmanaged::compose_reads_override_file(seen, &meant);
-    CONSOLE.warn(displacement.clone());
-    CONSOLE.warn(unmanaged::unplaced_profile_services_warning(&plan));
+    STDERR_CONSOLE.warn(displacement.clone());
+    STDERR_CONSOLE.warn(unmanaged::unplaced_profile_services_warning(&plan));
     if compose.hashes_dependencies {
         plan_dependent_recreations(&mut plan, &meant);
     }
@@ -110,7 +114,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     for change in &moved {
         output.write_lines(&home::home_change_lines(change, &inputs.cluster.instances))?;
     }
-    output.write_lines(&report::apply_override_instructions(
+    output.write_lines(&report::override_file_usage_instructions(
         &plan,
         &inputs.source,
         is_read,
@@ -125,9 +129,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
              above",
         ));
     }
-    let unplanned = unmanaged::unplanned_stateful_services(&plan, seen);
+    let unplanned = unmanaged::stateful_services_started_by_mistake(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let (path, services) = (target.path.display(), format_list(unplanned));
     let risk = format!(
@@ -137,9 +141,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // that uses `-f` here also passes its files to Compose, and this command cannot see whether the
     // override file is among them.
     if files.selection == ComposeFileSelection::Flags {
-        CONSOLE.warn([Problem::warning("compose", risk)
-            .fix(format!("add `-f {path}` to every `docker compose` command"))]);
-        return Ok(Exit::Ok);
+        STDERR_CONSOLE.warn([Problem::warning("compose", risk)
+            .with_remedy(format!("add `-f {path}` to every `docker compose` command"))]);
+        return Ok(CommandExitCode::Ok);
     }
     Err(Error::msg(format!(
         "{risk}; set COMPOSE_FILE as shown above, or pass the files with -f to both `sidecar \
@@ -149,11 +153,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Implements `--off`: removes the override file and the stored list of this host's services. Needs
 /// no agent, which may already be uninstalled.
-async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<Exit, Error> {
+async fn remove_compose_override_file(
+    source: &ProjectSource,
+    output: &mut Output,
+) -> Result<CommandExitCode, Error> {
     let (project, target) = (&source.project, &source.target);
     let store = PlacementStore::open(&source.docker, &project.name).await;
     let was_stored = store.as_ref().is_ok_and(|store| !store.is_empty());
-    CONSOLE.warn_if_failed(async { store?.clear().await }.await);
+    STDERR_CONSOLE.warn_if_failed(async { store?.clear().await }.await);
     let Some(placement) = &target.previous else {
         output.write_lines([match was_stored {
             true => {
@@ -162,7 +169,7 @@ async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<
             }
             false => "This project has no override file from `sidecar compose`.",
         }])?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     };
     target.remove()?;
     for (name, service) in &project.services {
@@ -171,11 +178,10 @@ async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<
                 "{name} runs on another host, and `docker compose up` would start it on this host \
                  with old data or none"
             );
-            CONSOLE
-                .warn([Problem::warning("data", risk)
-                    .fix("to run it on this host, copy its data first")]);
+            STDERR_CONSOLE.warn([Problem::warning("data", risk)
+                .with_remedy("to run it on this host, copy its data first")]);
         }
     }
-    output.write_lines(&report::instructions_after_removal(source))?;
-    Ok(Exit::Ok)
+    output.write_lines(&report::instructions_after_override_removal(source))?;
+    Ok(CommandExitCode::Ok)
 }

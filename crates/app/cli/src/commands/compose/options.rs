@@ -12,7 +12,7 @@ use crate::api_client::address::ConnectionFlags;
 
 /// A project, and this host's part of it.
 #[derive(Debug, Args)]
-pub(in crate::commands) struct ProjectOptions {
+pub(in crate::commands) struct ProjectPlacementOptions {
     /// Services to run on this host; default: the same as last time.
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -44,9 +44,9 @@ pub(in crate::commands) struct ProjectOptions {
     pub(in crate::commands) connection: ConnectionFlags,
 }
 
-impl ProjectOptions {
+impl ProjectPlacementOptions {
     /// Combines these flags with a command's other `options` into an `Invocation`.
-    pub(in crate::commands) fn to_invocation(&self, options: DeployOptions) -> Invocation {
+    pub(in crate::commands) fn to_deploy_invocation(&self, options: DeployOptions) -> Invocation {
         Invocation {
             services: match self.services.is_empty() && !self.none {
                 true => ServiceSelection::Previous,

@@ -31,14 +31,14 @@ pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
                 status => format!("{} ({})", instance.hostname, status.as_str().to_lowercase()),
             });
         let hosts = format_list(BTreeSet::from_iter(hosts));
-        table.add_row([&*plan.project.qualified_name(name), role, &hosts]);
+        table.add_row([&*plan.project.cluster_wide_service_name(name), role, &hosts]);
     }
     table
 }
 
 /// Returns the lines that tell the user how to apply the override file. `is_read` says whether
 /// Compose picks up that file by itself.
-pub(super) fn apply_override_instructions(
+pub(super) fn override_file_usage_instructions(
     plan: &Plan<'_>,
     source: &ProjectSource,
     is_read: bool,
@@ -78,7 +78,7 @@ pub(super) fn apply_override_instructions(
     lines
 }
 
-pub(super) fn instructions_after_removal(source: &ProjectSource) -> Vec<String> {
+pub(super) fn instructions_after_override_removal(source: &ProjectSource) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let mut lines = vec![format!("Removed {}.", target.path.display())];
     if files.is_in_compose_file_variable(target) {

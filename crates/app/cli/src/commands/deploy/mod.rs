@@ -11,30 +11,33 @@ mod signals;
 mod stage;
 
 use clap::Args;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
-pub(super) use self::stage::{StageOptions, run_stage};
+pub(super) use self::stage::{RemoteDeployStageOptions, run_remote_deploy_stage};
 use self::{
     progress::ProgressPrinter,
-    signals::{InterruptState, run_deploy_with_signal_handling},
+    signals::{DeployInterruptState, run_deploy_with_signal_handling},
 };
-use super::{compose::ProjectOptions, release_options::ReleaseOptions};
+use super::{compose::ProjectPlacementOptions, release_options::DeployRolloutFlags};
 use crate::terminal::Output;
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    project: ProjectOptions,
+    project: ProjectPlacementOptions,
     #[command(flatten)]
-    release: ReleaseOptions,
+    release: DeployRolloutFlags,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let (progress, interruption) = (ProgressPrinter::new(output), InterruptState::default());
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
+    let (progress, interruption) = (
+        ProgressPrinter::new(output),
+        DeployInterruptState::default(),
+    );
     let invocation = options
         .project
-        .to_invocation(options.release.to_deploy_options());
+        .to_deploy_invocation(options.release.to_deploy_options());
     let connection = &options.project.connection;
     let deploy = Box::pin(phases::deploy(
         &invocation,

@@ -8,7 +8,7 @@ use std::{
 
 use compose::{
     deploy::{
-        DeployChanges, DeployStep, DockerEngine, Release, Rollout,
+        DeployChanges, DeployStep, DockerEngine, ProjectReleaseOnHost, Rollout,
         effects::{ActionOutcome, DEFAULT_PROGRESS_TASK, ProgressReporter as _},
         images, inspect, lock, snapshots,
     },
@@ -23,15 +23,16 @@ use compose::{
 };
 use deploy_state::{DesiredDeployState, ProjectRevision};
 use multi_host::session::machine::MemberAgent as _;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::text::format_list;
 use tokio::time::sleep;
 
-use super::{progress::ProgressPrinter, report, signals::InterruptState};
+use super::{progress::ProgressPrinter, report, signals::DeployInterruptState};
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, rollout::RolloutAgent},
     commands::{
-        compose::report as compose_report, home, local_host::CONSOLE, step_log::DeployOutcome,
+        compose::report as compose_report, home, local_host::STDERR_CONSOLE,
+        step_log::DeployOutcome,
     },
 };
 
@@ -39,11 +40,11 @@ pub(super) async fn deploy(
     invocation: &Invocation,
     connection: &ConnectionFlags,
     progress: &ProgressPrinter<'_>,
-    interruption: &InterruptState,
-) -> Result<Exit, Error> {
+    interruption: &DeployInterruptState,
+) -> Result<CommandExitCode, Error> {
     let options = &invocation.options;
     let (source, _lock) = lock_and_read_project(invocation, progress).await?;
-    let inputs = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
+    let inputs = PlanInputs::gather(source, invocation, connection, STDERR_CONSOLE).await?;
     let (source, stage) = (&inputs.source, invocation.stage());
     inputs.require_agent_supports_deploys()?;
     // Do not look up the Git commit if `sidecar up` sent the files: they do not come from this
@@ -66,7 +67,7 @@ pub(super) async fn deploy(
     };
     let ((draft, meant), ()) =
         tokio::try_join!(inputs.write_draft_override_file(&mut plan), provide_image)?;
-    let release = Release {
+    let release = ProjectReleaseOnHost {
         plan: &plan,
         project: &meant,
     };
@@ -75,17 +76,17 @@ pub(super) async fn deploy(
     // all hosts and printed the warnings.
     if stage.is_none() {
         validate_service_selection(&release, options)?;
-        images::build_and_pull(&engine, &release, options, progress, CONSOLE).await?;
+        images::build_and_pull(&engine, &release, options, progress, STDERR_CONSOLE).await?;
         image_check::require_images_keep_data_paths(
             &source.docker,
             &plan,
             |_| true,
             options,
-            CONSOLE,
+            STDERR_CONSOLE,
         )
         .await?;
     }
-    let mut changes = inspect::collect_changes(&engine, &release, options).await?;
+    let mut changes = inspect::collect_deploy_changes(&engine, &release, options).await?;
     changes
         .outdated
         .extend(stage.iter().flat_map(|stage| stage.restarted.clone()));
@@ -98,7 +99,7 @@ pub(super) async fn deploy(
         let built = images::services_to_build(&release, options);
         let pulled = images::services_to_pull(&engine, &release, options).await;
         progress.print_lines(&report::dry_run_lines(&release, &steps, &built, &pulled));
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     if stage.is_none() {
         for (_, text) in
@@ -107,7 +108,10 @@ pub(super) async fn deploy(
             progress.note(&text);
         }
     }
-    for change in inputs.commit_plan(&plan, draft, connection).await? {
+    for change in inputs
+        .persist_plan_and_data_homes(&plan, draft, connection)
+        .await?
+    {
         // Print nothing for a service whose data `sidecar up` is moving: that command has already
         // reported the new host.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
@@ -156,33 +160,35 @@ pub(super) async fn deploy(
     };
     let exit = roll_out(&rollout, &steps, &inputs, progress).await?;
     if let Some(commit) = commit.filter(|_| !is_tracked) {
-        connection.report_commit(project, commit.as_deref()).await;
+        connection
+            .report_deployed_git_commit(project, commit.as_deref())
+            .await;
     }
     Ok(exit)
 }
 
 fn print_plan(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     changes: &DeployChanges,
     source: &ProjectSource,
     invocation: &Invocation,
     progress: &ProgressPrinter<'_>,
 ) {
-    CONSOLE.warn(notes::deploy_warnings(release, changes));
-    CONSOLE.warn(report::services_without_host_warning(
+    STDERR_CONSOLE.warn(notes::deploy_warnings(release, changes));
+    STDERR_CONSOLE.warn(report::services_without_host_warning(
         release,
         &source
             .compose
             .sidecar_command_for_display("deploy", source.files.files_needing_file_flag()),
     ));
-    if invocation.options.dry_run || !invocation.repeats_previous_placement() {
+    if invocation.options.dry_run || !invocation.reuses_previous_service_selection() {
         progress.print_table(&compose_report::placement_table(release.plan));
         progress.print_lines(&notes::plan_notes(
             release.plan,
             &source.compose_command_prefix(),
         ));
     } else {
-        progress.print_lines(&notes::placement_independent_notes(release.plan));
+        progress.print_lines(&notes::notes_for_unchanged_placement(release.plan));
     }
 }
 
@@ -192,7 +198,7 @@ async fn roll_out(
     steps: &[DeployStep<'_>],
     inputs: &PlanInputs,
     progress: &ProgressPrinter<'_>,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let (release, docker) = (&rollout.release, &inputs.source.docker);
     let outcome = rollout.run(steps).await;
     progress.finish(DeployOutcome::from_result(&outcome));
@@ -200,8 +206,8 @@ async fn roll_out(
         // Give the containers' images an extra tag, so that Docker keeps them. Their current tags
         // are not enough: the user may run a build before the next deploy, which moves those tags
         // to new images.
-        CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
-        CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
+        STDERR_CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
+        STDERR_CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
     }
     let is_whole = rollout.changes.borrow().stage.is_none();
     let Err(error) = outcome else {
@@ -213,13 +219,13 @@ async fn roll_out(
             )]);
         }
         return Ok(if rollout.has_unconfirmed_route.get() {
-            Exit::Unrouted
+            CommandExitCode::Unrouted
         } else {
-            Exit::Ok
+            CommandExitCode::Ok
         });
     };
     if let Ok(containers) = engine::list_project_containers(docker, &release.project.name).await {
-        CONSOLE.warn(report::plain_compose_containers_warning(
+        STDERR_CONSOLE.warn(report::plain_compose_containers_warning(
             release,
             &containers,
         ));
@@ -242,20 +248,23 @@ async fn roll_out(
             ));
         }
     }
-    if error.exit == Exit::Unhealthy && is_whole {
-        progress.print_lines(&[report::COMPOSE_UP_WARNING.to_owned()]);
+    if error.exit == CommandExitCode::Unhealthy && is_whole {
+        progress.print_lines(&[report::AVOID_PLAIN_COMPOSE_UP_WARNING.to_owned()]);
     }
     Err(error)
 }
 
 /// Rejects two mistakes in the selection of services: removing a service's last instance without
 /// `--remove-orphans`, and recreating a service that this host does not run.
-fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
+fn validate_service_selection(
+    release: &ProjectReleaseOnHost<'_>,
+    options: &DeployOptions,
+) -> Result<(), Error> {
     let abandoned = release.services_losing_last_host();
     if !abandoned.is_empty() && !options.remove_orphans {
         return Err(Error::new(
-            Exit::No,
-            report::last_instance_error(&abandoned),
+            CommandExitCode::No,
+            report::would_remove_last_instance_error(&abandoned),
         ));
     }
     let (local, mut named) = (&release.plan.local, options.recreate.iter());

@@ -32,11 +32,11 @@ pub(crate) struct ProgressPrinter<'a> {
     log: Option<step_log::StepLogGuard>,
     is_live: bool,
     /// The running actions, oldest first.
-    actions: RefCell<Vec<RunningAction>>,
+    actions: RefCell<Vec<RunningDeployAction>>,
     pub(super) began: Instant,
 }
 
-struct RunningAction {
+struct RunningDeployAction {
     task: usize,
     text: String,
     /// What the action is currently waiting for.
@@ -49,7 +49,7 @@ struct RunningAction {
 impl ProgressReporter for ProgressPrinter<'_> {
     fn begin_action(&self, task: usize, subject: &str, action: &str) {
         self.end_action(task, ActionOutcome::Done);
-        self.actions.borrow_mut().push(RunningAction {
+        self.actions.borrow_mut().push(RunningDeployAction {
             task,
             text: format!("{subject}: {action}"),
             detail: String::new(),
@@ -178,7 +178,7 @@ impl<'a> ProgressPrinter<'a> {
     }
 }
 
-impl RunningAction {
+impl RunningDeployAction {
     fn text_with_detail(&self) -> String {
         if self.detail.is_empty() {
             self.text.clone()

@@ -6,7 +6,8 @@ use api::schema::Instance;
 use compose::{
     compose_cli::OverrideFile,
     deploy::{
-        DeployStep, Release, Replacement, ReplacementStrategy, release::format_service_names,
+        DeployStep, ProjectReleaseOnHost, ReplacementStrategy, ServiceReplacement,
+        release::format_service_names,
     },
     project::LocalContainer,
 };
@@ -17,16 +18,17 @@ use crate::terminal::{table::Table, text::printable_message};
 
 /// Warning shown after a failed deploy. The Compose files and built images then belong to the
 /// failed version, even if the old containers are still running.
-pub(super) const COMPOSE_UP_WARNING: &str =
+pub(super) const AVOID_PLAIN_COMPOSE_UP_WARNING: &str =
     "Do not run a plain `docker compose up` now: it would install the failed version.";
 
 /// Returns a warning about services that no host runs. `command` is the current command with its
 /// flags.
 pub(super) fn services_without_host_warning(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     command: &str,
 ) -> Option<Problem> {
-    let unplaced = Some(release.plan.unplaced_services()).filter(|names| !names.is_empty())?;
+    let unplaced =
+        Some(release.plan.services_running_on_no_host()).filter(|names| !names.is_empty())?;
     let problem = Problem::warning(
         "compose",
         format!("no host runs {}", format_list(&unplaced)),
@@ -41,7 +43,7 @@ pub(super) fn services_without_host_warning(
         .collect();
     Some(
         problem
-            .fix("deploy it on another host, or add it to this one")
+            .with_remedy("deploy it on another host, or add it to this one")
             .with_command(format!("{command} {}", all.join(" "))),
     )
 }
@@ -50,14 +52,14 @@ pub(super) fn services_without_host_warning(
 ///
 /// This is easy to do by accident: `sidecar up api` leaves all other services alone, whereas
 /// `sidecar deploy api` removes them from this host.
-pub(super) fn last_instance_error(services: &[&str]) -> Problem {
+pub(super) fn would_remove_last_instance_error(services: &[&str]) -> Problem {
     let names = format_list(services);
     Problem::failed(
         "compose",
         format!("this would remove {names}, which no other host runs; nothing was changed"),
     )
-    .because("the arguments must list every service that this host should keep running")
-    .fix(
+    .with_cause("the arguments must list every service that this host should keep running")
+    .with_remedy(
         "to deploy the same services as before, pass no service names; to confirm the removal, \
          add --remove-orphans",
     )
@@ -73,7 +75,7 @@ pub(super) fn override_file_ignored_notice(target: &OverrideFile) -> String {
 
 /// Returns the output of `--dry-run`: the numbered actions that a deploy would take.
 pub(super) fn dry_run_lines(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     steps: &[DeployStep<'_>],
     built: &[&str],
     pulled: &[&str],
@@ -129,7 +131,9 @@ pub(super) fn dry_run_lines(
         .collect()
 }
 
-fn describe_replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
+fn describe_replacement(
+    ServiceReplacement { services, strategy }: &ServiceReplacement<'_>,
+) -> String {
     let services = services.join(", ");
     match strategy {
         ReplacementStrategy::StartFirst => {
@@ -146,7 +150,7 @@ fn describe_replacement(Replacement { services, strategy }: &Replacement<'_>) ->
 }
 
 pub(super) fn summary_line(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     steps: &[DeployStep<'_>],
     time: Duration,
 ) -> String {
@@ -164,7 +168,7 @@ pub(super) fn summary_line(
 /// running beside new ones. The old containers connect to other services directly, not through the
 /// stand-ins that forward between hosts.
 pub(super) fn plain_compose_containers_warning(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     containers: &[LocalContainer],
 ) -> Option<Problem> {
     let is_new = |container: &LocalContainer| release.is_created_by_this_run(container);
@@ -181,15 +185,15 @@ pub(super) fn plain_compose_containers_warning(
         format_service_names(&left),
         format_service_names(&new)
     );
-    let problem = Problem::warning("compose", what).because(
+    let problem = Problem::warning("compose", what).with_cause(
         "containers that plain `docker compose` started connect directly, not through sidecar",
     );
-    Some(problem.fix("run `docker restart` on those that cache DNS results, as nginx does"))
+    Some(problem.with_remedy("run `docker restart` on those that cache DNS results, as nginx does"))
 }
 
 /// Builds the table shown after a failed deploy, with the version of each local service.
 pub(super) fn versions_table(
-    release: &Release<'_>,
+    release: &ProjectReleaseOnHost<'_>,
     containers: &[LocalContainer],
     outdated: &BTreeSet<String>,
     instances: &[Instance],
@@ -213,7 +217,10 @@ pub(super) fn versions_table(
         ];
         Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ")
     };
-    for name in release.services().filter(|name| release.is_local(name)) {
+    for name in release
+        .services()
+        .filter(|name| release.is_real_service_container(name))
+    {
         let (qualified, host) = (release.qualified_name(name), &release.plan.cluster.hostname);
         let (mut here, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
         here.extend(
@@ -222,9 +229,9 @@ pub(super) fn versions_table(
                 .filter(|container| container.service == name)
                 .map(describe),
         );
-        let others = instances
-            .iter()
-            .filter(|other| other.name == qualified && other.hostname != *host && !other.is_gone());
+        let others = instances.iter().filter(|other| {
+            other.name == qualified && other.hostname != *host && !other.is_tombstone()
+        });
         elsewhere.extend(others.map(|other| {
             format!(
                 "{} {}",

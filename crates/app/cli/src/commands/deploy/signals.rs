@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use compose::deploy::effects::ProgressReporter as _;
 use futures_util::future::LocalBoxFuture;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::ProgressPrinter;
@@ -12,7 +12,7 @@ use crate::commands::step_log::DeployOutcome;
 
 /// The state that determines the effect of Ctrl-C or SIGTERM.
 #[derive(Debug, Default)]
-pub(super) struct InterruptState {
+pub(super) struct DeployInterruptState {
     /// Whether the rollout has begun. Before that, no container has been changed, so a signal can
     /// end the process at once.
     pub(super) has_begun_steps: Cell<bool>,
@@ -25,10 +25,10 @@ pub(super) struct InterruptState {
 }
 
 pub(super) async fn run_deploy_with_signal_handling(
-    mut deploy: LocalBoxFuture<'_, Result<Exit, Error>>,
+    mut deploy: LocalBoxFuture<'_, Result<CommandExitCode, Error>>,
     progress: &ProgressPrinter<'_>,
-    interruption: &InterruptState,
-) -> Result<Exit, Error> {
+    interruption: &DeployInterruptState,
+) -> Result<CommandExitCode, Error> {
     let listen = |kind| {
         signal(kind).map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))
     };

@@ -9,25 +9,27 @@ use multi_host::{
     session::{StageProcessRequest, preflight},
     transport::Frame,
 };
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 use super::{
     phases,
     progress::ProgressPrinter,
-    signals::{InterruptState, run_deploy_with_signal_handling},
+    signals::{DeployInterruptState, run_deploy_with_signal_handling},
 };
 use crate::{
-    api_client::address::ConnectionFlags, commands::local_host::CONSOLE, terminal::Output,
+    api_client::address::ConnectionFlags, commands::local_host::STDERR_CONSOLE, terminal::Output,
 };
 
 /// Command line options.
 #[derive(Debug, Args)]
-pub struct StageOptions {
+pub struct RemoteDeployStageOptions {
     /// The scratch directory of a check.
     scratch: Option<PathBuf>,
 }
 
-pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, Error> {
+pub(in crate::commands) async fn run_remote_deploy_stage(
+    args: &RemoteDeployStageOptions,
+) -> Result<CommandExitCode, Error> {
     let StageProcessRequest {
         request,
         answers,
@@ -36,9 +38,9 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
     let answers = Rc::new(RefCell::new(answers));
     let mut output = Output::stderr();
     let progress = ProgressPrinter::for_sidecar_up(&mut output, has_terminal);
-    let interruption = InterruptState {
+    let interruption = DeployInterruptState {
         is_remote: true,
-        ..InterruptState::default()
+        ..DeployInterruptState::default()
     };
     let task = async {
         let mut invocation = Invocation {
@@ -49,7 +51,9 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         };
         let agent = &ConnectionFlags::default();
         match &args.scratch {
-            Some(scratch) => preflight::run(scratch, &invocation, agent, &progress, CONSOLE).await,
+            Some(scratch) => {
+                preflight::run(scratch, &invocation, agent, &progress, STDERR_CONSOLE).await
+            }
             None => {
                 // Ignore the `--recreate` flag: the stage from `sidecar up` already lists the
                 // containers to recreate.
@@ -62,8 +66,8 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         match run_deploy_with_signal_handling(Box::pin(task), &progress, &interruption).await {
             // This was a preflight check, which has already written its responses to standard
             // output.
-            Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
-            Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),
+            Ok(CommandExitCode::Ok) if args.scratch.is_some() => return Ok(CommandExitCode::Ok),
+            Ok(CommandExitCode::Ok) => Frame::from_message(&*answers.borrow()),
             Ok(exit) => Frame::from_error(
                 &Error::msg(
                     "not every host confirmed that it routes to the new containers; run `sidecar \
@@ -75,5 +79,5 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         };
     // Ignore errors: the session may have closed.
     let _ = response.write(&mut io::stdout());
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

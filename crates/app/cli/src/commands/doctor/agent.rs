@@ -10,8 +10,8 @@ use api::{
 use cluster_state::status::ReachabilityState;
 use discovery::SourceName;
 use keys::trust::truncate_to_seconds;
-use net::agent_port::AgentPort;
-use problem::{Exit, Finding, Problem, Severity};
+use net::agent_port::AgentListenerKind;
+use problem::{CommandExitCode, DiagnosticStep, Problem, Severity};
 use sys::text::pluralize;
 
 use super::{join_line::JOIN_TOKEN_COMMAND, taken_ports};
@@ -38,7 +38,7 @@ pub(super) struct RunningAgentResponses {
 /// is running.
 pub(super) async fn check_running_agent(
     agent: &AgentClient,
-) -> (Vec<Finding>, Option<RunningAgentResponses>) {
+) -> (Vec<DiagnosticStep>, Option<RunningAgentResponses>) {
     let responses = tokio::try_join!(agent.fetch_overview(), agent.probe_proxy_and_fetch_status());
     let (overview, local): (Overview, LocalStatusResponse) = match responses {
         Ok(responses) => responses,
@@ -46,11 +46,11 @@ pub(super) async fn check_running_agent(
             // The request failed, but an agent may be running all the same. In that case, `doctor`
             // must not report the agent's ports as taken by another program.
             let has_answered = match failure.exit {
-                Exit::Unreachable => false,
-                Exit::Refused => true,
+                CommandExitCode::Unreachable => false,
+                CommandExitCode::Refused => true,
                 _ => !is_api_port_used_by_other_process(&agent.endpoint),
             };
-            let finding = Finding::from(*failure.problem);
+            let finding = DiagnosticStep::from(*failure.problem);
             return (
                 vec![finding],
                 has_answered.then(RunningAgentResponses::default),
@@ -74,7 +74,7 @@ pub(super) async fn check_running_agent(
     problems.extend(rejected_client_warnings(agent).await);
     problems.extend(status::fetch_cluster_problems_warning(agent).await);
     if is_here {
-        taken_ports::add_port_owners(agent, &mut problems).await;
+        taken_ports::add_port_owner_process_to_problems(agent, &mut problems).await;
         problems
             .extend((overview.status.encrypted == Some(false)).then(unencrypted_gossip_warning));
     }
@@ -93,8 +93,8 @@ pub(super) async fn check_running_agent(
         .into_iter()
         .flat_map(|_| component_ok_lines(&overview, &local));
     let facts = facts.filter(|(step, _)| !has_failed(step));
-    findings.extend(facts.map(|(step, what)| Finding::ok(step, what)));
-    findings.extend(problems.into_iter().map(Finding::from));
+    findings.extend(facts.map(|(step, what)| DiagnosticStep::ok(step, what)));
+    findings.extend(problems.into_iter().map(DiagnosticStep::from));
     let settings = AgentSettings::fetch(agent).await;
     (
         findings,
@@ -123,10 +123,10 @@ async fn rejected_client_warnings(agent: &AgentClient) -> Vec<Problem> {
 
 /// Returns the findings for a running `sidecar connect`: the cluster member that it uses, its
 /// problems, and its ports.
-fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Finding> {
+fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<DiagnosticStep> {
     let until = truncate_to_seconds(guest.until);
     let link = match &guest.member {
-        Some(member) => Finding::ok(
+        Some(member) => DiagnosticStep::ok(
             "guest",
             format!(
                 "{name} is connected to {member} until {until}; it can use \
@@ -151,7 +151,7 @@ fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Ve
         .chain(wanted_ports.filter_map(GuestPort::problem));
     [link]
         .into_iter()
-        .chain(problems.map(Finding::from))
+        .chain(problems.map(DiagnosticStep::from))
         .collect()
 }
 
@@ -170,11 +170,10 @@ fn reported_problems(overview: &Overview, local: &LocalStatusResponse) -> Vec<Pr
         .status
         .trouble
         .iter()
-        .map(|sentence| failure.clone().because(sentence));
+        .map(|sentence| failure.clone().with_cause(sentence));
     failures
-        .chain(
-            [older.fix("upgrade the agent, or run `sidecar doctor` with the agent's own binary")],
-        )
+        .chain([older
+            .with_remedy("upgrade the agent, or run `sidecar doctor` with the agent's own binary")])
         .collect()
 }
 
@@ -186,7 +185,7 @@ fn is_api_port_used_by_other_process(endpoint: &AgentEndpoint) -> bool {
     let address = SocketAddr::new(ip, endpoint.address.port);
     let owner = endpoint
         .is_this_host()
-        .then(|| AgentPort::Api.find_port_owner(address));
+        .then(|| AgentListenerKind::Api.find_port_owner(address));
     owner
         .flatten()
         .is_some_and(|owner| !owner.name.starts_with("sidecar"))
@@ -194,11 +193,11 @@ fn is_api_port_used_by_other_process(endpoint: &AgentEndpoint) -> bool {
 
 fn unencrypted_gossip_warning() -> Problem {
     Problem::warning("keys", "gossip is in plain text")
-        .because("every host that reaches the gossip port can join and take over services, and there are no tunnels")
+        .with_cause("every host that reaches the gossip port can join and take over services, and there are no tunnels")
         .with_command(JOIN_TOKEN_COMMAND)
 }
 
-fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
+fn readiness_finding(agent: &AgentClient, overview: &Overview) -> DiagnosticStep {
     let (host, endpoint) = (&overview.hostname, &agent.endpoint);
     let version = match overview.agent_version.as_str() {
         // Every release up to 0.3.0 reports its version as 0.1.0.
@@ -207,14 +206,14 @@ fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
     };
     let what = format!("the agent of {host} (version {version}) answers at {endpoint}");
     if overview.status.ready {
-        return Finding::ok("agent", format!("{what} and is ready"));
+        return DiagnosticStep::ok("agent", format!("{what} and is ready"));
     }
     Problem::failed("agent", format!("{what} and is not ready"))
-        .because(format!(
+        .with_cause(format!(
             "it is waiting for: {}",
             overview.status.awaited.join(", ")
         ))
-        .fix("fix the other problems in this list, or try again in 10 s")
+        .with_remedy("fix the other problems in this list, or try again in 10 s")
         .into()
 }
 

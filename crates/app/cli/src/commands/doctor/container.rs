@@ -13,14 +13,14 @@ pub(super) fn check_host_networking(config: &Config, is_in_other_netns: bool) ->
         return None;
     }
     let problem = Problem::failed("network", "the agent does not use the host network")
-        .fix("start its container with docker run --network host");
+        .with_remedy("start its container with docker run --network host");
     Some(match config.advertise_ip {
-        None => problem.because(
+        None => problem.with_cause(
             "its container was started without --network host, and it advertises the container's address",
         ),
         // Report a warning instead of a failure, because the container's published ports may make
         // the agent reachable.
-        Some(ip) => problem.into_warning().because(format!(
+        Some(ip) => problem.into_warning().with_cause(format!(
             "its container was started without --network host; other hosts reach it at {ip} only if the \
              gossip port is published, and programs on this host cannot reach services through it"
         )),

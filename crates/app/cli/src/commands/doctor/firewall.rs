@@ -18,7 +18,7 @@ use net::{
     half_open,
     interfaces::{Interface, InterfaceReachability, interfaces, reachability},
     linux::{
-        bridge_client::BridgeTestClient,
+        bridge_client::BridgeProbeClientSettings,
         netlink::AF_INET,
         nft::{
             batch::NFPROTO_INET,
@@ -27,7 +27,7 @@ use net::{
     },
     resolver::Resolver,
 };
-use problem::{Finding, Problem, shell_quote};
+use problem::{DiagnosticStep, Problem, shell_quote};
 
 use super::agent::RunningAgentResponses;
 use crate::api_client::agent::AgentClient;
@@ -59,7 +59,7 @@ pub(super) async fn check_container_firewall(
     config: &Config,
     agent: &AgentClient,
     running: &RunningAgentResponses,
-) -> Option<Finding> {
+) -> Option<DiagnosticStep> {
     let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
@@ -108,7 +108,7 @@ pub(super) async fn check_container_firewall(
     }
     if dropped.is_empty() {
         let what = format!("the firewall lets containers reach services at {bind_ip}");
-        return is_tested.then(|| Finding::ok("firewall", what));
+        return is_tested.then(|| DiagnosticStep::ok("firewall", what));
     }
     let what = format!(
         "containers in {} cannot connect to services at {bind_ip}",
@@ -123,7 +123,7 @@ pub(super) async fn check_container_firewall(
     let problem = Problem::warning("firewall", what).with_command(rule);
     Some(
         problem
-            .because("the firewall of this host drops their packets")
+            .with_cause("the firewall of this host drops their packets")
             .into(),
     )
 }
@@ -133,7 +133,7 @@ pub(super) async fn check_container_firewall(
 fn bridge_test_clients(
     networks: &BridgeNetworks,
     all: &[Interface],
-) -> Vec<(String, BridgeTestClient)> {
+) -> Vec<(String, BridgeProbeClientSettings)> {
     let clients = networks.subnets.iter().filter_map(|subnet| {
         let in_subnet = |ip: &IpAddr| match ip {
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
@@ -154,7 +154,7 @@ fn bridge_test_clients(
         let mut free = subnet.hosts().rev();
         let address =
             free.find(|ip| *ip != gateway && !networks.containers.contains(&IpAddr::V4(*ip)))?;
-        let client = BridgeTestClient {
+        let client = BridgeProbeClientSettings {
             bridge,
             address,
             prefix_bits: subnet.prefix_len(),
@@ -375,12 +375,13 @@ mod tests {
             subnets: subnets.map(|subnet| subnet.parse().unwrap()).to_vec(),
             containers: BTreeSet::from(["172.18.0.5".parse().unwrap()]),
         };
-        let client = |bridge, address: &str, prefix_bits, gateway: &str| BridgeTestClient {
-            bridge,
-            address: address.parse().unwrap(),
-            prefix_bits,
-            gateway: gateway.parse().unwrap(),
-        };
+        let client =
+            |bridge, address: &str, prefix_bits, gateway: &str| BridgeProbeClientSettings {
+                bridge,
+                address: address.parse().unwrap(),
+                prefix_bits,
+                gateway: gateway.parse().unwrap(),
+            };
         let first = client(3, "172.17.255.254", 16, "172.17.0.1");
         let second = client(5, "172.18.0.4", 29, "172.18.0.6");
         let expected = [(subnets[0].into(), first), (subnets[2].into(), second)];

@@ -6,10 +6,10 @@
 
 use std::{fs, net::IpAddr, time::Duration};
 
-use config::{Config, environment};
-use discovery::docker::{ClientContainer, RouteToProxyAddress, client_containers};
+use config::{Config, read_unquoted_env_vars};
+use discovery::docker::{BridgeOnlyContainer, ProxyAddressReachability, client_containers};
 use drivers::kinds::DataPlaneKind;
-use problem::{Finding, FindingStatus, Problem, shell_quote};
+use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 
 use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 
@@ -22,9 +22,13 @@ const SUGGESTED_NETWORK_NAME: &str = "sidecar-services";
 
 /// Returns warnings about this host's containers that have no route to the services, using the
 /// local agent's settings.
-pub(in crate::commands) async fn missing_route_warnings(agent: &AgentClient) -> Vec<Finding> {
+pub(in crate::commands) async fn missing_route_warnings(
+    agent: &AgentClient,
+) -> Vec<DiagnosticStep> {
     let settings = AgentSettings::fetch(agent).await;
-    let Some(config) = settings.and_then(|settings| settings.to_config(&environment()).ok()) else {
+    let Some(config) =
+        settings.and_then(|settings| settings.to_config(&read_unquoted_env_vars()).ok())
+    else {
         return Vec::new();
     };
     let mut findings = check_container_gateways(&config).await;
@@ -32,7 +36,7 @@ pub(in crate::commands) async fn missing_route_warnings(agent: &AgentClient) -> 
     findings
 }
 
-pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
+pub(super) async fn check_container_gateways(config: &Config) -> Vec<DiagnosticStep> {
     let bind_ip = config.bind_ip;
     if config.proxy == DataPlaneKind::None || bind_ip.is_loopback() || bind_ip.is_unspecified() {
         return Vec::new();
@@ -40,14 +44,14 @@ pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
     let clients = client_containers(
         &config.docker,
         bind_ip,
-        RouteToProxyAddress::Absent,
+        ProxyAddressReachability::Absent,
         DOCKER_TIMEOUT,
     )
     .await;
     // Ignore errors: the discovery source reports a Docker daemon that does not respond.
     let clients = clients.unwrap_or_default().into_iter();
     let (failing, quiet): (Vec<_>, Vec<_>) =
-        clients.partition(|client| has_unroutable_packets(client, bind_ip));
+        clients.partition(|client| has_sent_unroutable_packets(client, bind_ip));
     let warnings = failing.iter().take(CONTAINERS_OR_NETWORKS_LISTED_MAX);
     let mut findings =
         Vec::from_iter(warnings.map(|client| no_route_warning(client, config).into()));
@@ -61,12 +65,12 @@ pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
             "containers whose only Docker network is {} have no route to cluster services",
             networks.join(" or ")
         );
-        let hint = Problem::warning("gateway", what).fix(format!(
+        let hint = Problem::warning("gateway", what).with_remedy(format!(
             "no action is needed unless such a container uses cluster services; then also \
              connect it to a network with an {} gateway",
             ip_family_name(bind_ip)
         ));
-        findings.push(Finding::from(hint).into_passed());
+        findings.push(DiagnosticStep::from(hint).into_passed());
     }
     findings
 }
@@ -75,7 +79,7 @@ fn ip_family_name(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn no_route_warning(client: &ClientContainer, config: &Config) -> Problem {
+fn no_route_warning(client: &BridgeOnlyContainer, config: &Config) -> Problem {
     let (name, bind_ip, family) = (&client.name, config.bind_ip, ip_family_name(config.bind_ip));
     let what = format!("container {name} cannot reach services at {bind_ip}");
     let cause = format!(
@@ -98,8 +102,8 @@ fn no_route_warning(client: &ClientContainer, config: &Config) -> Problem {
         ""
     };
     Problem::warning("gateway", what)
-        .because(cause)
-        .fix(format!(
+        .with_cause(cause)
+        .with_remedy(format!(
             "if {name} uses cluster services, connect it to a network with a gateway{place}; \
              the network in this command {effect}"
         ))
@@ -120,7 +124,7 @@ pub(super) fn create_network_command(name: &str, options: &str) -> String {
 
 /// Returns whether the container has tried to send packets for which it had no route. Only packets
 /// of the same IP version as `ip` count.
-fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
+fn has_sent_unroutable_packets(client: &BridgeOnlyContainer, ip: IpAddr) -> bool {
     let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
     let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
     let counters = client.process.and_then(read);

@@ -11,11 +11,11 @@ use keys::{
     problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT},
     token::TOKEN_ENV_VAR,
 };
-use problem::{Finding, FindingStatus, Problem};
+use problem::{DiagnosticStep, FindingStatus, Problem};
 
 use crate::{
     api_client::settings::AgentSettings,
-    packaged::{SETTINGS_FILE, ServiceRole, SystemdService},
+    packaged::{SETTINGS_FILE, SystemdAgentRelevance, SystemdService},
 };
 
 /// The command that agents of all versions propose for a missing key.
@@ -24,7 +24,7 @@ pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 /// Replaces the suggested fix of each finding that proposes a new gossip key, if a key already
 /// exists or may exist. `own` is the configuration from this shell's environment.
 pub(super) fn replace_new_key_advice(
-    findings: &mut [Finding],
+    findings: &mut [DiagnosticStep],
     agent: &AgentSettings,
     own: Option<&Config>,
     packaged: Option<&SystemdService>,
@@ -42,22 +42,23 @@ pub(super) fn replace_new_key_advice(
         .filter(|finding| finding.command.as_deref() == Some(JOIN_TOKEN_COMMAND))
     {
         let advice = Problem::default();
-        let advice = match (has_key, finding.step == "keys") {
-            // Keep the suggestion. The agent already has a key, so `join-token` only prints this
-            // cluster's join line and generates no new key.
-            (true, false) => None,
-            (true, true) if is_set(TOKEN_ENV_VAR) => Some(
-                advice
-                    .fix("once all hosts have the join line, run")
-                    .with_command("sudo sidecar join-token --finish"),
-            ),
-            (true, true) => Some(
-                advice.fix("once all hosts have the key, remove SIDECAR_GOSSIP_VERIFY_OUTGOING"),
-            ),
-            (false, _) => use_existing_key_advice(agent, own, packaged),
-        };
+        let advice =
+            match (has_key, finding.step == "keys") {
+                // Keep the suggestion. The agent already has a key, so `join-token` only prints
+                // this cluster's join line and generates no new key.
+                (true, false) => None,
+                (true, true) if is_set(TOKEN_ENV_VAR) => Some(
+                    advice
+                        .with_remedy("once all hosts have the join line, run")
+                        .with_command("sudo sidecar join-token --finish"),
+                ),
+                (true, true) => Some(advice.with_remedy(
+                    "once all hosts have the key, remove SIDECAR_GOSSIP_VERIFY_OUTGOING",
+                )),
+                (false, _) => use_existing_key_advice(agent, own, packaged),
+            };
         if let Some(advice) = advice {
-            let Finding { fix, command, .. } = advice.into();
+            let DiagnosticStep { fix, command, .. } = advice.into();
             finding.fix = fix;
             finding.command = command;
         }
@@ -66,7 +67,7 @@ pub(super) fn replace_new_key_advice(
 
 /// On a single host, replaces the remaining `join-token` suggestions with `sidecar invite`.
 /// `join-token` is needed only to add a key to a cluster that already has several hosts.
-pub(super) fn suggest_invite_on_single_host(findings: &mut [Finding], overview: &Overview) {
+pub(super) fn suggest_invite_on_single_host(findings: &mut [DiagnosticStep], overview: &Overview) {
     if !overview.is_single_host() || overview.status.encrypted != Some(false) {
         return;
     }
@@ -98,11 +99,15 @@ fn use_existing_key_advice(
         let Ok(settings) = &packaged.settings else {
             let remedy =
                 format!("{SETTINGS_FILE} may have a join line that is not in use; to check, run");
-            return Some(advice.fix(remedy).with_command("sudo sidecar doctor"));
+            return Some(
+                advice
+                    .with_remedy(remedy)
+                    .with_command("sudo sidecar doctor"),
+            );
         };
         if let Some(place) = settings.attempted_gossip_key_location() {
-            return Some(advice.fix(match packaged.role {
-                ServiceRole::Running => {
+            return Some(advice.with_remedy(match packaged.role {
+                SystemdAgentRelevance::Running => {
                     format!("the key is in {place}; see the settings-file check")
                 }
                 _ => format!("start this agent with the key in {place}"),
@@ -110,14 +115,14 @@ fn use_existing_key_advice(
         }
     }
     if agent.0.misnamed_key {
-        return Some(
-            advice
-                .fix("correct the name of the variable that holds the key, and restart the agent"),
-        );
+        return Some(advice.with_remedy(
+            "correct the name of the variable that holds the key, and restart the agent",
+        ));
     }
     let has_key = |config: &Config| {
         config.gossip_security.keys != GossipKeySource::None || config.has_misnamed_gossip_key
     };
-    own.is_some_and(has_key)
-        .then(|| advice.fix("start the agent with the gossip key that is set in this shell"))
+    own.is_some_and(has_key).then(|| {
+        advice.with_remedy("start the agent with the gossip key that is set in this shell")
+    })
 }

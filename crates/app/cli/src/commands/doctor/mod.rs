@@ -25,10 +25,10 @@ mod tests;
 
 use ::sys::text::pluralize;
 use clap::Args;
-use config::{AgentFlags, Config, ConfigError, environment};
+use config::{AgentFlags, Config, ConfigError, read_unquoted_env_vars};
 use discovery::SourceName;
 use net::api_beacon;
-use problem::{Error, Exit, Finding, FindingStatus, Problem, ProblemCode};
+use problem::{CommandExitCode, DiagnosticStep, Error, FindingStatus, Problem, ProblemCode};
 
 use super::public_api;
 use crate::{
@@ -59,22 +59,24 @@ pub(super) async fn run(
     flags: &AgentFlags,
     advice: fn() -> Option<Problem>,
     output: &mut Output,
-) -> Result<Exit, Error> {
-    let config = flags.resolve();
+) -> Result<CommandExitCode, Error> {
+    let config = flags.resolve_config();
     // If both the API address and the configuration are invalid, continue without an agent instead
     // of failing. The invalid address may be the very problem that the user wants diagnosed, and
     // the other checks are still useful.
     let endpoint = match (
-        options
-            .connection
-            .select_endpoint(&environment(), &api_beacon::published_api_addresses()),
+        options.connection.select_endpoint(
+            &read_unquoted_env_vars(),
+            &api_beacon::published_api_addresses(),
+        ),
         &config,
     ) {
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
         (endpoint, _) => Some(endpoint?),
     };
     let mut findings = run_all_checks(endpoint, config, Some(flags)).await?;
-    let is_unreachable = |finding: &Finding| finding.code == Some(ProblemCode::AgentUnreachable);
+    let is_unreachable =
+        |finding: &DiagnosticStep| finding.code == Some(ProblemCode::AgentUnreachable);
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
@@ -83,8 +85,8 @@ pub(super) async fn run(
         findings.remove(index);
         findings.insert(0, problem.into());
     }
-    let failed = count_with_mark(&findings, FindingStatus::Failed);
-    let warnings = count_with_mark(&findings, FindingStatus::Warning);
+    let failed = count_findings_with_status(&findings, FindingStatus::Failed);
+    let warnings = count_findings_with_status(&findings, FindingStatus::Warning);
     if options.json {
         let document = serde_json::json!({
             "ok": failed == 0, "failed": failed, "warnings": warnings, "findings": findings,
@@ -103,10 +105,14 @@ pub(super) async fn run(
         });
         output.write_lines(&lines)?;
     }
-    Ok(if failed == 0 { Exit::Ok } else { Exit::No })
+    Ok(if failed == 0 {
+        CommandExitCode::Ok
+    } else {
+        CommandExitCode::No
+    })
 }
 
-fn count_with_mark(findings: &[Finding], mark: FindingStatus) -> usize {
+fn count_findings_with_status(findings: &[DiagnosticStep], mark: FindingStatus) -> usize {
     findings.iter().filter(|step| step.state == mark).count()
 }
 
@@ -116,7 +122,7 @@ async fn run_all_checks(
     endpoint: Option<AgentEndpoint>,
     own: Result<Config, Vec<ConfigError>>,
     flags: Option<&AgentFlags>,
-) -> Result<Vec<Finding>, Error> {
+) -> Result<Vec<DiagnosticStep>, Error> {
     let agent = endpoint.map(AgentClient::new).transpose()?;
     let (mut reported, running) = match &agent {
         Some(agent) => agent::check_running_agent(agent).await,
@@ -138,7 +144,7 @@ async fn run_all_checks(
         .as_ref()
         .and_then(|running| running.settings.as_ref());
     let packaged = match flags {
-        Some(flags) => SystemdService::find(flags, running.is_some()).await,
+        Some(flags) => SystemdService::inspect_if_installed(flags, running.is_some()).await,
         None => None,
     };
     if let Some((running, settings)) = running.as_ref().zip(settings) {
@@ -151,11 +157,11 @@ async fn run_all_checks(
         join_line::suggest_invite_on_single_host(&mut reported, &running.overview);
     }
     let (mut findings, config) = match &packaged {
-        Some(service) if running.is_none() && service.uses_service_settings() => {
+        Some(service) if running.is_none() && service.overrides_shell_settings() => {
             let config = service.resolve_config().ok();
             (config.iter().flat_map(config_warnings).collect(), config)
         }
-        _ => select_config(running.is_some(), settings, own),
+        _ => select_config_to_check(running.is_some(), settings, own),
     };
     findings.extend(packaged.iter().flat_map(SystemdService::doctor_findings));
     findings.extend(reported);
@@ -163,16 +169,19 @@ async fn run_all_checks(
         return Ok(sort_docker_outage_first(findings));
     };
     let is_in_other_netns = settings.is_some_and(AgentSettings::is_in_other_netns);
-    findings
-        .extend(container::check_host_networking(&config, is_in_other_netns).map(Finding::from));
+    findings.extend(
+        container::check_host_networking(&config, is_in_other_netns).map(DiagnosticStep::from),
+    );
     if let Some((running, settings)) = running.as_ref().zip(settings) {
-        findings
-            .extend(public_api::public_api_warning(&running.overview, settings).map(Finding::from));
+        findings.extend(
+            public_api::unauthenticated_public_api_warning(&running.overview, settings)
+                .map(DiagnosticStep::from),
+        );
     }
     if running.is_none() {
         findings.extend(host::check_host_requirements(&config).await);
         findings.extend(sources::check_discovery_sources(&config).await);
-        findings.extend(seeds::check_seeds(&config.seed_join_settings()).await);
+        findings.extend(seeds::check_seeds(&config.seeds_with_error_context()).await);
     }
     // Skip these checks for an agent in a container: it sees other files and another network than
     // this process.
@@ -190,14 +199,14 @@ async fn run_all_checks(
 
 /// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not
 /// ready.
-fn sort_docker_outage_first(mut findings: Vec<Finding>) -> Vec<Finding> {
+fn sort_docker_outage_first(mut findings: Vec<DiagnosticStep>) -> Vec<DiagnosticStep> {
     let docker = SourceName::Docker.problem_component_name();
     findings
         .sort_by_key(|finding| finding.step != docker || finding.state != FindingStatus::Failed);
     findings
 }
 
-fn config_warnings(config: &Config) -> Vec<Finding> {
+fn config_warnings(config: &Config) -> Vec<DiagnosticStep> {
     let warnings = config.warnings.iter();
     warnings
         .map(|warning| Problem::warning("config", warning).into())
@@ -207,21 +216,24 @@ fn config_warnings(config: &Config) -> Vec<Finding> {
 /// Returns the configuration that `doctor` should check, together with the findings about it. If an
 /// agent is running, this is the agent's configuration. Otherwise it is `own`, the configuration of
 /// this process.
-fn select_config(
+fn select_config_to_check(
     is_running: bool,
     settings: Option<&AgentSettings>,
     own: Result<Config, Vec<ConfigError>>,
-) -> (Vec<Finding>, Option<Config>) {
+) -> (Vec<DiagnosticStep>, Option<Config>) {
     if is_running {
-        let config = settings.and_then(|settings| settings.to_config(&environment()).ok());
+        let config =
+            settings.and_then(|settings| settings.to_config(&read_unquoted_env_vars()).ok());
         let finding = match config {
-            Some(_) => Finding::ok("config", "the settings of the running agent are valid"),
+            Some(_) => DiagnosticStep::ok("config", "the settings of the running agent are valid"),
             None => Problem::warning("config", "cannot read the agent's settings")
-                .because(
+                .with_cause(
                     "the agent rejected the request or runs another \
                      version, so the host checks were skipped",
                 )
-                .fix("run doctor with the agent's token and version, for example in its container")
+                .with_remedy(
+                    "run doctor with the agent's token and version, for example in its container",
+                )
                 .with_command("docker exec sidecar sidecar doctor")
                 .into(),
         };
@@ -229,7 +241,7 @@ fn select_config(
     }
     match own {
         Ok(config) => {
-            let valid = Finding::ok(
+            let valid = DiagnosticStep::ok(
                 "config",
                 "the settings of this shell are valid; no agent responds",
             );
@@ -245,8 +257,8 @@ fn select_config(
             let findings = errors.iter().map(|error| {
                 let (name, value) = (&error.name, &error.value);
                 Problem::failed("config", format!("{name}={value:?} is not usable"))
-                    .because(format!("expected {}", error.expected))
-                    .fix(format!("correct {name}; to list all settings"))
+                    .with_cause(format!("expected {}", error.expected))
+                    .with_remedy(format!("correct {name}; to list all settings"))
                     .with_command("sidecar help variables")
                     .into()
             });

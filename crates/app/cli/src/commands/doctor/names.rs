@@ -13,8 +13,8 @@ use std::{
 };
 
 use config::Config;
-use discovery::docker::{ClientContainer, RouteToProxyAddress, client_containers};
-use problem::{Finding, Problem};
+use discovery::docker::{BridgeOnlyContainer, ProxyAddressReachability, client_containers};
+use problem::{DiagnosticStep, Problem};
 
 use super::{agent::RunningAgentResponses, gateways::create_network_command};
 
@@ -58,7 +58,7 @@ impl ContainerDnsTest {
     /// Returns whether the container would resolve the test name. That depends on its C library:
     /// glibc tries one server after another, whereas musl queries all at once and takes the first
     /// answer.
-    fn resolves_name(&self) -> bool {
+    fn would_resolve_test_name(&self) -> bool {
         let first = self
             .answers
             .iter()
@@ -73,12 +73,12 @@ impl ContainerDnsTest {
 pub(super) async fn check_dns_in_containers(
     config: &Config,
     running: &RunningAgentResponses,
-) -> Option<Finding> {
+) -> Option<DiagnosticStep> {
     let listening = running.local.dns.as_ref()?.listening?;
     let clients = client_containers(
         &config.docker,
         config.bind_ip,
-        RouteToProxyAddress::Present,
+        ProxyAddressReachability::Present,
         DOCKER_TIMEOUT,
     );
     let clients = clients.await.ok()?.into_iter().take(TESTED_CONTAINERS_MAX);
@@ -91,10 +91,12 @@ pub(super) async fn check_dns_in_containers(
     for test in Vec::from_iter(tests) {
         results.extend(test.await.ok().flatten());
     }
-    let failing = results.iter().filter(|(lookup, _)| !lookup.resolves_name());
+    let failing = results
+        .iter()
+        .filter(|(lookup, _)| !lookup.would_resolve_test_name());
     let names = Vec::from_iter(failing.clone().map(|(_, client)| client.name.as_str()));
     let Some((lookup, client)) = failing.clone().next() else {
-        let fact = Finding::ok("dns", "containers on this host can resolve service names");
+        let fact = DiagnosticStep::ok("dns", "containers on this host can resolve service names");
         return (!results.is_empty()).then_some(fact);
     };
     let what = format!(
@@ -107,7 +109,7 @@ pub(super) async fn check_dns_in_containers(
     // which it fails probably do not need to resolve service names.
     Some(match names.len() == results.len() {
         true => problem.into(),
-        false => Finding::from(problem).into_passed(),
+        false => DiagnosticStep::from(problem).into_passed(),
     })
 }
 
@@ -116,17 +118,19 @@ pub(super) async fn check_dns_in_containers(
 async fn add_dns_cause_and_fix(
     problem: Problem,
     lookup: &ContainerDnsTest,
-    client: &ClientContainer,
+    client: &BridgeOnlyContainer,
     server: SocketAddr,
     config: &Config,
 ) -> Problem {
     let (agent, name) = (server.ip(), &client.name);
     if lookup.is_agent_silent {
         return problem
-            .because(format!("{name} gets no answer from {agent}"))
-            .fix("allow traffic from containers in the firewall (docs/reference/docker.md)");
+            .with_cause(format!("{name} gets no answer from {agent}"))
+            .with_remedy(
+                "allow traffic from containers in the firewall (docs/reference/docker.md)",
+            );
     }
-    let problem = problem.because(match lookup.answers.first() {
+    let problem = problem.with_cause(match lookup.answers.first() {
         Some(LookupOutcome::Found) => {
             format!("{name} uses musl, which accepts \"no such name\" from any of its name servers")
         }
@@ -134,8 +138,9 @@ async fn add_dns_cause_and_fix(
     });
     let others = upstream_name_servers(&lookup.servers, agent);
     if !is_usable_as_docker_dns(server) || others.is_empty() {
-        return problem
-            .fix("give containers a name server that forwards the zone (docs/discovery/dns.md)");
+        return problem.with_remedy(
+            "give containers a name server that forwards the zone (docs/discovery/dns.md)",
+        );
     }
     let servers = [agent]
         .into_iter()
@@ -155,11 +160,11 @@ async fn add_dns_cause_and_fix(
     );
     let line = client.recreate_with_dns_command(&config.docker, &servers, network, DOCKER_TIMEOUT);
     let Some(line) = line.await else {
-        return problem.fix(format!("{remedy} (dns: in a Compose file)"));
+        return problem.with_remedy(format!("{remedy} (dns: in a Compose file)"));
     };
     let creation = network.map(|network| create_network_command(network, "") + " && ");
     problem
-        .fix(format!("{remedy}; files outside of volumes are lost"))
+        .with_remedy(format!("{remedy}; files outside of volumes are lost"))
         .with_command(creation.unwrap_or_default() + &line)
 }
 
@@ -199,7 +204,7 @@ fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
 /// Returns `NoAnswer` if this process cannot enter the container's network namespace. This function
 /// blocks.
 fn test_dns_from_container(
-    client: &ClientContainer,
+    client: &BridgeOnlyContainer,
     agent: SocketAddr,
 ) -> Option<ContainerDnsTest> {
     let process = client.process?;
@@ -279,7 +284,7 @@ mod tests {
                 is_agent_silent: false,
             });
             assert_eq!(
-                lookups.map(|lookup| lookup.resolves_name()),
+                lookups.map(|lookup| lookup.would_resolve_test_name()),
                 expected,
                 "{answers:?}"
             );

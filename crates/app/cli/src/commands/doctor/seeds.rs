@@ -13,7 +13,7 @@ use net::{
     connector::{Address, Deadline, DialError, Dialer},
     resolver::Resolver,
 };
-use problem::{Finding, Problem};
+use problem::{DiagnosticStep, Problem};
 use tokio::time::{Instant, timeout};
 
 use crate::api_client::{address::AgentEndpoint, agent::AgentClient};
@@ -27,9 +27,9 @@ const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// large, timestamps from different hosts become confusing to compare.
 const CLOCK_OFFSET_WARNING_SECONDS: f64 = 2.0;
 
-pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
+pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<DiagnosticStep> {
     if seeds.list.is_empty() {
-        return vec![Finding::ok("seeds", NO_SEEDS_TEXT)];
+        return vec![DiagnosticStep::ok("seeds", NO_SEEDS_TEXT)];
     }
     let tests = seeds
         .list
@@ -45,7 +45,7 @@ pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
         .into_iter()
         .zip(&seeds.list)
         .map(|(result, seed)| match result {
-            Ok(_) => Finding::ok("seeds", format!("{seed} answers on its gossip port")),
+            Ok(_) => DiagnosticStep::ok("seeds", format!("{seed} answers on its gossip port")),
             Err(problem) if any_seed_responds => problem.into_warning().into(),
             Err(problem) => problem.into(),
         });
@@ -94,7 +94,7 @@ async fn fetch_clock_offset_seconds(address: Address) -> Option<f64> {
 
 /// Compares the local clock with the seeds' clocks. `offsets` holds how many seconds each seed is
 /// ahead. The check uses their lower median, as the agents do.
-fn check_clock_against_seeds(mut offsets: Vec<f64>) -> Option<Finding> {
+fn check_clock_against_seeds(mut offsets: Vec<f64>) -> Option<DiagnosticStep> {
     offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;
     let (side, seconds) = (
@@ -103,7 +103,7 @@ fn check_clock_against_seeds(mut offsets: Vec<f64>) -> Option<Finding> {
     );
     let what = format!("this host's clock is {seconds:.1} s {side} the seeds' clocks");
     Some(match seconds {
-        ..CLOCK_OFFSET_WARNING_SECONDS => Finding::ok("clock", what),
+        ..CLOCK_OFFSET_WARNING_SECONDS => DiagnosticStep::ok("clock", what),
         _ if seconds < CLOCK_OFFSET_TOLERANCE.as_secs_f64() => {
             cluster_state::cluster_time::clock_skew_problem(what)
                 .into_warning()

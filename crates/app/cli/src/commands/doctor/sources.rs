@@ -3,14 +3,14 @@
 
 use std::{io, time::Duration};
 
-use config::{Config, Discovery};
+use config::{Config, DiscoverySourceSelection};
 use discovery::{
     SourceName,
     docker::{EngineEndpoint, EngineError, ping_engine},
     kubernetes,
 };
 use net::resolver::Resolver;
-use problem::{Finding, Problem, shell_quote};
+use problem::{DiagnosticStep, Problem, shell_quote};
 use sys::text::pluralize;
 
 use crate::static_check;
@@ -18,22 +18,25 @@ use crate::static_check;
 /// Timeout for listing the pods of a cluster.
 const POD_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of pod problems to show.
-const POD_PROBLEMS_MAX: usize = 8;
+const POD_PROBLEMS_SHOWN_MAX: usize = 8;
 /// Timeout for a ping of the Docker daemon.
 const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn check_discovery_sources(config: &Config) -> Vec<Finding> {
-    let has_file = config.discovery == Discovery::Automatic && config.static_file.exists();
+pub(super) async fn check_discovery_sources(config: &Config) -> Vec<DiagnosticStep> {
+    let has_file =
+        config.discovery == DiscoverySourceSelection::Automatic && config.static_file.exists();
     let selected = match &config.discovery {
-        Discovery::Chosen(sources) => sources.as_slice(),
-        Discovery::Automatic if has_file => &[SourceName::Docker, SourceName::Static],
-        Discovery::Automatic => &[SourceName::Docker],
+        DiscoverySourceSelection::Chosen(sources) => sources.as_slice(),
+        DiscoverySourceSelection::Automatic if has_file => {
+            &[SourceName::Docker, SourceName::Static]
+        }
+        DiscoverySourceSelection::Automatic => &[SourceName::Docker],
     };
     let mut findings = Vec::new();
     if selected.is_empty() {
         let what =
             "no discovery source is selected (SIDECAR_DISCOVERY): this host announces no services";
-        findings.push(Finding::ok("sources", what));
+        findings.push(DiagnosticStep::ok("sources", what));
     }
     for source in selected {
         let result = match source {
@@ -46,7 +49,7 @@ pub(super) async fn check_discovery_sources(config: &Config) -> Vec<Finding> {
     findings
 }
 
-async fn check_kubernetes(config: &Config) -> Result<Vec<Finding>, Problem> {
+async fn check_kubernetes(config: &Config) -> Result<Vec<DiagnosticStep>, Problem> {
     let server = &config.kubernetes.access;
     let preview = kubernetes::preview_discovery(
         config.kubernetes.clone(),
@@ -61,9 +64,9 @@ async fn check_kubernetes(config: &Config) -> Result<Vec<Finding>, Problem> {
     let what = format!("the API server at {server} lists {pods} to announce");
     let problems = problems
         .into_iter()
-        .take(POD_PROBLEMS_MAX)
-        .map(Finding::from);
-    Ok([Finding::ok("pods", what)]
+        .take(POD_PROBLEMS_SHOWN_MAX)
+        .map(DiagnosticStep::from);
+    Ok([DiagnosticStep::ok("pods", what)]
         .into_iter()
         .chain(problems)
         .collect())
@@ -72,7 +75,7 @@ async fn check_kubernetes(config: &Config) -> Result<Vec<Finding>, Problem> {
 async fn check_docker(
     endpoint: &EngineEndpoint,
     is_optional: bool,
-) -> Result<Vec<Finding>, Problem> {
+) -> Result<Vec<DiagnosticStep>, Problem> {
     let what = match ping_engine(endpoint, &Resolver::default(), DOCKER_PING_TIMEOUT).await {
         Ok(Some(version)) => format!("Docker responds at {endpoint}, API {version}"),
         Ok(None) => format!("Docker responds at {endpoint}"),
@@ -83,10 +86,10 @@ async fn check_docker(
         }
         Err(error) => return Err(error.to_problem(endpoint)),
     };
-    Ok(vec![Finding::ok("docker", what)])
+    Ok(vec![DiagnosticStep::ok("docker", what)])
 }
 
-async fn check_static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
+async fn check_static_file(config: &Config) -> Result<Vec<DiagnosticStep>, Problem> {
     let path = config.static_file.to_string_lossy();
     let command = format!("sidecar static check {}", shell_quote(&path));
     // The preview fails only if the host has no address to advertise, and another check reports
@@ -96,7 +99,7 @@ async fn check_static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
         return Ok(Vec::new());
     };
     let preview = checked.map_err(|error| error.to_problem(&config.static_file))?;
-    let fact = Finding::ok(
+    let fact = DiagnosticStep::ok(
         "static",
         format!(
             "{path} has {}",

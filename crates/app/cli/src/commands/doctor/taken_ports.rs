@@ -19,7 +19,10 @@ const LEGACY_PORT_IN_USE_TEXT: &str =
 
 /// Extends each "service port in use" problem with the process that holds the port, and with a
 /// command that stops that process.
-pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem]) {
+pub(super) async fn add_port_owner_process_to_problems(
+    agent: &AgentClient,
+    problems: &mut [Problem],
+) {
     add_missing_problem_codes(agent, problems).await;
     if !problems
         .iter()
@@ -107,19 +110,19 @@ mod tests {
             .with_v2_response("routes", r#"{"bind_ip":"127.77.9.4"}"#)
             .with_v2_response("proxy", &json!({ "udp_ports": [status] }).to_string());
         let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
-        let problem = Problem::failed("services", "dns: cannot listen").about(port);
-        let mut later = json!(problem.clone().because(LEGACY_PORT_IN_USE_TEXT));
+        let problem = Problem::failed("services", "dns: cannot listen").with_subject(port);
+        let mut later = json!(problem.clone().with_cause(LEGACY_PORT_IN_USE_TEXT));
         later["code"] = "of-a-later-version".into();
         let mut problems = [
             problem
                 .clone()
-                .because("reworded")
+                .with_cause("reworded")
                 .with_code(ProblemCode::UdpPortInUse),
-            problem.clone().because(LEGACY_PORT_IN_USE_TEXT),
+            problem.clone().with_cause(LEGACY_PORT_IN_USE_TEXT),
             problem.with_code(ProblemCode::TcpPortInUse),
             serde_json::from_value(later).unwrap(),
         ];
-        add_port_owners(&agent, &mut problems).await;
+        add_port_owner_process_to_problems(&agent, &mut problems).await;
         let kill = format!("sudo kill {}", std::process::id());
         assert_eq!(
             problems.map(|problem| problem.command),

@@ -21,12 +21,12 @@ fn minimal_config(others: &[(&str, &str)]) -> Config {
     config_from_variables(&[&variables, others].concat())
 }
 
-fn of<'a>(findings: &'a [Finding], step: &str) -> Vec<&'a Finding> {
+fn of<'a>(findings: &'a [DiagnosticStep], step: &str) -> Vec<&'a DiagnosticStep> {
     Vec::from_iter(findings.iter().filter(|finding| finding.step == step))
 }
 
 /// Returns the only finding of a step, which is a failure.
-fn failure<'a>(findings: &'a [Finding], step: &str) -> &'a Finding {
+fn failure<'a>(findings: &'a [DiagnosticStep], step: &str) -> &'a DiagnosticStep {
     assert_eq!(
         states(findings, step),
         [FindingStatus::Failed],
@@ -35,7 +35,7 @@ fn failure<'a>(findings: &'a [Finding], step: &str) -> &'a Finding {
     of(findings, step)[0]
 }
 
-fn states(findings: &[Finding], step: &str) -> Vec<FindingStatus> {
+fn states(findings: &[DiagnosticStep], step: &str) -> Vec<FindingStatus> {
     Vec::from_iter(of(findings, step).iter().map(|finding| finding.state))
 }
 
@@ -112,13 +112,14 @@ async fn one_reachable_seed_is_enough() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let good = listener.local_addr().unwrap().to_string();
     let findings = seeds::check_seeds(
-        &minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).seed_join_settings(),
+        &minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).seeds_with_error_context(),
     )
     .await;
     assert_eq!(states(&findings, "seeds"), [FindingStatus::Failed]);
     let both = format!("127.0.0.1:1,{good}");
     let findings =
-        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", &both)]).seed_join_settings()).await;
+        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", &both)]).seeds_with_error_context())
+            .await;
     assert_eq!(
         states(&findings, "seeds"),
         [FindingStatus::Warning, FindingStatus::Ok]
@@ -159,7 +160,7 @@ fn running(settings: &[(&str, &str)], local: &str) -> ResponseScript {
         .with_v2_response("settings", &settings::tests::document(settings))
 }
 
-async fn diagnosis(script: ResponseScript, own: &[(&str, &str)]) -> Vec<Finding> {
+async fn diagnosis(script: ResponseScript, own: &[(&str, &str)]) -> Vec<DiagnosticStep> {
     let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
     run_all_checks(Some(agent.endpoint), try_config_from_variables(own), None)
         .await
@@ -184,7 +185,7 @@ async fn running_agents_report_replaces_local_checks() {
     let problem = Problem::failed("docker", "no access").with_command("chmod");
     let local = format!(r#"{source},"problems":{}"#, serde_json::json!([problem]));
     let findings = diagnosis(running(&theirs, &local), &[]).await;
-    assert_eq!(of(&findings, "docker"), [&Finding::from(problem)]);
+    assert_eq!(of(&findings, "docker"), [&DiagnosticStep::from(problem)]);
 
     let older = running(&theirs, "").with_response("/api/v2/settings", 404, "404 page not found\n");
     let findings = diagnosis(older, &[]).await;
@@ -198,7 +199,7 @@ async fn docker_outage_comes_first_with_a_running_agent() {
     let effect = Problem::failed("compose", "no host runs shop/db");
     let local = format!(r#""problems":{}"#, serde_json::json!([effect, outage]));
     let findings = diagnosis(running(&[], &local), &[]).await;
-    assert_eq!(findings[0], Finding::from(outage));
+    assert_eq!(findings[0], DiagnosticStep::from(outage));
 }
 
 #[tokio::test]
@@ -213,7 +214,7 @@ async fn docker_outage_comes_first_without_an_agent() {
 #[tokio::test]
 async fn seed_with_the_api_port_is_corrected() {
     let config = minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
-    let findings = seeds::check_seeds(&config.seed_join_settings()).await;
+    let findings = seeds::check_seeds(&config.seeds_with_error_context()).await;
     let command = failure(&findings, "seeds").command.as_deref();
     assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use api::schema::{HostDrainInstance, HostDrainResponse, InstanceStatus, Overview};
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::text::{format_timestamp_millis, pluralize, values::format_duration};
 
-use super::{Options, confirmation_lines, is_confirmed_by_all, wrong_host_error};
+use super::{Options, confirmation_lines, is_confirmed_by_all_hosts, wrong_host_error};
 use crate::{
     api_client::{agent::AgentClient, mutations::DrainAction},
     terminal::{
@@ -24,7 +24,7 @@ pub(super) async fn run(
     timeout: Option<Duration>,
     is_forced: bool,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let Overview { hostname, .. } = agent.fetch_overview().await?;
     if let Some(meant) = options
@@ -65,13 +65,13 @@ pub(super) async fn run(
     Ok(exit_code(&result))
 }
 
-fn exit_code(result: &HostDrainResponse) -> Exit {
-    if !is_confirmed_by_all(&result.applied) {
-        return Exit::Unconfirmed;
+fn exit_code(result: &HostDrainResponse) -> CommandExitCode {
+    if !is_confirmed_by_all_hosts(&result.applied) {
+        return CommandExitCode::Unconfirmed;
     }
     match result.instances.iter().any(is_still_busy_or_unhealthy) {
-        true => Exit::Unhealthy,
-        false => Exit::Ok,
+        true => CommandExitCode::Unhealthy,
+        false => CommandExitCode::Ok,
     }
 }
 
@@ -98,7 +98,7 @@ fn host_drain_outcome_lines(
         let (id, name) = (&instance.id, &instance.name);
         let detail = match is_drained {
             true => describe_connections(instance, wait),
-            false => describe_health(instance, wait),
+            false => describe_health_after_undrain(instance, wait),
         };
         let line = printable_message(&format!("  {id} of {name} {detail}"));
         lines.push(match is_still_busy_or_unhealthy(instance) {
@@ -140,7 +140,7 @@ fn describe_connections(instance: &HostDrainInstance, wait: Duration) -> String 
     )
 }
 
-fn describe_health(instance: &HostDrainInstance, wait: Duration) -> String {
+fn describe_health_after_undrain(instance: &HostDrainInstance, wait: Duration) -> String {
     let (id, wait) = (&instance.id, format_duration(wait));
     match &instance.status {
         InstanceStatus::Alive => "is Alive".to_owned(),
@@ -165,7 +165,7 @@ mod tests {
         script: ResponseScript,
         host: &str,
         output: &mut Output,
-    ) -> Result<Exit, Error> {
+    ) -> Result<CommandExitCode, Error> {
         let (agent, _heads_rx) =
             scripted::start_mock_agent(script.with_v2_response("overview", OVERVIEW)).await;
         let options = Options {
@@ -185,7 +185,7 @@ mod tests {
         let mut output = Output::in_memory();
         assert_eq!(
             drained(script, "web-01", &mut output).await,
-            Ok(Exit::Unconfirmed)
+            Ok(CommandExitCode::Unconfirmed)
         );
         expect_test::expect![[r#"
             web-01 is drained

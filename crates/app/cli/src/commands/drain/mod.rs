@@ -13,7 +13,7 @@ use ::sys::text::{
 use api::schema::{DrainResponse, HostAcknowledgements, Instance, InstanceStatus};
 use api_types::selection::{ID_PREFIX_CHARS_MIN, select_by_id, select_by_name};
 use clap::Args;
-use problem::{Error, Exit, shell_quote};
+use problem::{CommandExitCode, Error, shell_quote};
 
 use crate::{
     api_client::{
@@ -23,7 +23,7 @@ use crate::{
             DrainAction::{self, Drain, Undrain},
             DrainTimeouts,
         },
-        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedArgument},
+        subject::{CONTAINER_NAME_SCOPE_HINT, ResolvedServiceOrContainerArg},
     },
     terminal::{
         output::{Colour, Output, print_to_stderr},
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Maximum of `--wait`, the time to wait for all hosts to confirm a drain or undrain.
-const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
+const HOST_CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// What is to be drained.
 #[derive(Debug, Args)]
@@ -60,7 +60,7 @@ pub struct Options {
     /// Wait until every host has confirmed that it applied the command, at most this long.
     #[arg(
         long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
-        default_missing_value = "30s", value_parser = |text: &str| parse_duration_up_to(CONFIRMATION_WAIT_MAX, text)
+        default_missing_value = "30s", value_parser = |text: &str| parse_duration_up_to(HOST_CONFIRMATION_WAIT_MAX, text)
     )]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -81,7 +81,10 @@ pub(super) fn parse_duration_up_to(longest: Duration, text: &str) -> Result<Dura
     allowed.ok_or_else(|| format!("expected at most {}", format_duration(longest)))
 }
 
-pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn drain(
+    options: &DrainOptions,
+    output: &mut Output,
+) -> Result<CommandExitCode, Error> {
     let DrainOptions {
         timeout,
         force,
@@ -97,7 +100,10 @@ pub(super) async fn drain(options: &DrainOptions, output: &mut Output) -> Result
     }
 }
 
-pub(super) async fn undrain(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn undrain(
+    options: &Options,
+    output: &mut Output,
+) -> Result<CommandExitCode, Error> {
     match &options.subject {
         Some(subject) => {
             options
@@ -115,10 +121,11 @@ impl Options {
         action: DrainAction,
         timeout: Option<Duration>,
         output: &mut Output,
-    ) -> Result<Exit, Error> {
+    ) -> Result<CommandExitCode, Error> {
         let agent = AgentClient::from_connection(&self.connection)?;
         let overview = agent.fetch_overview().await?;
-        let subject = ResolvedArgument::resolve_and_warn(&agent, argument).await;
+        let subject =
+            ResolvedServiceOrContainerArg::resolve_and_warn_if_ambiguous(&agent, argument).await;
         let all = agent.fetch_instances().await?;
         let times = DrainTimeouts {
             timeout,
@@ -126,7 +133,11 @@ impl Options {
             idle: None,
         };
         let send = async |id: &str| agent.set_instance_drain(id, action, times).await;
-        let selected = select_instance(subject.api_selector(), &overview.hostname, &all.instances);
+        let selected = select_instance(
+            subject.instance_selector_for_api(),
+            &overview.hostname,
+            &all.instances,
+        );
         let selected = selected.map_err(|failure| with_container_hint(failure, argument, &subject));
         let (instance, response) = match (selected, subject.container_id()) {
             (Ok(instance), _) if instance.hostname != overview.hostname => {
@@ -149,7 +160,7 @@ impl Options {
             (Ok(instance), _) => (Some(instance), send(&instance.id).await?),
             // No instance matches the container's ID, but send the command anyway. The agent also
             // accepts it for a one-off container of `docker compose run`, which is not an instance.
-            (Err(failure), Some(id)) if failure.exit == Exit::No => {
+            (Err(failure), Some(id)) if failure.exit == CommandExitCode::No => {
                 (None, send(id).await.map_err(|_| failure)?)
             }
             (Err(failure), _) => return Err(failure),
@@ -164,15 +175,15 @@ impl Options {
             print_sticky_sessions_note(instance);
         }
         let is_confirmed = match result.applied {
-            Some(applied) => is_confirmed_by_all(&applied),
+            Some(applied) => is_confirmed_by_all_hosts(&applied),
             // The agent reported no confirmations, which is a failure only if the user asked to
             // wait for them.
             None => self.wait.is_none(),
         };
         Ok(if is_confirmed {
-            Exit::Ok
+            CommandExitCode::Ok
         } else {
-            Exit::Unconfirmed
+            CommandExitCode::Unconfirmed
         })
     }
 
@@ -216,7 +227,7 @@ pub(super) fn print_sticky_sessions_note(instance: &Instance) {
     }
 }
 
-fn is_confirmed_by_all(applied: &HostAcknowledgements) -> bool {
+fn is_confirmed_by_all_hosts(applied: &HostAcknowledgements) -> bool {
     applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
 }
 
@@ -256,10 +267,14 @@ async fn host_ip(agent: &AgentClient, host: &str) -> Option<String> {
 
 /// Extends the error for an `argument` that selects no single instance. If a container has that
 /// name, the error mentions the container.
-fn with_container_hint(failure: Error, argument: &str, subject: &ResolvedArgument<'_>) -> Error {
+fn with_container_hint(
+    failure: Error,
+    argument: &str,
+    subject: &ResolvedServiceOrContainerArg<'_>,
+) -> Error {
     match (failure.exit, subject.container_with_name()) {
         (_, None) => failure,
-        (Exit::Usage, Some(container)) => Error::usage(format!(
+        (CommandExitCode::Usage, Some(container)) => Error::usage(format!(
             "{failure}; the container of that name is {}",
             container.id
         )),
@@ -279,7 +294,7 @@ fn select_instance<'a>(
     all: &'a [Instance],
 ) -> Result<&'a Instance, Error> {
     let mut matching = select_by_name(argument, all);
-    matching.retain(|instance| !instance.is_gone());
+    matching.retain(|instance| !instance.is_tombstone());
     if matching.is_empty() || all.iter().any(|instance| instance.id == argument) {
         matching = select_by_id(argument, all);
     }
@@ -348,7 +363,7 @@ mod tests {
         subject: &str,
         wait: Option<Duration>,
         output: &mut Output,
-    ) -> Result<Exit, Error> {
+    ) -> Result<CommandExitCode, Error> {
         let options = DrainOptions {
             timeout: Some(Duration::from_secs(600)),
             force: false,
@@ -367,21 +382,21 @@ mod tests {
     #[tokio::test]
     async fn confirmations_are_shown_and_determine_the_exit_code() {
         for (applied, wait, exit, lines) in [
-            ("null", None, Exit::Ok, ""),
+            ("null", None, CommandExitCode::Ok, ""),
             (
                 r#"{"confirmed":["web-01","web-02"],"unconfirmed":[],"not_asked":[]}"#,
                 WAIT,
-                Exit::Ok,
+                CommandExitCode::Ok,
                 "confirmed by web-01, web-02\n",
             ),
             (
                 r#"{"confirmed":["web-01"],"unconfirmed":["web-02","x\u001b[1m"],"not_asked":["go"]}"#,
                 WAIT,
-                Exit::Unconfirmed,
+                CommandExitCode::Unconfirmed,
                 "confirmed by web-01\nnot confirmed within 30s by web-02, x\\u{1b}[1m\n\
                  cannot confirm: go\n",
             ),
-            ("null", WAIT, Exit::Unconfirmed, ""),
+            ("null", WAIT, CommandExitCode::Unconfirmed, ""),
         ] {
             let (agent, mut heads_rx) =
                 scripted::start_mock_agent(script(&response(applied))).await;
@@ -408,7 +423,7 @@ mod tests {
         let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
         let mut output = Output::in_memory();
         let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
-        assert_eq!(outcome, Ok(Exit::Ok));
+        assert_eq!(outcome, Ok(CommandExitCode::Ok));
         assert!(
             output
                 .buffered_text()
@@ -417,7 +432,7 @@ mod tests {
         let failure = drained(&agent, "ffff11112222", WAIT, &mut output)
             .await
             .unwrap_err();
-        assert_eq!(failure.exit, Exit::No);
+        assert_eq!(failure.exit, CommandExitCode::No);
         assert!(
             failure.to_string().contains("no instance has the ID"),
             "{failure}"
@@ -448,12 +463,16 @@ mod tests {
         assert_eq!(select("aaaa2").unwrap().hostname, "web-02");
         for argument in ["db", "bbbb"] {
             let failure = select(argument).unwrap_err();
-            assert_eq!(failure.exit, Exit::Usage);
+            assert_eq!(failure.exit, CommandExitCode::Usage);
             let text = failure.to_string();
             assert!(text.contains("bbbb1111 (db on web-01), bbbb2222"), "{text}");
         }
         for argument in ["aaa", "nothing", "old"] {
-            assert_eq!(select(argument).unwrap_err().exit, Exit::No, "{argument}");
+            assert_eq!(
+                select(argument).unwrap_err().exit,
+                CommandExitCode::No,
+                "{argument}"
+            );
         }
     }
 
@@ -464,10 +483,10 @@ mod tests {
             assert!(parse_positive_duration(text).is_err(), "{text}");
         }
         assert_eq!(
-            parse_duration_up_to(CONFIRMATION_WAIT_MAX, "5m"),
-            Ok(CONFIRMATION_WAIT_MAX)
+            parse_duration_up_to(HOST_CONFIRMATION_WAIT_MAX, "5m"),
+            Ok(HOST_CONFIRMATION_WAIT_MAX)
         );
-        let error = parse_duration_up_to(CONFIRMATION_WAIT_MAX, "11m").unwrap_err();
+        let error = parse_duration_up_to(HOST_CONFIRMATION_WAIT_MAX, "11m").unwrap_err();
         assert_eq!(error, "expected at most 5m0s");
     }
 }

@@ -1,10 +1,10 @@
 //! Lists the callers of a service for `sidecar explain`, so that the user can judge whether the
 //! service is safe to remove. No I/O.
 
-use api::schema::{CallUnit, CallerKind, ServiceTraffic, TrafficSummary};
+use api::schema::{CallCountUnit, CallerKind, ServiceTraffic, TrafficSummary};
 
 use crate::{
-    commands::traffic::coverage::{self, ExtraStatsKind},
+    commands::traffic::coverage::{self, LatencyOrCallerStats},
     terminal::{table::Table, text::escape_for_terminal},
 };
 
@@ -22,9 +22,9 @@ pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize
             vec![],
         ),
     };
-    details.extend(coverage::coverage_gap_notes(
+    details.extend(coverage::incomplete_host_stats_notes(
         summary,
-        ExtraStatsKind::Callers,
+        LatencyOrCallerStats::Callers,
     ));
     let details = details.iter().map(|line| format!("  {line}"));
     [heading].into_iter().chain(details).collect()
@@ -32,8 +32,8 @@ pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize
 
 fn callers_table(service: &ServiceTraffic) -> Table {
     let unit = match service.unit {
-        CallUnit::Requests => "REQUESTS",
-        CallUnit::Connections => "CONNECTIONS",
+        CallCountUnit::Requests => "REQUESTS",
+        CallCountUnit::Connections => "CONNECTIONS",
     };
     let mut table = Table::new(["CALLER", unit, "ERRORS", "OPEN"]);
     for caller in &service.callers {

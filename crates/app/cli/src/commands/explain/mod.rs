@@ -8,15 +8,15 @@ use api::{
     schema::{Explanation, Services, TrafficSummary, encode},
 };
 use clap::Args;
-use config::{AgentFlags, environment};
+use config::{AgentFlags, read_unquoted_env_vars};
 use net::resolver::Resolver;
-use problem::{Error, Exit, Finding, Problem, shell_quote};
+use problem::{CommandExitCode, DiagnosticStep, Error, Problem, shell_quote};
 
 use super::{projects, traffic};
 use crate::{
     api_client::{
         address::ConnectionFlags, agent::AgentClient, settings::AgentSettings,
-        subject::ResolvedArgument,
+        subject::ResolvedServiceOrContainerArg,
     },
     terminal::{
         finding,
@@ -55,9 +55,11 @@ pub(super) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let subject = ResolvedArgument::resolve_and_warn(&agent, &options.subject).await;
+    let subject =
+        ResolvedServiceOrContainerArg::resolve_and_warn_if_ambiguous(&agent, &options.subject)
+            .await;
     let explanation =
         fetch_explanation(&agent, subject.selector_or_container_name(), flags).await?;
     let service = explanation.service.as_deref();
@@ -72,7 +74,10 @@ pub(super) async fn run(
         }))?;
     } else {
         let mut lines = explanation_lines(&explanation, output);
-        if explanation.routed && agent.endpoint.is_this_host() && may_drop_container_packets() {
+        if explanation.routed
+            && agent.endpoint.is_this_host()
+            && may_firewall_drop_container_packets()
+        {
             lines.push(FIREWALL_HINT.to_owned());
         }
         if explanation.routed && agent.endpoint.is_this_host() {
@@ -92,9 +97,9 @@ pub(super) async fn run(
         }
     }
     Ok(if explanation.routed {
-        Exit::Ok
+        CommandExitCode::Ok
     } else {
-        Exit::No
+        CommandExitCode::No
     })
 }
 
@@ -122,7 +127,7 @@ async fn failure_and_caller_lines(
     output: &Output,
 ) -> Vec<String> {
     let summaries = tokio::try_join!(
-        agent.fetch_traffic(traffic::RECENT_TRAFFIC_WINDOW, Some(service)),
+        agent.fetch_traffic(traffic::FAILING_CALLS_WINDOW, Some(service)),
         agent.fetch_traffic("1h", Some(service)),
     );
     let (recent, hour) = match summaries {
@@ -135,13 +140,13 @@ async fn failure_and_caller_lines(
     let mut lines = Vec::new();
     for stats in recent.services.iter().filter(|stats| stats.failing) {
         let problem = Problem::failed("calls", traffic::describe_failed_calls(stats))
-            .fix("read the logs of its instances, and see what has changed")
+            .with_remedy("read the logs of its instances, and see what has changed")
             .with_command(format!("sidecar history {}", shell_quote(service)));
         lines.push(format!(
             "{}: failing in the last minute",
             escape_for_terminal(service)
         ));
-        let step = finding::format_finding(&Finding::from(problem), output);
+        let step = finding::format_finding(&DiagnosticStep::from(problem), output);
         lines.push(format!("  {step}"));
     }
     lines.extend(callers::caller_lines(service, &hour, output.width));
@@ -149,7 +154,7 @@ async fn failure_and_caller_lines(
 }
 
 /// Returns whether a firewall may drop the packets of this host's containers.
-fn may_drop_container_packets() -> bool {
+fn may_firewall_drop_container_packets() -> bool {
     #[cfg(target_os = "linux")]
     return super::doctor::firewall::may_firewall_block_containers();
     #[cfg(not(target_os = "linux"))]
@@ -164,7 +169,7 @@ async fn fetch_explanation(
     flags: &AgentFlags,
 ) -> Result<Explanation, Error> {
     match agent.fetch_explanation(subject).await {
-        Err(failure) if failure.exit == Exit::No => {}
+        Err(failure) if failure.exit == CommandExitCode::No => {}
         explanation => return explanation,
     }
     let mut context = ExplainContext {
@@ -194,8 +199,8 @@ async fn fetch_explanation(
 /// those of this process are used.
 async fn agent_docker_settings(agent: &AgentClient, flags: &AgentFlags) -> Option<DockerSettings> {
     let config = match AgentSettings::fetch(agent).await {
-        Some(settings) => settings.to_config(&environment()).ok()?,
-        None => flags.resolve().ok()?,
+        Some(settings) => settings.to_config(&read_unquoted_env_vars()).ok()?,
+        None => flags.resolve_config().ok()?,
     };
     Some(DockerSettings {
         endpoint: config.docker,

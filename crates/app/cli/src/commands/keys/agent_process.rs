@@ -22,7 +22,7 @@ impl AgentProcess {
 
     /// Returns whether the absolute `path` refers to the same file for this process as for the
     /// agent. Returns `None` if the agent has no such file.
-    pub(super) fn sees_same_file(self, path: &Path) -> Option<bool> {
+    pub(super) fn is_same_file_for_agent(self, path: &Path) -> Option<bool> {
         let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let of_agent = format!("/proc/{}/root{}", self.0, path.display());
         Some(Some(identity(of_agent.as_ref())?) == identity(path))
@@ -31,11 +31,13 @@ impl AgentProcess {
     /// Returns the start of a `docker exec` or `podman exec` command that runs a program in the
     /// agent's container. The container's ID is read from the agent's cgroup.
     pub(super) fn container_exec_prefix(self) -> Option<String> {
-        exec_prefix_from_cgroups(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
+        container_exec_prefix_from_cgroups(
+            &fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?,
+        )
     }
 }
 
-fn exec_prefix_from_cgroups(groups: &str) -> Option<String> {
+fn container_exec_prefix_from_cgroups(groups: &str) -> Option<String> {
     let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
     let id = numbers.find(|number| number.len() == 64)?;
     let is_podman = groups.contains("libpod");
@@ -56,12 +58,12 @@ mod tests {
             (format!("0::/machine.slice/libpod-{id}.scope\n"), "podman"),
         ] {
             assert_eq!(
-                exec_prefix_from_cgroups(&groups),
+                container_exec_prefix_from_cgroups(&groups),
                 Some(format!("{engine} exec 5f0c3a9e1b22"))
             );
         }
         assert_eq!(
-            exec_prefix_from_cgroups("0::/system.slice/sidecar.service\n"),
+            container_exec_prefix_from_cgroups("0::/system.slice/sidecar.service\n"),
             None
         );
     }

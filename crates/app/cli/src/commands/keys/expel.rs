@@ -1,8 +1,8 @@
 //! `sidecar expel`: removes a host or a guest from the cluster for good.
 
-use api::schema::{ExpelResponse, Host, HostKeyChangeProblem};
+use api::schema::{ExpelResponse, GossipKeyChangeHostProblem, Host};
 use clap::Args;
-use problem::{Error, Exit, shell_quote};
+use problem::{CommandExitCode, Error, shell_quote};
 use sys::text::{format_list_up_to, pluralize};
 
 use super::local_agent::LocalAgentHandle;
@@ -27,17 +27,18 @@ pub struct Options {
     json: bool,
 }
 
-pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let command = format!("expel {}", shell_quote(&options.host));
-    let running = LocalAgentHandle::find_with_join_line(&options.connection, &command).await?;
-    let proof = running.write_proof_file(&[])?;
+    let running =
+        LocalAgentHandle::find_agent_started_with_join_token(&options.connection, &command).await?;
+    let proof = running.write_authorization_proof_file(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
-        Exit::Unreachable => Error::msg(format!(
+        CommandExitCode::Unreachable => Error::msg(format!(
             "the host may be only partly expelled, so run the command again \
              on any cluster member: {failure}"
         ))
-        .with_exit_code(Exit::Unreachable),
+        .with_exit_code(CommandExitCode::Unreachable),
         _ => failure,
     })?;
     let expelled = document.deserialize()?;
@@ -45,13 +46,13 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         output.write_json(&document.text)?;
     } else {
         output.write_lines(&expulsion_lines(&expelled))?;
-        output.write_lines(old_proxy_warning(&expelled, &running.hosts).as_slice())?;
+        output.write_lines(v0_4_proxy_expulsion_warning(&expelled, &running.hosts).as_slice())?;
     }
     let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
     Ok(if is_confirmed {
-        Exit::Ok
+        CommandExitCode::Ok
     } else {
-        Exit::Unconfirmed
+        CommandExitCode::Unconfirmed
     })
 }
 
@@ -79,7 +80,7 @@ fn expulsion_lines(expelled: &ExpelResponse) -> Vec<String> {
             false => format!("offline, and given the new key when they return: {away}; expel those that must not return"),
         });
     }
-    for HostKeyChangeProblem { name, problem } in &expelled.unconfirmed {
+    for GossipKeyChangeHostProblem { name, problem } in &expelled.unconfirmed {
         lines.push(format!("not confirmed: {name} {problem}"));
     }
     if expelled.guest {
@@ -108,7 +109,7 @@ fn expulsion_lines(expelled: &ExpelResponse) -> Vec<String> {
 /// Returns a warning about hosts that run version 0.4. In that version, a proxy process that has
 /// been replaced but is still running does not learn of an expulsion, so it keeps the expelled
 /// host's connections open.
-fn old_proxy_warning(expelled: &ExpelResponse, hosts: &[Host]) -> Option<String> {
+fn v0_4_proxy_expulsion_warning(expelled: &ExpelResponse, hosts: &[Host]) -> Option<String> {
     // Only 0.4.x needs the warning: earlier versions do not support expulsions at all.
     let earlier = hosts
         .iter()
@@ -140,8 +141,8 @@ mod tests {
             agent_version: version.to_owned(),
             ..Host::default()
         });
-        assert_eq!(old_proxy_warning(&expelled, &hosts[..2]), None);
-        let warning = old_proxy_warning(&expelled, &hosts).unwrap();
+        assert_eq!(v0_4_proxy_expulsion_warning(&expelled, &hosts[..2]), None);
+        let warning = v0_4_proxy_expulsion_warning(&expelled, &hosts).unwrap();
         assert!(warning.contains("of n3 open: on n2, kill"), "{warning}");
     }
 

@@ -14,20 +14,20 @@ use catalog::GuestScope;
 use clap::Args;
 use config::{AgentFlags, advertise::alternative_addresses, parse::host_port};
 use keys::{
-    commands::{GuestInvitationRequest, InvitationRequest, JoinLineChange},
+    commands::{GuestInvitationRequest, InvitationRequest, ReplaceJoinLineRequest},
     guest_line::GuestJoinLine,
     roster::{GUEST_NAME_PREFIX, INVITATION_USES_MAX},
     token::{InvitationCredentials, InvitationSecret, JoinToken, TOKEN_ENV_VAR},
 };
 use net::host_key::fingerprint_of;
-use problem::{Error, Exit, shell_quote};
+use problem::{CommandExitCode, Error, shell_quote};
 use sys::{
     json,
     text::{pluralize, values::format_duration},
 };
 use zeroize::Zeroizing;
 
-use super::{join::send_join_line, local_agent::LocalAgentHandle};
+use super::{join::send_join_request_to_agent, local_agent::LocalAgentHandle};
 use crate::{
     api_client::address::ConnectionFlags,
     commands::drain::parse_duration_up_to,
@@ -105,7 +105,7 @@ pub(crate) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     if options.only.len() > GUEST_ALLOWED_SERVICES_MAX {
         return Err(Error::usage(format!(
             "--only has {} names, expected at most {GUEST_ALLOWED_SERVICES_MAX}",
@@ -117,10 +117,10 @@ pub(crate) async fn run(
     } else {
         "invite"
     };
-    let running = LocalAgentHandle::await_start(&options.connection, command).await?;
-    let running = ensure_cluster_key(running, options, flags)
+    let running = LocalAgentHandle::wait_until_agent_responds(&options.connection, command).await?;
+    let running = ensure_cluster_has_gossip_key(running, options, flags)
         .await?
-        .require_join_line()?;
+        .require_started_with_join_token()?;
     crate::commands::public_api::warn_if_api_is_public(&running.agent).await;
     match options.guest {
         true => invite_guest(options, &running, output).await,
@@ -130,7 +130,7 @@ pub(crate) async fn run(
 
 /// Makes an agent without a key create a private cluster. If the agent is the cluster's only host,
 /// `--via` also sets its advertised address.
-async fn ensure_cluster_key(
+async fn ensure_cluster_has_gossip_key(
     running: LocalAgentHandle,
     options: &Options,
     flags: &AgentFlags,
@@ -141,17 +141,18 @@ async fn ensure_cluster_key(
     if running.exclusion.is_some() || (had_key && !(is_alone && address.is_some())) {
         return Ok(running);
     }
-    let request = JoinLineChange {
+    let request = ReplaceJoinLineRequest {
         line: None,
         address,
         may_leave: false,
     };
     let (running, joined) =
-        match send_join_line(running, &options.connection, flags, &request).await {
+        match send_join_request_to_agent(running, &options.connection, flags, &request).await {
             // An older agent cannot store a join line, so it cannot switch to the `--via` address.
             // It already has a key, so continue with its current address.
             Err(_) if had_key => {
-                return LocalAgentHandle::await_start(&options.connection, "invite").await;
+                return LocalAgentHandle::wait_until_agent_responds(&options.connection, "invite")
+                    .await;
             }
             outcome => outcome?,
         };
@@ -160,7 +161,7 @@ async fn ensure_cluster_key(
             "created a cluster key; this host is the first member of a private cluster",
         );
         if address.is_none() {
-            suggest_via_flag(&running);
+            suggest_via_flag_if_multihomed(&running);
         }
     }
     Ok(running)
@@ -168,7 +169,7 @@ async fn ensure_cluster_key(
 
 /// On a host with several networks, tells the user that `--via` can select another address. The
 /// agent cannot know which network the invited host is in.
-fn suggest_via_flag(running: &LocalAgentHandle) {
+fn suggest_via_flag_if_multihomed(running: &LocalAgentHandle) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
     };
@@ -184,7 +185,7 @@ async fn invite_guest(
     options: &Options,
     running: &LocalAgentHandle,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let seeds = [options.via.clone(), running.join_line_seeds()].concat();
     let line = GuestJoinLine::new(running.config.cluster_name.clone(), seeds).map_err(rng_error)?;
     let (fingerprint, only) = (line.fingerprint(), GuestScope(options.only.clone()));
@@ -193,7 +194,7 @@ async fn invite_guest(
     let request = GuestInvitationRequest {
         fingerprint,
         name: options.name.clone().unwrap_or_else(random_name),
-        key: line.member_auth_key(),
+        key: line.key_for_authenticating_members(),
         only: only.clone(),
         ttl,
     };
@@ -201,7 +202,7 @@ async fn invite_guest(
     let request = Zeroizing::new(json::encode(&request));
     let guest = running
         .agent
-        .invite_guest(running.write_proof_file(&request)?)
+        .invite_guest(running.write_authorization_proof_file(&request)?)
         .await?;
     output.write_unwrapped(&format!("{TOKEN_ENV_VAR}={}\n", *line.encode()))?;
     print_to_stderr(&format!(
@@ -222,14 +223,14 @@ async fn invite_guest(
             ));
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 async fn invite_host(
     options: &Options,
     running: &LocalAgentHandle,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let (secret, ttl) = (
         InvitationSecret::new().map_err(rng_error)?,
         options.ttl.unwrap_or(DEFAULT_HOST_INVITE_TTL),
@@ -242,11 +243,11 @@ async fn invite_host(
     let request = json::encode(&request);
     let invitation = running
         .agent
-        .invite_hosts(running.write_proof_file(&request)?)
+        .invite_hosts(running.write_authorization_proof_file(&request)?)
         .await?;
     let inviter = invitation.by_fingerprint.parse().map_err(Error::msg)?;
     let token = JoinToken {
-        key: InvitationCredentials { secret, inviter }.as_key(),
+        key: InvitationCredentials { secret, inviter }.pack_into_token_key(),
         is_invitation: true,
         // This field does not matter in an invitation. The new host learns whether gossip is
         // encrypted when it receives the keys.
@@ -268,7 +269,7 @@ async fn invite_host(
         let _ = Output::stderr()
             .write_unwrapped(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Formats a duration in the largest unit of which it is a whole number: `10 minutes`, `36 hours`.

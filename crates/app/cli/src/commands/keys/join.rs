@@ -9,11 +9,11 @@ use api::schema::{HostState, Hosts, JoinResponse, Overview};
 use clap::Args;
 use config::AgentFlags;
 use keys::{
-    commands::JoinLineChange,
+    commands::ReplaceJoinLineRequest,
     store::command_proof,
     token::{self, JoinToken, TokenError},
 };
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 use sys::{json, task::run_blocking_work};
 use zeroize::Zeroizing;
 
@@ -56,19 +56,21 @@ pub(crate) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let text = if options.line.is_empty() || options.line == ["-"] {
         read_join_line_from_stdin()?
     } else {
         Zeroizing::new(options.line.join(" "))
     };
-    let change = JoinLineChange {
+    let change = ReplaceJoinLineRequest {
         line: Some(extract_join_token(&text)?.encode().to_string()),
         address: None,
         may_leave: options.force,
     };
-    let running = LocalAgentHandle::await_start(&options.connection, "join LINE").await?;
-    let (running, joined) = send_join_line(running, &options.connection, flags, &change).await?;
+    let running =
+        LocalAgentHandle::wait_until_agent_responds(&options.connection, "join LINE").await?;
+    let (running, joined) =
+        send_join_request_to_agent(running, &options.connection, flags, &change).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
     let hosts = running.agent.fetch_hosts().await?;
     let unreachable = unreachable_members::unreachable_members_warning(&hosts.hosts).await;
@@ -94,7 +96,7 @@ pub(crate) async fn run(
              services; open TCP and UDP port {port} on this host, or set SIDECAR_ADVERTISE_IP"
         ));
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn read_join_line_from_stdin() -> Result<Zeroizing<String>, Error> {
@@ -139,21 +141,21 @@ fn extract_join_token(text: &str) -> Result<JoinToken, Error> {
     let token = token::extract_token(text).and_then(|line| JoinToken::parse(&line));
     token.map_err(|error| {
         let problem =
-            Problem::failed("join", "this is not a valid join line for a host").because(error);
+            Problem::failed("join", "this is not a valid join line for a host").with_cause(error);
         Error::new(
-            Exit::No,
-            problem.fix("copy the whole line that `sidecar invite` prints on a member"),
+            CommandExitCode::No,
+            problem.with_remedy("copy the whole line that `sidecar invite` prints on a member"),
         )
     })
 }
 
 /// Sends a join request to the agent, which may restart as a result. Returns a fresh handle for the
 /// agent, and its response.
-pub(super) async fn send_join_line(
+pub(super) async fn send_join_request_to_agent(
     running: LocalAgentHandle,
     connection: &ConnectionFlags,
     flags: &AgentFlags,
-    change: &JoinLineChange,
+    change: &ReplaceJoinLineRequest,
 ) -> Result<(LocalAgentHandle, JoinResponse), Error> {
     if !running.has_gossip_key()
         && (running.settings.0.misnamed_key
@@ -173,7 +175,7 @@ pub(super) async fn send_join_line(
     let change = Zeroizing::new(json::encode(change));
     let joined = match running
         .agent
-        .join_cluster(running.write_proof_file(&change)?)
+        .join_cluster(running.write_authorization_proof_file(&change)?)
         .await
     {
         Err(failure) if failure.is_not_found() => {
@@ -197,7 +199,7 @@ pub(super) async fn send_join_line(
         })?;
     }
     Ok((
-        LocalAgentHandle::await_start(connection, &running.command).await?,
+        LocalAgentHandle::wait_until_agent_responds(connection, &running.command).await?,
         joined,
     ))
 }
@@ -223,8 +225,8 @@ async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overvi
         "join",
         "the cluster has admitted this host, but gossip with it fails",
     )
-    .because(reason.unwrap_or_default())
-    .fix(
+    .with_cause(reason.unwrap_or_default())
+    .with_remedy(
         "the agent keeps retrying; to find the cause, such as a firewall, a small MTU, or a \
          SIDECAR_ADVERTISE_IP that the other host cannot reach, run this on both hosts",
     )

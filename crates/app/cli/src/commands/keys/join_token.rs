@@ -17,12 +17,12 @@ use std::{
     path::Path,
 };
 
-use api::schema::{HostKeyChangeProblem, HostKind};
+use api::schema::{GossipKeyChangeHostProblem, HostKind};
 use clap::Args;
 use config::{
     AgentFlags, Config, ConfigPurpose, Seed, UserDirectories,
     advertise::{advertise_address, alternative_addresses},
-    service::RESTART_COMMAND,
+    service::RESTART_AGENT_COMMAND,
 };
 use keys::{
     join::key_probe::{ProbeTarget, member_accepts_key},
@@ -32,15 +32,15 @@ use keys::{
     store::{join_line_file::JOIN_LINE_FILE_NAME, state_files},
     token::{JoinToken, TOKEN_ENV_VAR},
 };
-use problem::{Error, Exit, shell_quote};
+use problem::{CommandExitCode, Error, shell_quote};
 use sys::files::private_directory;
 
 use super::local_agent::{
-    LocalAgentHandle, OTHER_STATE_DIRECTORY_TEXT, format_seeds, keys_file_error, state_directory,
+    LocalAgentHandle, STATE_DIRECTORY_MISMATCH_TEXT, format_seeds, keys_file_error, state_directory,
 };
 use crate::{
     api_client::address::{ConnectionFlags, local_connect_address},
-    packaged::{ServiceRole, SystemdService},
+    packaged::{SystemdAgentRelevance, SystemdService},
     terminal::output::{Output, print_to_stderr},
 };
 
@@ -71,28 +71,32 @@ pub(crate) async fn run(
     options: &Options,
     flags: &AgentFlags,
     output: &mut Output,
-) -> Result<Exit, Error> {
-    let running = LocalAgentHandle::find(&options.connection, &options.command_line()).await?;
-    if let Some(change) = options.key_change_flag() {
+) -> Result<CommandExitCode, Error> {
+    let running = LocalAgentHandle::find(
+        &options.connection,
+        &options.command_line_with_key_change_flags(),
+    )
+    .await?;
+    if let Some(change) = options.selected_key_change_flag() {
         let text = "no agent runs on this host: start it first (`sudo systemctl start sidecar`), \
          because the agent distributes the keys to the other hosts";
         let running = running
             .as_ref()
-            .ok_or_else(|| Error::msg(text).with_exit_code(Exit::Unreachable))?;
+            .ok_or_else(|| Error::msg(text).with_exit_code(CommandExitCode::Unreachable))?;
         let is_complete = options.request_key_change(change, running).await?;
         if !is_complete {
-            return Ok(Exit::No);
+            return Ok(CommandExitCode::No);
         }
         if options.open {
             print_to_stderr(&format!(
                 "gossip is in plain text; now remove SIDECAR_JOIN on one host at a time, and any \
                  {JOIN_LINE_FILE_NAME} in its state directory, set SIDECAR_SEEDS, and restart the agent"
             ));
-            return Ok(Exit::Ok);
+            return Ok(CommandExitCode::Ok);
         }
     }
     let is_running = running.is_some();
-    let mut token = current_token(running, flags).await?;
+    let mut token = current_join_token(running, flags).await?;
     let becomes_private = options.private && !token.is_private;
     token.is_private |= options.private;
     output.write_unwrapped(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
@@ -112,12 +116,12 @@ pub(crate) async fn run(
              restart its agent, then run `sidecar join-token --finish`",
         );
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns the join token of this host's cluster. The running agent's key takes precedence over one
 /// in the settings of the systemd service.
-async fn current_token(
+async fn current_join_token(
     running: Option<LocalAgentHandle>,
     flags: &AgentFlags,
 ) -> Result<JoinToken, Error> {
@@ -129,20 +133,20 @@ async fn current_token(
     } else {
         systemd_config_with_unused_key(flags, running.is_some()).await?
     };
-    let own = match flags.resolve_for(ConfigPurpose::Keyless) {
+    let own = match flags.resolve_config_for_purpose(ConfigPurpose::Keyless) {
         Ok(own) if !own.user_directories.may_store_gossip_keys() => {
             flags.resolve_with_directories(ConfigPurpose::Keyless, &UserDirectories::default())
         }
         own => own,
     };
     if let Some(config) = written {
-        return token_without_agent(&config).await;
+        return join_token_without_running_agent(&config).await;
     }
     if let Some(running) = running {
         return running.cluster_join_token(own.ok()).await;
     }
     match own {
-        Ok(config) => token_without_agent(&config).await,
+        Ok(config) => join_token_without_running_agent(&config).await,
         Err(errors) => {
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
             Err(Error::msg(errors.join("; ")))
@@ -159,7 +163,7 @@ pub(super) async fn systemd_config_with_unused_key(
     flags: &AgentFlags,
     is_running: bool,
 ) -> Result<Option<Config>, Error> {
-    let Some(packaged) = SystemdService::find(flags, is_running).await else {
+    let Some(packaged) = SystemdService::inspect_if_installed(flags, is_running).await else {
         return Ok(None);
     };
     let Ok(settings) = &packaged.settings else {
@@ -170,7 +174,7 @@ pub(super) async fn systemd_config_with_unused_key(
     };
     if matches!(
         packaged.role,
-        ServiceRole::ManualAgentPlanned | ServiceRole::OtherAgentRunning
+        SystemdAgentRelevance::ManualAgentPlanned | SystemdAgentRelevance::OtherAgentRunning
     ) {
         print_to_stderr(&format!(
             "this line is not made from the key in {place}, which only sidecar.service uses"
@@ -189,21 +193,21 @@ pub(super) async fn systemd_config_with_unused_key(
     }
     if is_running {
         print_to_stderr(&format!(
-            "the running agent does not use the key in {place} yet: {RESTART_COMMAND}"
+            "the running agent does not use the key in {place} yet: {RESTART_AGENT_COMMAND}"
         ));
     }
     Ok(config)
 }
 
 /// Result of testing a key against the agent's gossip port.
-enum KeyTestResult {
+enum GossipKeyProbeResult {
     Accepted,
     Rejected,
     Unanswered,
 }
 
 impl Options {
-    fn key_change_flag(&self) -> Option<&'static str> {
+    fn selected_key_change_flag(&self) -> Option<&'static str> {
         match (self.rotate, self.finish, self.open) {
             (true, ..) => Some("rotate"),
             (_, true, _) => Some("finish"),
@@ -213,8 +217,10 @@ impl Options {
     }
 
     /// Returns this subcommand with its key-change flags, for use in messages.
-    fn command_line(&self) -> String {
-        let change = self.key_change_flag().map(|change| format!(" --{change}"));
+    fn command_line_with_key_change_flags(&self) -> String {
+        let change = self
+            .selected_key_change_flag()
+            .map(|change| format!(" --{change}"));
         let without = self
             .without
             .iter()
@@ -232,9 +238,11 @@ impl Options {
         change: &str,
         running: &LocalAgentHandle,
     ) -> Result<bool, Error> {
-        let (agent, proof) = (&running.agent, running.write_proof_file(&[])?);
-        let report = agent.change_keys(change, &self.without, proof).await?;
-        for HostKeyChangeProblem { name, problem } in &report.hosts {
+        let (agent, proof) = (&running.agent, running.write_authorization_proof_file(&[])?);
+        let report = agent
+            .change_gossip_keys(change, &self.without, proof)
+            .await?;
+        for GossipKeyChangeHostProblem { name, problem } in &report.hosts {
             print_to_stderr(&format!("{name} {problem}"));
         }
         for name in &self.without {
@@ -272,8 +280,8 @@ impl LocalAgentHandle {
             keys @ GossipKeySource::File(path) => {
                 (keys_agent_would_start_with(keys, None).await, Some(&**path))
             }
-            _ if self.has_secret("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
-            _ if self.has_secret(TOKEN_ENV_VAR) => {
+            _ if self.has_secret_setting("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
+            _ if self.has_secret_setting(TOKEN_ENV_VAR) => {
                 let directory = self.config.state_dir.as_deref();
                 (
                     stored_keys(directory).map(|keys| keys.map(|keys| keys.document)),
@@ -283,36 +291,36 @@ impl LocalAgentHandle {
             _ => return Ok(self.join_token_for_keys(&self.load_or_create_initial_keys()?)),
         };
         let own = keys_agent_would_start_with(&own, None).await.ok().flatten();
-        let is_shared = path.and_then(|path| self.sees_same_file(path));
+        let is_shared = path.and_then(|path| self.is_same_file_for_agent(path));
         let mut reason = "this shell has neither the key file nor the variable with the key of the running agent";
         let candidates = [(of_agent.clone().ok().flatten(), is_shared), (own, None)];
         for (keys, is_shared) in candidates {
             let Some(keys) = keys else { continue };
             reason = match self.test_agent_accepts_key(&keys).await {
-                KeyTestResult::Accepted => return Ok(self.join_token_for_keys(&keys)),
+                GossipKeyProbeResult::Accepted => return Ok(self.join_token_for_keys(&keys)),
                 // The agent did not respond to the test, perhaps because `SIDECAR_GOSSIP_ALLOW`
                 // excludes this host. Trust the key anyway, because it was read from the same file
                 // that the agent uses.
-                KeyTestResult::Unanswered if is_shared == Some(true) => {
+                GossipKeyProbeResult::Unanswered if is_shared == Some(true) => {
                     return Ok(self.join_token_for_keys(&keys));
                 }
-                KeyTestResult::Unanswered => {
+                GossipKeyProbeResult::Unanswered => {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
                 }
-                KeyTestResult::Rejected => {
+                GossipKeyProbeResult::Rejected => {
                     "the running agent uses a different key from the one that this shell finds"
                 }
             };
         }
         Err(match of_agent {
             Err(unreadable) if is_shared != Some(false) => unreadable,
-            _ => self.no_access_error(reason),
+            _ => self.no_agent_file_access_error(reason),
         })
     }
 
     /// Tests whether the agent accepts the primary key in `keys`. Tries the agent's bound gossip
     /// address and its advertised address until one of them responds.
-    async fn test_agent_accepts_key(&self, keys: &KeyDocument) -> KeyTestResult {
+    async fn test_agent_accepts_key(&self, keys: &KeyDocument) -> GossipKeyProbeResult {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
         let bound = local_connect_address(self.config.gossip_bind);
@@ -330,20 +338,22 @@ impl LocalAgentHandle {
                 label: &self.config.gossip_security.label,
             };
             match member_accepts_key(Some(keys.primary()), receiver).await {
-                Some(true) => return KeyTestResult::Accepted,
-                Some(false) => return KeyTestResult::Rejected,
+                Some(true) => return GossipKeyProbeResult::Accepted,
+                Some(false) => return GossipKeyProbeResult::Rejected,
                 None => {}
             }
         }
-        KeyTestResult::Unanswered
+        GossipKeyProbeResult::Unanswered
     }
 
     /// Loads or creates the keys for an agent that has none yet and gossips in plain text. The
     /// agent uses them after a restart.
     fn load_or_create_initial_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
-        if self.sees_same_file(directory) == Some(false) || self.settings.is_in_other_netns() {
-            return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
+        if self.is_same_file_for_agent(directory) == Some(false)
+            || self.settings.is_in_other_netns()
+        {
+            return Err(self.no_agent_file_access_error(STATE_DIRECTORY_MISMATCH_TEXT));
         }
         let lost = self
             .hosts
@@ -360,7 +370,7 @@ impl LocalAgentHandle {
                 "the running agent has no key yet: restart it with this line, or paste the line into `sidecar join`",
             );
         }
-        let keys = load_or_create_keys(directory, self.hosts.len() > 1)?;
+        let keys = load_or_create_gossip_keys(directory, self.hosts.len() > 1)?;
         if self.settings.user_directories().state.is_some() {
             chown_keys_to_directory_owner(directory)
                 .map_err(|error| keys_file_error(directory, &error))?;
@@ -374,7 +384,7 @@ impl LocalAgentHandle {
 }
 
 /// Returns this host's join token when no agent is running. Generates a key if there is none yet.
-async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
+async fn join_token_without_running_agent(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
     let keys = match keys_agent_would_start_with(keys, config.state_dir.as_deref()).await? {
         Some(keys) => keys,
@@ -384,7 +394,7 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
                     Error::msg(format!("cannot use {}: {error}", path.display()))
                 })?;
             }
-            load_or_create_keys(state_directory(config)?, false)?
+            load_or_create_gossip_keys(state_directory(config)?, false)?
         }
     };
     let address = advertise_address(config).map_err(|error| {
@@ -445,7 +455,7 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
 
 /// Returns the keys in the state directory, or generates and stores new ones. `is_open` means that
 /// the cluster already runs and gossips in plain text.
-fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
+fn load_or_create_gossip_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
     // If the cluster gossips in plain text, stored keys that require encryption are leftovers, so
     // ignore them. An agent that started with them would lose contact with the cluster. Besides,
@@ -498,7 +508,9 @@ mod tests {
         }
 
         async fn token(&self) -> JoinToken {
-            token_without_agent(&self.config(&[])).await.unwrap()
+            join_token_without_running_agent(&self.config(&[]))
+                .await
+                .unwrap()
         }
 
         /// Returns the token while an unencrypted agent that knows three hosts is running.
@@ -573,7 +585,7 @@ mod tests {
         let document = document.with_next_key_as_primary();
         host.store(document.clone());
         let config = host.config(&[(TOKEN_ENV_VAR, &older.encode())]);
-        let printed = token_without_agent(&config).await.unwrap();
+        let printed = join_token_without_running_agent(&config).await.unwrap();
         assert_eq!(printed.key, *document.primary());
     }
 
@@ -586,19 +598,27 @@ mod tests {
         let line = token.encode();
         let private = host.config(&[(TOKEN_ENV_VAR, &line)]);
         let setting = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
-        assert!(private.display_lines().contains(&setting) && private.warnings.is_empty());
-        assert_eq!(token_without_agent(&private).await.unwrap(), token);
+        assert!(private.settings_listing_lines().contains(&setting) && private.warnings.is_empty());
+        assert_eq!(
+            join_token_without_running_agent(&private).await.unwrap(),
+            token
+        );
 
         let overridden = host.config(&[(TOKEN_ENV_VAR, &line), ("SIDECAR_PRIVATE", "false")]);
         assert!(overridden.warnings[0].starts_with("SIDECAR_PRIVATE=false overrides"));
-        assert!(!token_without_agent(&overridden).await.unwrap().is_private);
+        assert!(
+            !join_token_without_running_agent(&overridden)
+                .await
+                .unwrap()
+                .is_private
+        );
     }
 
     #[tokio::test]
     async fn token_has_all_seeds_with_their_ports() {
         let host = OwnHost::new();
         let config = host.config(&[("SIDECAR_SEEDS", "10.77.0.10,10.77.0.1,10.77.0.2:7950")]);
-        let printed = token_without_agent(&config).await.unwrap();
+        let printed = join_token_without_running_agent(&config).await.unwrap();
         assert_eq!(printed.seeds, ["10.77.0.1", "10.77.0.10", "10.77.0.2:7950"]);
         let line = printed.encode();
         let reader = host.config(&[(TOKEN_ENV_VAR, &line), ("SIDECAR_BIND_PORT", "7950")]);

@@ -4,14 +4,14 @@
 use std::{io, path::Path, time::Duration};
 
 use api::schema::{Host, HostKind, HostState};
-use config::{Config, HIDDEN_SECRET_PLACEHOLDER, environment};
+use config::{Config, HIDDEN_SECRET_PLACEHOLDER, read_unquoted_env_vars};
 use keys::{
     key_file::GossipKeySource,
     store::{command_proof::KeyCommandProof, state_files::GOSSIP_KEYS_FILE_NAME},
     token::{DEFAULT_SEED_PORT, TOKEN_ENV_VAR},
 };
 use net::api_beacon;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 use super::agent_process::AgentProcess;
 use crate::api_client::{
@@ -29,7 +29,7 @@ const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The reason given in errors if the running agent uses another state directory than this shell's
 /// settings name.
-pub(super) const OTHER_STATE_DIRECTORY_TEXT: &str =
+pub(super) const STATE_DIRECTORY_MISMATCH_TEXT: &str =
     "the running agent does not use the state directory of this shell";
 
 /// The running agent of this host.
@@ -53,34 +53,36 @@ impl LocalAgentHandle {
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Option<Self>, Error> {
-        let running = Self::find_even_if_excluded(connection, command).await?;
-        running.map(Self::require_not_excluded).transpose()
+        let running = Self::find_even_if_refused_or_expelled(connection, command).await?;
+        running
+            .map(Self::require_not_refused_or_expelled)
+            .transpose()
     }
 
     /// Waits until this host's agent responds, since it may be starting or restarting. Succeeds
     /// even if the cluster has rejected or expelled this host.
-    pub(super) async fn await_start(
+    pub(super) async fn wait_until_agent_responds(
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Self, Error> {
         let find = async || {
-            Self::find_even_if_excluded(connection, command)
+            Self::find_even_if_refused_or_expelled(connection, command)
                 .await?
                 .ok_or_else(no_agent_error)
         };
         AGENT_START_RETRY
-            .run_with_retries(find, |failure| failure.exit == Exit::Unreachable)
+            .run_with_retries(find, |failure| failure.exit == CommandExitCode::Unreachable)
             .await
     }
 
-    fn require_not_excluded(self) -> Result<Self, Error> {
+    fn require_not_refused_or_expelled(self) -> Result<Self, Error> {
         match &self.exclusion {
             Some(reason) => Err(Error::msg(reason)),
             None => Ok(self),
         }
     }
 
-    async fn find_even_if_excluded(
+    async fn find_even_if_refused_or_expelled(
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Option<Self>, Error> {
@@ -94,9 +96,9 @@ impl LocalAgentHandle {
             return Err(Error::usage(text));
         }
         let port = agent.endpoint.address.port;
-        let failure = match Self::fetch_from_api(agent, command).await {
+        let failure = match Self::from_agent_api(agent, command).await {
             Ok(running) => return Ok(Some(running)),
-            Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
+            Err(failure) if failure.exit != CommandExitCode::Unreachable => return Err(failure),
             Err(failure) => failure,
         };
         // The API is unreachable, but an agent may still be running, for example if this process
@@ -109,23 +111,25 @@ impl LocalAgentHandle {
         }
         let remedy = run_in_container_advice(None, command);
         let text = format!("an agent runs on this host, but {failure}; {remedy}");
-        Err(Error::msg(text).with_exit_code(Exit::Unreachable))
+        Err(Error::msg(text).with_exit_code(CommandExitCode::Unreachable))
     }
 
     /// Finds this host's agent. Fails unless it is running and has a join line.
-    pub(super) async fn find_with_join_line(
+    pub(super) async fn find_agent_started_with_join_token(
         connection: &ConnectionFlags,
         command: &str,
     ) -> Result<Self, Error> {
-        let running = Self::find_even_if_excluded(connection, command).await?;
-        running.ok_or_else(no_agent_error)?.require_join_line()
+        let running = Self::find_even_if_refused_or_expelled(connection, command).await?;
+        running
+            .ok_or_else(no_agent_error)?
+            .require_started_with_join_token()
     }
 
     /// Checks two conditions, and fails if either does not hold: the agent was started with a join
     /// line (the token with a cluster's key and seeds), and the cluster has not excluded this host.
-    pub(super) fn require_join_line(self) -> Result<Self, Error> {
-        let running = self.require_not_excluded()?;
-        if running.has_secret(TOKEN_ENV_VAR) {
+    pub(super) fn require_started_with_join_token(self) -> Result<Self, Error> {
+        let running = self.require_not_refused_or_expelled()?;
+        if running.has_secret_setting(TOKEN_ENV_VAR) {
             return Ok(running);
         }
         Err(Error::msg(match running.has_gossip_key() {
@@ -139,11 +143,11 @@ impl LocalAgentHandle {
         }))
     }
 
-    async fn fetch_from_api(agent: AgentClient, command: &str) -> Result<Self, Error> {
+    async fn from_agent_api(agent: AgentClient, command: &str) -> Result<Self, Error> {
         let settings = AgentSettings(agent.fetch_settings().await?);
         let unknown = "the running agent has settings that this version does not know; \
                        run the command with the agent's own binary";
-        let config = settings.to_config(&environment());
+        let config = settings.to_config(&read_unquoted_env_vars());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this endpoint.
         let exclusion = agent
@@ -170,13 +174,13 @@ impl LocalAgentHandle {
 
     pub(super) fn has_gossip_key(&self) -> bool {
         self.config.gossip_security.keys != GossipKeySource::None
-            || self.has_secret(TOKEN_ENV_VAR)
-            || self.has_secret("SIDECAR_GOSSIP_KEY")
+            || self.has_secret_setting(TOKEN_ENV_VAR)
+            || self.has_secret_setting("SIDECAR_GOSSIP_KEY")
     }
 
     /// Whether the agent has the secret variable `name` set. The agent never reports the value
     /// itself.
-    pub(super) fn has_secret(&self, name: &str) -> bool {
+    pub(super) fn has_secret_setting(&self, name: &str) -> bool {
         self.settings.value_of(name) == Some(HIDDEN_SECRET_PLACEHOLDER)
     }
 
@@ -191,25 +195,25 @@ impl LocalAgentHandle {
 
     /// Returns whether `path` refers to the same file for this process as for the agent. Returns
     /// `None` if the agent's process is unknown, or if the agent has no such file.
-    pub(super) fn sees_same_file(&self, path: &Path) -> Option<bool> {
-        self.process?.sees_same_file(path)
+    pub(super) fn is_same_file_for_agent(&self, path: &Path) -> Option<bool> {
+        self.process?.is_same_file_for_agent(path)
     }
 
     /// Returns the error for a command that lacks access to the agent's files and variables.
-    pub(super) fn no_access_error(&self, reason: &str) -> Error {
+    pub(super) fn no_agent_file_access_error(&self, reason: &str) -> Error {
         let remedy = run_in_container_advice(self.process, &self.command);
         Error::msg(format!("{reason}; {remedy}"))
     }
 
     /// Writes the single-use proof file that authorises one request to the agent and carries
     /// `content`.
-    pub(super) fn write_proof_file(
+    pub(super) fn write_authorization_proof_file(
         &self,
         content: &[u8],
     ) -> Result<Option<KeyCommandProof>, Error> {
         let directory = state_directory(&self.config)?;
-        if self.sees_same_file(directory) == Some(false) {
-            return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
+        if self.is_same_file_for_agent(directory) == Some(false) {
+            return Err(self.no_agent_file_access_error(STATE_DIRECTORY_MISMATCH_TEXT));
         }
         match KeyCommandProof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
@@ -238,7 +242,7 @@ impl LocalAgentHandle {
 fn no_agent_error() -> Error {
     let text =
         "no agent runs on this host: start it, for example with `sudo systemctl start sidecar`";
-    Error::msg(text).with_exit_code(Exit::Unreachable)
+    Error::msg(text).with_exit_code(CommandExitCode::Unreachable)
 }
 
 fn run_in_container_advice(process: Option<AgentProcess>, command: &str) -> String {

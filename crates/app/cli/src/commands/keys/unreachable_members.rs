@@ -15,14 +15,17 @@ use crate::terminal::text::escape_for_terminal;
 /// twice.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of members to test, and maximum number to name in the warning.
-const MEMBERS_TESTED_MAX: usize = 128;
+const MEMBERS_CONNECT_TESTED_MAX: usize = 128;
 const MEMBERS_IN_MESSAGE_MAX: usize = 4;
 
 /// Returns the warning about the live members to which this host cannot connect, if there are any.
 pub(super) async fn unreachable_members_warning(hosts: &[Host]) -> Option<String> {
     let is_peer =
         |host: &&Host| !host.own && matches!(host.state, HostState::Alive | HostState::Suspect);
-    let peers = hosts.iter().filter(is_peer).take(MEMBERS_TESTED_MAX);
+    let peers = hosts
+        .iter()
+        .filter(is_peer)
+        .take(MEMBERS_CONNECT_TESTED_MAX);
     let tests: Vec<_> = peers
         .filter_map(|peer| {
             let address = peer.address.as_ref()?.parse().ok()?;

@@ -52,7 +52,7 @@ fn add_protocol_entries(
     let mut oldest: HashMap<&str, Timestamp> = HashMap::new();
     let mut owners: BTreeMap<u16, (Timestamp, &str)> = BTreeMap::new();
     let instances = instances.instances.iter();
-    for instance in instances.filter(|instance| !instance.is_gone()) {
+    for instance in instances.filter(|instance| !instance.is_tombstone()) {
         let claim = (instance.created.parse().unwrap_or(never), &*instance.name);
         let ports = instance.ports.iter();
         for port in ports.filter(|port| {

@@ -24,14 +24,14 @@ use std::{
 use block::{SurroundingContent, format_managed_block};
 use clap::Args;
 use entries::{PortNameEntries, build_port_name_entries};
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use replace::{ReplaceOutcome, replace_file_content};
 use tokio::time::timeout;
 
 use super::run_until_ctrl_c;
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, events::Subscription},
-    terminal::output::{Output, RecurringMessages, print_to_stderr},
+    terminal::output::{MessageDeduplicator, Output, print_to_stderr},
 };
 
 /// Maximum size of the services file. A file that lists all registered ports is a quarter of this
@@ -62,22 +62,22 @@ pub struct Options {
     connection: ConnectionFlags,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let Some(path) = &options.file else {
         let entries = fetch_port_name_entries(&agent).await?;
         entries.left_out.iter().for_each(|why| print_to_stderr(why));
         output.write_unwrapped(&format_managed_block(&entries.ports))?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     };
     let mut file = ServicesFile {
         path,
         in_place: options.in_place,
-        notices: RecurringMessages::default(),
+        notices: MessageDeduplicator::default(),
     };
     if !options.watch {
         file.write_entries(&fetch_port_name_entries(&agent).await?)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     run_until_ctrl_c(keep_file_updated(&agent, &mut file)).await
 }
@@ -103,16 +103,21 @@ async fn fetch_port_name_entries(agent: &AgentClient) -> Result<PortNameEntries,
 async fn keep_file_updated(
     agent: &AgentClient,
     file: &mut ServicesFile<'_>,
-) -> Result<Exit, Error> {
+) -> Result<CommandExitCode, Error> {
     let mut changes = None;
-    let mut error_messages = RecurringMessages::default();
+    let mut error_messages = MessageDeduplicator::default();
     loop {
         match fetch_port_name_entries(agent).await {
             Ok(entries) => {
                 file.write_entries(&entries)?;
                 error_messages.update_and_print_new([]);
             }
-            Err(failure) if matches!(failure.exit, Exit::Usage | Exit::Refused) => {
+            Err(failure)
+                if matches!(
+                    failure.exit,
+                    CommandExitCode::Usage | CommandExitCode::Refused
+                ) =>
+            {
                 return Err(failure);
             }
             // Leave the file as it is until the agent responds again.
@@ -152,7 +157,7 @@ async fn wait_for_service_change(agent: &AgentClient, changes: &mut Option<Subsc
 struct ServicesFile<'a> {
     path: &'a Path,
     in_place: bool,
-    notices: RecurringMessages,
+    notices: MessageDeduplicator,
 }
 
 impl ServicesFile<'_> {
@@ -237,7 +242,7 @@ mod tests {
             in_place: false,
             connection: scripted::connection_flags_for(&agent),
         };
-        assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
+        assert_eq!(run(&options, &mut output).await, Ok(CommandExitCode::Ok));
         let printed = output.buffered_text();
         let lines = "\nntp                     10123/tcp\nntp                     10124/udp\nweb ";
         assert!(printed.contains(lines), "{printed}");
@@ -249,7 +254,7 @@ mod tests {
         let mut file = ServicesFile {
             path: &path,
             in_place: false,
-            notices: RecurringMessages::default(),
+            notices: MessageDeduplicator::default(),
         };
         file.write_entries(&fetch_port_name_entries(&agent).await.unwrap())
             .unwrap();

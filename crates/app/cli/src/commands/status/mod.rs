@@ -12,10 +12,10 @@ use std::collections::HashMap;
 
 use api::schema::{ClusterProblems, Hosts, Instances, Services, encode};
 use clap::Args;
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 
 use self::report::{StatusReport, StatusResponses};
-use super::{services::describe_failed_checks, traffic::FailingTraffic};
+use super::{services::describe_failed_checks, traffic::RecentCallFailures};
 use crate::{
     api_client::{address::ConnectionFlags, agent::AgentClient, staleness},
     terminal::output::Output,
@@ -31,7 +31,7 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) async fn run(options: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     let mut responses = Box::pin(fetch_status_responses(&agent)).await?;
     responses.checks = describe_failed_checks(
@@ -43,7 +43,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     .await;
     let report = StatusReport::build(&responses, &agent.endpoint);
     if options.json {
-        output.write_json(&staleness::mark_if_stale(
+        output.write_json(&staleness::mark_json_if_catalog_stale(
             &encode(&report),
             &responses.overview,
         ))?;
@@ -51,7 +51,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         let lines = screen::screen_lines(&report, output);
         output.write_lines(&lines)?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns a warning for `doctor` if the cluster has problems other than those of the agent's own
@@ -68,7 +68,7 @@ async fn fetch_status_responses(agent: &AgentClient) -> Result<StatusResponses, 
     let (local, cluster, failing) = tokio::join!(
         agent.probe_proxy_and_fetch_status(),
         agent.fetch_cluster_problems(),
-        FailingTraffic::fetch_both_windows(agent)
+        RecentCallFailures::fetch_last_minute_and_last_10s(agent)
     );
     let local = local?;
     let overview = agent.fetch_overview().await?;
@@ -76,8 +76,8 @@ async fn fetch_status_responses(agent: &AgentClient) -> Result<StatusResponses, 
     let Instances { instances, .. } = agent.fetch_instances().await?;
     let Hosts { hosts, .. } = agent.fetch_hosts().await?;
     let cluster = cluster.unwrap_or_else(|failure| {
-        let problem =
-            Problem::warning("cluster", "the problems of other hosts are unknown").because(failure);
+        let problem = Problem::warning("cluster", "the problems of other hosts are unknown")
+            .with_cause(failure);
         Some(ClusterProblems {
             problems: vec![problem.into()],
             ..ClusterProblems::default()

@@ -12,13 +12,13 @@ use api::schema::{
 use discovery::SourceName;
 use keys::problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT};
 use net::bind_address::reachable_ip_for_bound;
-use problem::{Finding, Problem, ProblemCode, Severity, shell_quote};
+use problem::{DiagnosticStep, Problem, ProblemCode, Severity, shell_quote};
 use serde::Serialize;
 use sys::text::pluralize;
 
 use crate::{
     api_client::address::AgentEndpoint,
-    commands::{projects, services, traffic::FailingTraffic},
+    commands::{projects, services, traffic::RecentCallFailures},
     terminal::text::{abbreviated_list, format_age},
 };
 
@@ -33,7 +33,7 @@ pub(super) struct StatusResponses {
     pub(super) hosts: Vec<Host>,
     /// Description of a failed health check, by service.
     pub(super) checks: HashMap<String, String>,
-    pub(super) failing: FailingTraffic,
+    pub(super) failing: RecentCallFailures,
     /// Addresses to which the APIs of this machine's agents are bound.
     pub(super) bound: Vec<SocketAddr>,
 }
@@ -41,14 +41,15 @@ pub(super) struct StatusResponses {
 impl StatusResponses {
     /// Returns whether a running deploy is replacing the service, in which case missing instances
     /// are expected.
-    fn is_being_replaced(&self, name: &str) -> bool {
+    fn is_being_replaced_by_deploy(&self, name: &str) -> bool {
         self.cluster.replacing.contains(name)
     }
 
     fn down_services(&self) -> Vec<String> {
         let mut names = self.failing.down_services(&self.services);
         names.retain(|name| {
-            !self.is_being_replaced(name) || self.failing.describe_service_failures(name).is_some()
+            !self.is_being_replaced_by_deploy(name)
+                || self.failing.describe_service_failures(name).is_some()
         });
         names
     }
@@ -70,12 +71,12 @@ pub(super) struct StatusReport<'a> {
     /// none.
     pub(super) projects: BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<&'a str>>>,
     /// The problems, failures first.
-    pub(super) problems: Vec<Finding>,
+    pub(super) problems: Vec<DiagnosticStep>,
     /// The command or advice to suggest for the first problem.
     #[serde(skip)]
     pub(super) next_step: Option<String>,
     /// Informational notes that are not problems.
-    pub(super) hints: Vec<Finding>,
+    pub(super) hints: Vec<DiagnosticStep>,
 }
 
 impl<'a> StatusReport<'a> {
@@ -103,7 +104,7 @@ impl<'a> StatusReport<'a> {
             let names_host = |problem: &Problem| {
                 problem.part == routes::PROXY_MODE_PROBLEM_COMPONENT && problem.subject == name
             };
-            responses.failing.has_calls(name) && !problems.iter().any(names_host)
+            responses.failing.service_has_calls(name) && !problems.iter().any(names_host)
         };
         let notes = responses.cluster.notes.iter();
         let mut hints: Vec<_> = notes
@@ -116,7 +117,7 @@ impl<'a> StatusReport<'a> {
         {
             hints.push(
                 Problem::warning("keys", "this host has no key")
-                    .fix(JOIN_OR_CREATE_HINT)
+                    .with_remedy(JOIN_OR_CREATE_HINT)
                     .with_command(INVITE_COMMAND),
             );
         }
@@ -134,12 +135,12 @@ impl<'a> StatusReport<'a> {
             degraded: count(ServiceCondition::Degraded),
             down: responses.down_services().len(),
             projects: hosts_by_project(responses),
-            problems: problems.into_iter().map(Finding::from).collect(),
+            problems: problems.into_iter().map(DiagnosticStep::from).collect(),
             next_step,
             hints: Vec::from_iter(
                 hints
                     .into_iter()
-                    .map(|hint| Finding::from(hint).into_passed()),
+                    .map(|hint| DiagnosticStep::from(hint).into_passed()),
             ),
         }
     }
@@ -148,7 +149,7 @@ impl<'a> StatusReport<'a> {
 /// Returns one warning that summarises the problems of the rest of the cluster, which this host's
 /// agent does not list as its own.
 pub(super) fn cluster_problems_warning(responses: &StatusResponses) -> Option<Problem> {
-    let count = host_state_problems(responses).len()
+    let count = unhealthy_member_problems(responses).len()
         + service_problems(responses).len()
         + problems_of_other_members(responses).count();
     let what = match &responses.down_services()[..] {
@@ -222,7 +223,8 @@ fn hosts_by_project(responses: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str
         );
     }
     let is_shown = |instance: &&Instance| {
-        !instance.is_removed() && !copies.contains(&(&*instance.name, &*instance.hostname))
+        !instance.is_removed_by_live_host()
+            && !copies.contains(&(&*instance.name, &*instance.hostname))
     };
     for instance in responses.instances.iter().filter(is_shown) {
         if let Some((project, name)) = instance
@@ -246,7 +248,7 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
     let status = &responses.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
-            .because(format!("it is waiting for: {}", status.awaited.join(", ")))
+            .with_cause(format!("it is waiting for: {}", status.awaited.join(", ")))
     });
     // Rank a stale catalog as a failure, so that it is listed before the other problems, which may
     // be based on outdated data.
@@ -256,7 +258,7 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
     });
     let mut problems = Vec::from_iter(stale.or(unready));
     let own = responses.local.problems.iter();
-    let own = own.filter(|own| !is_redundant_check_warning(own, responses));
+    let own = own.filter(|own| !is_redundant_health_check_warning(own, responses));
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
@@ -267,7 +269,7 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(ProblemCode::MissingService));
     problems.extend(failures);
-    problems.extend(host_state_problems(responses));
+    problems.extend(unhealthy_member_problems(responses));
     problems.extend(effects);
     let mut problems: Vec<ClusterProblem> = problems.into_iter().map(Into::into).collect();
     let of_members = |severity| {
@@ -284,12 +286,12 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
 
 fn problems_of_other_members(responses: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
     let reported = responses.cluster.problems.iter();
-    reported.filter(|entry| !is_redundant_check_warning(&entry.problem, responses))
+    reported.filter(|entry| !is_redundant_health_check_warning(&entry.problem, responses))
 }
 
 /// Whether a health check warning is redundant, because the report already gives the same cause for
 /// its service, or because a running deploy is replacing that service.
-fn is_redundant_check_warning(problem: &Problem, responses: &StatusResponses) -> bool {
+fn is_redundant_health_check_warning(problem: &Problem, responses: &StatusResponses) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;
     }
@@ -297,7 +299,7 @@ fn is_redundant_check_warning(problem: &Problem, responses: &StatusResponses) ->
         .instances
         .iter()
         .find(|instance| instance.id == problem.subject);
-    if instance.is_some_and(|instance| responses.is_being_replaced(&instance.name)) {
+    if instance.is_some_and(|instance| responses.is_being_replaced_by_deploy(&instance.name)) {
         return true;
     }
     let instance = instance.filter(|instance| instance.is_unhealthy());
@@ -315,7 +317,7 @@ fn is_redundant_check_warning(problem: &Problem, responses: &StatusResponses) ->
     })
 }
 
-fn host_state_problems(responses: &StatusResponses) -> Vec<Problem> {
+fn unhealthy_member_problems(responses: &StatusResponses) -> Vec<Problem> {
     let with_state =
         |state| Vec::from_iter(responses.hosts.iter().filter(|host| host.state == state));
     let names = |hosts: &[&Host]| {
@@ -331,7 +333,7 @@ fn host_state_problems(responses: &StatusResponses) -> Vec<Problem> {
                 .map(|time| format_age(time, &responses.overview.now));
             let dead = Problem::failed("hosts", format!("host {} is dead", host.name));
             problems.push(
-                dead.because(
+                dead.with_cause(
                     heard
                         .map(|age| format!("last heard {age} ago"))
                         .unwrap_or_default(),
@@ -340,7 +342,7 @@ fn host_state_problems(responses: &StatusResponses) -> Vec<Problem> {
         }
         hosts => {
             let what = format!("{} are dead", pluralize(hosts.len(), "host"));
-            problems.push(Problem::failed("hosts", what).because(names(hosts)));
+            problems.push(Problem::failed("hosts", what).with_cause(names(hosts)));
         }
     }
     let suspects = with_state(HostState::Suspect);
@@ -363,7 +365,7 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
     } = responses;
     let about = |name: &str, problem: Problem| {
         problem
-            .about(name)
+            .with_subject(name)
             .with_command(format!("sidecar explain {}", shell_quote(name)))
     };
     let causes = |service: &ServiceSummary| {
@@ -375,7 +377,7 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
         let cause = service.map_or_else(|| OutageCause::NO_INSTANCE_TEXT.to_owned(), causes);
         problems.push(about(
             &name,
-            Problem::failed("services", format!("{name} is down")).because(cause),
+            Problem::failed("services", format!("{name} is down")).with_cause(cause),
         ));
     }
     for service in services
@@ -387,12 +389,12 @@ fn service_problems(responses: &StatusResponses) -> Vec<Problem> {
             _ if failing.describe_service_failures(name).is_some() => {
                 Problem::failed("calls", format!("{name} is failing"))
             }
-            ServiceCondition::Degraded if !responses.is_being_replaced(name) => {
+            ServiceCondition::Degraded if !responses.is_being_replaced_by_deploy(name) => {
                 Problem::warning("services", format!("{name} is degraded"))
             }
             _ => continue,
         };
-        problems.push(about(name, problem.because(causes(service))));
+        problems.push(about(name, problem.with_cause(causes(service))));
     }
     problems
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use problem::Finding;
+use problem::DiagnosticStep;
 use sys::text::pluralize;
 
 use super::report::StatusReport;
@@ -26,7 +26,7 @@ const PROJECT_ROWS_MIN: usize = 6;
 /// which could fill the screen.
 const ROWS_PER_PROBLEM_MAX: usize = 4;
 /// Width of the label column in the header rows.
-const LABEL_COLUMNS: usize = 8;
+const LABEL_COLUMN_WIDTH: usize = 8;
 
 pub(super) fn screen_lines(report: &StatusReport<'_>, output: &Output) -> Vec<String> {
     let width = match output.is_terminal() {
@@ -129,7 +129,7 @@ fn header_lines(report: &StatusReport<'_>, output: &Output) -> Vec<String> {
         ("services", services),
         ("page", escape_for_terminal(&report.page)),
     ];
-    Vec::from_iter(rows.map(|(label, text)| format!("{label:LABEL_COLUMNS$}  {text}")))
+    Vec::from_iter(rows.map(|(label, text)| format!("{label:LABEL_COLUMN_WIDTH$}  {text}")))
 }
 
 /// Returns one line for each group of a project's services that run on the same hosts.
@@ -147,7 +147,7 @@ fn project_lines(report: &StatusReport<'_>) -> Vec<String> {
         let project = escape_for_terminal(project);
         for (hosts, names) in by_hosts {
             lines.push(format!(
-                "{project:LABEL_COLUMNS$}  {} on {hosts}",
+                "{project:LABEL_COLUMN_WIDTH$}  {} on {hosts}",
                 escape_for_terminal(&names.join(", "))
             ));
         }
@@ -155,7 +155,7 @@ fn project_lines(report: &StatusReport<'_>) -> Vec<String> {
     lines
 }
 
-fn problem_line(problem: &Finding, output: &Output, width: usize) -> String {
+fn problem_line(problem: &DiagnosticStep, output: &Output, width: usize) -> String {
     let mut text = problem.what.clone();
     text.extend(problem.cause.iter().map(|cause| format!(": {cause}")));
     let mut line = format!(

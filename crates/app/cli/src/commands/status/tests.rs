@@ -59,7 +59,7 @@ async fn printed(script: ResponseScript, json: bool) -> String {
     let mut output = Output::in_memory();
     output.width = 80;
     let outcome = run(&Options { connection, json }, &mut output).await;
-    assert_eq!(outcome, Ok(Exit::Ok));
+    assert_eq!(outcome, Ok(CommandExitCode::Ok));
     output
         .buffered_text()
         .replace(&agent.endpoint.to_string(), "AGENT")
@@ -95,7 +95,7 @@ async fn causes_come_before_their_effects() {
 
 #[tokio::test]
 async fn problem_of_another_member_names_its_host() {
-    let problem = Problem::warning("check", "api has crashed").because("exited with code 1");
+    let problem = Problem::warning("check", "api has crashed").with_cause("exited with code 1");
     let problems = json!({"problems": [{"hosts": ["web-02"], "problem": problem}]});
     let script = script(0)
         .with_v2_response("hosts", r#"{"hosts":[]}"#)

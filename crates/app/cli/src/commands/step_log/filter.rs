@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use compose::output::{
-    self, NO_REQUESTS_REASON, NOTE_PREFIX, StepLine, StepStatus, WARNING_PREFIX, WATCH_CALLS_ACTION,
+    self, NO_REQUESTS_REASON, NOTE_PREFIX, StepLine, StepStatus, WARNING_PREFIX,
+    WATCH_ERROR_RATE_ACTION,
 };
 
 /// Maximum number of lines and services that the filter remembers. Once it is full, further lines
@@ -19,11 +20,11 @@ pub(super) struct RepeatFilter {
     printed: BTreeSet<(Option<String>, String)>,
     /// Whether each service's new containers got requests while the deploy watched them, by service
     /// name.
-    watches: BTreeMap<String, TrafficWatchResult>,
+    watches: BTreeMap<String, NewContainerTrafficResult>,
 }
 
 #[derive(Debug)]
-enum TrafficWatchResult {
+enum NewContainerTrafficResult {
     /// The service saw requests on at least one host.
     Called,
     Idle {
@@ -46,48 +47,50 @@ impl RepeatFilter {
                 .insert((host, line.to_owned()))
                 .then(|| line.to_owned());
         }
-        let idle = StepLine::parse(line).and_then(|step| self.record_traffic_watch(host, &step));
+        let idle =
+            StepLine::parse(line).and_then(|step| self.record_traffic_watch_result(host, &step));
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
     /// Records the result of a deploy step that watched a new container's traffic.
     ///
     /// If the step's line notes that the container got no requests, returns the line without that
-    /// note. `idle_service_notes` reports all such services together at the end of the deploy.
-    fn record_traffic_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
+    /// note. `no_requests_received_notes` reports all such services together at the end of the
+    /// deploy.
+    fn record_traffic_watch_result(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text
-            .strip_prefix(WATCH_CALLS_ACTION)?
+            .strip_prefix(WATCH_ERROR_RATE_ACTION)?
             .trim_start_matches(": ");
         let is_idle =
             step.sign == StepStatus::Inconclusive && reason.starts_with(NO_REQUESTS_REASON);
         for service in step.services().filter(|_| step.sign != StepStatus::Running) {
-            let idle = || TrafficWatchResult::Idle {
+            let idle = || NewContainerTrafficResult::Idle {
                 reason: reason.to_owned(),
                 hosts: BTreeSet::new(),
             };
             match self.watches.entry(service.to_owned()).or_insert_with(idle) {
-                TrafficWatchResult::Idle { hosts, .. } if is_idle => {
+                NewContainerTrafficResult::Idle { hosts, .. } if is_idle => {
                     hosts.insert(host.to_owned());
                 }
-                watch => *watch = TrafficWatchResult::Called,
+                watch => *watch = NewContainerTrafficResult::Called,
             }
         }
         is_idle.then(|| {
             output::format_step(
                 StepStatus::Done,
                 step.time,
-                &format!("{}: {WATCH_CALLS_ACTION}", step.subject),
+                &format!("{}: {WATCH_ERROR_RATE_ACTION}", step.subject),
             )
         })
     }
 
     /// Returns the notes about services whose new containers got no requests, to print at the end
     /// of the deploy. Each note comes with the hosts to which it applies.
-    pub(super) fn idle_service_notes(&self) -> Vec<(String, String)> {
+    pub(super) fn no_requests_received_notes(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {
-            if let TrafficWatchResult::Idle { reason, hosts } = watch {
+            if let NewContainerTrafficResult::Idle { reason, hosts } = watch {
                 let (all_hosts, services) = by_reason.entry(reason).or_default();
                 all_hosts.extend(hosts.iter().map(String::as_str));
                 services.push(service);

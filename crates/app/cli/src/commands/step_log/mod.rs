@@ -138,7 +138,7 @@ impl StepLog {
             .flat_map(|board| board.final_lines(now, outcome));
         pad_host_names(rows.collect())
             .into_iter()
-            .chain(self.filter.idle_service_notes())
+            .chain(self.filter.no_requests_received_notes())
             .collect()
     }
 }

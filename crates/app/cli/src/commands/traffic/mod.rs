@@ -5,7 +5,7 @@ pub(super) mod coverage;
 use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use tokio::time::timeout;
 
 use self::coverage::has_complete_stats;
@@ -21,9 +21,9 @@ use crate::{
 ///
 /// The agent is slow to collect the statistics when a host is unresponsive. That is exactly when
 /// users need the lists of hosts and services quickly, so the timeout is short.
-const QUICK_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+const OPTIONAL_TRAFFIC_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
-pub(super) const RECENT_TRAFFIC_WINDOW: &str = "1m";
+pub(super) const FAILING_CALLS_WINDOW: &str = "1m";
 /// A second, shorter traffic window, which reveals an outage sooner. In the one-minute window,
 /// failures count only once they reach 5 % of the calls. Reaching that share can take long, because
 /// blocked clients make few calls.
@@ -31,18 +31,18 @@ const SHORT_TRAFFIC_WINDOW: &str = "10s";
 
 /// The traffic of the last minute, from which commands report the failing calls.
 #[derive(Debug, Default)]
-pub(super) struct FailingTraffic {
+pub(super) struct RecentCallFailures {
     services: Vec<ServiceTraffic>,
     /// Message about missing traffic statistics, if any.
     gap: Option<String>,
 }
 
-impl FailingTraffic {
+impl RecentCallFailures {
     /// Fetches the traffic with a short timeout.
     pub(super) async fn fetch_with_short_timeout(agent: &AgentClient) -> Self {
         match timeout(
-            QUICK_FETCH_TIMEOUT,
-            agent.fetch_traffic(RECENT_TRAFFIC_WINDOW, None),
+            OPTIONAL_TRAFFIC_FETCH_TIMEOUT,
+            agent.fetch_traffic(FAILING_CALLS_WINDOW, None),
         )
         .await
         {
@@ -56,21 +56,22 @@ impl FailingTraffic {
     /// Fetches the traffic of the last minute and of the last 10 s. Unlike
     /// `fetch_with_short_timeout`, it waits for the normal timeout, so that failures are shown even
     /// if an unresponsive host delays the response.
-    pub(super) async fn fetch_both_windows(agent: &AgentClient) -> Self {
+    pub(super) async fn fetch_last_minute_and_last_10s(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
-            agent.fetch_traffic(RECENT_TRAFFIC_WINDOW, None),
+            agent.fetch_traffic(FAILING_CALLS_WINDOW, None),
             agent.fetch_traffic(SHORT_TRAFFIC_WINDOW, None)
         );
         let mut failing = Self::from_response(minute);
-        failing
-            .add_short_window_failures(latest.map(|summary| summary.services).unwrap_or_default());
+        failing.mark_services_failing_in_last_10s(
+            latest.map(|summary| summary.services).unwrap_or_default(),
+        );
         failing
     }
 
     /// Marks more services as failing, based on their traffic in the last 10 s (`latest`). This
     /// catches services whose calls have only just begun to fail, and services that get few calls
     /// but fail them repeatedly.
-    fn add_short_window_failures(&mut self, latest: Vec<ServiceTraffic>) {
+    fn mark_services_failing_in_last_10s(&mut self, latest: Vec<ServiceTraffic>) {
         for stats in latest.into_iter().filter(|stats| stats.errors > 0) {
             let mut services = self.services.iter_mut();
             if let Some(minute) =
@@ -89,7 +90,7 @@ impl FailingTraffic {
         match response {
             Ok(summary) => Self::from_summary(summary),
             // The agent is an older one, which does not count calls.
-            Err(failure) if failure.exit == Exit::No => Self::default(),
+            Err(failure) if failure.exit == CommandExitCode::No => Self::default(),
             Err(failure) => Self::unavailable(&failure.to_string()),
         }
     }
@@ -131,7 +132,7 @@ impl FailingTraffic {
     }
 
     /// Whether a service has calls, failing or not.
-    pub(super) fn has_calls(&self, name: &str) -> bool {
+    pub(super) fn service_has_calls(&self, name: &str) -> bool {
         self.services.iter().any(|service| service.name == name)
     }
 
@@ -221,11 +222,11 @@ mod tests {
             }]
         };
         for (errors, latest_share, fails) in [(2, 1.0, true), (1, 1.0, false), (2, 0.01, false)] {
-            let mut failing = FailingTraffic {
+            let mut failing = RecentCallFailures {
                 services: stats(errors, 0.001),
                 gap: None,
             };
-            failing.add_short_window_failures(stats(1, latest_share));
+            failing.mark_services_failing_in_last_10s(stats(1, latest_share));
             assert_eq!(failing.describe_service_failures("").is_some(), fails);
         }
     }
@@ -238,7 +239,7 @@ mod tests {
                 {"name":"old","failing":true,"down":true},{"name":"web","failing":true,"error_share":0.3}]}"#;
         let services = r#"[{"name":"old","instances":{"tombstone":1}},{"name":"web","instances":{"alive":1}}]"#;
         let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
-        let failing = FailingTraffic::from_summary(serde_json::from_str(summary).unwrap());
+        let failing = RecentCallFailures::from_summary(serde_json::from_str(summary).unwrap());
         assert_eq!(failing.down_services(&services), ["forgotten", "old"]);
         assert_eq!(failing.describe_service_failures("calm"), None);
         assert_eq!(

@@ -18,7 +18,7 @@ use multi_host::{
     },
     transport::ssh,
 };
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 
 use super::{options::HostSelectionFlags, report};
 use crate::terminal::{Output, finding, text::escape_log_line_for_terminal};
@@ -103,7 +103,7 @@ fn connect_to_hosts(
         .extend(name::shell_project_name_error(checkout).map(Problem::into_warning));
     let completeness = hosts.print_problems_and_fail_on_error(INCOMPLETE_OUTPUT_MESSAGE);
     let mut known = report::services_with_containers(&hosts.facts, &checkout.references.name);
-    known.extend(checkout.settings.placed_services());
+    known.extend(checkout.settings.services_listed_under_hosts());
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
         return Err(Error::usage(unknown_name_message(
             "service",
@@ -114,7 +114,10 @@ fn connect_to_hosts(
     Ok((hosts, completeness))
 }
 
-pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Result<Exit, Error> {
+pub(in crate::commands) fn ps(
+    options: &PsOptions,
+    output: &mut Output,
+) -> Result<CommandExitCode, Error> {
     let checkout = options.target.load_checkout()?;
     let (hosts, completeness) = connect_to_hosts(&checkout, &options.target, &options.services)?;
     output.write_table(&report::placement_table(
@@ -122,10 +125,10 @@ pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Resul
         &checkout.references.name,
         &options.services,
     ))?;
-    completeness.map(|()| Exit::Ok)
+    completeness.map(|()| CommandExitCode::Ok)
 }
 
-pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
+pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<CommandExitCode, Error> {
     let PsOptions { services, target } = &options.selection;
     let checkout = target.load_checkout()?;
     let (mut hosts, completeness) = connect_to_hosts(&checkout, target, services)?;
@@ -136,16 +139,16 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
         timestamps: options.timestamps,
     };
     let read = if options.follow {
-        logs::follow
+        logs::follow_logs_on_all_hosts
     } else {
-        logs::show
+        logs::print_logs_from_all_hosts
     };
     read(&mut hosts, &checkout.references.name, &selection);
     hosts.close();
     hosts
         .print_problems_and_fail_on_error(INCOMPLETE_OUTPUT_MESSAGE)
         .and(completeness)
-        .map(|()| Exit::Ok)
+        .map(|()| CommandExitCode::Ok)
 }
 
 /// Prints a log line. If that fails, exits the process, since the other threads would not notice
@@ -160,7 +163,7 @@ fn print_log_line_or_exit(host: &str, line: &str) {
 
 /// Runs a command in a container, passing on its input, output and exit code. This process replaces
 /// itself with `ssh`, unless it has to filter a login banner out of the output.
-pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
+pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<CommandExitCode, Error> {
     let checkout = options.target.load_checkout()?;
     let (service, command) = options.args.split_at(1);
     let only = options
@@ -223,7 +226,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     docker.push(container.name.clone());
     docker.extend(command.iter().skip_while(|word| *word == "--").cloned());
     let drops_banner = host.has_banner && !has_terminal;
-    let outdated = host.require_v0_7("keeping the login banner out of this output");
+    let outdated = host.version_error_if_below_v0_7("keeping the login banner out of this output");
     let session_options = SessionOptions {
         docker,
         marks_output: drops_banner && outdated.is_none(),

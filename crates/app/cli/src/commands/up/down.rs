@@ -11,7 +11,7 @@ use multi_host::{
         hosts::{self, NOTHING_CHANGED_MESSAGE},
     },
 };
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 use sys::text::{format_list, pluralize};
 
 use super::{options::HostSelectionFlags, report};
@@ -37,7 +37,10 @@ pub struct Options {
     dry_run: bool,
 }
 
-pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(in crate::commands) fn run(
+    options: &Options,
+    output: &mut Output,
+) -> Result<CommandExitCode, Error> {
     let checkout = options.target.load_checkout()?;
     let project = &checkout.references.name;
     let session_options = SessionOptions {
@@ -57,7 +60,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
             steps.into_iter().map(|step| step.actions),
         ))?;
         output.write_lines(["Nothing was changed."])?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let volumes = confirm_volume_deletion(&hosts.facts, project, options, output)?;
     down::run(&mut hosts, &steps)?;
@@ -73,7 +76,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
         format!("Removed {project} from {count}. Its data is kept.")
     };
     output.write_lines([&report::with_skipped_hosts(summary, &options.target.skip)])?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Lists the volumes to delete, and fails unless the user agrees. Returns their number.

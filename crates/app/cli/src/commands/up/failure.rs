@@ -6,9 +6,9 @@ use std::{collections::BTreeSet, env, path::Path};
 use compose::files::git;
 use multi_host::plan::{
     Host,
-    versions::{RollbackAdvice, downgrade_note},
+    versions::{RollbackAdvice, stateful_downgrade_warning},
 };
-use problem::{Error, Exit, shell_quote};
+use problem::{CommandExitCode, Error, shell_quote};
 
 /// If the deploy failed because the new version is unhealthy, adds the next command to run to the
 /// error. Other errors already have advice.
@@ -19,7 +19,7 @@ pub(super) fn with_recovery_advice(
     checkout: &Path,
 ) -> Error {
     let problem = &mut error.problem;
-    if error.exit == Exit::Unhealthy && problem.command.is_empty() {
+    if error.exit == CommandExitCode::Unhealthy && problem.command.is_empty() {
         let separator = if problem.remedy.is_empty() { "" } else { "; " };
         let old = rollback
             .commit
@@ -47,7 +47,7 @@ fn recovery_advice(
     rollback: &RollbackAdvice,
     has_older_jobs: bool,
 ) -> String {
-    let note = downgrade_note(&rollback.stateful);
+    let note = stateful_downgrade_warning(&rollback.stateful);
     let repair = match old_commit {
         Some(old) if has_older_jobs => format!(
             "this checkout is older than the deployed {old}, so add --no-jobs if a migration \
@@ -85,7 +85,7 @@ pub(super) fn interrupted_message(hosts: &[Host], rollback: &RollbackAdvice) -> 
     };
     let text = format!(
         "{text}; to roll back to {commit}{}, check it out first",
-        downgrade_note(&rollback.stateful)
+        stateful_downgrade_warning(&rollback.stateful)
     );
     match &rollback.command {
         Some(command) => format!("{text}, and run `{command}`"),

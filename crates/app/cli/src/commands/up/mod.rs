@@ -13,13 +13,13 @@ mod signals;
 use std::time::Instant;
 
 use multi_host::run::{hosts, up, verify};
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 pub(super) use self::options::Options;
 use super::step_log::{self, DeployOutcome};
 use crate::terminal::Output;
 
-pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
+pub(super) fn run(args: &Options, output: &mut Output) -> Result<CommandExitCode, Error> {
     let began = Instant::now();
     if let Some(template) = args.target.sidecar_yaml_template() {
         output.write_unwrapped(&template)?;
@@ -49,7 +49,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
             !options.deploy.no_build,
         ))?;
         output.write_lines(["Nothing was changed."])?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
 
     up::join_hosts_into_cluster(&mut hosts, &mut schedule, project, options)?;
@@ -67,10 +67,10 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
             step_log::print_deploy_line,
         )?;
     } else {
-        hosts.refresh_descriptions();
+        hosts.refresh_host_descriptions();
     }
     if let Err(error) = &mut outcome {
-        verify::explain_failure(&mut hosts, error);
+        verify::add_other_failures_and_show_logs(&mut hosts, error);
     }
     hosts.close();
     log.close(DeployOutcome::from_result(&outcome));
@@ -96,5 +96,5 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         options,
         began.elapsed(),
     )])?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

@@ -13,7 +13,7 @@ use multi_host::{
 };
 use problem::{Error, shell_quote};
 
-use crate::commands::{release_options::ReleaseOptions, workstation::find_sidecar_yaml};
+use crate::commands::{release_options::DeployRolloutFlags, workstation::find_sidecar_yaml};
 use crate::terminal::finding;
 
 /// The hosts of a project.
@@ -49,7 +49,7 @@ pub struct Options {
     #[arg(long)]
     renew_stand_ins: bool,
     #[command(flatten)]
-    pub(super) release: ReleaseOptions,
+    pub(super) release: DeployRolloutFlags,
 }
 
 impl HostSelectionFlags {

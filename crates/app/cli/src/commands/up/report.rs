@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use compose::{options::StageKind, rules::ServiceAction};
+use compose::{options::DeployStageKind, rules::ServiceDeployAction};
 use multi_host::{
-    plan::{Host, RunStep, UpOptions, inputs::MountInputCopy, moves::format_size},
-    run::up::RunPlan,
+    plan::{Host, RunStep, UpOptions, inputs::ReadOnlyMountCopy, moves::format_size},
+    run::up::DeployRunPlan,
 };
 use sys::text::pluralize;
 
@@ -17,7 +17,7 @@ const CONTAINER_TABLE_HEADINGS: [&str; 6] =
 /// Builds the table of steps that `--dry-run` prints.
 pub(super) fn dry_run_table(
     hosts: &[Host],
-    RunPlan { joining, steps, .. }: &RunPlan,
+    DeployRunPlan { joining, steps, .. }: &DeployRunPlan,
     builds: bool,
 ) -> Table {
     let build = |host: &Host| {
@@ -73,7 +73,7 @@ pub(super) fn steps_table(
 fn step_actions_by_host(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
         RunStep::Release(stages) => stages,
-        RunStep::Copy(MountInputCopy { from, to, transfer }) => {
+        RunStep::Copy(ReadOnlyMountCopy { from, to, transfer }) => {
             let (name, host) = (&transfer.source.source, &hosts[*to].destination);
             return vec![(
                 *from,
@@ -101,18 +101,18 @@ fn step_actions_by_host(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> 
     for (index, stage) in stages {
         let host = &hosts[*index];
         let removed = || {
-            host.leaving_services()
+            host.services_leaving_host()
                 .chain(&host.work.orphans)
                 .cloned()
                 .collect()
         };
-        let subjects: Vec<_> = if stage.kind == StageKind::Remove {
+        let subjects: Vec<_> = if stage.kind == DeployStageKind::Remove {
             removed()
         } else {
             stage.subjects.clone()
         };
         let Some(first) = subjects.first() else {
-            if stage.kind == StageKind::Start {
+            if stage.kind == DeployStageKind::Start {
                 actions.push((
                     *index,
                     format!(
@@ -124,11 +124,13 @@ fn step_actions_by_host(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> 
             continue;
         };
         let verb = match (stage.kind, host.action_for(first)) {
-            (StageKind::Remove, _) => "remove",
-            (StageKind::Check, _) | (_, Some(ServiceAction::Check)) => "check the health of",
-            (_, Some(ServiceAction::Start)) => "start",
-            (_, Some(ServiceAction::Replace)) => "replace",
-            (_, Some(ServiceAction::Run) | None) => "run",
+            (DeployStageKind::Remove, _) => "remove",
+            (DeployStageKind::Check, _) | (_, Some(ServiceDeployAction::Check)) => {
+                "check the health of"
+            }
+            (_, Some(ServiceDeployAction::Start)) => "start",
+            (_, Some(ServiceDeployAction::Replace)) => "replace",
+            (_, Some(ServiceDeployAction::Run) | None) => "run",
         };
         actions.push((*index, format!("{verb} {}", subjects.join(", "))));
     }
@@ -221,7 +223,7 @@ fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&
 pub(super) fn summary_line(
     project: &str,
     hosts: &[Host],
-    plan: &RunPlan,
+    plan: &DeployRunPlan,
     options: &UpOptions,
     time: Duration,
 ) -> String {

@@ -2,7 +2,7 @@
 
 use std::{process, thread};
 
-use multi_host::run::interruption::Interruption;
+use multi_host::run::interruption::DeployInterruptHandle;
 use tokio::{runtime, signal::ctrl_c};
 
 use crate::terminal::output::print_to_stderr;
@@ -12,7 +12,7 @@ const SIGINT_EXIT_CODE: i32 = 130;
 
 /// Forwards Ctrl-C to `interruption` from a separate thread, since the deploy blocks the calling
 /// thread. If that cannot be set up, the signal keeps its usual effect.
-pub(super) fn forward_ctrl_c(interruption: Interruption) {
+pub(super) fn forward_ctrl_c(interruption: DeployInterruptHandle) {
     let listen = async move {
         ctrl_c().await.ok()?;
         print_to_stderr(&format!(

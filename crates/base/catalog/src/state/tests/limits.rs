@@ -38,7 +38,7 @@ fn largest_instances_lose_their_ports_in_any_order_of_arrival() {
         assert_eq!(ids_without_ports(&state), ["large-31", "large-32"]);
         let overloaded = Vec::from_iter(
             state
-                .overloaded_hosts()
+                .hosts_at_instance_or_port_limit()
                 .map(|(host, load)| (host, load.ports)),
         );
         assert_eq!(overloaded, [("a", 33 * LARGE + 2)]);
@@ -71,8 +71,8 @@ fn ports_stay_hidden_until_there_is_room() {
     state.mark_member_down("a", now(7));
     state.enforce_per_host_limits(now(7));
     assert_eq!(ids_without_ports(&state), ["large-31"]);
-    assert_eq!(state.overloaded_hosts().count(), 0);
-    state.mark_member_up("a", ExpiryPolicy::Membership, now(8));
+    assert_eq!(state.hosts_at_instance_or_port_limit().count(), 0);
+    state.mark_member_up("a", RecordExpiryPolicy::Membership, now(8));
     assert_eq!(state.enforce_per_host_limits(now(8)), []);
     assert_eq!(ids_without_ports(&state), ["large-31"]);
 
@@ -80,7 +80,7 @@ fn ports_stay_hidden_until_there_is_room() {
     let changes = state.enforce_per_host_limits(now(9));
     assert!(matches!(&changes[..], [change] if *change.service == large(FITTING, 6, Unhealthy)));
     assert_eq!(ids_without_ports(&state), [""; 0]);
-    assert_eq!(state.overloaded_hosts().count(), 0);
+    assert_eq!(state.hosts_at_instance_or_port_limit().count(), 0);
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn full_host_keeps_the_instances_with_the_lowest_ids() {
         ..service("a", &format!("{number:05}"), at(5), Alive)
     };
     let mut state = CatalogState::new("me", "c");
-    state.mark_member_up("a", ExpiryPolicy::Membership, now(1));
+    state.mark_member_up("a", RecordExpiryPolicy::Membership, now(1));
     for number in (0..=LIVE_INSTANCES_PER_HOST_MAX).rev() {
         apply(&mut state, record(number), now(5));
     }
@@ -99,7 +99,7 @@ fn full_host_keeps_the_instances_with_the_lowest_ids() {
         state.snapshot().services().count(),
         LIVE_INSTANCES_PER_HOST_MAX
     );
-    assert_eq!(state.overloaded_hosts().count(), 1);
+    assert_eq!(state.hosts_at_instance_or_port_limit().count(), 1);
     let dropped = record(LIVE_INSTANCES_PER_HOST_MAX);
     let again = state.merge_record(dropped.clone(), RecordAuthor::Origin, now(6));
     assert_eq!(again, Err(RecordRejection::TooManyInstances));

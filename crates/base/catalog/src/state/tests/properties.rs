@@ -3,13 +3,13 @@
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
-use crate::{Digest, digest::IdentityHash};
+use crate::{Digest, digest::RecordKeyHash};
 
 /// Event that changes a state.
 #[derive(Debug, Clone)]
 enum Step {
     Receive(Service),
-    Up(String, ExpiryPolicy),
+    Up(String, RecordExpiryPolicy),
     Down(String),
     /// Seconds pass.
     Expire(u64),
@@ -33,8 +33,11 @@ fn record() -> impl Strategy<Value = Service> {
     })
 }
 
-fn upkeep() -> impl Strategy<Value = ExpiryPolicy> {
-    prop_oneof![Just(ExpiryPolicy::Membership), Just(ExpiryPolicy::Refresh)]
+fn upkeep() -> impl Strategy<Value = RecordExpiryPolicy> {
+    prop_oneof![
+        Just(RecordExpiryPolicy::Membership),
+        Just(RecordExpiryPolicy::Refresh)
+    ]
 }
 
 /// Event other than a received record: a membership change or the passing of time.
@@ -78,7 +81,7 @@ impl Model {
         model
     }
 
-    fn take(&mut self, step: &Step) -> Vec<Change> {
+    fn take(&mut self, step: &Step) -> Vec<CatalogInstanceChange> {
         let (state, now) = (&mut self.state, now(self.seconds));
         match step.clone() {
             Step::Receive(record) => {
@@ -93,7 +96,7 @@ impl Model {
             Step::Expire(seconds) => {
                 self.seconds += seconds;
                 let now = super::now(self.seconds);
-                let changes = state.process_expired_deadlines(now);
+                let changes = state.expire_records_and_tombstones(now);
                 assert!(state.next_expiry().is_none_or(|at| at > now.monotonic));
                 changes
             }
@@ -101,7 +104,7 @@ impl Model {
                 let limit = Timestamp::from_unix_nanos(at(10) + nanos);
                 state.forget_records_newer_than(limit, now)
             }
-            Step::ForgetOthers(host) => state.forget_other_hosts(&host, now),
+            Step::ForgetOthers(host) => state.remove_records_of_other_hosts(&host, now),
         }
     }
 
@@ -116,8 +119,8 @@ impl Model {
     /// Gives all hosts a fixed presence, which restarts all lifespans.
     fn settled(mut self) -> Self {
         for (host, upkeep) in [
-            ("h0", ExpiryPolicy::Membership),
-            ("h1", ExpiryPolicy::Refresh),
+            ("h0", RecordExpiryPolicy::Membership),
+            ("h1", RecordExpiryPolicy::Refresh),
         ] {
             self.take(&Step::Down(host.into()));
             self.take(&Step::Up(host.into(), upkeep));
@@ -158,8 +161,8 @@ fn expected_digest(state: &CatalogState) -> Digest {
     let snapshot = state.snapshot();
     for visible in snapshot.services().filter(|record| !record.is_tombstone()) {
         let needs_no_refresh =
-            snapshot.members.get(&*visible.hostname) == Some(&ExpiryPolicy::Membership);
-        let identity = IdentityHash::new(&visible.hostname, &visible.id);
+            snapshot.members.get(&*visible.hostname) == Some(&RecordExpiryPolicy::Membership);
+        let identity = RecordKeyHash::new(&visible.hostname, &visible.id);
         let hash =
             identity.hash_with_status(visible.status, needs_no_refresh.then_some(visible.updated));
         digest.replace_record_hash(identity, 0, hash);
@@ -255,16 +258,16 @@ proptest! {
             // Readers receive every change that they can see, and no other.
             for change in &changes {
                 let (host, id) = (&change.service.hostname, &change.service.id);
-                let old = before.service(host, id);
+                let old = before.instance_by_host_and_id(host, id);
                 prop_assert_eq!(old.map_or(Unknown, |old| old.status), change.previous);
-                match view.service(host, id) {
+                match view.instance_by_host_and_id(host, id) {
                     Some(visible) => prop_assert_eq!(visible, &change.service),
                     None => prop_assert!(change.service.is_tombstone()),
                 }
             }
             for visible in before.services().chain(view.services()) {
                 let seen = |snapshot: &Snapshot| {
-                    let seen = snapshot.service(&visible.hostname, &visible.id)?;
+                    let seen = snapshot.instance_by_host_and_id(&visible.hostname, &visible.id)?;
                     (!seen.is_tombstone()).then(|| (seen.status, seen.ports.clone()))
                 };
                 let is_reported = changes.iter().any(|change| {
@@ -282,13 +285,13 @@ proptest! {
                 let presence = state.host_membership(&host.name);
                 for (id, entry) in &host.entries {
                     prop_assert_eq!(&**id, &*entry.record.id);
-                    if entry.time_to_deadline(presence).is_some() {
+                    if entry.time_to_expiry_or_deletion(presence).is_some() {
                         deadlines.push((host.name.clone(), id.clone()));
                     }
                 }
             }
             prop_assert_eq!(state.deadlines.records_with_deadline(), deadlines);
-            prop_assert!(state.deadlines.is_consistent());
+            prop_assert!(state.deadlines.time_and_key_indexes_match());
             prop_assert!(state.deadlines.down_hosts().all(|name| !view.members.contains_key(name)));
         }
     }

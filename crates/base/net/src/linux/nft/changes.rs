@@ -11,9 +11,9 @@ use tokio::{
 /// Netlink multicast group that announces nf_tables changes.
 const NFNLGRP_NFTABLES: u32 = 7;
 /// Minimum time between two notifications, for hosts whose rules change all the time.
-const NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const CHANGE_NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Maximum number of queued kernel messages that are merged into one notification.
-const COALESCED_MESSAGES_MAX: usize = 4096;
+const MESSAGES_PER_NOTIFICATION_MAX: usize = 4096;
 
 /// A subscription to nf_tables change notifications.
 #[derive(Debug)]
@@ -43,11 +43,11 @@ impl RulesetChangeSubscription {
         // Only the arrival of a message matters, so it is fine that this short buffer truncates it.
         let mut buffer = [0; 16];
         drop(self.socket.recv(&mut buffer).await);
-        for _ in 0..COALESCED_MESSAGES_MAX {
+        for _ in 0..MESSAGES_PER_NOTIFICATION_MAX {
             if self.socket.try_recv(&mut buffer).is_err() {
                 break;
             }
         }
-        self.quiet_until = Instant::now() + NOTIFICATION_INTERVAL_MIN;
+        self.quiet_until = Instant::now() + CHANGE_NOTIFICATION_INTERVAL_MIN;
     }
 }

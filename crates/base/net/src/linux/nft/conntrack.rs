@@ -97,7 +97,7 @@ impl ConntrackEntry {
 ///
 /// The test sends a datagram from a socket to itself. If the datagram is tracked, its conntrack
 /// entry exists by the time the send returns.
-pub fn is_loopback_untracked(ip: IpAddr) -> bool {
+pub fn local_traffic_bypasses_conntrack(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;
         let address = socket.local_addr()?;

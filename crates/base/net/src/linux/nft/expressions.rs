@@ -9,7 +9,7 @@ pub const FIRST_REGISTER: u32 = 8;
 
 /// Keys of the packet properties that nf_tables' `meta` expression can load.
 pub const META_FAMILY: u32 = 15;
-pub const META_PROTOCOL: u32 = 16;
+pub const NFT_META_L4PROTO: u32 = 16;
 pub const META_INPUT_INTERFACE_KIND: u32 = 26;
 
 /// The packet headers to which a `payload` expression's offset can be relative.
@@ -77,7 +77,7 @@ impl ExpressionWriter<'_, '_> {
 
     /// Loads the transport protocol and the destination port.
     pub fn load_protocol_and_port(&mut self) -> &mut Self {
-        self.load_meta(META_PROTOCOL).load_payload_into(
+        self.load_meta(NFT_META_L4PROTO).load_payload_into(
             FIRST_REGISTER + 1,
             NFT_PAYLOAD_TRANSPORT_HEADER,
             2,

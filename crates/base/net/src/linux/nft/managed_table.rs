@@ -6,35 +6,42 @@ use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 use super::{
     batch::{Batch, kind},
     socket::{NftConnection, NftError},
-    table::{RuleIdentities, SetElements, TableSpec, read_rules, read_set_elements},
+    table::{
+        RuleChainsHandlesAndComments, SetElements, TableNameAndBindIp, read_rules,
+        read_set_elements,
+    },
 };
 
 /// An nf_tables table that is kept in a desired state.
 #[derive(Debug)]
-pub struct ManagedTable {
-    ruleset: TableSpec,
+pub struct ReconciledNftTable {
+    ruleset: TableNameAndBindIp,
     /// Name of the set or map.
     set_name: &'static str,
     /// Writes the chains, the set and the rules of a new table.
-    write_definition: fn(&TableSpec, &mut Batch),
+    write_definition: fn(&TableNameAndBindIp, &mut Batch),
     nft: Option<NftConnection>,
     /// The nf_tables generation at which the table was last known to be correct; `None` if its
     /// state is unknown.
     generation: Option<u32>,
-    rules: RuleIdentities,
+    rules: RuleChainsHandlesAndComments,
     /// The desired elements; `None` if the table should not exist.
     elements: Option<SetElements>,
 }
 
-impl ManagedTable {
-    pub fn new(ruleset: TableSpec, set: &'static str, fill: fn(&TableSpec, &mut Batch)) -> Self {
+impl ReconciledNftTable {
+    pub fn new(
+        ruleset: TableNameAndBindIp,
+        set: &'static str,
+        fill: fn(&TableNameAndBindIp, &mut Batch),
+    ) -> Self {
         Self {
             ruleset,
             set_name: set,
             write_definition: fill,
             nft: None,
             generation: None,
-            rules: RuleIdentities::new(),
+            rules: RuleChainsHandlesAndComments::new(),
             elements: None,
         }
     }
@@ -48,7 +55,7 @@ impl ManagedTable {
         // Try an incremental update first. It fails if another program has deleted the table.
         if let (Some(_), Some(before), Some(wanted)) =
             (self.generation, before, self.elements.clone())
-            && self.apply_diff(&before, &wanted).is_ok()
+            && self.commit_set_element_diff(&before, &wanted).is_ok()
         {
             return Ok(());
         }
@@ -56,7 +63,7 @@ impl ManagedTable {
     }
 
     /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
-    pub fn restore_if_changed(&mut self) -> Result<bool, NftError> {
+    pub fn rebuild_if_changed_externally(&mut self) -> Result<bool, NftError> {
         if self.matches_last_known_state()? {
             return Ok(false);
         }
@@ -129,7 +136,7 @@ impl ManagedTable {
             .map(|element| (kind::NFT_MSG_NEWSETELEM, element));
         let commits = self.commit_in_batches(batch, added)?;
         self.rules = if wanted.is_none() {
-            RuleIdentities::new()
+            RuleChainsHandlesAndComments::new()
         } else {
             read_rules(self.nft_connection()?, table)?
         };
@@ -143,7 +150,11 @@ impl ManagedTable {
     }
 
     /// Adds and deletes the elements that differ.
-    fn apply_diff(&mut self, before: &SetElements, wanted: &SetElements) -> Result<(), NftError> {
+    fn commit_set_element_diff(
+        &mut self,
+        before: &SetElements,
+        wanted: &SetElements,
+    ) -> Result<(), NftError> {
         let left = before
             .iter()
             .filter(|(key, value)| wanted.get(*key) != Some(value));

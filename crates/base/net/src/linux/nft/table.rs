@@ -8,7 +8,7 @@ use std::{
 use super::{
     batch::{Batch, kind},
     expressions::{
-        ExpressionWriter, FIRST_REGISTER, META_FAMILY, META_PROTOCOL, NFT_PAYLOAD_NETWORK_HEADER,
+        ExpressionWriter, FIRST_REGISTER, META_FAMILY, NFT_META_L4PROTO, NFT_PAYLOAD_NETWORK_HEADER,
     },
     socket::{NftConnection, NftError},
 };
@@ -20,37 +20,39 @@ use crate::linux::netlink::{
 
 /// Type IDs for the keys and values of nf_tables sets. `nft list` uses them to display the
 /// elements.
-const TYPE_IPV4: u32 = 7;
-const TYPE_IPV6: u32 = 8;
-const TYPE_PROTOCOL: u32 = 12;
-const TYPE_PORT: u32 = 13;
+const NFT_DATA_TYPE_IPV4: u32 = 7;
+const NFT_DATA_TYPE_IPV6: u32 = 8;
+const NFT_DATA_TYPE_PROTOCOL: u32 = 12;
+const NFT_DATA_TYPE_PORT: u32 = 13;
 const CONCAT_TYPE_SHIFT_BITS: u32 = 6;
 /// Flag that makes a set a map.
 const NFT_SET_MAP: u32 = 0x8;
 
 /// The type ID and the length in bytes of an nf_tables set's keys or values.
 pub type SetDataType = (u32, u32);
-pub const PROTOCOL_AND_PORT_TYPE: SetDataType =
-    (TYPE_PROTOCOL << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8);
+pub const PROTOCOL_AND_PORT_TYPE: SetDataType = (
+    NFT_DATA_TYPE_PROTOCOL << CONCAT_TYPE_SHIFT_BITS | NFT_DATA_TYPE_PORT,
+    8,
+);
 
 /// The elements of an nf_tables map or set: keys and values in register layout. In a set, the
 /// values are empty.
 pub type SetElements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Chain, handle and comment of each rule, as the kernel encodes them.
-pub type RuleIdentities = Vec<[Option<Vec<u8>>; 3]>;
+pub type RuleChainsHandlesAndComments = Vec<[Option<Vec<u8>>; 3]>;
 
 /// A callback that writes the expressions of an nf_tables rule.
 pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 
 /// The name of one of the agent's tables, and the bind address that its rules match.
 #[derive(Debug, Clone)]
-pub struct TableSpec {
+pub struct TableNameAndBindIp {
     pub table: String,
     pub bind: IpAddr,
 }
 
-impl TableSpec {
+impl TableNameAndBindIp {
     pub fn address_family(&self) -> u8 {
         if self.bind.is_ipv4() {
             AF_INET
@@ -60,7 +62,7 @@ impl TableSpec {
     }
 
     /// Returns the first register after an IP address stored at [`FIRST_REGISTER`].
-    pub fn register_after_address(&self) -> u32 {
+    pub fn first_register_after_ip(&self) -> u32 {
         FIRST_REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
     }
 
@@ -75,8 +77,14 @@ impl TableSpec {
     /// Data type of an address with its port.
     pub fn socket_address_type(&self) -> SetDataType {
         match self.bind {
-            IpAddr::V4(_) => (TYPE_IPV4 << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8),
-            IpAddr::V6(_) => (TYPE_IPV6 << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 20),
+            IpAddr::V4(_) => (
+                NFT_DATA_TYPE_IPV4 << CONCAT_TYPE_SHIFT_BITS | NFT_DATA_TYPE_PORT,
+                8,
+            ),
+            IpAddr::V6(_) => (
+                NFT_DATA_TYPE_IPV6 << CONCAT_TYPE_SHIFT_BITS | NFT_DATA_TYPE_PORT,
+                20,
+            ),
         }
     }
 
@@ -88,7 +96,7 @@ impl TableSpec {
             .match_equal(&[self.address_family()]);
         rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
             .match_equal(&encode_ip_bytes(self.bind));
-        rule.load_meta(META_PROTOCOL).match_equal(&[protocol]);
+        rule.load_meta(NFT_META_L4PROTO).match_equal(&[protocol]);
     }
 
     /// Adds a base chain of the type `nat` or `filter`.
@@ -210,12 +218,15 @@ pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
 }
 
 /// Reads the rules of a table.
-pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<RuleIdentities, NftError> {
+pub fn read_rules(
+    nft: &mut NftConnection,
+    table: &str,
+) -> Result<RuleChainsHandlesAndComments, NftError> {
     let write_query = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
     nft.dump_with_retry(
         kind::NFT_MSG_GETRULE,
         write_query,
-        |rules: &mut RuleIdentities, rule| {
+        |rules: &mut RuleChainsHandlesAndComments, rule| {
             rules.push([2, 3, 7].map(|number| rule.get_bytes(number).map(<[u8]>::to_vec)));
         },
     )

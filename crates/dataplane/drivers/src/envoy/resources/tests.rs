@@ -163,7 +163,7 @@ fn changes<'a>(
     let changed = composer
         .resources()
         .unwrap()
-        .changed_since(before.version)
+        .changed_since_version(before.version)
         .unwrap();
     changed.map(|(kind, name)| (*kind, &**name)).collect()
 }
@@ -323,7 +323,7 @@ fn change_rebuilds_its_own_resources_only() {
         let [old, new] = [&before, after].map(|resources| resources.get(kind, "db:81").unwrap());
         assert!(Arc::ptr_eq(old, new));
     }
-    assert!(after.changed_since(after.version + 1).is_none());
+    assert!(after.changed_since_version(after.version + 1).is_none());
 }
 
 #[test]
@@ -485,19 +485,19 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
     for (bind, placement, expected) in [
         (
             BIND,
-            PortPlacement::builtin_proxy(routes::InterceptionMode::Redirected),
+            PortProxyPlacement::builtin_proxy(routes::InterceptionMode::Redirected),
             Some("192.168.168.168:80"),
         ),
         (
             [0, 0, 0, 0].into(),
-            PortPlacement::builtin_proxy(routes::InterceptionMode::Direct),
+            PortProxyPlacement::builtin_proxy(routes::InterceptionMode::Direct),
             Some("127.0.0.1:80"),
         ),
         // The port number belongs to a container.
-        (BIND, PortPlacement::Unserved, None),
+        (BIND, PortProxyPlacement::Unserved, None),
     ] {
         let services = [web(1), draining(web(2)), db()];
-        let mut composer = ResourceBuilder::new(bind).with_builtin_fallback(true);
+        let mut composer = ResourceBuilder::new(bind).with_builtin_proxy_fallback(true);
         composer.enable_protobuf_encoding();
         follow(&mut composer, &services);
         let cluster = |composer: &ResourceBuilder| {
@@ -549,9 +549,9 @@ fn listeners_are_encoded_as_in_the_releases() {
             .get(ResourceType::Listener, name)
             .unwrap();
         [
-            ListenerEncoding::V0_3,
-            ListenerEncoding::V0_4,
-            ListenerEncoding::Current,
+            ListenerEncodingVersion::V0_3,
+            ListenerEncodingVersion::V0_4,
+            ListenerEncodingVersion::Current,
         ]
         .map(|form| &*listener.variant_for_encoding(form).version)
     };

@@ -10,10 +10,10 @@ use super::{
     *,
 };
 use proxy::{
-    plane::Plane as _,
+    plane::DataPlane as _,
     test_data::{self, eventually, within_timeout},
 };
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 
 struct Server {
     server: XdsServer,
@@ -48,7 +48,7 @@ impl Server {
     }
 
     fn status(&self) -> EnvoyStatus {
-        self.server.status.current()
+        self.server.status.current_status()
     }
 
     async fn until(&self, holds: impl Fn(&EnvoyStatus) -> bool) -> EnvoyStatus {
@@ -60,7 +60,7 @@ impl Server {
 async fn listen(server: &mut XdsServer) {
     // A child process of another test may have the socket for a moment.
     let retries = async {
-        while server.status.current().listening.is_none() {
+        while server.status.current_status().listening.is_none() {
             server.listen().await;
             tokio::task::yield_now().await;
         }
@@ -137,13 +137,13 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     plane.server = Server::start().await.server;
     let web = test_data::service("far", "1", "web", &[(80, 8080)]);
     let catalog = Arc::new(test_data::snapshot([web]));
-    let view = RoutingView {
+    let view = CatalogWithRoutes {
         routes: Arc::new(routes::Routes::from_snapshot(&catalog)),
         catalog,
-        ..RoutingView::empty("", "")
+        ..CatalogWithRoutes::empty("", "")
     };
-    plane.apply(&Arc::new(view)).await;
-    let status = plane.server.status.current();
+    plane.apply_routing_view(&Arc::new(view)).await;
+    let status = plane.server.status.current_status();
     assert!(status.routing && plane.resource_builder.resources().is_none());
     assert_eq!(status.resources["listener"], 1);
 
@@ -301,8 +301,8 @@ async fn port_in_use_is_reported_and_retried() {
     let busy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut server = XdsServer::new(busy.local_addr().unwrap(), String::new());
     server.listen().await;
-    assert!(server.status.current().trouble.is_some());
+    assert!(server.status.current_status().trouble.is_some());
     drop(busy);
     listen(&mut server).await;
-    assert_eq!(server.status.current().trouble, None);
+    assert_eq!(server.status.current_status().trouble, None);
 }

@@ -6,7 +6,7 @@ use super::{type_state::NACK_RETRY_BACKOFF_MIN, *};
 
 /// Simulated Envoy: applies responses, rejects configured resources, and checks the order.
 struct Client {
-    subscription: Subscription,
+    subscription: XdsClientSession,
     /// Resources of the server.
     resources: Resources,
     now: Instant,
@@ -28,7 +28,7 @@ pub(in crate::envoy) fn apply<'a>(
     resources: &mut Resources,
     changes: impl IntoIterator<Item = Change<'a>>,
 ) -> Arc<Resources> {
-    resources.apply_changes(changes.into_iter().map(|(kind, name, content)| {
+    resources.upsert_or_remove_resources(changes.into_iter().map(|(kind, name, content)| {
         let name: Arc<str> = Arc::from(name);
         let resource = content.map(|content| Resource::new(&name, content.into()));
         (kind, name, resource)
@@ -52,7 +52,7 @@ fn request(names: impl IntoIterator<Item = impl ToString>) -> Request {
 impl Client {
     fn new(protocol: Protocol) -> Self {
         Self {
-            subscription: Subscription::new(protocol),
+            subscription: XdsClientSession::new(protocol),
             resources: Resources::default(),
             now: Instant::now(),
             versions: Default::default(),
@@ -82,7 +82,7 @@ impl Client {
 
     /// Begins a new stream, without a subscription. The client keeps its resources.
     fn reconnect(&mut self) {
-        self.subscription = Subscription::new(self.subscription.protocol);
+        self.subscription = XdsClientSession::new(self.subscription.protocol);
         self.publish([]);
     }
 
@@ -111,7 +111,8 @@ impl Client {
     }
 
     fn send(&mut self, kind: ResourceType, request: Request) {
-        self.subscription.handle_request(kind, request, self.now);
+        self.subscription
+            .process_discovery_request(kind, request, self.now);
     }
 
     fn subscribe(&mut self, kind: ResourceType) {
@@ -223,7 +224,7 @@ fn empty_response_is_sent_once_routing_begins() {
             [(ResourceType::Cluster, 0), (ResourceType::Listener, 0)]
         );
         client.settle();
-        assert!(client.subscription.has_nothing_outstanding());
+        assert!(client.subscription.is_all_sent_and_answered());
         assert_eq!(client.subscription.poll_response(client.now), None);
     }
 }
@@ -276,7 +277,7 @@ fn sotw_response_on_a_new_stream_removes_nothing() {
         client.resubscribe(kind);
     }
     client.settle_with(|client| assert_eq!(client.names(ResourceType::Listener), ["a:1"]));
-    assert!(client.subscription.has_nothing_outstanding());
+    assert!(client.subscription.is_all_sent_and_answered());
 }
 
 #[test]
@@ -325,7 +326,7 @@ fn listener_does_not_depend_on_a_rejected_cluster_for_grpc() {
     );
     client.refuse(ResourceType::Cluster);
     let mut client = client.start();
-    client.now += DEPENDENCY_WAIT_MAX;
+    client.now += DEPENDENCY_ACK_WAIT_MAX;
     client.settle();
     assert_eq!(client.names(ResourceType::Listener), ["a:1"]);
 }
@@ -357,13 +358,13 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
         client.settle();
         assert_eq!(client.names(ResourceType::Listener).len(), 5);
         assert_eq!(client.refused_responses, refused);
-        let deadline = client.subscription.next_poll_time().unwrap();
+        let deadline = client.subscription.next_delayed_send_time().unwrap();
         assert_eq!(deadline - client.now, NACK_RETRY_BACKOFF_MIN);
         client.now = deadline;
         client.settle();
         assert_eq!(client.refused_responses, refused + 1);
         client.refuses.clear();
-        client.now = client.subscription.next_poll_time().unwrap();
+        client.now = client.subscription.next_delayed_send_time().unwrap();
         client.settle();
         assert_eq!(client.names(ResourceType::Listener).len(), 6);
         assert_eq!(client.subscription.rejections().count(), 0);
@@ -376,7 +377,7 @@ fn listener_of_a_rejected_cluster_is_not_sent() {
     client.publish(services(&["bad:3"], Some("bad")));
     client.refuse(ResourceType::Cluster);
     let mut client = client.start();
-    client.now += 2 * DEPENDENCY_WAIT_MAX;
+    client.now += 2 * DEPENDENCY_ACK_WAIT_MAX;
     client.settle();
     assert!(client.names(ResourceType::Listener).is_empty());
 
@@ -412,7 +413,7 @@ fn resent_cluster_gets_its_endpoints_again() {
             [(ResourceType::Cluster, 1), (ResourceType::Endpoints, 1)]
         );
         client.settle();
-        assert!(client.subscription.has_nothing_outstanding());
+        assert!(client.subscription.is_all_sent_and_answered());
     }
 }
 
@@ -423,8 +424,11 @@ fn dependencies_delay_a_change_for_one_second_at_most() {
     client.subscribe(ResourceType::Cluster);
     client.subscribe(ResourceType::Listener);
     assert_eq!(client.receive(), [(ResourceType::Cluster, 1)]);
-    client.now += DEPENDENCY_WAIT_MAX;
-    assert_eq!(client.subscription.next_poll_time(), Some(client.now));
+    client.now += DEPENDENCY_ACK_WAIT_MAX;
+    assert_eq!(
+        client.subscription.next_delayed_send_time(),
+        Some(client.now)
+    );
     assert_eq!(
         client.receive(),
         [(ResourceType::Cluster, 1), (ResourceType::Listener, 1)]
@@ -441,13 +445,13 @@ fn no_deadline_is_due_while_waiting_for_an_acknowledgement() {
     client.publish(services(&["b:2"], Some("1")));
     for _ in 0..3 {
         client.receive();
-        let deadline = client.subscription.next_poll_time();
+        let deadline = client.subscription.next_delayed_send_time();
         assert!(deadline.is_none_or(|due| due > client.now), "{deadline:?}");
-        client.now += DEPENDENCY_WAIT_MAX;
+        client.now += DEPENDENCY_ACK_WAIT_MAX;
     }
     client.settle();
     assert_eq!(client.names(ResourceType::Listener), ["a:1", "b:2"]);
-    assert_eq!(client.subscription.next_poll_time(), None);
+    assert_eq!(client.subscription.next_delayed_send_time(), None);
 }
 
 #[derive(Debug, Clone)]
@@ -501,8 +505,8 @@ proptest! {
                 Step::Receive => drop(client.receive()),
                 Step::Answer => drop(client.answer()),
                 Step::Wait(millis) => {
-                    // All responses are answered, and the time step is below `DEPENDENCY_WAIT_MAX`,
-                    // so that the order always holds.
+                    // All responses are answered, and the time step is below
+                    // `DEPENDENCY_ACK_WAIT_MAX`, so that the order always holds.
                     client.settle();
                     client.now += Duration::from_millis(millis);
                 }
@@ -522,8 +526,14 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
     let name: Arc<str> = "web:80".into();
     let listener = |inputs: &str| {
         let resource = Resource::new(&name, format!("{inputs} current").into())
-            .with_legacy_encoding(ListenerEncoding::V0_4, format!("{inputs} 0.4").into())
-            .with_legacy_encoding(ListenerEncoding::V0_3, format!("{inputs} 0.3").into());
+            .with_legacy_encoding(
+                ListenerEncodingVersion::V0_4,
+                format!("{inputs} 0.4").into(),
+            )
+            .with_legacy_encoding(
+                ListenerEncodingVersion::V0_3,
+                format!("{inputs} 0.3").into(),
+            );
         [(ResourceType::Listener, name.clone(), Some(resource))]
     };
     for (protocol, before, expected, after_change) in [
@@ -547,7 +557,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         if before.ends_with("current") {
             first.version.push_str(CURRENT_ENCODING_VERSION_SUFFIX);
         }
-        client.resources.apply_changes(listener("a"));
+        client.resources.upsert_or_remove_resources(listener("a"));
         client.reconnect();
         client.resubscribe(ResourceType::Cluster);
         client.resubscribe(ResourceType::Endpoints);
@@ -564,7 +574,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
         assert_holds(&mut client, expected);
         client.publish(services(&["db:81"], Some("1")));
         assert_holds(&mut client, expected);
-        client.resources.apply_changes(listener("b"));
+        client.resources.upsert_or_remove_resources(listener("b"));
         client.publish([]);
         assert_holds(&mut client, after_change);
     }

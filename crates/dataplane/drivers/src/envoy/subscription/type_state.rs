@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{DEPENDENCY_WAIT_MAX, Protocol, Rejection, Request, truncate_nack_message};
+use super::{DEPENDENCY_ACK_WAIT_MAX, Protocol, Rejection, Request, truncate_nack_message};
 use crate::envoy::resources::{Resource, ResourceType, Resources};
 use sys::backoff::Backoff;
 
@@ -24,7 +24,7 @@ pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
 
 /// What the xDS client holds under one resource name.
 #[derive(Debug, Clone)]
-pub(super) enum ClientResourceState {
+pub(super) enum ResourceHeldByClient {
     /// The client has accepted this resource on the current stream.
     Resource(Arc<Resource>),
     /// The client got the resource on an earlier stream, and reported this version.
@@ -33,7 +33,7 @@ pub(super) enum ClientResourceState {
     Nothing,
 }
 
-impl ClientResourceState {
+impl ResourceHeldByClient {
     pub(super) fn version(&self) -> Option<&str> {
         match self {
             Self::Resource(resource) => Some(&resource.version),
@@ -54,7 +54,7 @@ pub(super) struct RejectedResource {
 
 /// What one xDS client subscribes to, has accepted and has rejected, for one resource type.
 #[derive(Debug, Default)]
-pub(super) struct ResourceTypeState {
+pub(super) struct PerTypeSubscriptionState {
     kind: ResourceType,
     pub(super) is_subscribed: bool,
     /// The [`Request::version`] that the client reported in its first request on this stream. It
@@ -65,7 +65,7 @@ pub(super) struct ResourceTypeState {
     /// Names that the client subscribes to explicitly, as opposed to by wildcard. The client must
     /// be told if one of these resources does not exist.
     pub(super) names: BTreeSet<Arc<str>>,
-    pub(super) client: BTreeMap<Arc<str>, ClientResourceState>,
+    pub(super) client: BTreeMap<Arc<str>, ResourceHeldByClient>,
     /// Names in a rejected response. The client may have applied some of them nevertheless.
     pub(super) uncertain: BTreeSet<Arc<str>>,
     /// Names of the resources for which the client may have an outdated version.
@@ -85,7 +85,7 @@ pub(super) struct ResourceTypeState {
     pub(super) waiting: BTreeMap<Arc<str>, Instant>,
 }
 
-impl ResourceTypeState {
+impl PerTypeSubscriptionState {
     pub(super) fn new(kind: ResourceType) -> Self {
         Self {
             kind,
@@ -135,23 +135,23 @@ impl ResourceTypeState {
     }
 
     /// Whether the resource has been held back for its dependencies for at least
-    /// `DEPENDENCY_WAIT_MAX`.
+    /// `DEPENDENCY_ACK_WAIT_MAX`.
     pub(super) fn is_dependency_wait_expired(&self, name: &str, now: Instant) -> bool {
         let since = self.waiting.get(name);
-        since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_WAIT_MAX)
+        since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_ACK_WAIT_MAX)
     }
 
     /// Returns the times at which a held-back or rejected resource is due to be sent.
-    pub(super) fn send_deadlines(&self) -> impl Iterator<Item = Instant> {
+    pub(super) fn delayed_resource_send_times(&self) -> impl Iterator<Item = Instant> {
         let waits = self
             .waiting
             .values()
-            .map(|since| *since + DEPENDENCY_WAIT_MAX);
+            .map(|since| *since + DEPENDENCY_ACK_WAIT_MAX);
         waits.chain(self.rejected.values().map(|refused| refused.retry_at))
     }
 
     /// Marks all names as possibly outdated.
-    pub(super) fn mark_all_dirty(&mut self, resources: &Resources) {
+    pub(super) fn mark_all_resources_outdated(&mut self, resources: &Resources) {
         let mut dirty: BTreeSet<_> = self.client.keys().chain(&self.names).cloned().collect();
         if self.wildcard {
             let all = resources.all(self.kind);
@@ -176,7 +176,7 @@ impl ResourceTypeState {
             Protocol::Delta => self.apply_delta_subscription(request, is_first),
         };
         if is_all_new && let Some(resources) = resources {
-            self.mark_all_dirty(resources);
+            self.mark_all_resources_outdated(resources);
         }
         self.awaits_response |= is_first;
         let (wildcard, names) = (self.wildcard, &self.names);
@@ -237,7 +237,7 @@ impl ResourceTypeState {
         for (name, version) in request.initial {
             let name: Arc<str> = name.into();
             self.client
-                .insert(name.clone(), ClientResourceState::Version(version));
+                .insert(name.clone(), ResourceHeldByClient::Version(version));
             self.dirty.insert(name);
         }
         if !is_first {
@@ -274,10 +274,10 @@ impl ResourceTypeState {
             match resource {
                 Some(resource) => {
                     self.client
-                        .insert(name, ClientResourceState::Resource(resource));
+                        .insert(name, ResourceHeldByClient::Resource(resource));
                 }
                 None if self.names.contains(&name) => {
-                    self.client.insert(name, ClientResourceState::Nothing);
+                    self.client.insert(name, ResourceHeldByClient::Nothing);
                 }
                 None => {
                     self.client.remove(&name);
@@ -333,10 +333,10 @@ impl ResourceTypeState {
         }
         let names: Vec<Arc<str>> = sets.into_iter().map(|(name, _)| name).collect();
         self.uncertain.extend(names.iter().cloned());
-        self.queue_retry_batches(&names, message);
+        self.split_nacked_into_retry_batches(&names, message);
     }
 
-    fn queue_retry_batches(&mut self, names: &[Arc<str>], message: &str) {
+    fn split_nacked_into_retry_batches(&mut self, names: &[Arc<str>], message: &str) {
         let (named, rest): (Vec<_>, Vec<_>) = names
             .iter()
             .cloned()
@@ -361,7 +361,7 @@ impl ResourceTypeState {
     }
 
     /// Schedules rejected resources to be resent once their backoff has expired.
-    pub(super) fn schedule_due_retries(&mut self, now: Instant) {
+    pub(super) fn schedule_due_nack_retries(&mut self, now: Instant) {
         for (name, refused) in &mut self.rejected {
             if refused.retry_at <= now {
                 refused.is_retrying = true;

@@ -11,7 +11,7 @@ use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket
 
 /// Maximum number of planning rounds per reconciliation. One round may free backend pools that the
 /// next one needs.
-const PLANNING_ROUNDS_MAX: usize = 4;
+const COMMAND_PLANNING_ROUNDS_MAX: usize = 4;
 /// Maximum number of changed pools that are read back one by one. With more, the whole state is
 /// read.
 const SEPARATELY_REREAD_POOLS_MAX: usize = 8;
@@ -22,14 +22,14 @@ const SERVER_DELETIONS_PER_PASS_MAX: usize = 500;
 /// the ServicePorts for which no backend pool was free.
 pub(super) async fn apply_plan_until_converged(
     session: &mut AdminSession,
-    mut plan: plan::CommandPlan,
+    mut plan: plan::AdminCommandPlan,
     observed: &mut ObservedHaproxyState,
     wanted: &DesiredBackends,
     scope: ReconcileScope,
 ) -> Result<Vec<u16>, HaproxyError> {
     let mut rejection = None;
     let mut touched = BTreeSet::new();
-    for _ in 0..PLANNING_ROUNDS_MAX {
+    for _ in 0..COMMAND_PLANNING_ROUNDS_MAX {
         if plan.changes.is_empty() {
             if scope == ReconcileScope::Change {
                 plan.cleanup
@@ -83,7 +83,7 @@ async fn delete_drained_servers(
                     session.send(&command).await?;
                 }
             }
-            _ => observed.apply(command),
+            _ => observed.simulate_command(command),
         }
     }
     Ok(())

@@ -14,26 +14,26 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::RoutingView;
+use routes::CatalogWithRoutes;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{
     changes,
-    layout::{HAPROXY_DESCRIPTION_PREFIX, LayoutSettings, STATISTICS_PORT, StartupLayout},
-    master::READY_POLL_INTERVAL,
-    plan::{self, BackendPool, DesiredBackends, ObservedHaproxyState},
-    published::{ListeningPorts, ports_needed_by_containers},
+    layout::{HAPROXY_DESCRIPTION_PREFIX, STATISTICS_PORT, StartupLayout, StartupLayoutInputs},
+    master::WORKER_READY_POLL_INTERVAL,
+    plan::{self, DesiredBackends, ObservedHaproxyState, PreallocatedBackend},
+    published::{ListeningPorts, ports_reserved_for_containers},
     start_files,
     state::{self, WorkerIdentity},
 };
 use crate::haproxy::{
     HaproxyConfig,
-    capacity::ProcessLimits,
+    capacity::DescriptorAndCpuLimits,
     error::HaproxyError,
     process::HaproxyProcess,
-    reconciliation::{HaproxyContext, ReconcileScope},
-    servable_routes, signals,
+    reconciliation::{HaproxyProcessAndStatus, ReconcileScope},
+    routes_haproxy_can_serve, signals,
     socket::AdminSession,
 };
 use sys::backoff::Backoff;
@@ -59,7 +59,7 @@ type ReconcilePassResult = Result<ControlFlow<()>, HaproxyError>;
 /// Controls HAProxy in runtime mode, in which changes are sent to its admin socket.
 #[derive(Debug)]
 pub(in crate::haproxy) struct RuntimeMode {
-    settings: LayoutSettings,
+    settings: StartupLayoutInputs,
     /// Ports of the agent itself.
     own_ports: Vec<u16>,
     /// Ports at which HAProxy must not listen.
@@ -88,7 +88,7 @@ impl RuntimeMode {
         own_ports: Vec<u16>,
     ) -> Self {
         Self {
-            settings: LayoutSettings::new(config, bind),
+            settings: StartupLayoutInputs::new(config, bind),
             own_ports,
             reserved: BTreeSet::new(),
             lock: None,
@@ -107,13 +107,14 @@ impl RuntimeMode {
     /// Makes HAProxy serve the routes of `view`.
     pub(in crate::haproxy) async fn reconcile(
         &mut self,
-        haproxy: &mut HaproxyContext,
-        view: &RoutingView,
+        haproxy: &mut HaproxyProcessAndStatus,
+        view: &CatalogWithRoutes,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         if scope == ReconcileScope::Change {
-            self.desired = plan::to_desired_backends(&servable_routes(&view.routes, haproxy.bind));
-            self.reserved = ports_needed_by_containers(view);
+            self.desired =
+                plan::to_desired_backends(&routes_haproxy_can_serve(&view.routes, haproxy.bind));
+            self.reserved = ports_reserved_for_containers(view);
             self.reserved.extend(&self.own_ports);
         }
         if self.lock.is_none() {
@@ -139,17 +140,17 @@ impl RuntimeMode {
 
     async fn reconcile_once(
         &mut self,
-        haproxy: &mut HaproxyContext,
+        haproxy: &mut HaproxyProcessAndStatus,
         scope: ReconcileScope,
     ) -> ReconcilePassResult {
         let settled = self.observed.take();
         let Some((mut session, worker)) = self.connect_to_current_worker(&haproxy.process).await?
         else {
-            return self.start(haproxy).await;
+            return self.start_haproxy(haproxy).await;
         };
         haproxy.status.is_running = Some(true);
         let layout = match &self.layout {
-            Some(layout) if layout.identifying_description() == worker.description => {
+            Some(layout) if layout.description_with_layout_hash() == worker.description => {
                 layout.clone()
             }
             _ => match self
@@ -166,8 +167,9 @@ impl RuntimeMode {
                         pid = worker.pid,
                         "HAProxy runs with other settings, replacing it"
                     );
-                    let old = other
-                        .unwrap_or_else(|| StartupLayout::assumed_when_unknown(&self.settings));
+                    let old = other.unwrap_or_else(|| {
+                        StartupLayout::assumed_for_unrecognized_haproxy(&self.settings)
+                    });
                     let next = self.compute_layout(haproxy, Some(&old)).await?;
                     let observed = (worker.pid, state::read(&mut session).await?);
                     return self.reload(haproxy, &old, next, observed).await;
@@ -201,7 +203,7 @@ impl RuntimeMode {
             ReconcileScope::Change => Ok(()),
         };
         let next = self
-            .reload_if_needed(haproxy, &layout, &worker, ports_without_pool)
+            .reload_if_layout_outdated(haproxy, &layout, &worker, ports_without_pool)
             .await?;
         match saved {
             Err(error) if next.is_break() => Err(HaproxyError::StartFilesOutdated(Box::new(error))),
@@ -234,7 +236,7 @@ impl RuntimeMode {
             if replaced.is_none_or(|(_, time)| time.elapsed() >= OLD_WORKER_SOCKET_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
             }
-            tokio::time::sleep(READY_POLL_INTERVAL).await;
+            tokio::time::sleep(WORKER_READY_POLL_INTERVAL).await;
         }
     }
 
@@ -259,9 +261,9 @@ impl RuntimeMode {
 
     /// Ensures that HAProxy listens on every wanted port, has a backend pool for each, and logs
     /// only if a syslog receiver exists. Reloads HAProxy if that would fix a difference.
-    async fn reload_if_needed(
+    async fn reload_if_layout_outdated(
         &mut self,
-        haproxy: &mut HaproxyContext,
+        haproxy: &mut HaproxyProcessAndStatus,
         layout: &StartupLayout,
         worker: &WorkerIdentity,
         ports_without_pool: Vec<u16>,
@@ -298,7 +300,7 @@ impl RuntimeMode {
 
     async fn compute_layout(
         &self,
-        haproxy: &HaproxyContext,
+        haproxy: &HaproxyProcessAndStatus,
         old: Option<&StartupLayout>,
     ) -> Result<StartupLayout, HaproxyError> {
         let (settings, old, reserved) =
@@ -308,7 +310,7 @@ impl RuntimeMode {
         for backend in self.desired.values() {
             *needs.entry(backend.kind).or_default() += 1;
         }
-        let limits = ProcessLimits::for_next_worker(haproxy.process.master_pid());
+        let limits = DescriptorAndCpuLimits::for_next_worker(haproxy.process.master_pid());
         let decide = move || {
             StartupLayout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits)
         };
@@ -323,7 +325,7 @@ impl RuntimeMode {
     /// files for the `old` layout.
     async fn reload(
         &mut self,
-        haproxy: &mut HaproxyContext,
+        haproxy: &mut HaproxyProcessAndStatus,
         old: &StartupLayout,
         layout: StartupLayout,
         (worker, observed): (u32, ObservedHaproxyState),
@@ -352,7 +354,10 @@ impl RuntimeMode {
     }
 
     /// Starts HAProxy with all wanted services.
-    async fn start(&mut self, haproxy: &mut HaproxyContext) -> ReconcilePassResult {
+    async fn start_haproxy(
+        &mut self,
+        haproxy: &mut HaproxyProcessAndStatus,
+    ) -> ReconcilePassResult {
         let process = &haproxy.process;
         let is_running = process.master_pid().is_some();
         haproxy.status.is_running = Some(is_running);
@@ -409,7 +414,7 @@ impl RuntimeMode {
         layout: &StartupLayout,
         observed: &ObservedHaproxyState,
     ) -> Result<(), HaproxyError> {
-        let pools = BackendPool::all(layout.http, layout.tcp);
+        let pools = PreallocatedBackend::all(layout.http, layout.tcp);
         let state = plan::predict_state_after_plan(observed, &self.desired, pools);
         start_files::write(&process.config.dir, layout, &state)
     }
@@ -429,7 +434,11 @@ impl RuntimeMode {
 
     /// Stops controlling HAProxy. It keeps running, or drains and exits if the agent leaves the
     /// cluster.
-    pub(in crate::haproxy) fn shut_down(&mut self, process: &HaproxyProcess, leaving: bool) {
+    pub(in crate::haproxy) fn stop_managing_haproxy(
+        &mut self,
+        process: &HaproxyProcess,
+        leaving: bool,
+    ) {
         if let Err(error) = self.rewrite_start_files_if_stale(process) {
             warn!(%error, "cannot update HAProxy's files");
         }
@@ -448,14 +457,14 @@ mod tests {
 
     use super::*;
     use crate::haproxy::test_script;
-    use proxy::{plane::Plane as _, test_data::assert_contains};
+    use proxy::{plane::DataPlane as _, test_data::assert_contains};
 
     #[tokio::test]
     async fn outdated_running_haproxy_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let script = "#!/bin/sh\necho 'HAProxy version 2.4.22-0ubuntu0.22.04.3 2023/12/04'\n";
         let binary = test_script::write_fake_haproxy(dir.path(), script);
-        let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
+        let config = test_script::runtime_mode_test_config(dir.path(), binary.to_str().unwrap());
         let admin = UnixListener::bind(config.admin_socket()).unwrap();
         let serving = async {
             let (stream, _) = admin.accept().await.unwrap();
@@ -467,8 +476,8 @@ mod tests {
             }
         };
         let mut plane = test_script::plane_for_test(&config);
-        let view = RoutingView::from_routes(routes::Routes::default());
-        tokio::join!(serving, plane.apply(&view));
+        let view = CatalogWithRoutes::from_routes_without_catalog(routes::Routes::default());
+        tokio::join!(serving, plane.apply_routing_view(&view));
         let status = plane.report();
         let trouble = status.error.unwrap().cause;
         assert_contains(&trouble, "runtime mode needs HAProxy 2.6 or later");

@@ -21,8 +21,8 @@ use socket2::{Domain, Socket, Type};
 
 use super::plan::PoolKind;
 use crate::haproxy::{
-    HaproxyConfig, HaproxyPoolCounts,
-    capacity::{ConnectionCapacity, ProcessLimits},
+    HaproxyConfig, PreallocatedBackendCounts,
+    capacity::{DescriptorAndCpuLimits, MaxconnAndThreadLimits},
     error::HaproxyError,
 };
 
@@ -36,7 +36,7 @@ const PREFERRED_MAXCONN: u64 = 16_384;
 
 /// Settings from which a layout is computed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LayoutSettings {
+pub(super) struct StartupLayoutInputs {
     format: u32,
     pub(super) bind: IpAddr,
     ports: Vec<RangeInclusive<u16>>,
@@ -46,7 +46,7 @@ pub(super) struct LayoutSettings {
     pub(super) group: String,
 }
 
-impl LayoutSettings {
+impl StartupLayoutInputs {
     pub(super) fn new(config: &HaproxyConfig, bind: IpAddr) -> Self {
         Self {
             format: CONFIG_FORMAT_VERSION,
@@ -64,7 +64,7 @@ impl LayoutSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StartupLayout {
     /// The settings from which this layout was computed.
-    pub(super) asked: LayoutSettings,
+    pub(super) asked: StartupLayoutInputs,
     /// Ports with a listener.
     pub(super) open: Vec<RangeInclusive<u16>>,
     /// Numbers of pre-allocated backends (pools) for HTTP and for TCP services.
@@ -91,12 +91,12 @@ impl StartupLayout {
     /// # Errors
     /// When the address itself is not available.
     pub(super) fn compute(
-        settings: LayoutSettings,
+        settings: StartupLayoutInputs,
         old: Option<&Self>,
         needed: &BTreeSet<u16>,
         reserved: &BTreeSet<u16>,
         needs: &BTreeMap<PoolKind, usize>,
-        limits: ProcessLimits,
+        limits: DescriptorAndCpuLimits,
     ) -> Result<Self, HaproxyError> {
         // Use at most half of the descriptors for listeners, so that some remain for connections.
         let budget = usize::try_from(limits.descriptors / 2).unwrap_or(usize::MAX);
@@ -135,15 +135,18 @@ impl StartupLayout {
         let pools = |kind, configured: u16, had: Option<u16>| {
             let needed = needs.get(&kind).copied().unwrap_or_default();
             let mut count = configured.max(had.unwrap_or_default());
-            while usize::from(count) < needed && count < HaproxyPoolCounts::MAX {
-                count = count.max(8).saturating_mul(2).min(HaproxyPoolCounts::MAX);
+            while usize::from(count) < needed && count < PreallocatedBackendCounts::MAX {
+                count = count
+                    .max(8)
+                    .saturating_mul(2)
+                    .min(PreallocatedBackendCounts::MAX);
             }
             count
         };
-        let ConnectionCapacity {
+        let MaxconnAndThreadLimits {
             connections,
             threads,
-        } = limits.connection_capacity(open.len() as u64, PREFERRED_MAXCONN);
+        } = limits.maxconn_and_threads_that_fit(open.len() as u64, PREFERRED_MAXCONN);
         Ok(Self {
             http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
             tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
@@ -159,7 +162,7 @@ impl StartupLayout {
     /// Returns the layout to assume for a running HAProxy whose real layout is unknown. It has all
     /// configured ports and pools, so that none of HAProxy's ports is mistaken for another
     /// program's.
-    pub(super) fn assumed_when_unknown(settings: &LayoutSettings) -> Self {
+    pub(super) fn assumed_for_unrecognized_haproxy(settings: &StartupLayoutInputs) -> Self {
         Self {
             open: settings.ports.clone(),
             http: settings.http,
@@ -177,9 +180,9 @@ impl StartupLayout {
         self.open.iter().any(|range| range.contains(&port))
     }
 
-    /// Returns the text for HAProxy's `identifying_description` setting. It contains a hash of this
-    /// layout, so the agent can tell which layout a running HAProxy has.
-    pub(super) fn identifying_description(&self) -> String {
+    /// Returns the text for HAProxy's `description_with_layout_hash` setting. It contains a hash of
+    /// this layout, so the agent can tell which layout a running HAProxy has.
+    pub(super) fn description_with_layout_hash(&self) -> String {
         // Leave `is_silent` out of the hash. Earlier releases do not know that field, and must
         // compute the same hash to recognize the layout after a downgrade.
         let mut layout = self.clone();
@@ -229,8 +232,8 @@ pub(super) mod tests {
     use crate::haproxy::capacity::MAXCONN_AUTOMATIC;
     use proxy::test_data::assert_contains;
 
-    pub(in super::super) fn settings(ports: &[RangeInclusive<u16>]) -> LayoutSettings {
-        LayoutSettings {
+    pub(in super::super) fn settings(ports: &[RangeInclusive<u16>]) -> StartupLayoutInputs {
+        StartupLayoutInputs {
             format: CONFIG_FORMAT_VERSION,
             bind: Ipv4Addr::new(127, 77, 0, 1).into(),
             ports: ports.to_vec(),
@@ -255,7 +258,7 @@ pub(super) mod tests {
             needed.iter().copied().collect(),
             [(PoolKind::Tcp, tcp)].into(),
         );
-        let limits = ProcessLimits {
+        let limits = DescriptorAndCpuLimits {
             descriptors,
             processors: 2,
         };
@@ -296,8 +299,8 @@ pub(super) mod tests {
         let open = [24_000..=24_006, 24_008..=24_009, 24_020..=24_020];
         assert_eq!(next.open, open);
         assert_ne!(
-            next.identifying_description(),
-            layout.identifying_description()
+            next.description_with_layout_hash(),
+            layout.description_with_layout_hash()
         );
     }
 
@@ -309,7 +312,7 @@ pub(super) mod tests {
         let grown = decide(Some(&layout), 40);
         assert_eq!((grown.http, grown.tcp), (2, 64));
         assert_eq!(decide(Some(&grown), 1).tcp, 64);
-        assert_eq!(decide(None, 60_000).tcp, HaproxyPoolCounts::MAX);
+        assert_eq!(decide(None, 60_000).tcp, PreallocatedBackendCounts::MAX);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::haproxy::{
 /// starts in a fraction of a second.
 const WORKER_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between connection attempts to a HAProxy that is starting.
-pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const WORKER_READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Grace period before a start or reload is checked for failure. HAProxy writes its pid file only
 /// at the end of its startup.
 const FAILURE_CHECK_DELAY_AFTER_START: Duration = Duration::from_millis(500);
@@ -78,7 +78,7 @@ impl HaproxyProcess {
                 // The master re-executes itself after a start or reload, and does not listen until
                 // then.
                 Err(error) if error.is_not_listening() && Instant::now() < deadline => {
-                    sleep(READY_POLL_INTERVAL).await;
+                    sleep(WORKER_READY_POLL_INTERVAL).await;
                 }
                 response => break response.map_err(HaproxyError::Master)?,
             }
@@ -106,7 +106,10 @@ impl HaproxyProcess {
         master: Option<Pid>,
         old: Option<u32>,
     ) -> Result<(), HaproxyError> {
-        let (description, socket) = (layout.identifying_description(), self.config.admin_socket());
+        let (description, socket) = (
+            layout.description_with_layout_hash(),
+            self.config.admin_socket(),
+        );
         let begun = Instant::now();
         loop {
             let worker = async {
@@ -121,7 +124,7 @@ impl HaproxyProcess {
             };
             match master {
                 _ if begun.elapsed() <= FAILURE_CHECK_DELAY_AFTER_START => {
-                    sleep(READY_POLL_INTERVAL).await;
+                    sleep(WORKER_READY_POLL_INTERVAL).await;
                 }
                 _ if begun.elapsed() > WORKER_READY_TIMEOUT => {
                     return Err(HaproxyError::NotResponding(last_error));
@@ -136,7 +139,7 @@ impl HaproxyProcess {
                 Some(_) if self.last_reload_failed().await => {
                     return Err(HaproxyError::Reload(self.failure_reason_from_log()));
                 }
-                _ => sleep(READY_POLL_INTERVAL * 10).await,
+                _ => sleep(WORKER_READY_POLL_INTERVAL * 10).await,
             }
         }
     }
@@ -154,14 +157,14 @@ mod tests {
     fn process(script: &str) -> (HaproxyProcess, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let binary = test_script::write_fake_haproxy(dir.path(), &format!("#!/bin/sh\n{script}\n"));
-        let config = test_script::runtime_config(dir.path(), binary.to_str().unwrap());
+        let config = test_script::runtime_mode_test_config(dir.path(), binary.to_str().unwrap());
         (HaproxyProcess::new(config), dir)
     }
 
     #[tokio::test]
     async fn missing_program_is_named_with_its_setting() {
         let dir = tempfile::tempdir().unwrap();
-        let config = test_script::runtime_config(dir.path(), "no-such-haproxy");
+        let config = test_script::runtime_mode_test_config(dir.path(), "no-such-haproxy");
         let error = HaproxyProcess::new(config).reload().await.unwrap_err();
         assert_contains(&error.to_string(), "no-such-haproxy cannot be started: ");
         assert_eq!(error.problem().command, "SIDECAR_HAPROXY_BINARY=haproxy");

@@ -29,7 +29,7 @@ mod state;
 
 pub(super) use self::{
     driver::RuntimeMode,
-    published::ports_needed_by_containers,
+    published::ports_reserved_for_containers,
     state::{read_service_ports_by_pool, read_worker_identity},
 };
 #[cfg(target_os = "linux")]

@@ -17,7 +17,7 @@ use std::{
 
 use catalog::ProxyMode;
 
-use super::super::template::sanitize_name;
+use super::super::template::replace_invalid_chars_with_hyphens;
 use routes::{Endpoint, Route, Routes};
 
 /// Map from ServicePort to pool. HAProxy names it by its path relative to the working directory.
@@ -51,12 +51,12 @@ impl PoolKind {
 /// A HAProxy backend that is pre-allocated at startup, and stays empty until a service is assigned
 /// to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct BackendPool {
+pub(super) struct PreallocatedBackend {
     pub(super) kind: PoolKind,
     pub(super) number: u16,
 }
 
-impl BackendPool {
+impl PreallocatedBackend {
     /// Returns all pools of a HAProxy with this many of each kind.
     pub(super) fn all(http: u16, tcp: u16) -> impl Iterator<Item = Self> {
         let of = |kind, count| (0..count).map(move |number| Self { kind, number });
@@ -75,7 +75,7 @@ impl BackendPool {
     }
 }
 
-impl fmt::Display for BackendPool {
+impl fmt::Display for PreallocatedBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let letter = match self.kind {
             PoolKind::Http => 'h',
@@ -86,7 +86,7 @@ impl fmt::Display for BackendPool {
     }
 }
 
-impl FromStr for BackendPool {
+impl FromStr for PreallocatedBackend {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -167,7 +167,7 @@ fn desired_server(endpoint: &Endpoint) -> DesiredServer {
 /// Replaces every character outside `a-z0-9-` with `-`, as Go Sidecar does, and truncates the
 /// result.
 fn to_server_name(text: &str) -> String {
-    let mut name = sanitize_name(text);
+    let mut name = replace_invalid_chars_with_hyphens(text);
     name.truncate(SERVER_NAME_BYTES_MAX);
     name
 }
@@ -204,30 +204,30 @@ pub(super) struct ObservedHaproxyState {
     /// (`0x…`) with which `show map` identifies it.
     pub(super) invalid_entries: Vec<String>,
     /// All pools, with their servers.
-    pub(super) pools: BTreeMap<BackendPool, BTreeMap<String, ObservedServer>>,
+    pub(super) pools: BTreeMap<PreallocatedBackend, BTreeMap<String, ObservedServer>>,
 }
 
 /// A command for HAProxy's admin socket. `Display` gives its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AdminSocketCommand {
-    AddServer(BackendPool, String, SocketAddr, u8),
+    AddServer(PreallocatedBackend, String, SocketAddr, u8),
     /// Enables a server. Needed after [`AdminSocketCommand::AddServer`], because new servers start
     /// in maintenance.
-    Enable(BackendPool, String),
-    SetWeight(BackendPool, String, u8),
-    AddPort(u16, BackendPool),
-    SetPort(u16, BackendPool),
+    Enable(PreallocatedBackend, String),
+    SetWeight(PreallocatedBackend, String, u8),
+    AddPort(u16, PreallocatedBackend),
+    SetPort(u16, PreallocatedBackend),
     DeletePort(u16),
     DeleteInvalidEntry(String),
     /// Stops new connections. Existing ones continue.
-    Disable(BackendPool, String),
+    Disable(PreallocatedBackend, String),
     /// Deletes a server. HAProxy rejects this while the server has connections.
-    DeleteServer(BackendPool, String),
+    DeleteServer(PreallocatedBackend, String),
 }
 
 impl AdminSocketCommand {
     /// Returns the pool whose server this command changes; `None` if it changes no server.
-    pub(super) fn pool(&self) -> Option<BackendPool> {
+    pub(super) fn pool(&self) -> Option<PreallocatedBackend> {
         match self {
             Self::AddServer(pool, ..)
             | Self::Enable(pool, _)
@@ -270,7 +270,7 @@ impl fmt::Display for AdminSocketCommand {
 
 /// Commands to send, in this order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct CommandPlan {
+pub(super) struct AdminCommandPlan {
     /// Commands that establish the desired state.
     pub(super) changes: Vec<AdminSocketCommand>,
     /// Commands that delete disabled servers. Each may have to wait for the server's last
@@ -289,8 +289,8 @@ pub(super) struct CommandPlan {
 pub(super) fn plan_commands(
     observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
-) -> CommandPlan {
-    let mut plan = CommandPlan::default();
+) -> AdminCommandPlan {
+    let mut plan = AdminCommandPlan::default();
     let placed = assign_pools_to_ports(observed, wanted, &mut plan.unplaced);
     let (mut adding, mut mapping, mut removing) = (Vec::new(), Vec::new(), Vec::new());
     for (port, pool) in &placed {
@@ -316,7 +316,7 @@ pub(super) fn plan_commands(
     );
 
     let placed = placed.iter();
-    let owners: HashMap<BackendPool, u16> = placed
+    let owners: HashMap<PreallocatedBackend, u16> = placed
         .flat_map(|(port, pool)| pool.self_and_grpc_pool().map(|pool| (pool, *port)))
         .collect();
     let nothing = BTreeSet::new();
@@ -362,13 +362,13 @@ fn assign_pools_to_ports(
     observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
     unplaced: &mut BTreeMap<u16, PoolKind>,
-) -> BTreeMap<u16, BackendPool> {
+) -> BTreeMap<u16, PreallocatedBackend> {
     let mut taken = BTreeSet::new();
     let mut placed = BTreeMap::new();
     for (port, desired_backend) in wanted {
         let values = observed.ports.get(port).into_iter().flatten();
-        let mut own = values.filter_map(|value| value.parse::<BackendPool>().ok());
-        let fits = |pool: &BackendPool| {
+        let mut own = values.filter_map(|value| value.parse::<PreallocatedBackend>().ok());
+        let fits = |pool: &PreallocatedBackend| {
             pool.kind == desired_backend.kind
                 && observed.pools.contains_key(pool)
                 && !taken.contains(pool)
@@ -379,8 +379,9 @@ fn assign_pools_to_ports(
         }
     }
     let values = observed.ports.values().flatten();
-    let led_to: HashSet<BackendPool> = values.filter_map(|value| value.parse().ok()).collect();
-    let is_free = |pool: &BackendPool| !led_to.contains(pool) && !taken.contains(pool);
+    let led_to: HashSet<PreallocatedBackend> =
+        values.filter_map(|value| value.parse().ok()).collect();
+    let is_free = |pool: &PreallocatedBackend| !led_to.contains(pool) && !taken.contains(pool);
     let free = observed.pools.iter().filter(|(pool, _)| is_free(pool));
     let (mut empty, mut used): (Vec<_>, Vec<_>) = free.partition(|(_, servers)| servers.is_empty());
     // Pools are popped from the end, so reverse the list to use the lowest numbers first.
@@ -398,7 +399,10 @@ fn assign_pools_to_ports(
 }
 
 /// A free pool with its servers.
-type FreePool<'a> = (&'a BackendPool, &'a BTreeMap<String, ObservedServer>);
+type UnassignedBackendWithServers<'a> = (
+    &'a PreallocatedBackend,
+    &'a BTreeMap<String, ObservedServer>,
+);
 
 /// Removes the best free pool from the lists and returns it. In order of preference, that is:
 /// 1. a pool that already has the wanted servers but has lost its entry in the port map;
@@ -406,17 +410,17 @@ type FreePool<'a> = (&'a BackendPool, &'a BTreeMap<String, ObservedServer>);
 /// 3. a pool whose servers are only finishing their connections.
 fn take_best_free_pool<'a>(
     desired_backend: &DesiredBackend,
-    empty: &mut Vec<FreePool<'a>>,
-    used: &mut Vec<FreePool<'a>>,
-) -> Option<BackendPool> {
+    empty: &mut Vec<UnassignedBackendWithServers<'a>>,
+    used: &mut Vec<UnassignedBackendWithServers<'a>>,
+) -> Option<PreallocatedBackend> {
     let is_wanted = |(name, server): (&String, &ObservedServer)| {
         desired_backend.targets.iter().any(|target| {
             strip_numeric_suffix(name) == target.name && server.address == Some(target.address)
         })
     };
     let rests = |server: &ObservedServer| server.state == ServerState::Maintenance;
-    let of_kind = |(pool, _): &FreePool<'_>| pool.kind == desired_backend.kind;
-    let suits = |free: &FreePool<'_>, has_any: bool| {
+    let of_kind = |(pool, _): &UnassignedBackendWithServers<'_>| pool.kind == desired_backend.kind;
+    let suits = |free: &UnassignedBackendWithServers<'_>, has_any: bool| {
         of_kind(free)
             && (!has_any || free.1.iter().any(|server| !rests(server.1)))
             && free
@@ -458,7 +462,7 @@ fn strip_numeric_suffix(name: &str) -> &str {
 /// Adds a server with its endpoint's name. A number is appended if the name is in use, by the same
 /// endpoint at another address or by an endpoint with the same sanitized name.
 fn plan_add_server(
-    pool: BackendPool,
+    pool: PreallocatedBackend,
     servers: &BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
     commands: &mut Vec<AdminSocketCommand>,
@@ -486,7 +490,7 @@ fn plan_add_server(
 pub(super) fn predict_state_after_plan(
     observed: &ObservedHaproxyState,
     wanted: &DesiredBackends,
-    pools: impl Iterator<Item = BackendPool>,
+    pools: impl Iterator<Item = PreallocatedBackend>,
 ) -> ObservedHaproxyState {
     let mut start = ObservedHaproxyState {
         pools: pools.map(|pool| (pool, BTreeMap::new())).collect(),
@@ -514,7 +518,7 @@ pub(super) fn predict_state_after_plan(
     for _ in 0..3 {
         let plan = plan_commands(&start, wanted);
         for command in plan.changes.iter().chain(&plan.cleanup) {
-            start.apply(command);
+            start.simulate_command(command);
         }
     }
     start
@@ -523,9 +527,9 @@ pub(super) fn predict_state_after_plan(
 impl ObservedHaproxyState {
     /// Simulates the effect of a command on this state, assuming that HAProxy has no open
     /// connections.
-    pub(super) fn apply(&mut self, command: &AdminSocketCommand) {
+    pub(super) fn simulate_command(&mut self, command: &AdminSocketCommand) {
         let mut server =
-            |pool: &BackendPool, name: &String, change: &dyn Fn(&mut ObservedServer)| {
+            |pool: &PreallocatedBackend, name: &String, change: &dyn Fn(&mut ObservedServer)| {
                 let servers = self.pools.get_mut(pool);
                 if let Some(server) = servers.and_then(|servers| servers.get_mut(name)) {
                     change(server);

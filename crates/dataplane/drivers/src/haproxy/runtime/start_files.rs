@@ -112,7 +112,7 @@ pub(super) fn find_layout_by_description(dir: &Path, description: &str) -> Optio
         .into_iter()
         .chain(ALTERNATING_CONFIG_DIRS);
     let mut layouts = generations.filter_map(|generation| read_layout_file(&dir.join(generation)));
-    layouts.find(|layout| layout.identifying_description() == description)
+    layouts.find(|layout| layout.description_with_layout_hash() == description)
 }
 
 fn render_port_map(state: &ObservedHaproxyState) -> String {
@@ -159,7 +159,7 @@ fn render_config(layout: &StartupLayout, state: &ObservedHaproxyState) -> String
 fn render_global_section(layout: &StartupLayout) -> String {
     let mut text = format!(
         "global\n    description {}\n",
-        layout.identifying_description()
+        layout.description_with_layout_hash()
     );
     for (word, name) in [("user", &layout.asked.user), ("group", &layout.asked.group)] {
         // Only root can change the user.
@@ -274,7 +274,7 @@ mod tests {
         plan::predict_state_after_plan(
             &ObservedHaproxyState::default(),
             &wanted,
-            plan::BackendPool::all(2, 1),
+            plan::PreallocatedBackend::all(2, 1),
         )
     }
 
@@ -286,7 +286,10 @@ mod tests {
             "backend h0\n    server a-1 10.0.0.1:80 weight 100\n    server a-1.2 [fd00::1]:80 weight 100\nbackend h1\n",
             "backend g0\n    server a-1 10.0.0.1:80 weight 100 proto h2\n",
             "backend t0\n    server b-2 10.0.0.2:5432 weight 100\n",
-            &format!("    description {}\n", layout().identifying_description()),
+            &format!(
+                "    description {}\n",
+                layout().description_with_layout_hash()
+            ),
         ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
@@ -306,7 +309,8 @@ mod tests {
         write(dir.path(), &layout, &state()).unwrap();
         assert_eq!(read_active_layout(dir.path()), Some(layout.clone()));
         for written in [&layout, &first] {
-            let read = find_layout_by_description(dir.path(), &written.identifying_description());
+            let read =
+                find_layout_by_description(dir.path(), &written.description_with_layout_hash());
             assert_eq!(read.as_ref(), Some(written));
         }
         assert_eq!(

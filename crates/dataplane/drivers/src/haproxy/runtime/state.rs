@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::plan::{
-    AdminSocketCommand, BackendPool, ObservedHaproxyState, ObservedServer, PORT_MAP_PATH,
+    AdminSocketCommand, ObservedHaproxyState, ObservedServer, PORT_MAP_PATH, PreallocatedBackend,
     ServerState,
 };
 use crate::haproxy::socket::{AdminSession, SocketError};
@@ -76,7 +76,7 @@ pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedHaproxySt
     let mut observed = ObservedHaproxyState::default();
     let backends = session.send("show backend").await?;
     for name in backends.lines() {
-        if let Ok(pool) = name.trim().parse::<BackendPool>() {
+        if let Ok(pool) = name.trim().parse::<PreallocatedBackend>() {
             observed.pools.entry(pool).or_default();
         }
     }
@@ -91,7 +91,7 @@ pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedHaproxySt
 pub(super) async fn reread_port_map_and_pools(
     session: &mut AdminSession,
     observed: &mut ObservedHaproxyState,
-    pools: &BTreeSet<BackendPool>,
+    pools: &BTreeSet<PreallocatedBackend>,
 ) -> Result<(), SocketError> {
     read_port_map(session, observed).await?;
     for pool in pools {
@@ -113,7 +113,7 @@ pub(in crate::haproxy) async fn read_service_ports_by_pool(
     let ports = observed.ports.into_iter();
     let pools = ports.flat_map(|(port, names)| {
         let pools = names.into_iter().filter_map(|name| name.parse().ok());
-        let pools = pools.flat_map(BackendPool::self_and_grpc_pool);
+        let pools = pools.flat_map(PreallocatedBackend::self_and_grpc_pool);
         pools.map(move |pool| (pool.to_string(), port))
     });
     Ok(pools.collect())
@@ -268,7 +268,7 @@ mod tests {
 
     fn observed() -> ObservedHaproxyState {
         ObservedHaproxyState {
-            pools: BackendPool::all(2, 0)
+            pools: PreallocatedBackend::all(2, 0)
                 .map(|pool| (pool, Default::default()))
                 .collect(),
             ..ObservedHaproxyState::default()
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn responses_to_commands_are_classified() {
         use CommandOutcome::{Busy, Done, Rejected};
-        let pool: BackendPool = "t0".parse().unwrap();
+        let pool: PreallocatedBackend = "t0".parse().unwrap();
         let add = AdminSocketCommand::AddServer(pool, "a".into(), ([10, 0, 0, 1], 80).into(), 100);
         let delete = AdminSocketCommand::DeleteServer(pool, "a".into());
         let busy = "Server still has connections attached to it, cannot remove it.";

@@ -2,7 +2,7 @@ use catalog::{Port, Service, Status, json};
 use serde_json::Value as Json;
 
 use super::{
-    super::instances::{OmissionReason, TemplateCatalog},
+    super::instances::{TemplateCatalog, TemplateOmissionReason},
     *,
 };
 use proxy::test_data::{self, assert_contains, service, snapshot};
@@ -44,7 +44,7 @@ fn settings() -> TemplateSettings<'static> {
         group: "",
         use_hostnames: false,
         stats_socket: Path::new("/var/run/haproxy_stats.sock"),
-        capacity: ConnectionCapacity {
+        capacity: MaxconnAndThreadLimits {
             connections: 4096,
             threads: None,
         },
@@ -100,7 +100,7 @@ fn instance_with_other_ports_than_the_oldest_is_omitted() {
     assert_eq!(text(listed, &catalog), "other-order 1 map[8080:10 9000:9]");
     let omitted: Vec<_> = catalog.omitted.iter().map(|omitted| &omitted.id).collect();
     assert_eq!(omitted, ["beginning", "doubled", "longer"]);
-    let reason = OmissionReason::PortsDiffer {
+    let reason = TemplateOmissionReason::PortsDiffer {
         has: vec![8080],
         service_has: vec![8080, 9000],
     };
@@ -182,7 +182,7 @@ fn modes_come_from_alive_instances_and_ws_is_http() {
     let source = "{{ getMode \"ws\" }} {{ len .Services }} {{ getMode \"odd\" }}";
     assert_eq!(text(source, &catalog), "http 1 http");
     let reason = &catalog.omitted[0].reason;
-    assert!(matches!(reason, OmissionReason::UnknownMode(_)));
+    assert!(matches!(reason, TemplateOmissionReason::UnknownMode(_)));
 }
 
 #[test]
@@ -196,8 +196,8 @@ fn text_from_the_network_stays_one_word() {
         port: 1,
         service_port: 2,
         ip: "1.2.3.4 check".into(),
-        access: catalog::PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: catalog::PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     });
     let catalog = catalog([hostile]);
     let source = "{{ range $n, $l := .Services }}{{ $n }}\n{{ range $l }}\
@@ -221,8 +221,8 @@ fn second_owner_of_a_name_is_omitted() {
     let source = "{{ range .Services }}{{ range . }}{{ .Hostname }}-{{ .ID }} {{ end }}{{ end }}";
     assert_eq!(text(source, &catalog), "a-b-c a-1 ");
     let reason = |index: usize| catalog.omitted[index].reason.clone();
-    assert_eq!(reason(0), OmissionReason::SameName("a-b-c".into()));
-    assert_eq!(reason(1), OmissionReason::SameService("x-y".into()));
+    assert_eq!(reason(0), TemplateOmissionReason::SameName("a-b-c".into()));
+    assert_eq!(reason(1), TemplateOmissionReason::SameService("x-y".into()));
 }
 
 #[test]

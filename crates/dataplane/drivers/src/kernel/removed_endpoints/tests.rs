@@ -21,7 +21,7 @@ fn snapshot(instances: &[(u16, Status)]) -> Snapshot {
 fn after_removal(ports: &[u16], snapshot: &Snapshot) -> RemovedEndpoints {
     let mut removed = RemovedEndpoints::default();
     for port in ports {
-        removed.add(endpoint(*port), ("here".to_owned(), port.to_string()));
+        removed.track_removed_endpoint(endpoint(*port), ("here".to_owned(), port.to_string()));
     }
     removed.mark_dead_endpoints(snapshot, &BTreeSet::new(), Instant::now());
     removed
@@ -30,7 +30,7 @@ fn after_removal(ports: &[u16], snapshot: &Snapshot) -> RemovedEndpoints {
 /// Ports of the lingering and of the dead endpoints.
 fn ports(removed: &RemovedEndpoints) -> (Vec<u16>, Vec<u16>) {
     let lingering = removed
-        .addresses_keeping_connections()
+        .removed_but_kept_open_addresses()
         .map(|address| address.port());
     let dead = removed.dead.keys().map(|(_, address)| address.port());
     (lingering.collect(), dead.collect())

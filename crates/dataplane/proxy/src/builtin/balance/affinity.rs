@@ -34,12 +34,12 @@ pub(in crate::builtin) struct StickySessionConfig {
 /// Access to the header fields of a request, after the proxy has rewritten them for the instance.
 pub(in crate::builtin) trait RequestHeaders {
     /// Returns the values of all header fields called `name`, which must be in lower case.
-    fn values(&self, name: &str) -> impl Iterator<Item = &[u8]>;
+    fn header_values(&self, name: &str) -> impl Iterator<Item = &[u8]>;
 }
 
 /// Reads fields from an HTTP/1.1 request head that this proxy has encoded. The body may follow.
 impl RequestHeaders for [u8] {
-    fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+    fn header_values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         let lines = split_bytes(self, b'\n')
             .skip(1)
             .take_while(|line| line.len() > 1);
@@ -54,7 +54,7 @@ impl RequestHeaders for [u8] {
 }
 
 impl RequestHeaders for hyper::HeaderMap {
-    fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+    fn header_values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.get_all(name).into_iter().map(|value| value.as_bytes())
     }
 }
@@ -82,12 +82,12 @@ impl StickySessionConfig {
                 return u64::from_str_radix(token, 16).ok().map(Affinity::Instance);
             }
             StickyMode::Cookie(name) => find_cookie(fields, name)?,
-            StickyMode::Header(name) => fields.values(name).next()?,
+            StickyMode::Header(name) => fields.header_values(name).next()?,
             // Use the first entry of X-Forwarded-For. Behind a reverse proxy, that entry is the end
             // user. Otherwise it is the direct client, which this proxy has already appended.
             StickyMode::Client => without_port(
                 fields
-                    .values("x-forwarded-for")
+                    .header_values("x-forwarded-for")
                     .next()?
                     .split(|byte| *byte == b',')
                     .next()?
@@ -104,7 +104,7 @@ impl StickySessionConfig {
         fields: &(impl RequestHeaders + ?Sized),
     ) -> Option<&'static str> {
         (self.kind == StickyMode::OwnCookie).then(|| {
-            match fields.values("x-forwarded-proto").next() {
+            match fields.header_values("x-forwarded-proto").next() {
                 // The client uses TLS (terminated at a reverse proxy), so the cookie can have
                 // `Secure; SameSite=None`. With these attributes, browsers also send the cookie
                 // with cross-site requests.
@@ -135,7 +135,7 @@ impl StickySessionConfig {
 
 fn find_cookie<'a>(fields: &'a (impl RequestHeaders + ?Sized), name: &str) -> Option<&'a [u8]> {
     let mut pairs = fields
-        .values("cookie")
+        .header_values("cookie")
         .flat_map(|value| split_bytes(value, b';'));
     pairs.find_map(|pair| {
         pair.trim_ascii()

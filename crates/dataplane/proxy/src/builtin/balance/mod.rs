@@ -49,7 +49,7 @@ const LOAD_RATIO_TO_SKIP_ENDPOINT: f64 = 2.0;
 
 /// Stride-scheduling step: the `progress` that an endpoint of weight 1 gains per selection. Larger
 /// than any weight, so that shares are exact.
-const ROUND_ROBIN_STRIDE: u64 = 1 << 20;
+const STRIDE_SCHEDULING_UNIT_STEP: u64 = 1 << 20;
 
 /// Endpoints of one route, with their state.
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ struct PoolEntry {
     /// Whether the endpoint is selected only when no other endpoint responds.
     is_reserve: bool,
     /// Position in the weighted round robin; the endpoint with the lowest value is next. Each
-    /// selection adds [`ROUND_ROBIN_STRIDE`] divided by the weight.
+    /// selection adds [`STRIDE_SCHEDULING_UNIT_STEP`] divided by the weight.
     progress: u64,
     ejection: Option<EjectionPeriod>,
 }
@@ -95,10 +95,10 @@ struct EjectionPeriod {
 /// Identifies the instance behind an endpoint, for sticky sessions and for closing connections.
 /// `token` is 0 unless the route has [`routes::Balancing`] settings.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct InstanceIdentity {
+pub(super) struct InstanceStickinessAndCloseKeys {
     pub(super) token: u64,
     /// Key of the signal that closes connections to this instance: see
-    /// [`Upstream::close_signal_key`].
+    /// [`Upstream::connection_close_signal_key`].
     pub(super) close_key: Option<u64>,
     pub(super) is_sticky_only: bool,
 }
@@ -127,7 +127,9 @@ impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
     /// endpoint, which is selected only when no other one responds.
     pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
-        self.replace_endpoints_and_identities(weights, &|_| InstanceIdentity::default());
+        self.replace_endpoints_and_identities(weights, &|_| {
+            InstanceStickinessAndCloseKeys::default()
+        });
     }
 
     /// Like [`Self::replace_endpoints`], but `identity` also tells which instance is behind each
@@ -135,7 +137,7 @@ impl EndpointPool {
     pub(super) fn replace_endpoints_and_identities(
         &self,
         weights: &BTreeMap<Destination, u8>,
-        identity: &dyn Fn(Destination) -> InstanceIdentity,
+        identity: &dyn Fn(Destination) -> InstanceStickinessAndCloseKeys,
     ) {
         let mut inner = lock(&self.inner);
         let progress = inner.progress;
@@ -262,7 +264,7 @@ impl EndpointPool {
                 // This endpoint's fair share of all connections, including the new one. It is
                 // rounded up, so that at least one endpoint is below its share.
                 let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
-                let contact = entry.retry_sort_key(is_retry);
+                let contact = entry.recent_response_first_sort_key(is_retry);
                 (
                     entry.availability_sort_key(now),
                     contact,
@@ -270,7 +272,7 @@ impl EndpointPool {
                     entry.progress,
                 )
             })?;
-        Some(inner.select(at, untried.len() == 1, now))
+        Some(inner.select_endpoint_at_index(at, untried.len() == 1, now))
     }
 
     /// Selects an endpoint for a request, except those in `tried`; `None` when there is no other.
@@ -291,7 +293,7 @@ impl EndpointPool {
                 continue;
             }
             untried += 1;
-            let contact = entry.retry_sort_key(is_retry);
+            let contact = entry.recent_response_first_sort_key(is_retry);
             let key = (entry.availability_sort_key(now), contact, entry.progress);
             // On a tie the first one wins, so that equal endpoints take turns.
             if first.is_none_or(|(_, best)| key < best) {
@@ -313,7 +315,7 @@ impl EndpointPool {
         {
             at = next;
         }
-        Some(inner.select(at, untried == 1, now))
+        Some(inner.select_endpoint_at_index(at, untried == 1, now))
     }
 
     /// Records that the endpoint accepted a connection.
@@ -398,7 +400,7 @@ impl EndpointPool {
     /// Closes the idle HTTP/1.1 connections, except those that a client has authenticated.
     pub(super) fn close_idle_h1_connections(&self) {
         for upstream in self.upstreams() {
-            upstream.h1_pool.close_unauthenticated();
+            upstream.h1_pool.close_unauthenticated_connections();
         }
     }
 
@@ -418,12 +420,17 @@ impl EndpointPool {
 impl PoolState {
     /// Selects the endpoint at index `at`: advances the round robin and counts an open connection.
     /// `last` means that no other endpoint is left to try.
-    fn select(&mut self, at: usize, last: bool, now: Instant) -> SelectedEndpoint {
+    fn select_endpoint_at_index(
+        &mut self,
+        at: usize,
+        last: bool,
+        now: Instant,
+    ) -> SelectedEndpoint {
         self.next = at + 1;
         let reached = self.entries[at].progress.max(self.progress);
         self.progress = reached;
         let entry = &mut self.entries[at];
-        entry.progress = reached + ROUND_ROBIN_STRIDE / u64::from(entry.weight);
+        entry.progress = reached + STRIDE_SCHEDULING_UNIT_STEP / u64::from(entry.weight);
         let mut trial = false;
         if let Some(ejection) = &mut entry.ejection
             && ejection.until <= now
@@ -444,8 +451,8 @@ impl PoolState {
     fn is_much_more_loaded(&self, one: usize, other: usize, now: Instant) -> bool {
         let (one, other) = (&self.entries[one], &self.entries[other]);
         let max_weight = f64::from(one.weight.max(other.weight));
-        one.load_cost(max_weight, now)
-            > LOAD_RATIO_TO_SKIP_ENDPOINT * other.load_cost(max_weight, now)
+        one.estimated_latency_under_load(max_weight, now)
+            > LOAD_RATIO_TO_SKIP_ENDPOINT * other.estimated_latency_under_load(max_weight, now)
     }
 
     /// Returns the pool entry of a selected endpoint. Returns `None` if the endpoint has been
@@ -487,9 +494,9 @@ impl PoolEntry {
         self.endpoint.ejections.fetch_add(1, Relaxed);
     }
 
-    /// Returns the endpoint's load, as defined by [`Upstream::load_cost`]. `max_weight` is the
-    /// largest weight among the endpoints that are being compared.
-    fn load_cost(&self, max_weight: f64, now: Instant) -> f64 {
+    /// Returns the endpoint's load, as defined by [`Upstream::estimated_latency_under_load`].
+    /// `max_weight` is the largest weight among the endpoints that are being compared.
+    fn estimated_latency_under_load(&self, max_weight: f64, now: Instant) -> f64 {
         self.endpoint
             .estimated_latency_under_load(f64::from(self.weight) / max_weight, now)
     }
@@ -503,7 +510,7 @@ impl PoolEntry {
 
     /// Sort key for a retry: the endpoint that responded most recently comes first. `None` for a
     /// first attempt.
-    fn retry_sort_key(&self, is_retry: bool) -> Option<Reverse<Instant>> {
+    fn recent_response_first_sort_key(&self, is_retry: bool) -> Option<Reverse<Instant>> {
         is_retry.then(|| Reverse(self.endpoint.last_sign_of_life()))
     }
 
@@ -517,7 +524,7 @@ impl PoolEntry {
 impl SelectedEndpoint {
     /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
     /// endpoint has left the route.
-    pub(super) fn select_same_endpoint(endpoint: Arc<Upstream>) -> Option<Self> {
+    pub(super) fn reselect_if_still_routed(endpoint: Arc<Upstream>) -> Option<Self> {
         // Increment the count of open connections even if the endpoint has left the route, since
         // dropping `selected` always decrements it.
         endpoint.open.fetch_add(1, Relaxed);

@@ -2,7 +2,7 @@
 
 /// Maximum number of pieces into which the fuzz input is split for sending. Each piece costs system
 /// calls.
-const WRITE_CHUNKS_MAX: usize = 512;
+const FUZZ_INPUT_PIECES_MAX: usize = 512;
 
 /// One fuzz case: 12 bytes of parameters, followed by the bytes that the peer sends.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ impl FuzzInput {
 
     /// Cuts `bytes` into the pieces in which they arrive.
     pub(in crate::builtin) fn split_into_pieces<'a>(&self, mut bytes: &'a [u8]) -> Vec<&'a [u8]> {
-        let scale = bytes.len() / WRITE_CHUNKS_MAX + 1;
+        let scale = bytes.len() / FUZZ_INPUT_PIECES_MAX + 1;
         let mut split_into_pieces = Vec::new();
         while !bytes.is_empty() {
             let length =

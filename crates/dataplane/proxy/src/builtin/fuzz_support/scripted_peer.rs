@@ -41,7 +41,7 @@ impl<'a> ScriptedPeer<'a> {
     }
 
     /// Polls `read` to completion, sending the next piece whenever it is pending.
-    pub(in crate::builtin) async fn feed_until_ready<T>(
+    pub(in crate::builtin) async fn send_input_until_read_completes<T>(
         &mut self,
         mut read: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> T {

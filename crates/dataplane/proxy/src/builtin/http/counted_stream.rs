@@ -24,11 +24,11 @@ const COALESCED_WRITE_BYTES_MAX: usize = 2048;
 
 /// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC
 /// 9113, 4.1).
-pub(super) const PROTOCOL_SNIFF_BYTES: usize = 9;
+pub(super) const H2_FRAME_HEADER_BYTES: usize = 9;
 
 /// The port or endpoint to whose counters a connection's bytes are added.
 #[derive(Debug)]
-pub(super) enum ByteCountTarget {
+pub(super) enum TrafficCounterOwner {
     /// Counts the traffic of a client of this port.
     Client(Arc<ServedPort>),
     /// Counts the traffic of a connection to this endpoint.
@@ -39,15 +39,15 @@ pub(super) enum ByteCountTarget {
 #[derive(Debug)]
 pub(super) struct ByteCountingStream {
     pub(super) stream: ProxyStream,
-    pub(super) byte_counter: ByteCountTarget,
+    pub(super) byte_counter: TrafficCounterOwner,
     /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
-    /// Buffer that collects the first [`PROTOCOL_SNIFF_BYTES`] that are read, for protocol
+    /// Buffer that collects the first [`H2_FRAME_HEADER_BYTES`] that are read, for protocol
     /// detection.
     pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
-impl ByteCountTarget {
+impl TrafficCounterOwner {
     fn bytes_read_counter(&self) -> &AtomicU64 {
         match self {
             Self::Client(port) => &port.counts.to_endpoints_bytes,
@@ -100,9 +100,9 @@ impl AsyncRead for ByteCountingStream {
             .fetch_add(count, Relaxed);
         if let Some(beginning) = self.sniffed.take() {
             let mut bytes = lock(&beginning);
-            let missing = PROTOCOL_SNIFF_BYTES - bytes.len();
+            let missing = H2_FRAME_HEADER_BYTES - bytes.len();
             bytes.extend(received.iter().take(missing));
-            let is_complete = bytes.len() == PROTOCOL_SNIFF_BYTES;
+            let is_complete = bytes.len() == H2_FRAME_HEADER_BYTES;
             drop(bytes);
             self.sniffed = Some(beginning).filter(|_| !is_complete);
         }

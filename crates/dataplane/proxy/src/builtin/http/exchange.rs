@@ -2,7 +2,7 @@
 //! log entry.
 //!
 //! [`HttpExchange::run`] selects an endpoint for each attempt. An attempt has three steps:
-//! - The [`ClientSide`] opens a connection and starts to send the body ([`Upload`]).
+//! - The [`ClientSide`] opens a connection and starts to send the body ([`RequestBodyUpload`]).
 //! - [`HttpExchange::await_response_head`] waits for the response head from the [`EndpointSide`].
 //! - The response is relayed to the client while the upload continues.
 //!
@@ -25,13 +25,13 @@ use super::{
     box_cold_future,
     deadline_timer::DeadlineTimer,
     error_responses::ProxyError,
-    head_error::ParseResult,
+    head_error::HeadParseResult,
     retry::{Attempt, AttemptError, RetryState},
-    upload::{Upload, UploadProgress},
+    upload::{RequestBodyUpload, UploadProgress},
 };
 use crate::builtin::{
     access_log::PendingAccessLogEntry, metrics::call::CallTracker,
-    socket_options::HOST_LOSS_DETECTION_DELAY, tcp::connection::ConnectedClient,
+    socket_options::HOST_LOSS_MONITORING_START_DELAY, tcp::connection::ConnectedClient,
 };
 
 /// Maximum number of connections to one endpoint that a request tries, if they turn out to be
@@ -56,7 +56,10 @@ pub(super) trait ClientSide: Send {
 
     /// Returns ready when the client can receive the next response head, and an error when it is
     /// gone.
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
+    fn poll_ready_for_response_head(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AttemptError>>;
 
     /// Parses a response head from an HTTP/1.1 endpoint. An informational (1xx) head is relayed to
     /// the client and yields `None`. For the final head, this method may overwrite the buffer
@@ -66,7 +69,7 @@ pub(super) trait ClientSide: Send {
         bytes: &[u8],
         progress: &UploadProgress,
         out: &mut Vec<u8>,
-    ) -> ParseResult<Option<Self::Head>>;
+    ) -> HeadParseResult<Option<Self::Head>>;
 
     /// Responds with an error of the proxy. Returns the length of the body, or `None` if the client
     /// is gone.
@@ -136,7 +139,7 @@ impl HttpExchange<'_> {
             };
             if !self
                 .caller
-                .passes_access_check(attempt.port, attempt.shared)
+                .may_use_selected_endpoint(attempt.port, attempt.shared)
             {
                 // The route has become private, and this client may no longer use it. Send no
                 // response. The client gets a TCP reset, as it would if it opened a new connection.
@@ -167,7 +170,7 @@ impl HttpExchange<'_> {
                     Err(failure) => break failure,
                 }
             };
-            if box_cold_future(self.attempts.wait_for_host(&attempt, &failure)).await {
+            if box_cold_future(self.attempts.wait_for_unresponsive_host(&attempt, &failure)).await {
                 continue;
             }
             if let Err(error) = self.attempts.record_failure(attempt.upstream(), failure) {
@@ -207,20 +210,20 @@ impl HttpExchange<'_> {
         attempt: &Attempt<'_>,
         client: &mut C,
         endpoint: &mut E,
-        upload: &mut Upload<'_>,
+        upload: &mut RequestBodyUpload<'_>,
         now: Instant,
     ) -> impl Future<Output = Result<E::Head, AttemptError>> {
         // Start of the response timeout; `None` while the upload continues.
         let mut waiting_since = Some(now);
         poll_fn(move |cx| {
-            let mut is_client_ready = client.poll_ready(cx)?.is_ready();
+            let mut is_client_ready = client.poll_ready_for_response_head(cx)?.is_ready();
             if endpoint.poll_request_head_sent(cx)?.is_ready() {
                 let head = upload.poll_concurrently_with(cx, |cx| {
                     while is_client_ready {
                         if let Some(head) = ready!(endpoint.poll_response_head(cx, client))? {
                             return Poll::Ready(Ok(head));
                         }
-                        is_client_ready = client.poll_ready(cx)?.is_ready();
+                        is_client_ready = client.poll_ready_for_response_head(cx)?.is_ready();
                     }
                     Poll::Pending
                 });
@@ -234,7 +237,7 @@ impl HttpExchange<'_> {
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }
-                if !upload.progress.has_stopped_sending() {
+                if !upload.progress.is_body_send_finished_or_failed() {
                     // The upload is still running. A client may pause it for any length of
                     // time, so the response timeout does not run.
                     waiting_since = None;
@@ -249,7 +252,7 @@ impl HttpExchange<'_> {
             // One timer serves three events in order: start monitoring the endpoint's host, report
             // the request as overdue, and time out. Most responses arrive before the first event,
             // so the timer rarely fires.
-            let watch_from = now + HOST_LOSS_DETECTION_DELAY;
+            let watch_from = now + HOST_LOSS_MONITORING_START_DELAY;
             if (E::IS_MULTIPLEXED || attempt.can_fail_over)
                 && deadline.is_none_or(|due| watch_from < due)
             {
@@ -262,7 +265,7 @@ impl HttpExchange<'_> {
                 && deadline.is_none_or(|due| overdue < due)
             {
                 ready!(self.timer.poll(cx, Some(overdue)));
-                self.call.mark_overdue();
+                self.call.mark_response_overdue();
             }
             ready!(self.timer.poll(cx, deadline));
             Poll::Ready(Err(ProxyError::ResponseTimeout.into()))

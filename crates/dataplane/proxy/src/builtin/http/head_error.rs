@@ -9,7 +9,7 @@ pub(super) const HEADER_FIELDS_MAX: usize = 1000;
 
 /// Result of parsing a head: its length in bytes and its parsed form, or `None` while it is
 /// incomplete.
-pub(super) type ParseResult<T> = Result<Option<(usize, T)>, HeadError>;
+pub(super) type HeadParseResult<T> = Result<Option<(usize, T)>, HeadError>;
 
 /// Reason for rejecting a head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -90,7 +90,7 @@ async fn serve_connection(
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {
             ClientConnectionOutcome::Silent => {
-                if let Some(returned) = box_cold_future(non_http::serve_silent_client(
+                if let Some(returned) = box_cold_future(non_http::relay_if_endpoint_speaks_first(
                     client, caller, port, meter, shared,
                 ))
                 .await

@@ -11,14 +11,14 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::builtin::{
     balance::SelectedEndpoint,
-    client_wait::ClientWaitTracker,
-    link::{ProxyStream, Socket},
+    client_wait::InstanceWaitTracker,
+    link::{BorrowedProxyStream, ProxyStream},
     metrics::{call::CallTracker, call_meter::CallMeter},
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
         connection::{self, ConnectedClient},
-        copy::byte_counters,
+        copy::byte_counters_for_both_directions,
     },
 };
 
@@ -45,7 +45,7 @@ pub(super) fn is_non_http(bytes: &[u8]) -> bool {
 /// Handles a client that has sent nothing yet. Connects to an endpoint, and relays the connection
 /// if the endpoint speaks first. Otherwise returns the client's stream to the caller, or `None` if
 /// both sides stay silent until the timeout.
-pub(super) async fn serve_silent_client(
+pub(super) async fn relay_if_endpoint_speaks_first(
     client: TcpStream,
     caller: ConnectedClient,
     port: &ServedPort,
@@ -69,11 +69,11 @@ pub(super) async fn serve_silent_client(
     if !port.protocol.speaks_first.swap(true, Relaxed) {
         shared.status_changed.notify_one();
     }
-    byte_counters(&port.counts, selected.upstream())
+    byte_counters_for_both_directions(&port.counts, selected.upstream())
         .1
         .add(beginning.len());
     // Ignore a write error: the relay below hits the same error and handles it.
-    let _ = Socket::Tcp(&client).write(&beginning).await;
+    let _ = BorrowedProxyStream::Tcp(&client).write(&beginning).await;
     connection::relay(client, endpoint, &selected, call, port, shared).await;
     None
 }
@@ -85,7 +85,7 @@ async fn read_server_banner(
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Option<(ProxyStream, SelectedEndpoint, Vec<u8>)> {
-    let mut wait = ClientWaitTracker::for_connection();
+    let mut wait = InstanceWaitTracker::for_connection();
     let (endpoint, selected) = connection::connect_to_any_endpoint(caller, &mut wait, port, shared)
         .await
         .ok()?;

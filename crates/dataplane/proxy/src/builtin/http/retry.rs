@@ -27,7 +27,7 @@ use crate::{
             SelectedEndpoint,
             affinity::{Affinity, RequestHeaders, StickySessionConfig},
         },
-        client_wait::{ClientWaitTracker, RetryDecision, RetryableFailure},
+        client_wait::{InstanceWaitTracker, RetryDecision, RetryableFailure},
         link::ProxyStream,
         proxy_state::ProxyState,
         served_port::ServedPort,
@@ -109,7 +109,7 @@ impl Attempt<'_> {
             // The pooled connection was closed while idle. That is not counted as a failure of the
             // endpoint.
             AttemptError::Unsent if !is_fresh => {
-                self.upstream().h1_pool.close_unauthenticated();
+                self.upstream().h1_pool.close_unauthenticated_connections();
                 return AttemptError::Stale;
             }
             AttemptError::HostLost => pool.record_host_failure(&self.selected, Instant::now()),
@@ -126,7 +126,7 @@ impl Attempt<'_> {
 
 /// Sticky-session data of one request, if its route has sticky sessions.
 #[derive(Debug)]
-struct RequestStickiness {
+struct RequestStickySession {
     stickiness: Arc<StickySessionConfig>,
     affinity: Option<Affinity>,
     /// Attributes of the proxy's sticky-session cookie; `None` if the route sets no cookie.
@@ -154,8 +154,8 @@ pub(super) struct RetryState<'a> {
     /// Whether the request is being retried on an endpoint from `lost`, because no other endpoint
     /// is left.
     is_last_resort: bool,
-    wait: ClientWaitTracker,
-    sticky: Option<RequestStickiness>,
+    wait: InstanceWaitTracker,
+    sticky: Option<RequestStickySession>,
     /// Endpoint to use for the first attempt, because the client has authenticated a connection to
     /// it.
     pub(super) authenticated_upstream: Option<Arc<Upstream>>,
@@ -179,7 +179,7 @@ impl<'a> RetryState<'a> {
             lost: Vec::new(),
             was_repeated: false,
             is_last_resort: false,
-            wait: ClientWaitTracker::for_request(),
+            wait: InstanceWaitTracker::for_request(),
             sticky: None,
             authenticated_upstream: None,
         }
@@ -187,11 +187,14 @@ impl<'a> RetryState<'a> {
 
     /// Reads the sticky-session cookie or header from the request, if the route is sticky.
     pub(super) fn read_sticky_session_key(&mut self, fields: &(impl RequestHeaders + ?Sized)) {
-        self.sticky = self.port.stickiness().map(|stickiness| RequestStickiness {
-            affinity: stickiness.request_affinity(fields),
-            cookie_attributes: stickiness.cookie_attributes(fields),
-            stickiness,
-        });
+        self.sticky = self
+            .port
+            .stickiness()
+            .map(|stickiness| RequestStickySession {
+                affinity: stickiness.request_affinity(fields),
+                cookie_attributes: stickiness.cookie_attributes(fields),
+                stickiness,
+            });
     }
 
     /// Returns the response headers that set the sticky-session cookie for this attempt's endpoint,
@@ -229,7 +232,7 @@ impl<'a> RetryState<'a> {
         let bound = self
             .authenticated_upstream
             .take()
-            .and_then(SelectedEndpoint::select_same_endpoint);
+            .and_then(SelectedEndpoint::reselect_if_still_routed);
         // A request with a sticky session may be retried on an endpoint in `lost`. A broken
         // connection is no reason to leave the instance that has the client's session.
         let sticky = || pool.pick_sticky_endpoint(self.sticky.as_ref()?.affinity, &self.tried);
@@ -278,7 +281,7 @@ impl<'a> RetryState<'a> {
 
     /// Sleeps after a failed attempt if the request should wait for the endpoint's host. Returns
     /// whether it waited.
-    pub(super) async fn wait_for_host(
+    pub(super) async fn wait_for_unresponsive_host(
         &mut self,
         attempt: &Attempt<'_>,
         failure: &AttemptError,
@@ -303,7 +306,10 @@ impl<'a> RetryState<'a> {
         {
             // Drop the pooled connections. A new connect shows whether the host is back, without
             // the risk of losing the request.
-            selected.upstream().h1_pool.close_unauthenticated();
+            selected
+                .upstream()
+                .h1_pool
+                .close_unauthenticated_connections();
             self.lost.clear();
         }
         if !decision
@@ -355,7 +361,7 @@ impl<'a> RetryState<'a> {
             AttemptError::Lost | AttemptError::HostLost => {
                 upstream.requests.record_failure();
                 // Idle connections to the same endpoint are probably lost, too.
-                upstream.h1_pool.close_unauthenticated();
+                upstream.h1_pool.close_unauthenticated_connections();
                 let is_final = if matches!(failure, AttemptError::HostLost) {
                     // Several hosts can go down together, so keep retrying until every endpoint has
                     // been tried.

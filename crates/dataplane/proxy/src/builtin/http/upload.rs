@@ -74,13 +74,13 @@ pub(super) enum PostResponseUploadOutcome {
 type SendBodyFuture<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
 
 /// The sending of a request body to the endpoint during one attempt.
-pub(super) struct Upload<'a> {
+pub(super) struct RequestBodyUpload<'a> {
     /// The future that sends the body; `None` once it has completed.
     sending: Option<SendBodyFuture<'a>>,
     pub(super) progress: &'a UploadProgress,
 }
 
-impl<'a> Upload<'a> {
+impl<'a> RequestBodyUpload<'a> {
     /// Wraps the future `sending`, which reports its progress to `progress`.
     pub(super) fn new(sending: SendBodyFuture<'a>, progress: &'a UploadProgress) -> Self {
         let sending = Some(sending);
@@ -95,7 +95,7 @@ impl<'a> Upload<'a> {
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> Poll<Result<T, AttemptError>>,
     ) -> Poll<Result<T, AttemptError>> {
-        let had_ended = self.progress.has_stopped_sending();
+        let had_ended = self.progress.is_body_send_finished_or_failed();
         if !had_ended {
             self.poll_send_body(cx)?;
         }
@@ -110,7 +110,7 @@ impl<'a> Upload<'a> {
     ///
     /// # Errors
     /// When the upload or the download fails.
-    pub(super) async fn run_with_download(
+    pub(super) async fn run_alongside_response_download(
         &mut self,
         mut download: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
     ) -> Result<(), CopyError> {
@@ -137,7 +137,7 @@ impl<'a> Upload<'a> {
         let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
             self.poll_send_body(cx)?;
-            if progress.has_stopped_sending() {
+            if progress.is_body_send_finished_or_failed() {
                 return Poll::Ready(Ok(()));
             }
             let new_bytes = progress.sent_bytes() - sent_bytes;
@@ -166,14 +166,14 @@ impl<'a> Upload<'a> {
             return PostResponseUploadOutcome::Abandoned;
         }
         let may_be_wanted = is_success(status) && !progress.may_be_declined.load(Relaxed);
-        match (may_be_wanted, progress.has_stopped_sending()) {
+        match (may_be_wanted, progress.is_body_send_finished_or_failed()) {
             (false, false) => PostResponseUploadOutcome::Abandoned,
             (false, true) => PostResponseUploadOutcome::Declined,
             (true, false) => PostResponseUploadOutcome::Lost,
             (true, true) => {
                 attempt
                     .port
-                    .log_incomplete_upload(attempt.selected.destination());
+                    .log_endpoint_closed_during_upload(attempt.selected.destination());
                 match read_bytes < BYTES_READ_TO_ASSUME_BODY_WANTED {
                     true => PostResponseUploadOutcome::Declined,
                     false => PostResponseUploadOutcome::Lost,
@@ -236,7 +236,7 @@ impl UploadProgress {
 
     /// Records that the endpoint will close the connection or the stream, and so may not read all
     /// of the body.
-    pub(super) fn record_endpoint_closing(&self) {
+    pub(super) fn mark_endpoint_may_stop_reading(&self) {
         self.may_be_declined.store(true, Relaxed);
     }
 
@@ -258,7 +258,7 @@ impl UploadProgress {
     }
 
     /// Returns whether sending has stopped, because the body is complete or the transfer failed.
-    pub(super) fn has_stopped_sending(&self) -> bool {
+    pub(super) fn is_body_send_finished_or_failed(&self) -> bool {
         self.has_ended.load(Relaxed)
     }
 

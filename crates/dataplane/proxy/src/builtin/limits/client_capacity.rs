@@ -25,7 +25,7 @@ const H2_EXTRA_PERMIT_SHARE_DIVISOR: usize = 2;
 /// Maximum number of splice pipes for a process with this descriptor limit. A pipe takes two
 /// descriptors.
 #[cfg(target_os = "linux")]
-pub(in crate::builtin) fn pipes_max(descriptors: usize) -> usize {
+pub(in crate::builtin) fn splice_pipes_max(descriptors: usize) -> usize {
     descriptors / PIPE_AND_IDLE_FD_SHARE_DIVISOR / 2
 }
 
@@ -52,7 +52,7 @@ fn clients_max(descriptors: usize, ports: usize) -> usize {
 
 /// Semaphore that limits the number of concurrent clients to what the file descriptor limit allows.
 #[derive(Debug)]
-pub(in crate::builtin) struct ClientCapacity {
+pub(in crate::builtin) struct ClientConnectionLimiter {
     pub(in crate::builtin) permits: Arc<Semaphore>,
     /// Limits how many of the `permits` are used for the additional endpoint connections of HTTP/2
     /// clients.
@@ -65,7 +65,7 @@ pub(in crate::builtin) struct ClientCapacity {
     extra_connections_size: AtomicUsize,
 }
 
-impl ClientCapacity {
+impl ClientConnectionLimiter {
     /// Creates permits for at most `configured` clients, for a data plane that may use
     /// `descriptors` file descriptors.
     pub(in crate::builtin) fn new(descriptors: usize, configured: usize) -> Self {
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn permits_in_use_are_withdrawn_after_their_release() {
-        let capacity = ClientCapacity::new(1024, 65_536);
+        let capacity = ClientConnectionLimiter::new(1024, 65_536);
         assert_eq!(
             (capacity.max_clients(), capacity.current_client_count()),
             (432, 0)
@@ -175,6 +175,6 @@ mod tests {
         );
         capacity.resize_for_open_ports(0);
         assert_eq!(capacity.permits.available_permits(), 432);
-        assert_eq!(ClientCapacity::new(1024, 2).max_clients(), 2);
+        assert_eq!(ClientConnectionLimiter::new(1024, 2).max_clients(), 2);
     }
 }

@@ -18,7 +18,7 @@ use std::{
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{client_capacity::ClientCapacity, ephemeral_ports::EphemeralPortRange};
+use super::{client_capacity::ClientConnectionLimiter, ephemeral_ports::EphemeralPortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
 /// UDP sessions may use at most `1 / SESSION_LIMIT_DIVISOR` of the proxy's client permits, and at
@@ -29,23 +29,23 @@ const UDP_RESOURCE_SHARE_DIVISOR: usize = 2;
 const EVICTED_SESSION_SHARE_DIVISOR: usize = 8;
 
 #[derive(Debug)]
-pub(in crate::builtin) struct SessionBudget {
+pub(in crate::builtin) struct UdpSessionLimiter {
     start: Instant,
-    table: Mutex<SessionTable>,
+    table: Mutex<UdpSessionEvictionIndex>,
 }
 
 /// Slot of one session in the budget. Dropping it frees the slot.
 #[derive(Debug)]
-pub(in crate::builtin) struct SessionSlot {
-    budget: Arc<SessionBudget>,
+pub(in crate::builtin) struct UdpSessionPermit {
+    budget: Arc<UdpSessionLimiter>,
     address: SocketAddr,
     number: u64,
-    usage: Arc<SessionActivity>,
+    usage: Arc<UdpSessionActivityTimes>,
 }
 
 /// Activity of one session. Times are microseconds since the budget was created.
 #[derive(Debug, Default)]
-struct SessionActivity {
+struct UdpSessionActivityTimes {
     /// Time of the last datagram.
     last_used: AtomicU64,
     /// Time under which the session is indexed in its group. It is updated to `last_used` only
@@ -55,7 +55,7 @@ struct SessionActivity {
 }
 
 #[derive(Debug, Default)]
-struct SessionTable {
+struct UdpSessionEvictionIndex {
     /// Sessions by the address of their service port or instance. No group is empty.
     groups: HashMap<SocketAddr, SessionsByLastUse>,
     count: usize,
@@ -63,10 +63,11 @@ struct SessionTable {
     evicted_total: u64,
 }
 
-/// The sessions for one address, keyed by [`SessionActivity::indexed_at`] and session number.
-type SessionsByLastUse = BTreeMap<(u64, u64), (Arc<SessionActivity>, OwnedSemaphorePermit)>;
+/// The sessions for one address, keyed by [`UdpSessionActivityTimes::indexed_at`] and session
+/// number.
+type SessionsByLastUse = BTreeMap<(u64, u64), (Arc<UdpSessionActivityTimes>, OwnedSemaphorePermit)>;
 
-impl SessionBudget {
+impl UdpSessionLimiter {
     pub(in crate::builtin) fn new() -> Self {
         Self {
             start: Instant::now(),
@@ -78,10 +79,10 @@ impl SessionBudget {
     pub(in crate::builtin) fn admit(
         self: &Arc<Self>,
         address: SocketAddr,
-        capacity: &ClientCapacity,
+        capacity: &ClientConnectionLimiter,
         ports: &EphemeralPortRange,
         now: Instant,
-    ) -> Option<SessionSlot> {
+    ) -> Option<UdpSessionPermit> {
         let count_max =
             (capacity.max_clients().min(ports.count) / UDP_RESOURCE_SHARE_DIVISOR).max(1);
         let mut table = lock(&self.table);
@@ -92,7 +93,7 @@ impl SessionBudget {
             .and_then(Result::ok)
             .or_else(|| table.evict_from_largest_group())?;
         let (time, number) = (self.micros_since_creation(now), table.next_number);
-        let usage = Arc::new(SessionActivity {
+        let usage = Arc::new(UdpSessionActivityTimes {
             last_used: time.into(),
             indexed_at: time.into(),
             evicted: CancelFlag::default(),
@@ -101,7 +102,7 @@ impl SessionBudget {
         group.insert((time, number), (usage.clone(), permit));
         table.count += 1;
         table.next_number += 1;
-        Some(SessionSlot {
+        Some(UdpSessionPermit {
             budget: self.clone(),
             address,
             number,
@@ -126,7 +127,7 @@ impl SessionBudget {
         let mut table = lock(&self.table);
         for address in Vec::from_iter(table.groups.keys().copied()) {
             while table
-                .evict_oldest(address, self.micros_since_creation(limit))
+                .evict_longest_idle_session(address, self.micros_since_creation(limit))
                 .is_some()
             {}
         }
@@ -142,16 +143,20 @@ impl SessionBudget {
     }
 }
 
-impl SessionTable {
+impl UdpSessionEvictionIndex {
     /// Evicts the oldest session of the largest group, and returns its permit.
     fn evict_from_largest_group(&mut self) -> Option<OwnedSemaphorePermit> {
         let (address, _) = self.groups.iter().max_by_key(|(_, group)| group.len())?;
-        self.evict_oldest(*address, u64::MAX)
+        self.evict_longest_idle_session(*address, u64::MAX)
     }
 
     /// Evicts the longest-idle session for `address`, unless it was last used after the time
     /// `limit`. Returns its permit.
-    fn evict_oldest(&mut self, address: SocketAddr, limit: u64) -> Option<OwnedSemaphorePermit> {
+    fn evict_longest_idle_session(
+        &mut self,
+        address: SocketAddr,
+        limit: u64,
+    ) -> Option<OwnedSemaphorePermit> {
         let group = self.groups.get_mut(&address)?;
         // The group's sort keys may be older than `last_used`. Re-index the first session until its
         // key is current. The loop is bounded, since busy sessions keep changing `last_used`.
@@ -176,7 +181,7 @@ impl SessionTable {
         &mut self,
         address: SocketAddr,
         key: (u64, u64),
-    ) -> Option<(Arc<SessionActivity>, OwnedSemaphorePermit)> {
+    ) -> Option<(Arc<UdpSessionActivityTimes>, OwnedSemaphorePermit)> {
         let group = self.groups.get_mut(&address)?;
         let entry = group.remove(&key)?;
         if group.is_empty() {
@@ -187,7 +192,7 @@ impl SessionTable {
     }
 }
 
-impl SessionSlot {
+impl UdpSessionPermit {
     /// Records that the session has just relayed a datagram, which resets its idle time.
     pub(in crate::builtin) fn record_datagram(&self, now: Instant) {
         self.usage
@@ -216,7 +221,7 @@ impl SessionSlot {
     }
 }
 
-impl Drop for SessionSlot {
+impl Drop for UdpSessionPermit {
     fn drop(&mut self) {
         self.release();
     }
@@ -227,16 +232,16 @@ mod tests {
     use super::*;
 
     struct Rig {
-        budget: Arc<SessionBudget>,
-        capacity: ClientCapacity,
+        budget: Arc<UdpSessionLimiter>,
+        capacity: ClientConnectionLimiter,
         ports: EphemeralPortRange,
     }
 
     impl Rig {
         fn new(permits: usize, ports: usize) -> Self {
             Self {
-                budget: Arc::new(SessionBudget::new()),
-                capacity: ClientCapacity::new(1024, permits),
+                budget: Arc::new(UdpSessionLimiter::new()),
+                capacity: ClientConnectionLimiter::new(1024, permits),
                 ports: EphemeralPortRange {
                     count: ports,
                     explicit_source_ports: Vec::new(),
@@ -248,13 +253,13 @@ mod tests {
             self.budget.start + Duration::from_secs(second)
         }
 
-        fn admit(&self, port: u16, second: u64) -> Option<SessionSlot> {
+        fn admit(&self, port: u16, second: u64) -> Option<UdpSessionPermit> {
             let (address, now) = (([10, 0, 0, 1], port).into(), self.at(second));
             self.budget.admit(address, &self.capacity, &self.ports, now)
         }
     }
 
-    fn evicted<const N: usize>(seats: [&SessionSlot; N]) -> [bool; N] {
+    fn evicted<const N: usize>(seats: [&UdpSessionPermit; N]) -> [bool; N] {
         seats.map(|seat| seat.eviction_flag().is_cancelled())
     }
 

@@ -26,8 +26,8 @@ use crate::{
         proxy_state::{ProxyState, acquire_client_permit},
         served_port::ServedPort,
         tcp::connection::{
-            ConnectedClient, OpenConnectionGuard, check_private_route_access, close_with_reset,
-            serve_tcp,
+            ConnectedClient, OpenConnectionCountGuard, check_private_route_access,
+            close_with_reset, serve_tcp,
         },
         udp::ServiceSocket,
     },
@@ -90,7 +90,7 @@ impl Listener {
         socket: OpenSocket,
         port: &Arc<ServedPort>,
         shared: &Arc<ProxyState>,
-        group: &ConnectionGroup,
+        group: &CloseableConnectionGroup,
     ) -> Self {
         let mut listener = Self::new_paused(socket, InterceptionMode::Direct, port, shared);
         listener.clients.connection_group = Some(group.clone());
@@ -217,7 +217,7 @@ pub(in crate::builtin) fn into_std(listener: Arc<TcpListener>) -> Option<std::ne
 
 /// Group of connections that can be closed together.
 #[derive(Debug, Clone)]
-pub(in crate::builtin) struct ConnectionGroup {
+pub(in crate::builtin) struct CloseableConnectionGroup {
     close_token: CancellationToken,
     /// When notified, closes the connections that are open at that moment. Several groups may share
     /// this `Notify`.
@@ -225,7 +225,7 @@ pub(in crate::builtin) struct ConnectionGroup {
     watchers: TaskTracker,
 }
 
-impl ConnectionGroup {
+impl CloseableConnectionGroup {
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) fn new(interruption: Arc<Notify>) -> Self {
         Self {
@@ -266,7 +266,7 @@ struct ClientAcceptor {
     port: Arc<ServedPort>,
     shared: Arc<ProxyState>,
     interception: InterceptionMode,
-    connection_group: Option<ConnectionGroup>,
+    connection_group: Option<CloseableConnectionGroup>,
 }
 
 impl ClientAcceptor {
@@ -303,7 +303,7 @@ impl ClientAcceptor {
     /// Calls `accept` directly, because tokio may not have noticed the latest ones yet.
     fn accept_queued_clients(&self, socket: &TcpListener) {
         for _ in 0..LISTEN_BACKLOG {
-            let Some(client) = accept_now(socket) else {
+            let Some(client) = try_accept_nonblocking(socket) else {
                 break;
             };
             self.spawn_client_task(client, None);
@@ -331,7 +331,7 @@ impl ClientAcceptor {
 }
 
 /// Accepts a connection without waiting. Returns `None` if there is none, and after any error.
-fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
+fn try_accept_nonblocking(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     let (client, address) = SockRef::from(socket).accept().ok()?;
     client.set_nonblocking(true).ok()?;
     let client = TcpStream::from_std(client.into()).ok()?;
@@ -363,7 +363,7 @@ fn spawn_connection_task(
     let meter = shared
         .meters
         .meter_for_connection(port, Protocol::Tcp, address);
-    let open = OpenConnectionGuard::new(port.clone(), meter, permit);
+    let open = OpenConnectionCountGuard::new(port.clone(), meter, permit);
     let tasks = &shared.connections;
     let port = port.clone();
     let shared = shared.clone();

@@ -14,12 +14,12 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use routes::{InterceptionMode, PortKey, PortPlacement, Route, Routes};
+use routes::{InterceptionMode, PortKey, PortProxyPlacement, Route, Routes};
 use tokio::task::coop::consume_budget;
 
 use super::{
     listener::{self, Listener, OpenSocket},
-    socket_opener::{self, PortDeliveryTarget, SocketOpener},
+    socket_opener::{self, PortTrafficDestination, ServicePortSocketOpener},
 };
 use crate::builtin::{
     ListenError, ListenState, PortStatus, proxy_state::ProxyState, served_port::ServedPort,
@@ -53,12 +53,12 @@ pub(in crate::builtin) struct PortTable {
     /// Second IP address on which every port is also served, such as `::1` besides 127.0.0.1.
     pub(in crate::builtin) secondary_bind: Option<IpAddr>,
     shared: Arc<ProxyState>,
-    opener: SocketOpener,
+    opener: ServicePortSocketOpener,
     entries: BTreeMap<PortKey, PortListeners>,
     /// Ports whose service has no instance to route to: see [`Routes::vacant`].
-    vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
+    vacant: Arc<BTreeMap<PortKey, PortProxyPlacement>>,
     /// Ports in tcp mode that are no longer in the routes, each with the time of its removal.
-    recently_removed: BTreeMap<PortKey, (PortPlacement, Instant)>,
+    recently_removed: BTreeMap<PortKey, (PortProxyPlacement, Instant)>,
     /// Sockets inherited from the previous proxy, kept until the first routes are applied.
     inherited: ListeningSockets,
     /// UDP sockets that no longer receive, but still send the last replies of their sessions.
@@ -69,15 +69,15 @@ pub(in crate::builtin) struct PortTable {
 #[derive(Debug)]
 pub(in crate::builtin) struct PortListeners {
     pub(in crate::builtin) port: Arc<ServedPort>,
-    placement: PortPlacement,
+    placement: PortProxyPlacement,
     listener: Option<Listener>,
     state: ListenState,
-    secondary: SecondaryListener,
+    secondary: SecondaryAddressListener,
 }
 
 /// Listener of a port on the secondary address, [`PortTable::secondary_bind`].
 #[derive(Debug)]
-enum SecondaryListener {
+enum SecondaryAddressListener {
     /// The port is closed on the primary address, or the machine lacks the secondary address.
     Absent,
     Open(Box<Listener>),
@@ -85,7 +85,7 @@ enum SecondaryListener {
     Taken,
 }
 
-impl SecondaryListener {
+impl SecondaryAddressListener {
     fn take(&mut self) -> Option<Listener> {
         match std::mem::replace(self, Self::Absent) {
             Self::Open(listener) => Some(*listener),
@@ -134,11 +134,11 @@ impl PortListeners {
     }
 
     fn is_secondary_address_in_use(&self) -> bool {
-        matches!(self.secondary, SecondaryListener::Taken)
+        matches!(self.secondary, SecondaryAddressListener::Taken)
     }
 
     fn is_served_by_other_plane(&self) -> bool {
-        self.placement == PortPlacement::External
+        self.placement == PortProxyPlacement::External
     }
 
     /// Whether the port should have a socket but has none, because opening it failed.
@@ -158,7 +158,7 @@ impl PortTable {
             bind,
             secondary_bind: None,
             shared,
-            opener: SocketOpener::new(bind, gossip_port),
+            opener: ServicePortSocketOpener::new(bind, gossip_port),
             entries: BTreeMap::new(),
             vacant: Arc::default(),
             recently_removed: BTreeMap::new(),
@@ -187,7 +187,7 @@ impl PortTable {
     }
 
     /// Returns whether any port could not be opened and has to be retried.
-    pub(in crate::builtin) fn has_failed_port(&self) -> bool {
+    pub(in crate::builtin) fn has_port_that_failed_to_open(&self) -> bool {
         self.entries.values().any(PortListeners::has_failed_to_open)
     }
 
@@ -281,7 +281,7 @@ impl PortTable {
             placement,
             listener,
             state: ListenState::Starting,
-            secondary: SecondaryListener::Absent,
+            secondary: SecondaryAddressListener::Absent,
         };
         self.entries.insert(key, entry);
         true
@@ -338,7 +338,7 @@ impl PortTable {
                     .map(|listener| (*key, listener)),
             );
             replaced.extend(
-                self.reconcile_secondary_listener(*key)
+                self.reconcile_secondary_address_listener(*key)
                     .map(|listener| (*key, listener)),
             );
             consume_budget().await;
@@ -359,7 +359,7 @@ impl PortTable {
             }
             let successor = self.entries.get(key);
             has_steering_changed |= successor.is_some_and(|entry| match entry.placement {
-                PortPlacement::External => listener.interception == InterceptionMode::Steered,
+                PortProxyPlacement::External => listener.interception == InterceptionMode::Steered,
                 placement => placement.preferred_interception() == Some(InterceptionMode::Steered),
             });
         }
@@ -415,20 +415,22 @@ impl PortTable {
     /// Opens a port on the secondary address, but only while it is open on the primary address.
     /// Otherwise the proxy would take `localhost` clients from the process that has bound the port
     /// on the primary address. Returns the listener that is no longer needed.
-    fn reconcile_secondary_listener(&mut self, key: PortKey) -> Option<Listener> {
+    fn reconcile_secondary_address_listener(&mut self, key: PortKey) -> Option<Listener> {
         let address = SocketAddr::new(self.secondary_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
         if entry.listener.is_none() {
             return entry.secondary.take();
         }
-        if !matches!(entry.secondary, SecondaryListener::Open(_)) {
+        if !matches!(entry.secondary, SecondaryAddressListener::Open(_)) {
             entry.secondary = match socket_opener::bind(key.0, address) {
-                Ok(socket) => SecondaryListener::Open(
+                Ok(socket) => SecondaryAddressListener::Open(
                     Listener::start(socket, InterceptionMode::Direct, &entry.port, &self.shared)
                         .into(),
                 ),
-                Err(error) if error.kind() == ErrorKind::AddrInUse => SecondaryListener::Taken,
-                Err(_) => SecondaryListener::Absent,
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                    SecondaryAddressListener::Taken
+                }
+                Err(_) => SecondaryAddressListener::Absent,
             };
         }
         None
@@ -439,7 +441,7 @@ impl PortTable {
         for (key, entry) in &self.entries {
             if let Some(listener) = &entry.listener {
                 let receiver =
-                    PortDeliveryTarget::Socket(listener.interception, listener.local_port);
+                    PortTrafficDestination::Socket(listener.interception, listener.local_port);
                 ports.push((*key, entry.placement, receiver));
             }
         }
@@ -449,7 +451,7 @@ impl PortTable {
             .map(|(key, (placement, _))| (key, placement));
         let unnamed = unnamed.filter(|(key, _)| !self.vacant.contains_key(key));
         for (key, placement) in self.vacant.iter().chain(unnamed) {
-            ports.push((*key, *placement, PortDeliveryTarget::Vacant));
+            ports.push((*key, *placement, PortTrafficDestination::Vacant));
         }
         self.opener.sync_steering_and_redirects(&ports);
         self.update_redirected_port_states();

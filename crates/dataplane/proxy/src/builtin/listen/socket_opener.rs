@@ -2,7 +2,8 @@
 //! ([`InterceptionMode`]): the socket is bound to the port directly, a BPF program steers clients
 //! to it, or nftables redirects them to it.
 //!
-//! A [`PortPlacement`] names the preferred mode, and the fallback for kernels without BPF steering.
+//! A [`PortProxyPlacement`] names the preferred mode, and the fallback for kernels without BPF
+//! steering.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +13,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::{InterceptionMode, PortKey, PortPlacement};
+use routes::{InterceptionMode, PortKey, PortProxyPlacement};
 use tracing::{debug, warn};
 
 use super::listener::{self, LISTEN_BACKLOG, OpenSocket};
@@ -20,7 +21,7 @@ use super::listener::{self, LISTEN_BACKLOG, OpenSocket};
 use crate::builtin::non_linux::{Redirects, Steering};
 use crate::builtin::{ListenError, udp::ServiceSocket};
 #[cfg(target_os = "linux")]
-use crate::{nft::redirects::Redirects, steering::Steering};
+use crate::{nft::redirects::Redirects, steering::SteeringBpfProgram};
 
 /// To make the kernel refuse a port's clients, they are redirected to this port number. No socket
 /// can be bound to port 0.
@@ -28,9 +29,9 @@ const REDIRECT_PORT_FOR_REFUSAL: u16 = 0;
 
 /// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
-pub(super) struct SocketOpener {
+pub(super) struct ServicePortSocketOpener {
     bind: IpAddr,
-    steering: SteeringState,
+    steering: BpfSteeringAttachState,
     pub(super) redirects: Redirects,
     /// Whether this proxy has configured the kernel for its ports. Until then, the nftables tables
     /// that a killed proxy left behind stay in place, so that no other process gets the services'
@@ -39,28 +40,28 @@ pub(super) struct SocketOpener {
 }
 
 #[derive(Debug)]
-enum SteeringState {
+enum BpfSteeringAttachState {
     /// No port has needed steering yet.
     Unneeded,
-    Attached(Box<Steering>),
+    Attached(Box<SteeringBpfProgram>),
     /// The kernel has rejected the BPF program, or the next proxy has taken over the ports.
     Unavailable,
 }
 
 /// Where the kernel should deliver the traffic of a port.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum PortDeliveryTarget {
+pub(super) enum PortTrafficDestination {
     /// Deliver to the socket with this interception mode and local port number.
     Socket(InterceptionMode, u16),
     /// There is no socket to deliver to, because the port's service has no instance.
     Vacant,
 }
 
-impl SocketOpener {
+impl ServicePortSocketOpener {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         Self {
             bind,
-            steering: SteeringState::Unneeded,
+            steering: BpfSteeringAttachState::Unneeded,
             redirects: Redirects::new(bind, gossip_port),
             has_synced_kernel: false,
         }
@@ -69,7 +70,7 @@ impl SocketOpener {
     /// Returns the interception mode for a port; `None` if it gets no socket.
     pub(super) fn interception_mode(
         &mut self,
-        placement: PortPlacement,
+        placement: PortProxyPlacement,
     ) -> Option<InterceptionMode> {
         match placement.preferred_interception() {
             Some(InterceptionMode::Steered) if self.get_or_attach_steering().is_none() => {
@@ -109,7 +110,7 @@ impl SocketOpener {
 
     /// Stops the BPF program from steering new connections for this port to its socket.
     pub(super) fn stop_steering(&mut self, number: u16) {
-        if let SteeringState::Attached(steering) = &mut self.steering {
+        if let BpfSteeringAttachState::Attached(steering) = &mut self.steering {
             steering.stop_steering_port(number);
         }
     }
@@ -118,7 +119,7 @@ impl SocketOpener {
     /// transaction per port would take seconds for a large port range.
     pub(super) fn sync_steering_and_redirects(
         &mut self,
-        ports: &[(PortKey, PortPlacement, PortDeliveryTarget)],
+        ports: &[(PortKey, PortProxyPlacement, PortTrafficDestination)],
     ) {
         let mut targets = BTreeMap::new();
         let (mut steered, mut refused) = (BTreeSet::new(), BTreeSet::new());
@@ -127,23 +128,23 @@ impl SocketOpener {
             let target = match receiver {
                 // Redirect a steered port to itself. If a container publishes the same port, this
                 // keeps Docker's DNAT rule from taking the connections.
-                PortDeliveryTarget::Socket(InterceptionMode::Steered, _) => {
+                PortTrafficDestination::Socket(InterceptionMode::Steered, _) => {
                     steered.insert(port.1);
                     port.1
                 }
-                PortDeliveryTarget::Socket(InterceptionMode::Redirected, number) => {
+                PortTrafficDestination::Socket(InterceptionMode::Redirected, number) => {
                     needs_table = true;
                     number
                 }
                 // Keep a directly bound UDP port in the targets, so that conntrack entries from an
                 // earlier redirect get cleaned up.
-                PortDeliveryTarget::Socket(InterceptionMode::Direct, number)
+                PortTrafficDestination::Socket(InterceptionMode::Direct, number)
                     if port.0 == Protocol::Udp =>
                 {
                     number
                 }
-                PortDeliveryTarget::Socket(InterceptionMode::Direct, _) => continue,
-                PortDeliveryTarget::Vacant => match self.interception_mode(placement) {
+                PortTrafficDestination::Socket(InterceptionMode::Direct, _) => continue,
+                PortTrafficDestination::Vacant => match self.interception_mode(placement) {
                     Some(InterceptionMode::Steered) => {
                         steered.insert(port.1);
                         refused.insert(port.1);
@@ -157,7 +158,7 @@ impl SocketOpener {
             needs_table |=
                 placement.interception_mode_without_bpf() == Some(InterceptionMode::Redirected);
         }
-        if let SteeringState::Attached(steering) = &mut self.steering {
+        if let BpfSteeringAttachState::Attached(steering) = &mut self.steering {
             steering.bind_pasta_markers();
             if let Err(error) = steering.set_refused_ports(refused) {
                 debug!(%error, "cannot refuse the clients of vacant ports");
@@ -169,7 +170,7 @@ impl SocketOpener {
 
     /// Repairs steering and redirects after changes by other processes.
     pub(super) fn repair_steering_and_redirects(&mut self) {
-        if let SteeringState::Attached(steering) = &mut self.steering {
+        if let BpfSteeringAttachState::Attached(steering) = &mut self.steering {
             steering.bind_pasta_markers();
         }
         if self.has_synced_kernel {
@@ -180,31 +181,31 @@ impl SocketOpener {
     /// Number of file descriptors that the ports take besides their sockets.
     pub(super) fn extra_descriptor_count(&self) -> usize {
         match &self.steering {
-            SteeringState::Attached(steering) => steering.extra_descriptor_count(),
-            SteeringState::Unneeded | SteeringState::Unavailable => 0,
+            BpfSteeringAttachState::Attached(steering) => steering.extra_descriptor_count(),
+            BpfSteeringAttachState::Unneeded | BpfSteeringAttachState::Unavailable => 0,
         }
     }
 
     /// Detaches the BPF steering program, so that no further connection is steered to this proxy.
     pub(super) fn detach_steering(&mut self) {
-        self.steering = SteeringState::Unavailable;
+        self.steering = BpfSteeringAttachState::Unavailable;
     }
 
     /// Returns the BPF steering program, which is attached on first use; `None` if it is
     /// unavailable.
-    fn get_or_attach_steering(&mut self) -> Option<&mut Steering> {
-        if matches!(self.steering, SteeringState::Unneeded) {
-            self.steering = match Steering::attach(self.bind) {
-                Ok(steering) => SteeringState::Attached(Box::new(steering)),
+    fn get_or_attach_steering(&mut self) -> Option<&mut SteeringBpfProgram> {
+        if matches!(self.steering, BpfSteeringAttachState::Unneeded) {
+            self.steering = match SteeringBpfProgram::attach(self.bind) {
+                Ok(steering) => BpfSteeringAttachState::Attached(Box::new(steering)),
                 Err(error) => {
                     warn!(%error, "cannot steer connections; service ports take their numbers from this host");
-                    SteeringState::Unavailable
+                    BpfSteeringAttachState::Unavailable
                 }
             };
         }
         match &mut self.steering {
-            SteeringState::Attached(steering) => Some(steering),
-            SteeringState::Unneeded | SteeringState::Unavailable => None,
+            BpfSteeringAttachState::Attached(steering) => Some(steering),
+            BpfSteeringAttachState::Unneeded | BpfSteeringAttachState::Unavailable => None,
         }
     }
 
@@ -227,20 +228,23 @@ mod tests {
 
     #[test]
     fn port_that_cannot_be_steered_gets_its_fallback() {
-        let mut opener = SocketOpener::new([127, 0, 0, 1].into(), 0);
+        let mut opener = ServicePortSocketOpener::new([127, 0, 0, 1].into(), 0);
         opener.detach_steering();
         for (placement, expected) in [
-            (PortPlacement::default(), Some(InterceptionMode::Direct)),
             (
-                PortPlacement::builtin_proxy(InterceptionMode::Direct),
+                PortProxyPlacement::default(),
                 Some(InterceptionMode::Direct),
             ),
             (
-                PortPlacement::builtin_proxy(InterceptionMode::Redirected),
+                PortProxyPlacement::builtin_proxy(InterceptionMode::Direct),
+                Some(InterceptionMode::Direct),
+            ),
+            (
+                PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected),
                 Some(InterceptionMode::Redirected),
             ),
-            (PortPlacement::Unserved, None),
-            (PortPlacement::External, None),
+            (PortProxyPlacement::Unserved, None),
+            (PortProxyPlacement::External, None),
         ] {
             assert_eq!(opener.interception_mode(placement), expected);
             assert_eq!(

@@ -9,7 +9,7 @@ use std::{
 use super::call_meter::CallMeter;
 
 /// Time without a response after which the metrics report a request as still waiting.
-const RESPONSE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
+const RESPONSE_OVERDUE_THRESHOLD: Duration = Duration::from_secs(1);
 /// A client that half-closes its connection within this time after its request has merely finished
 /// sending, as netcat does. A later half-close means that it has given up.
 pub(in crate::builtin) const HARMLESS_HALF_CLOSE_WINDOW: Duration = Duration::from_millis(50);
@@ -22,15 +22,15 @@ pub(in crate::builtin) struct CallTracker<'a> {
     /// Meter of the instance that was tried last.
     instance: Option<Arc<CallMeter>>,
     started: Instant,
-    stage: CallStage,
+    stage: CallResponseStage,
     pub(in crate::builtin) deadline: ClientDeadline,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CallStage {
+enum CallResponseStage {
     Waiting,
-    /// The client has waited too long for a response, and the call is reported as overdue in its
-    /// meters.
+    /// The client has waited too long for a response. The traffic statistics already count the call
+    /// as overdue.
     Overdue,
     /// The response has begun, but the call may still fail.
     Answered,
@@ -57,7 +57,7 @@ impl<'a> CallTracker<'a> {
             source,
             instance: None,
             started,
-            stage: CallStage::Waiting,
+            stage: CallResponseStage::Waiting,
             deadline: ClientDeadline::Unknown,
         }
     }
@@ -72,27 +72,28 @@ impl<'a> CallTracker<'a> {
             instance.count_call();
         }
         call.instance = instance;
-        call.stage = CallStage::Answered;
+        call.stage = CallResponseStage::Answered;
         call
     }
 
     /// Records that the request goes to this instance next.
     pub(in crate::builtin) fn set_target_instance(&mut self, instance: Option<Arc<CallMeter>>) {
         self.clear_overdue();
-        if self.stage == CallStage::Waiting {
+        if self.stage == CallResponseStage::Waiting {
             self.instance = instance;
         }
     }
 
-    /// Returns the time at which to call [`Self::mark_overdue`]; `None` if that call is not needed.
+    /// Returns the time at which to call [`Self::mark_response_overdue`]; `None` if that call is
+    /// not needed.
     pub(in crate::builtin) fn response_overdue_at(&self) -> Option<Instant> {
         let is_expected =
-            self.stage == CallStage::Waiting && self.deadline != ClientDeadline::Never;
-        is_expected.then(|| self.started + RESPONSE_OVERDUE_AFTER)
+            self.stage == CallResponseStage::Waiting && self.deadline != ClientDeadline::Never;
+        is_expected.then(|| self.started + RESPONSE_OVERDUE_THRESHOLD)
     }
 
-    pub(in crate::builtin) fn mark_overdue(&mut self) {
-        self.stage = CallStage::Overdue;
+    pub(in crate::builtin) fn mark_response_overdue(&mut self) {
+        self.stage = CallResponseStage::Overdue;
         for meter in self.meters() {
             meter.add_overdue_request(self.started);
         }
@@ -110,27 +111,27 @@ impl<'a> CallTracker<'a> {
     pub(in crate::builtin) fn fail(&mut self) {
         self.record_response_time(Instant::now());
         // A finished call has already been counted as an error or a success.
-        if self.stage == CallStage::Answered {
+        if self.stage == CallResponseStage::Answered {
             for meter in self.meters() {
-                meter.count_error();
+                meter.count_failed_call();
             }
         }
-        self.stage = CallStage::Finished;
+        self.stage = CallResponseStage::Finished;
     }
 
     /// Ends the call. It counts as a success unless an error was already recorded.
     pub(in crate::builtin) fn finish(&mut self) {
         self.clear_overdue();
-        self.stage = CallStage::Finished;
+        self.stage = CallResponseStage::Finished;
     }
 
     /// Records the response time, if the client was still waiting.
     pub(in crate::builtin) fn record_response_time(&mut self, now: Instant) {
         self.clear_overdue();
-        if self.stage != CallStage::Waiting {
+        if self.stage != CallResponseStage::Waiting {
             return;
         }
-        self.stage = CallStage::Answered;
+        self.stage = CallResponseStage::Answered;
         // Count the call for the instance only now, so that a retried request is attributed only to
         // the last instance tried.
         if let Some(instance) = &self.instance {
@@ -143,8 +144,8 @@ impl<'a> CallTracker<'a> {
     }
 
     fn clear_overdue(&mut self) {
-        if self.stage == CallStage::Overdue {
-            self.stage = CallStage::Waiting;
+        if self.stage == CallResponseStage::Overdue {
+            self.stage = CallResponseStage::Waiting;
             for meter in self.meters() {
                 meter.remove_overdue_request(self.started);
             }
@@ -160,8 +161,10 @@ impl<'a> CallTracker<'a> {
 impl Drop for CallTracker<'_> {
     fn drop(&mut self) {
         match (self.stage, self.deadline) {
-            (CallStage::Waiting | CallStage::Overdue, _) => self.fail(),
-            (CallStage::Answered, ClientDeadline::At(deadline)) if deadline <= Instant::now() => {
+            (CallResponseStage::Waiting | CallResponseStage::Overdue, _) => self.fail(),
+            (CallResponseStage::Answered, ClientDeadline::At(deadline))
+                if deadline <= Instant::now() =>
+            {
                 self.fail();
             }
             _ => {}

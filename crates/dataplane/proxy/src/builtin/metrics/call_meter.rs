@@ -11,13 +11,13 @@ use std::{
 };
 
 use crate::{
-    calls::{AtomicHistogram, Histogram, InstanceIdentifier, SourceCallCounts},
+    calls::{AtomicHistogram, CallCountsFromClient, Histogram, InstanceIdentifier},
     lock,
 };
 
 /// The instance that currently has an endpoint's address, with its meter.
 #[derive(Debug)]
-pub(in crate::builtin) struct MeteredInstance {
+pub(in crate::builtin) struct InstanceWithCallMeter {
     pub(in crate::builtin) name: InstanceIdentifier,
     /// The instance's call counters; `None` until its first call.
     pub(in crate::builtin) meter: Option<Arc<CallMeter>>,
@@ -41,7 +41,7 @@ impl CallMeter {
         self.total.fetch_add(1, Relaxed);
     }
 
-    pub(in crate::builtin) fn count_error(&self) {
+    pub(in crate::builtin) fn count_failed_call(&self) {
         self.errors.fetch_add(1, Relaxed);
     }
 
@@ -63,18 +63,18 @@ impl CallMeter {
     }
 
     /// Returns the counts, and resets them.
-    pub(in crate::builtin) fn take_call_counts(&self) -> SourceCallCounts {
+    pub(in crate::builtin) fn take_call_counts(&self) -> CallCountsFromClient {
         let mut waiting = Histogram::default();
         for (started, count) in &*lock(&self.overdue) {
             waiting.record(started.elapsed(), *count);
         }
         let latency = self.latency.get().map(|latency| latency.take());
-        SourceCallCounts {
+        CallCountsFromClient {
             total: self.total.swap(0, Relaxed),
             errors: self.errors.swap(0, Relaxed),
             latency: latency.unwrap_or_default(),
             waiting,
-            ..SourceCallCounts::default()
+            ..CallCountsFromClient::default()
         }
     }
 }

@@ -7,11 +7,11 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
 
-use crate::calls::SourceCallCounts;
+use crate::calls::CallCountsFromClient;
 
 /// Counts the refused connections of one stand-in.
 #[derive(Debug)]
-pub(in crate::builtin) struct RefusedConnections {
+pub(in crate::builtin) struct StandInRefusalCounter {
     service: String,
     /// Path of the file with the SNMP counters of the stand-in's network namespace. The file is not
     /// kept open, since that would keep the namespace alive.
@@ -23,10 +23,10 @@ pub(in crate::builtin) struct RefusedConnections {
     count: u64,
 }
 
-impl RefusedConnections {
+impl StandInRefusalCounter {
     /// Creates the counter for a stand-in's process. Returns `None` unless the process is visible
     /// and has its own network namespace.
-    pub(in crate::builtin) fn for_process(process: i32, service: &str) -> Option<Self> {
+    pub(in crate::builtin) fn for_stand_in_process(process: i32, service: &str) -> Option<Self> {
         let path = PathBuf::from(format!("/proc/{process}/net/snmp"));
         let own = fs::metadata("/proc/self/net/snmp").ok()?;
         (fs::metadata(&path).ok()?.ino() != own.ino()).then(|| Self::new(path, service))
@@ -52,14 +52,14 @@ impl RefusedConnections {
     }
 
     /// Returns the refusals since the last reading as failed calls, if there are any.
-    pub(in crate::builtin) fn take_failed_calls(&mut self) -> Option<SourceCallCounts> {
+    pub(in crate::builtin) fn take_failed_calls(&mut self) -> Option<CallCountsFromClient> {
         self.count_new_tcp_resets();
         let count = std::mem::take(&mut self.count);
-        (count > 0).then(|| SourceCallCounts {
+        (count > 0).then(|| CallCountsFromClient {
             service: self.service.clone(),
             total: count,
             errors: count,
-            ..SourceCallCounts::default()
+            ..CallCountsFromClient::default()
         })
     }
 
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn resets_count_once_and_only_while_all_clients_are_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut refusals = RefusedConnections::new(file.path().to_owned(), "shop/db");
+        let mut refusals = StandInRefusalCounter::new(file.path().to_owned(), "shop/db");
         for (resets, is_refusing, errors) in [
             (5, false, None),
             (7, true, None),
@@ -116,7 +116,11 @@ mod tests {
     #[test]
     fn network_of_the_host_is_not_counted() {
         assert!(
-            RefusedConnections::for_process(std::process::id().cast_signed(), "shop/db").is_none()
+            StandInRefusalCounter::for_stand_in_process(
+                std::process::id().cast_signed(),
+                "shop/db"
+            )
+            .is_none()
         );
     }
 }

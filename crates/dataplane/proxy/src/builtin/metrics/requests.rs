@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::builtin::{LATENCY_BUCKET_BOUNDS_MICROS, RequestStatus};
+use crate::builtin::{EndpointRequestMetrics, LATENCY_BUCKET_BOUNDS_MICROS};
 
 /// Cumulative request metrics of one endpoint.
 #[derive(Debug, Default)]
@@ -33,9 +33,9 @@ impl RequestMetrics {
         self.failed.fetch_add(1, Relaxed);
     }
 
-    pub(in crate::builtin) fn status(&self) -> RequestStatus {
+    pub(in crate::builtin) fn status(&self) -> EndpointRequestMetrics {
         let read = |counter: &AtomicU64| counter.load(Relaxed);
-        RequestStatus {
+        EndpointRequestMetrics {
             by_class: self.classes.each_ref().map(read),
             failed: read(&self.failed),
             buckets: self.buckets.each_ref().map(read),

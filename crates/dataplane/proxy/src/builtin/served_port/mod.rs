@@ -21,28 +21,28 @@ use routes::{Destination, Endpoint, Route};
 use sys::log::repeated_failure::FailureStreak;
 use tokio::sync::watch;
 
-use self::observed_protocol::ObservedProtocol;
+use self::observed_protocol::ObservedServiceProtocol;
 use super::{
     EndpointStatus, PortStatus,
     balance::{
-        EndpointPool, InstanceIdentity, SelectedEndpoint,
+        EndpointPool, InstanceStickinessAndCloseKeys, SelectedEndpoint,
         affinity::{Affinity, StickySessionConfig},
     },
-    client_wait::InstanceAvailability,
+    client_wait::ExpectedInstanceAvailability,
     metrics::port_counters::{PROXY_ERROR_STATUS_CODES, PortCounters},
 };
-use crate::{calls::InstanceIdentifier, client_acl::PortAccessState, is_own_listener, lock};
+use crate::{calls::InstanceIdentifier, client_acl::PortAccessControlState, is_own_listener, lock};
 
 /// ServicePort with its current route and its counters.
 #[derive(Debug)]
 pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
     pub(super) pool: EndpointPool,
-    pub(super) gate: PortAccessState,
+    pub(super) gate: PortAccessControlState,
     pub(super) counts: PortCounters,
-    pub(super) protocol: ObservedProtocol,
-    pub(super) availability_tx: watch::Sender<InstanceAvailability>,
-    route_info: Mutex<PortRouteState>,
+    pub(super) protocol: ObservedServiceProtocol,
+    pub(super) availability_tx: watch::Sender<ExpectedInstanceAvailability>,
+    route_info: Mutex<AppliedRouteSettings>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `route_info`.
     is_sticky: AtomicBool,
@@ -58,7 +58,7 @@ pub(super) struct ServedPort {
 }
 
 #[derive(Debug, Default)]
-struct PortRouteState {
+struct AppliedRouteSettings {
     service: String,
     mode: ProxyMode,
     stickiness: Option<Arc<StickySessionConfig>>,
@@ -73,9 +73,9 @@ impl ServedPort {
         Self {
             address,
             pool: EndpointPool::default(),
-            gate: PortAccessState::default(),
+            gate: PortAccessControlState::default(),
             counts: PortCounters::default(),
-            protocol: ObservedProtocol::default(),
+            protocol: ObservedServiceProtocol::default(),
             availability_tx: watch::Sender::default(),
             route_info: Mutex::default(),
             is_sticky: AtomicBool::new(false),
@@ -100,7 +100,7 @@ impl ServedPort {
         self.set_closed(true);
         self.pool.mark_all_endpoints_removed();
         self.availability_tx
-            .send_replace(InstanceAvailability::None);
+            .send_replace(ExpectedInstanceAvailability::None);
     }
 
     /// Logs that a response of `endpoint` is not relayed.
@@ -125,7 +125,7 @@ impl ServedPort {
     }
 
     /// Logs that `endpoint` has closed the connection during an upload that it had accepted.
-    pub(super) fn log_incomplete_upload(&self, endpoint: Destination) {
+    pub(super) fn log_endpoint_closed_during_upload(&self, endpoint: Destination) {
         if lock(&self.incomplete_uploads).record_failure(Instant::now()) {
             tracing::warn!(
                 service = self.service_name(), port = self.address.port(), %endpoint,
@@ -181,23 +181,25 @@ impl ServedPort {
         let balancing = route.balancing.as_deref();
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
-            let token = balancing.map(|_| endpoint.instance_token());
+            let token = balancing.map(|_| endpoint.stable_instance_hash());
             // Choose the signal that force-closes the connections to this endpoint. If the route is
             // set to close connections to unhealthy instances, use the instance's own signal, which
             // also fires when the service's data moves to another host. Otherwise use the signal
             // that fires only for such a move.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
-            InstanceIdentity {
+            InstanceStickinessAndCloseKeys {
                 token: token.unwrap_or(0),
-                close_key: own.or_else(|| route.home_token(endpoint)),
+                close_key: own.or_else(|| route.home_hash_if_endpoint_on_home(endpoint)),
                 is_sticky_only: sticky_only.contains(&destination),
             }
         };
-        self.gate.apply_route(route.is_private, || {
-            self.pool
-                .replace_endpoints_and_identities(&weights, &identity);
-        });
-        let has_roles = balancing.is_some_and(routes::LoadBalancingSettings::may_have_backups);
+        self.gate
+            .set_privacy_and_replace_endpoints(route.is_private, || {
+                self.pool
+                    .replace_endpoints_and_identities(&weights, &identity);
+            });
+        let has_roles =
+            balancing.is_some_and(routes::LoadBalancingSettings::may_have_backup_instances);
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.attribute_calls_to_instance(InstanceIdentifier::from_endpoint(
@@ -209,9 +211,11 @@ impl ServedPort {
                 // outages.
                 let has_roles = has_roles && upstream.destination.address_ownership.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
-                upstream
-                    .reachability
-                    .apply_route_state(is_silent, has_roles, Instant::now());
+                upstream.reachability.set_host_silence_and_role_flags(
+                    is_silent,
+                    has_roles,
+                    Instant::now(),
+                );
             }
         }
         let mut owner = lock(&self.route_info);
@@ -226,7 +230,7 @@ impl ServedPort {
         }
         let sticky = balancing.and_then(|balancing| balancing.sticky.clone());
         self.is_sticky.store(sticky.is_some(), Relaxed);
-        *owner = PortRouteState {
+        *owner = AppliedRouteSettings {
             stickiness: sticky.map(|kind| Arc::new(StickySessionConfig::new(kind, &route.service))),
             service: route.service.clone(),
             mode: route.mode,

@@ -13,12 +13,12 @@ const CLIENT_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(200);
 /// What a service's traffic has shown about its protocol: whether it is HTTP, or the server speaks
 /// first.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct ObservedProtocol {
+pub(in crate::builtin) struct ObservedServiceProtocol {
     is_http: AtomicBool,
     pub(in crate::builtin) speaks_first: AtomicBool,
 }
 
-impl ObservedProtocol {
+impl ObservedServiceProtocol {
     /// Returns how long a new client may stay silent before the proxy assumes that the server may
     /// speak first; `None` if the service is known to speak HTTP.
     pub(in crate::builtin) fn client_first_byte_timeout(&self) -> Option<Duration> {

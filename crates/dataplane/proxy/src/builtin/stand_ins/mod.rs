@@ -37,12 +37,12 @@ const STAND_INS_MAX: usize = 4096;
 pub(super) struct StandIns {
     /// Directory of the socket; `None` for an agent without a state directory.
     directory: Option<PathBuf>,
-    socket_state: UnixSocketState,
+    socket_state: StandInListenerState,
     sessions: StandInAcceptor,
 }
 
 #[derive(Debug)]
-enum UnixSocketState {
+enum StandInListenerState {
     /// The socket is not open yet, because no routes have arrived. Without routes, the proxy would
     /// treat every service as absent.
     AwaitingRoutes,
@@ -62,7 +62,7 @@ impl StandIns {
     pub(super) fn new(directory: Option<PathBuf>, shared: Arc<ProxyState>) -> Self {
         Self {
             directory,
-            socket_state: UnixSocketState::AwaitingRoutes,
+            socket_state: StandInListenerState::AwaitingRoutes,
             sessions: StandInAcceptor {
                 services: Arc::default(),
                 shared,
@@ -81,35 +81,35 @@ impl StandIns {
         // version number is 0. Routes inherited from the previous proxy also have the number 0, but
         // they count as real if they list any services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
-        if are_known && matches!(self.socket_state, UnixSocketState::AwaitingRoutes) {
-            self.open_unix_socket();
+        if are_known && matches!(self.socket_state, StandInListenerState::AwaitingRoutes) {
+            self.listen_for_stand_in_connections();
         }
     }
 
     /// Opens the socket again after a failure, or after another program has removed it.
     pub(super) fn reopen_socket_if_needed(&mut self) {
         let is_due = match self.socket_state {
-            UnixSocketState::AwaitingRoutes => false,
-            UnixSocketState::Open(_) => self
+            StandInListenerState::AwaitingRoutes => false,
+            StandInListenerState::Open(_) => self
                 .directory
                 .iter()
                 .any(|directory| !directory.join(PROXY_SOCKET_FILE_NAME).exists()),
-            UnixSocketState::Failed(_) => true,
+            StandInListenerState::Failed(_) => true,
         };
-        if is_due && self.sessions.services.has_project_routes() {
-            self.open_unix_socket();
+        if is_due && self.sessions.services.has_compose_project_routes() {
+            self.listen_for_stand_in_connections();
         }
     }
 
-    fn open_unix_socket(&mut self) {
+    fn listen_for_stand_in_connections(&mut self) {
         let Some(directory) = &self.directory else {
             return;
         };
         self.socket_state = match stand_in::listen(directory) {
-            Ok(listener) => UnixSocketState::Open(AbortOnDropHandle::new(sys::task::spawn(
+            Ok(listener) => StandInListenerState::Open(AbortOnDropHandle::new(sys::task::spawn(
                 self.sessions.clone().run_accept_loop(listener),
             ))),
-            Err(error) => UnixSocketState::Failed(format!("{}: {error}", directory.display())),
+            Err(error) => StandInListenerState::Failed(format!("{}: {error}", directory.display())),
         };
     }
 
@@ -127,7 +127,7 @@ impl StandIns {
         StandInsStatus {
             services: services.status(now),
             failure: match &self.socket_state {
-                UnixSocketState::Failed(reason) if services.has_project_routes() => {
+                StandInListenerState::Failed(reason) if services.has_compose_project_routes() => {
                     Some(reason.clone())
                 }
                 _ => None,
@@ -138,7 +138,7 @@ impl StandIns {
     /// Stops accepting clients at the stand-ins' ports, so that the next proxy gets them. Open
     /// connections continue.
     pub(super) async fn close(&mut self) {
-        self.socket_state = UnixSocketState::AwaitingRoutes;
+        self.socket_state = StandInListenerState::AwaitingRoutes;
         self.sessions.stop.cancel();
         self.sessions.tasks.close();
         self.sessions.tasks.wait().await;

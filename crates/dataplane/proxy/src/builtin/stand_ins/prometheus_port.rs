@@ -22,13 +22,14 @@ use tokio::{
 };
 
 use crate::builtin::{
-    link::{ProxyStream, Socket},
+    link::{BorrowedProxyStream, ProxyStream},
     proxy_state::{ProxyState, acquire_client_permit},
     tcp::connection::connect_directly,
     upstream::Upstream,
 };
 
-/// Query parameter of a scrape request that selects the target by its [`target_query_value`].
+/// Query parameter of a scrape request that selects the target by its
+/// [`scrape_target_query_value`].
 const TARGET_QUERY_PARAMETER: &str = "sidecar_target";
 /// Size limits of a request head. Prometheus sends five header fields, plus the user's credentials.
 const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
@@ -74,7 +75,7 @@ impl ScrapeServer {
                 };
                 if !served {
                     // Reset the connection, so that a truncated response does not look complete.
-                    Socket::Tcp(&client).reset_on_close();
+                    BorrowedProxyStream::Tcp(&client).reset_on_close();
                 }
                 drop(permit);
             });
@@ -82,7 +83,7 @@ impl ScrapeServer {
     }
 
     async fn serve(&self, client: &TcpStream) -> io::Result<()> {
-        let client = Socket::Tcp(client);
+        let client = BorrowedProxyStream::Tcp(client);
         let (mut buffer, mut length) = (vec![0; REQUEST_HEAD_BYTES_MAX], 0);
         let (status, body) = loop {
             match client.read(&mut buffer[length..]).await? {
@@ -91,7 +92,7 @@ impl ScrapeServer {
             }
             let targets = self.targets_rx.borrow().get(&self.service).cloned();
             let targets = targets.unwrap_or_default();
-            match route_scrape_request(&buffer[..length], &self.service, &targets) {
+            match decide_scrape_request_action(&buffer[..length], &self.service, &targets) {
                 ScrapeRequestAction::Read => {}
                 ScrapeRequestAction::Respond(status, body) => break (status, body),
                 ScrapeRequestAction::Forward(target, request) => match self.connect(target).await {
@@ -141,7 +142,7 @@ impl ScrapeServer {
 /// Sends `request` to the instance, and relays everything that the instance sends back to the
 /// client.
 async fn relay(
-    client: Socket<'_>,
+    client: BorrowedProxyStream<'_>,
     instance: &ProxyStream,
     request: &[u8],
     buffer: &mut [u8],
@@ -173,13 +174,13 @@ fn target_name(target: &ScrapeTarget) -> String {
 
 /// Returns the value of the query parameter [`TARGET_QUERY_PARAMETER`] that selects `target`. It
 /// never needs URL escaping, whatever the host name.
-fn target_query_value(target: &ScrapeTarget) -> String {
-    let instance = routes::instance_token(&target.hostname, &target.id);
+fn scrape_target_query_value(target: &ScrapeTarget) -> String {
+    let instance = routes::stable_instance_hash(&target.hostname, &target.id);
     format!("{instance:x}-{}", target.port)
 }
 
 /// Parses the bytes that a client has sent so far, and decides how to handle the request.
-fn route_scrape_request<'a>(
+fn decide_scrape_request_action<'a>(
     bytes: &[u8],
     service: &str,
     targets: &'a [ScrapeTarget],
@@ -230,7 +231,7 @@ fn route_scrape_request<'a>(
     };
     let Some(target) = targets
         .iter()
-        .find(|target| target_query_value(target) == wanted)
+        .find(|target| scrape_target_query_value(target) == wanted)
     else {
         return refuse(
             "404 Not Found",
@@ -272,7 +273,10 @@ fn targets_json(
         .filter(|target| port.is_none_or(|port| port == target.port))
     {
         let (host, version) = (quoted(&target.hostname), quoted(&target.version));
-        let (key, token) = (quoted(&target_name(target)), target_query_value(target));
+        let (key, token) = (
+            quoted(&target_name(target)),
+            scrape_target_query_value(target),
+        );
         groups.push(format!(
             r#"{{"targets":[{address}],"labels":{{"instance":{key},"project":{project},"service":{service},"host":{host},"version":{version},"__param_{TARGET_QUERY_PARAMETER}":"{token}"}}}}"#
         ));
@@ -297,13 +301,13 @@ mod tests {
         let targets = targets();
         let request = b"GET /targets?port=9100 HTTP/1.1\r\nHost: api:27777\r\n\r\n";
         let ScrapeRequestAction::Respond("200 OK", body) =
-            route_scrape_request(request, "shop/api", &targets)
+            decide_scrape_request_action(request, "shop/api", &targets)
         else {
             panic!("no list");
         };
         let labels = json!({
             "instance": "a \"b\"/0f:9100", "project": "shop", "service": "api", "host": "a \"b\"", "version": "1.2",
-            "__param_sidecar_target": target_query_value(&targets[1]),
+            "__param_sidecar_target": scrape_target_query_value(&targets[1]),
         });
         let document: Value = serde_json::from_str(&body).unwrap();
         assert_eq!(
@@ -317,11 +321,11 @@ mod tests {
         let targets = targets();
         let request = format!(
             "GET /m?{TARGET_QUERY_PARAMETER}={}&x=1&y HTTP/1.1\r\nConnection: keep-alive\r\nAuthorization: a\r\n\r\nGET / HTTP/1.1\r\n\r\n",
-            target_query_value(&targets[1])
+            scrape_target_query_value(&targets[1])
         );
         let expected = b"GET /m?x=1&y HTTP/1.1\r\nconnection: close\r\nAuthorization: a\r\n\r\n";
         assert_eq!(
-            route_scrape_request(request.as_bytes(), "shop/api", &targets),
+            decide_scrape_request_action(request.as_bytes(), "shop/api", &targets),
             ScrapeRequestAction::Forward(&targets[1], expected.to_vec())
         );
     }
@@ -329,7 +333,7 @@ mod tests {
     #[test]
     fn other_requests_reach_no_instance() {
         let targets = targets();
-        let token = target_query_value(&targets[0]);
+        let token = scrape_target_query_value(&targets[0]);
         let other_port = token.replace("-8000", "-22");
         for (request, expected) in [
             (
@@ -356,12 +360,12 @@ mod tests {
                 "400",
             ),
         ] {
-            let step = route_scrape_request(request.as_bytes(), "shop/api", &targets);
+            let step = decide_scrape_request_action(request.as_bytes(), "shop/api", &targets);
             let is_refused = matches!(step, ScrapeRequestAction::Respond(status, _) if status.starts_with(expected));
             assert!(is_refused, "{request}: {step:?}");
         }
         assert_eq!(
-            route_scrape_request(b"GET /targ", "shop/api", &targets),
+            decide_scrape_request_action(b"GET /targ", "shop/api", &targets),
             ScrapeRequestAction::Read
         );
     }

@@ -57,7 +57,7 @@ impl StandInServices {
         for (name, service) in by_name.iter() {
             if before.get(name) != routes.get(name) {
                 for (key, port) in &service.ports {
-                    apply_route(routes, name, *key, port);
+                    apply_service_route_to_port(routes, name, *key, port);
                 }
             }
         }
@@ -71,11 +71,11 @@ impl StandInServices {
     }
 
     /// Returns whether the routes contain any service of a project.
-    pub(super) fn has_project_routes(&self) -> bool {
+    pub(super) fn has_compose_project_routes(&self) -> bool {
         !self.routes_tx.borrow().is_empty()
     }
 
-    pub(super) fn register(
+    pub(super) fn register_stand_in(
         self: Arc<Self>,
         name: String,
         partners: Vec<String>,
@@ -139,7 +139,7 @@ impl StandInRegistration {
     /// Returns whether `serves` is true for any other service that has the same network name as
     /// this one. Checks the `partners` of both services, since only the newer stand-in may list the
     /// other service.
-    pub(super) fn any_service_sharing_name(
+    pub(super) fn any_other_same_name_service_matches(
         &self,
         routes: &ProjectRoutesByService,
         serves: &dyn Fn(&ProjectServiceRoutes) -> bool,
@@ -180,7 +180,7 @@ impl StandInRegistration {
         // namespace. With the unspecified address, loop detection would reject connections to
         // endpoints on this host.
         let port = Arc::new(ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into()));
-        apply_route(&self.routes_rx.borrow(), &self.name, key, &port);
+        apply_service_route_to_port(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));
         port
     }
@@ -204,7 +204,12 @@ impl Drop for StandInRegistration {
 
 /// Applies the route of the service `name` to a port. If the service has no route for that port,
 /// applies a route without endpoints.
-fn apply_route(routes: &ProjectRoutesByService, name: &str, key: PortKey, port: &ServedPort) {
+fn apply_service_route_to_port(
+    routes: &ProjectRoutesByService,
+    name: &str,
+    key: PortKey,
+    port: &ServedPort,
+) {
     match routes.get(name).and_then(|service| service.route(key)) {
         Some(route) => port.apply_route(route),
         None => port.apply_route(&Route {

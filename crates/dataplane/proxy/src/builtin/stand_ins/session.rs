@@ -22,7 +22,7 @@ use net::linux::{
     unix_socket::is_own_user_or_root,
 };
 use routes::{
-    Availability, PortKey, ProjectRoutesByService, ProjectServiceRoutes,
+    PortKey, ProjectRoutesByService, ProjectServiceRoutes, ServiceAvailability,
     choose_prometheus_targets_port,
 };
 use sys::task::sleep_until_or_forever;
@@ -34,9 +34,9 @@ use super::{
     services::{StandInRegistration, StandInServices},
 };
 use crate::builtin::{
-    client_wait::{InstanceAvailability, STAND_IN_ACCEPT_QUEUE_WAIT_MAX},
-    listen::listener::{self, ConnectionGroup, Listener, OpenSocket},
-    metrics::refusals::RefusedConnections,
+    client_wait::{ExpectedInstanceAvailability, STAND_IN_ACCEPT_QUEUE_WAIT_MAX},
+    listen::listener::{self, CloseableConnectionGroup, Listener, OpenSocket},
+    metrics::refusals::StandInRefusalCounter,
     proxy_state::ProxyState,
     served_port::ServedPort,
     udp::{SINGLE_DATAGRAM_IDLE_TIMEOUT, ServiceSocket},
@@ -45,7 +45,7 @@ use crate::builtin::{
 /// Time limit for a stand-in to send its hello message after it connects.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Grace period for open connections when their stand-in stops.
-const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const CONNECTION_GRACE_AFTER_STAND_IN_STOP: Duration = Duration::from_secs(1);
 
 struct StandInSession {
     channel: StandInChannel,
@@ -60,7 +60,7 @@ struct StandInSession {
     scrape_server: Option<AbortOnDropHandle<()>>,
     /// Announced ports that the stand-in could not open.
     failed: Vec<PortKey>,
-    connection_group: ConnectionGroup,
+    connection_group: CloseableConnectionGroup,
 }
 
 /// An open port of a stand-in.
@@ -94,10 +94,10 @@ pub(super) async fn serve(
     let Some(Ok(Some(hello_message))) = hello.await else {
         return;
     };
-    let service = services.register(hello_message.service, hello_message.partners);
+    let service = services.register_stand_in(hello_message.service, hello_message.partners);
     let mut session = StandInSession {
         channel,
-        connection_group: ConnectionGroup::new(service.interruption.clone()),
+        connection_group: CloseableConnectionGroup::new(service.interruption.clone()),
         service,
         shared,
         can_close: hello_message.can_close,
@@ -125,7 +125,7 @@ pub(super) async fn serve(
         } else {
             session
                 .connection_group
-                .close_after(STOP_GRACE_PERIOD)
+                .close_after(CONNECTION_GRACE_AFTER_STAND_IN_STOP)
                 .await;
         }
     }
@@ -188,13 +188,14 @@ impl StandInSession {
     /// Opens, pauses and closes the stand-in's ports as the service's routes change, until the
     /// connection to the stand-in ends.
     async fn follow_route_updates(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
-        self.choose_scrape_port().await?;
+        self.choose_port_for_prometheus_scrapes().await?;
         for port in open_ports {
-            self.request_socket(*port).await?;
+            self.request_port_socket_from_stand_in(*port).await?;
         }
         let process = self.channel.0.peer_cred().ok().and_then(|peer| peer.pid());
-        let refusals = process
-            .and_then(|process| RefusedConnections::for_process(process, &self.service.name));
+        let refusals = process.and_then(|process| {
+            StandInRefusalCounter::for_stand_in_process(process, &self.service.name)
+        });
         let refusals =
             refusals.map(|refusals| self.shared.meters.register_refusal_counter(refusals));
         let mut reported = None;
@@ -202,41 +203,44 @@ impl StandInSession {
         loop {
             let routes = self.service.routes_rx.borrow_and_update().clone();
             let service = routes.get(&self.service.name).cloned().unwrap_or_default();
-            let has_targets = self.choose_scrape_port().await?;
+            let has_targets = self.choose_port_for_prometheus_scrapes().await?;
             self.failed
                 .retain(|port| service.route(*port).is_some() || *port == self.scrape_port);
             for (port, _) in &service.ports {
-                if port.0 == Protocol::Udp || service.serves(*port) {
-                    self.request_socket(*port).await?;
+                if port.0 == Protocol::Udp || service.has_accepting_endpoint(*port) {
+                    self.request_port_socket_from_stand_in(*port).await?;
                 }
             }
             // Open the Prometheus scrape port only once there are targets, since the service may
             // turn out to need that port number itself. It then stays open, even with no targets.
             if has_targets {
-                self.request_socket(self.scrape_port).await?;
+                self.request_port_socket_from_stand_in(self.scrape_port)
+                    .await?;
             }
             let now = Instant::now();
             for port in &mut self.ports {
                 port.pause_or_resume_listener(&service, now).await;
             }
             if self.can_close {
-                self.close_unserved_ports(&service, &routes, now).await?;
+                self.close_ports_after_instance_wait(&service, &routes, now)
+                    .await?;
                 // Make new clients block in `connect` only if the stand-in reports `can_close`.
                 // Older stand-ins would not undo that socket setting when this proxy exits.
                 self.ports
                     .iter_mut()
-                    .for_each(StandInPort::ignore_connection_attempts);
+                    .for_each(StandInPort::stall_new_connects_while_paused);
             }
             if let Some(refusals) = &refusals {
-                crate::lock(refusals)
-                    .set_refusing_all_clients(self.refuses_all_clients(&service, &routes));
+                crate::lock(refusals).set_refusing_all_clients(
+                    self.is_down_with_no_same_name_fallback(&service, &routes),
+                );
             }
-            wait_end = (service.availability == Availability::Down)
+            wait_end = (service.availability == ServiceAvailability::Down)
                 .then(|| wait_end.unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX));
             // Send `Routed` if the service has an instance, or `Down` once the wait has timed out.
             // Otherwise the stand-in keeps its current health status.
             let verdict = match service.availability {
-                Availability::Routed => Some(Message::Routed),
+                ServiceAvailability::Routed => Some(Message::Routed),
                 _ => wait_end.filter(|end| *end <= now).map(|_| Message::Down),
             };
             if let Some(verdict) = verdict.filter(|verdict| reported.as_ref() != Some(verdict)) {
@@ -257,21 +261,23 @@ impl StandInSession {
 
     /// Returns whether the stand-in refuses all clients because the service is down, and no other
     /// service of that name can take them.
-    fn refuses_all_clients(
+    fn is_down_with_no_same_name_fallback(
         &self,
         service: &ProjectServiceRoutes,
         routes: &ProjectRoutesByService,
     ) -> bool {
-        service.availability == Availability::Down
+        service.availability == ServiceAvailability::Down
             && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
-            && !self.service.any_service_sharing_name(routes, &|other| {
-                other.availability == Availability::Routed
-            })
+            && !self
+                .service
+                .any_other_same_name_service_matches(routes, &|other| {
+                    other.availability == ServiceAvailability::Routed
+                })
     }
 
     /// Sets the Prometheus scrape port to the first candidate port number that the service does not
     /// use itself. Returns whether the service has any scrape targets.
-    async fn choose_scrape_port(&mut self) -> io::Result<bool> {
+    async fn choose_port_for_prometheus_scrapes(&mut self) -> io::Result<bool> {
         let targets = self
             .service
             .scrapes_rx
@@ -320,7 +326,7 @@ impl StandInSession {
     ///
     /// If two services share a network name, a refused client tries the other service's address. So
     /// a port that the other service serves is closed at once, without the wait.
-    async fn close_unserved_ports(
+    async fn close_ports_after_instance_wait(
         &mut self,
         service: &ProjectServiceRoutes,
         routes: &ProjectRoutesByService,
@@ -331,17 +337,19 @@ impl StandInSession {
                 .route(port.key)
                 .is_some_and(|route| route.mode != ProxyMode::Tcp || port.key.0 == Protocol::Udp);
             let yields = port.key.0 == Protocol::Tcp
-                && !service.serves(port.key)
+                && !service.has_accepting_endpoint(port.key)
                 && self
                     .service
-                    .any_service_sharing_name(routes, &|other| other.serves(port.key));
+                    .any_other_same_name_service_matches(routes, &|other| {
+                        other.has_accepting_endpoint(port.key)
+                    });
             yields || (!stays && port.wait_end.is_some_and(|end| end <= now))
         };
         while let Some(index) = self.ports.iter().position(is_due) {
             self.ports[index]
                 .served
                 .availability_tx
-                .send_replace(InstanceAvailability::None);
+                .send_replace(ExpectedInstanceAvailability::None);
             self.ports[index].listener.pause().await;
             let StandInPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
@@ -357,7 +365,7 @@ impl StandInSession {
     }
 
     /// Requests the socket of a port from the stand-in, unless that was done before.
-    async fn request_socket(&mut self, port: PortKey) -> io::Result<()> {
+    async fn request_port_socket_from_stand_in(&mut self, port: PortKey) -> io::Result<()> {
         let is_known = self.failed.contains(&port)
             || self.ports.iter().any(|open| open.key == port)
             || (port == self.scrape_port && self.scrape_server.is_some());
@@ -417,27 +425,29 @@ impl StandInSession {
 impl StandInPort {
     /// Resumes or pauses the listener, depending on the availability of the service.
     async fn pause_or_resume_listener(&mut self, service: &ProjectServiceRoutes, now: Instant) {
-        let is_served = service.serves(self.key);
-        let is_down = !is_served && service.availability != Availability::Starting;
+        let is_served = service.has_accepting_endpoint(self.key);
+        let is_down = !is_served && service.availability != ServiceAvailability::Starting;
         self.wait_end = is_down.then(|| {
             self.wait_end
                 .unwrap_or(now + STAND_IN_ACCEPT_QUEUE_WAIT_MAX)
         });
         let availability = match self.wait_end {
-            _ if is_served => InstanceAvailability::Routed,
-            Some(end) if end <= now => InstanceAvailability::None,
-            _ => InstanceAvailability::Expected,
+            _ if is_served => ExpectedInstanceAvailability::Routed,
+            Some(end) if end <= now => ExpectedInstanceAvailability::None,
+            _ => ExpectedInstanceAvailability::Expected,
         };
         self.served.availability_tx.send_replace(availability);
         match availability {
-            InstanceAvailability::Expected => self.listener.pause().await,
-            InstanceAvailability::Routed | InstanceAvailability::None => self.listener.resume(),
+            ExpectedInstanceAvailability::Expected => self.listener.pause().await,
+            ExpectedInstanceAvailability::Routed | ExpectedInstanceAvailability::None => {
+                self.listener.resume();
+            }
         }
     }
 
     /// Makes new clients block in `connect` while the listener is paused. If the kernel does not
     /// support that, their `connect` succeeds and they wait in the listen queue.
-    fn ignore_connection_attempts(&mut self) {
+    fn stall_new_connects_while_paused(&mut self) {
         let OpenSocket::Tcp(socket) = &self.listener.socket else {
             return;
         };

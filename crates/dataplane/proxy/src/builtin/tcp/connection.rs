@@ -22,15 +22,15 @@ use super::copy;
 use crate::{
     builtin::{
         balance::SelectedEndpoint,
-        client_wait::{ClientWaitTracker, RetryableFailure},
-        link::{ProxyStream, Socket},
+        client_wait::{InstanceWaitTracker, RetryableFailure},
+        link::{BorrowedProxyStream, ProxyStream},
         metrics::{call::CallTracker, call_meter::CallMeter},
         proxy_state::{DESCRIPTOR_SHORTAGE_BACKOFF, ProxyState},
         served_port::ServedPort,
         socket_options::{set_socket_options, with_io_timeout},
         upstream::{
             Upstream,
-            silence::{Reachability, SLOW_CONNECT_THRESHOLD},
+            silence::{EndpointHostReachability, SLOW_CONNECT_THRESHOLD},
             source_ports::is_port_unavailable,
         },
     },
@@ -51,7 +51,7 @@ pub(in crate::builtin) struct ConnectedClient {
 impl ConnectedClient {
     /// Returns whether the client may use the endpoint that was just selected. The route may have
     /// turned private since the connection was accepted.
-    pub(in crate::builtin) fn passes_access_check(
+    pub(in crate::builtin) fn may_use_selected_endpoint(
         self,
         port: &ServedPort,
         shared: &ProxyState,
@@ -107,7 +107,7 @@ pub(in crate::builtin) async fn serve_tcp(
     shared: &ProxyState,
 ) {
     let connecting = async {
-        let mut wait = ClientWaitTracker::for_connection();
+        let mut wait = InstanceWaitTracker::for_connection();
         loop {
             let unserved = match connect_to_any_endpoint(caller, &mut wait, port, shared).await {
                 Ok(connected) => return Ok(connected),
@@ -156,7 +156,7 @@ pub(in crate::builtin) async fn relay(
     let ended = tokio::select! {
         biased;
         () = shared.close_signals.wait_until_must_close(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
-        ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
+        ended = copy::copy_bidirectional(BorrowedProxyStream::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
         () = shared.force_close.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
     if let Err(error) = ended {
@@ -176,7 +176,7 @@ pub(in crate::builtin) async fn relay(
 /// When none accepts before the deadline, or the route no longer admits the client.
 pub(in crate::builtin) async fn connect_to_any_endpoint(
     caller: ConnectedClient,
-    wait: &mut ClientWaitTracker,
+    wait: &mut InstanceWaitTracker,
     port: &ServedPort,
     shared: &ProxyState,
 ) -> Result<(ProxyStream, SelectedEndpoint), ConnectFailure> {
@@ -190,7 +190,7 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     {
         // Check access after each selection, so that no retry reaches an instance that has become
         // private meanwhile.
-        if !caller.passes_access_check(port, shared) {
+        if !caller.may_use_selected_endpoint(port, shared) {
             return Err(ConnectFailure { last_tried: None });
         }
         let is_unanswered = match dial_endpoint(&selected, port, shared, None).await {
@@ -290,8 +290,11 @@ pub(in crate::builtin) async fn dial_endpoint(
     Ok(stream)
 }
 
-fn fail_if_host_unresponsive(reachability: &Reachability, now: Instant) -> io::Result<()> {
-    match reachability.allows_connect(now) {
+fn fail_if_host_unresponsive(
+    reachability: &EndpointHostReachability,
+    now: Instant,
+) -> io::Result<()> {
+    match reachability.allows_new_connections(now) {
         true => Ok(()),
         false => Err(io::ErrorKind::HostUnreachable.into()),
     }
@@ -323,10 +326,11 @@ pub(in crate::builtin) async fn connect_directly(
         .await?;
     // Check again that the container still has its IP address. It may have exited during the
     // connect, and another container may have accepted the connection.
-    if let Err(error) =
-        address_ownership::verify_ownership(instance.destination.address_ownership, &stream)
-    {
-        Socket::Tcp(&stream).reset_on_close();
+    if let Err(error) = address_ownership::verify_container_owns_address(
+        instance.destination.address_ownership,
+        &stream,
+    ) {
+        BorrowedProxyStream::Tcp(&stream).reset_on_close();
         return Err(error);
     }
     Ok(stream)
@@ -345,8 +349,8 @@ fn create_socket_for_instance(
     let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
     // Check that the container still has its address before connecting. That avoids a timeout on an
     // unused address, and an empty connection to another container.
-    address_ownership::verify_ownership(residence, &socket)?;
-    address_ownership::bind_to_bridge(residence, &socket, address);
+    address_ownership::verify_container_owns_address(residence, &socket)?;
+    address_ownership::bind_socket_to_container_bridge(residence, &socket, address);
     Ok((socket, address))
 }
 
@@ -381,13 +385,13 @@ pub(in crate::builtin) fn close_with_reset(stream: TcpStream) {
 
 /// Counts a connection as open until dropped.
 #[derive(Debug)]
-pub(in crate::builtin) struct OpenConnectionGuard {
+pub(in crate::builtin) struct OpenConnectionCountGuard {
     pub(in crate::builtin) port: Arc<ServedPort>,
     pub(in crate::builtin) meter: Arc<CallMeter>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl OpenConnectionGuard {
+impl OpenConnectionCountGuard {
     pub(in crate::builtin) fn new(
         port: Arc<ServedPort>,
         meter: Arc<CallMeter>,
@@ -402,7 +406,7 @@ impl OpenConnectionGuard {
     }
 }
 
-impl Drop for OpenConnectionGuard {
+impl Drop for OpenConnectionCountGuard {
     fn drop(&mut self) {
         self.port.counts.open.fetch_sub(1, Release);
     }

@@ -21,7 +21,7 @@ use std::{
 use tokio::{task::coop, time::timeout};
 
 use crate::builtin::{
-    link::Socket,
+    link::BorrowedProxyStream,
     metrics::{
         call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
         port_counters::PortCounters,
@@ -48,12 +48,12 @@ thread_local! {
 
 /// The two byte counters for one direction: the port's and the endpoint's.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::builtin) struct ByteCounters<'a> {
+pub(in crate::builtin) struct PortAndEndpointByteCounters<'a> {
     pub(in crate::builtin) port: &'a AtomicU64,
     pub(in crate::builtin) endpoint: &'a AtomicU64,
 }
 
-impl ByteCounters<'_> {
+impl PortAndEndpointByteCounters<'_> {
     pub(in crate::builtin) fn add(self, count: usize) {
         self.port.fetch_add(count as u64, Relaxed);
         self.endpoint.fetch_add(count as u64, Relaxed);
@@ -61,15 +61,18 @@ impl ByteCounters<'_> {
 }
 
 /// Returns the byte counters for both directions: to the endpoint, and to the client.
-pub(in crate::builtin) fn byte_counters<'a>(
+pub(in crate::builtin) fn byte_counters_for_both_directions<'a>(
     counts: &'a PortCounters,
     upstream: &'a Upstream,
-) -> (ByteCounters<'a>, ByteCounters<'a>) {
-    let up = ByteCounters {
+) -> (
+    PortAndEndpointByteCounters<'a>,
+    PortAndEndpointByteCounters<'a>,
+) {
+    let up = PortAndEndpointByteCounters {
         port: &counts.to_endpoints_bytes,
         endpoint: &upstream.sent_bytes,
     };
-    let down = ByteCounters {
+    let down = PortAndEndpointByteCounters {
         port: &counts.to_clients_bytes,
         endpoint: &upstream.received_bytes,
     };
@@ -115,17 +118,17 @@ impl ResponseWaitTimer {
         }
     }
 
-    fn begin(&self) {
+    fn start_waiting(&self) {
         let millis = u64::try_from(self.connected.elapsed().as_millis());
         self.since_millis
             .store(millis.unwrap_or(Self::NOT_WAITING), Relaxed);
     }
 
-    fn end(&self) {
+    fn stop_waiting(&self) {
         self.since_millis.store(Self::NOT_WAITING, Relaxed);
     }
 
-    fn exceeds(&self, limit: Duration) -> bool {
+    fn has_waited_longer_than(&self, limit: Duration) -> bool {
         let since = Duration::from_millis(self.since_millis.load(Relaxed));
         self.connected.elapsed().saturating_sub(since) > limit
     }
@@ -141,21 +144,21 @@ impl ResponseWaitTimer {
 /// # Errors
 /// The first failure of either direction. The other direction is then interrupted in the middle.
 pub(in crate::builtin) async fn copy_bidirectional(
-    client: Socket<'_>,
-    endpoint: Socket<'_>,
+    client: BorrowedProxyStream<'_>,
+    endpoint: BorrowedProxyStream<'_>,
     counts: &PortCounters,
     upstream: &Upstream,
     mut call: Option<&mut CallTracker<'_>>,
 ) -> io::Result<()> {
-    let (to_endpoint, to_client) = byte_counters(counts, upstream);
+    let (to_endpoint, to_client) = byte_counters_for_both_directions(counts, upstream);
     let (is_broken, wait) = (AtomicBool::new(false), ResponseWaitTimer::new());
     let mut up = pin!(copy_until_eof(client, endpoint, &is_broken, |count| {
         to_endpoint.add(count);
-        wait.begin();
+        wait.start_waiting();
     }));
     let mut down = pin!(copy_until_eof(endpoint, client, &is_broken, |count| {
         to_client.add(count);
-        wait.end();
+        wait.stop_waiting();
     }));
     let copying = async {
         tokio::select! {
@@ -172,14 +175,14 @@ pub(in crate::builtin) async fn copy_bidirectional(
                     Err(CopyError::To(error))
                 }
                 Err(error) => {
-                    fail_call_if(wait.exceeds(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call);
+                    fail_call_if(wait.has_waited_longer_than(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call);
                     Err(error)
                 }
                 Ok(()) => {
-                    if call.is_some() && wait.exceeds(HARMLESS_HALF_CLOSE_WINDOW) {
+                    if call.is_some() && wait.has_waited_longer_than(HARMLESS_HALF_CLOSE_WINDOW) {
                         match Box::pin(timeout(ENDPOINT_GRACE_AFTER_CLIENT_EOF, &mut down)).await {
                             Ok(received) => return received,
-                            Err(_) => fail_call_if(wait.exceeds(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call),
+                            Err(_) => fail_call_if(wait.has_waited_longer_than(ENDPOINT_GRACE_AFTER_CLIENT_EOF), &mut call),
                         }
                     }
                     down.await
@@ -209,7 +212,10 @@ fn fail_call_if(has_failed: bool, call: &mut Option<&mut CallTracker<'_>>) {
 
 /// Waits until the endpoint has left the routes and its host has stopped sending TCP ACKs, and then
 /// returns an error. A running host still sends ACKs, even if its agent or the instance has exited.
-async fn fail_on_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
+async fn fail_on_host_loss(
+    endpoint: BorrowedProxyStream<'_>,
+    upstream: &Upstream,
+) -> io::Result<()> {
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &TCP_KEEPALIVE_SHORT);
@@ -221,8 +227,8 @@ async fn fail_on_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Res
 /// Copies until EOF, and then forwards the EOF. If the connection `is_broken`, the EOF is not
 /// forwarded: after a write has reported a reset, reads return a false EOF.
 async fn copy_until_eof(
-    from: Socket<'_>,
-    to: Socket<'_>,
+    from: BorrowedProxyStream<'_>,
+    to: BorrowedProxyStream<'_>,
     is_broken: &AtomicBool,
     on_copied: impl Fn(usize),
 ) -> Result<(), CopyError> {
@@ -240,13 +246,13 @@ async fn copy_until_eof(
 /// # Errors
 /// When either side fails.
 pub(in crate::builtin) async fn copy_up_to(
-    from: Socket<'_>,
-    to: Socket<'_>,
+    from: BorrowedProxyStream<'_>,
+    to: BorrowedProxyStream<'_>,
     left: &mut u64,
     on_copied: impl Fn(usize),
 ) -> Result<(), CopyError> {
     let chunk_bytes = match (from, to) {
-        (Socket::Tcp(_), Socket::Tcp(_)) => COPY_CHUNK_BYTES,
+        (BorrowedProxyStream::Tcp(_), BorrowedProxyStream::Tcp(_)) => COPY_CHUNK_BYTES,
         _ => BYTES_PER_SYSCALL_MAX,
     };
     while *left > 0 {
@@ -262,7 +268,9 @@ pub(in crate::builtin) async fn copy_up_to(
         to.write(&rest).await.map_err(CopyError::To)?;
         on_copied(count);
         #[cfg(target_os = "linux")]
-        if let (COPY_CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
+        if let (COPY_CHUNK_BYTES, BorrowedProxyStream::Tcp(from), BorrowedProxyStream::Tcp(to)) =
+            (count, from, to)
+        {
             splice::splice_while_ready(from, to, left, &on_copied).await?;
         }
         // Yield to the thread's other connections, since two fast sockets may never return
@@ -276,8 +284,8 @@ pub(in crate::builtin) async fn copy_up_to(
 /// bytes read, and the bytes that could not be written yet.
 fn poll_copy_chunk(
     cx: &mut Context<'_>,
-    from: Socket<'_>,
-    to: Socket<'_>,
+    from: BorrowedProxyStream<'_>,
+    to: BorrowedProxyStream<'_>,
     chunk: &mut [u8],
     left: &mut u64,
 ) -> Poll<Result<(usize, Vec<u8>), CopyError>> {

@@ -10,7 +10,7 @@ use super::{
     http::{CHUNKED, GET, ok, upgrade},
     *,
 };
-use crate::calls::SourceCallCounts;
+use crate::calls::CallCountsFromClient;
 
 /// Time after which a client gives up.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -18,7 +18,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Call counts of one proxy, summed over its readings.
 #[derive(Default)]
 pub(super) struct CallTotals {
-    service: SourceCallCounts,
+    service: CallCountsFromClient,
     /// Total calls and errors of the instance.
     instance: [u64; 2],
 }
@@ -28,7 +28,7 @@ impl CallTotals {
     pub(super) async fn until(
         mut self,
         rig: &Rig,
-        holds: impl Fn(&SourceCallCounts) -> bool,
+        holds: impl Fn(&CallCountsFromClient) -> bool,
     ) -> Self {
         eventually("the calls", || {
             let readout = rig.acceptor.0.meters.take_call_sample(false);

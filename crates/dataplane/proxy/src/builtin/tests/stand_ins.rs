@@ -3,7 +3,7 @@
 use std::os::fd::AsFd as _;
 
 use net::linux::stand_in::{Message, PROXY_SOCKET_FILE_NAME, StandInChannel};
-use routes::{Availability, ProjectServiceRoutes};
+use routes::{ProjectServiceRoutes, ServiceAvailability};
 use tempfile::TempDir;
 
 use super::*;
@@ -24,9 +24,9 @@ async fn proxy(directory: &TempDir, endpoints: &[SocketAddr]) -> Rig {
 async fn route_database(rig: &mut Rig, endpoints: &[SocketAddr]) {
     let service = ProjectServiceRoutes {
         availability: if endpoints.is_empty() {
-            Availability::Down
+            ServiceAvailability::Down
         } else {
-            Availability::Routed
+            ServiceAvailability::Routed
         },
         ports: vec![(PORT, route("shop/db", rig.mode, endpoints))],
         ..ProjectServiceRoutes::default()

@@ -5,9 +5,9 @@ mod firewall;
 
 use std::collections::BTreeSet;
 
-use catalog::{Fingerprint, GuestAccess, GuestScope, Timestamp, TunnelKey};
-use net::host_key::{KeyPair, derive_proof_key};
-use routes::{Endpoint, GuestTarget, TunnelTarget, TunneledPort, Tunnels};
+use catalog::{Fingerprint, GuestScope, GuestTunnelAuthorization, Timestamp, TunnelKey};
+use net::host_key::{KeyPair, derive_gossip_proof_key};
+use routes::{Endpoint, GuestAccessiblePort, TunnelProxyConfig, TunnelTarget, TunneledPort};
 
 use tokio_util::task::AbortOnDropHandle;
 
@@ -65,7 +65,7 @@ impl Host {
     }
 
     fn host_key(&self) -> TunnelKey {
-        derive_proof_key(self.gossip.to_string().as_bytes())
+        derive_gossip_proof_key(self.gossip.to_string().as_bytes())
     }
 
     fn fingerprint(&self) -> Fingerprint {
@@ -85,7 +85,7 @@ impl Host {
         self.until(is_renewed).await.handshakes_total
     }
 
-    async fn change(&mut self, change: impl FnOnce(&mut Tunnels)) {
+    async fn change(&mut self, change: impl FnOnce(&mut TunnelProxyConfig)) {
         let change = |routes: &mut Routes| change(Arc::make_mut(&mut routes.tunnels));
         self.rig.change(change).await;
     }
@@ -93,7 +93,7 @@ impl Host {
     async fn use_keys(&mut self, gossip_keys: &[&str]) {
         let keys = gossip_keys
             .iter()
-            .map(|key| derive_proof_key(key.as_bytes()));
+            .map(|key| derive_gossip_proof_key(key.as_bytes()));
         self.change(|tunnels| tunnels.keys = keys.collect()).await;
     }
 
@@ -383,7 +383,7 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
         let service = service.to_owned();
         (
             endpoint.tunnel.unwrap().tag,
-            GuestTarget {
+            GuestAccessiblePort {
                 service,
                 is_standalone: *endpoint == image,
                 onward,
@@ -398,12 +398,13 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
         guest.fingerprint(),
         Timestamp::from(std::time::SystemTime::now()),
     );
-    let invite = |tunnels: &mut Tunnels, until| {
+    let invite = |tunnels: &mut TunnelProxyConfig, until| {
         let (key, only) = (
-            derive_proof_key(b"passes"),
+            derive_gossip_proof_key(b"passes"),
             GuestScope(vec!["shop".to_owned()]),
         );
-        tunnels.trust.guests = [(fingerprint, GuestAccess { key, until, only })].into();
+        tunnels.trust.guests =
+            [(fingerprint, GuestTunnelAuthorization { key, until, only })].into();
         tunnels.guest_targets = targets.clone().into();
     };
     member
@@ -461,20 +462,20 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     let own = member.announce(Protocol::Tcp, echo("own").await).await;
     let fingerprint = guest.fingerprint();
     let invited_for = |time| {
-        let access = GuestAccess {
-            key: derive_proof_key(b"passes"),
+        let access = GuestTunnelAuthorization {
+            key: derive_gossip_proof_key(b"passes"),
             until: Timestamp::from(std::time::SystemTime::now()).plus(time),
             only: GuestScope::default(),
         };
         [(fingerprint, access)].into()
     };
-    let target = GuestTarget {
+    let target = GuestAccessiblePort {
         service: "web".to_owned(),
         is_standalone: true,
         onward: None,
     };
     let tag = own.tunnel.unwrap().tag;
-    let invite = |tunnels: &mut Tunnels| {
+    let invite = |tunnels: &mut TunnelProxyConfig| {
         tunnels.trust.guests = invited_for(Duration::from_secs(3600));
         tunnels.guest_targets = [(tag, target.clone())].into();
     };
@@ -491,7 +492,7 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     member
         .rig
         .acceptor
-        .apply_revocations(&catalog::TunnelAuthConfig {
+        .close_tunnels_of_revoked_peers(&catalog::TunnelAuthConfig {
             guests: invited_for(Duration::from_millis(300)),
             ..Default::default()
         });

@@ -2,9 +2,9 @@
 //! a session needs no connection of its own.
 //!
 //! A message consists of a session number (4 bytes), a length (2 bytes) and a datagram. A message
-//! with the special length [`CLOSE_MARKER_LENGTH`] has no datagram. From the client it ends the
-//! session; from the server it reports that the instance refuses the session. Datagrams are dropped
-//! when the queue is full.
+//! with the special length [`SESSION_END_LENGTH_SENTINEL`] has no datagram. From the client it ends
+//! the session; from the server it reports that the instance refuses the session. Datagrams are
+//! dropped when the queue is full.
 
 use std::{
     collections::HashMap,
@@ -24,11 +24,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{TlsChannel, TunnelStream, Tunnels};
+use super::{TlsChannel, TunnelManager, TunnelStream};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// Reserved length value that marks the end of a session instead of a datagram.
-const CLOSE_MARKER_LENGTH: u16 = u16::MAX;
+const SESSION_END_LENGTH_SENTINEL: u16 = u16::MAX;
 const MESSAGE_HEADER_BYTES: usize = 6;
 /// Maximum total size in bytes of the messages that are queued for sending on one stream.
 const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -52,9 +52,9 @@ pub(in crate::builtin) struct SharedDatagramStream(Mutex<Weak<DatagramStream>>);
 /// Client side of a stream that carries UDP sessions.
 #[derive(Debug, Default)]
 struct DatagramStream {
-    queue: MessageQueue,
+    queue: OutgoingDatagramQueue,
     /// Sessions by number; `None` once the stream has ended.
-    sessions: Mutex<Option<HashMap<u32, SessionReplySender>>>,
+    sessions: Mutex<Option<HashMap<u32, UdpSessionReplySender>>>,
     next_number: AtomicU32,
     /// Whether this stream accepts no new sessions, so that they have to open another stream.
     is_retired: AtomicBool,
@@ -66,7 +66,7 @@ struct DatagramStream {
 /// The stream's handle to one session. Dropping it without cancelling `refused` makes the session
 /// restart on another stream.
 #[derive(Debug, Clone)]
-struct SessionReplySender {
+struct UdpSessionReplySender {
     replies_tx: mpsc::Sender<Vec<u8>>,
     refused: CancellationToken,
     has_reply: bool,
@@ -74,7 +74,7 @@ struct SessionReplySender {
 
 /// Encoded messages that wait to be sent to the peer.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct MessageQueue {
+pub(in crate::builtin) struct OutgoingDatagramQueue {
     bytes: Mutex<Vec<u8>>,
     filled: Notify,
 }
@@ -88,11 +88,11 @@ impl TunnelUdpSession {
         (address, tag): (SocketAddr, u64),
         connect_timeout: Duration,
         refused: &CancellationToken,
-        tunnels: &Arc<Tunnels>,
+        tunnels: &Arc<TunnelManager>,
         user_timeout: Duration,
     ) -> Self {
         let (replies_tx, replies_rx) = mpsc::channel(QUEUED_REPLIES_MAX);
-        let handle = SessionReplySender {
+        let handle = UdpSessionReplySender {
             replies_tx,
             refused: refused.clone(),
             has_reply: false,
@@ -164,7 +164,7 @@ impl DatagramStream {
         address: SocketAddr,
         tag: u64,
         connect_timeout: Duration,
-        tunnels: Arc<Tunnels>,
+        tunnels: Arc<TunnelManager>,
         user_timeout: Duration,
     ) {
         let carrying = async {
@@ -195,7 +195,7 @@ impl DatagramStream {
                     .is_some()
             };
             tokio::select! {
-                exchanged = exchange_messages(channel, &self.queue, deliver, is_done) => exchanged,
+                exchanged = send_and_receive_datagram_messages(channel, &self.queue, deliver, is_done) => exchanged,
                 () = self.move_sessions_if_blackholed(&stream, &tunnels) => Ok(()),
             }
         };
@@ -213,7 +213,7 @@ impl DatagramStream {
     /// that have had a reply stay until the stream fails, because moving would cost them their
     /// socket at the instance, and the outage may be temporary. Completes when no session is left
     /// on this stream.
-    async fn move_sessions_if_blackholed(&self, stream: &TunnelStream, tunnels: &Tunnels) {
+    async fn move_sessions_if_blackholed(&self, stream: &TunnelStream, tunnels: &TunnelManager) {
         loop {
             self.sent.notified().await;
             if !stream.is_blackholed(tunnels).await {
@@ -236,9 +236,9 @@ impl DatagramStream {
 
 /// Sends the messages in `queue`, and passes received ones to `deliver`. Ends when the peer ends
 /// the stream, or when `is_done` returns `true` after a write.
-pub(in crate::builtin) async fn exchange_messages(
+pub(in crate::builtin) async fn send_and_receive_datagram_messages(
     channel: &TlsChannel,
-    queue: &MessageQueue,
+    queue: &OutgoingDatagramQueue,
     mut deliver: impl FnMut(u32, Option<&[u8]>),
     is_done: impl Fn() -> bool,
 ) -> io::Result<()> {
@@ -280,17 +280,17 @@ pub(in crate::builtin) async fn exchange_messages(
 /// Removes the first message from `bytes`, if it is complete.
 pub(super) fn take_next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<MESSAGE_HEADER_BYTES>()?;
-    let length =
-        Some(u16::from_be_bytes([high, low])).filter(|length| *length != CLOSE_MARKER_LENGTH);
+    let length = Some(u16::from_be_bytes([high, low]))
+        .filter(|length| *length != SESSION_END_LENGTH_SENTINEL);
     let (datagram, rest) = rest.split_at_checked(length.map_or(0, usize::from))?;
     *bytes = rest;
     Some((u32::from_be_bytes(number), length.map(|_| datagram)))
 }
 
-impl MessageQueue {
+impl OutgoingDatagramQueue {
     /// Adds a datagram, or the end of a session. Returns `false` if the queue is full.
     pub(in crate::builtin) fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
-        let length = datagram.map_or(Ok(CLOSE_MARKER_LENGTH), |datagram| {
+        let length = datagram.map_or(Ok(SESSION_END_LENGTH_SENTINEL), |datagram| {
             u16::try_from(datagram.len())
         });
         let mut bytes = lock(&self.bytes);

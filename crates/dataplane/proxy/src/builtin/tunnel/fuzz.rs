@@ -21,7 +21,7 @@ use crate::builtin::{
         input::FuzzInput,
         scripted_peer::{self, ScriptedPeer},
     },
-    link::Socket,
+    link::BorrowedProxyStream,
     nonblocking::is_would_block,
 };
 
@@ -29,7 +29,7 @@ use crate::builtin::{
 const RECORD_BYTES_MAX: usize = 16 * 1024;
 
 static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
-    Keyring::new(&[net::host_key::derive_proof_key(b"fuzz")], None).expect("a valid key")
+    Keyring::new(&[net::host_key::derive_gossip_proof_key(b"fuzz")], None).expect("a valid key")
 });
 
 /// Decoded contents of a tunnel connection.
@@ -43,7 +43,7 @@ struct DecodedStreams {
 }
 
 /// The simulated proxy at the other end of the tunnel.
-struct Peer<'a> {
+struct SimulatedTunnelPeer<'a> {
     tls: rustls::Connection,
     socket: &'a UnixStream,
     /// The plaintext that this peer has received.
@@ -53,7 +53,7 @@ struct Peer<'a> {
 pub(in crate::builtin) async fn run(input: &FuzzInput) {
     let [damage, record_index, record, buffer_size] = input.choices;
     let (near, far) = scripted_peer::connected_socket_pair();
-    let (mut peer, channel) = Peer::connect(near, &far).await;
+    let (mut peer, channel) = SimulatedTunnelPeer::connect(near, &far).await;
 
     let scale = input.text.len() / 256 + 1;
     let record_bytes = ((usize::from(record) + 1) * scale).min(RECORD_BYTES_MAX);
@@ -63,7 +63,7 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
             .chunks(record_bytes)
             .map(|plain| peer.encrypt(plain)),
     );
-    let intact = damage_record(&mut records, damage, record_index);
+    let intact = corrupt_tls_record(&mut records, damage, record_index);
     let encrypted = records.concat();
 
     let mut wire = ScriptedPeer::new(&far, input.split_into_pieces(&encrypted));
@@ -93,7 +93,7 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
 }
 
 /// Damages one record, or none. Returns the number of records before the first damaged one.
-fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, record_index: u8) -> usize {
+fn corrupt_tls_record(records: &mut Vec<Vec<u8>>, damage: u8, record_index: u8) -> usize {
     let number = usize::from(record_index);
     let Some(record) = records.get_mut(number) else {
         return records.len();
@@ -118,12 +118,15 @@ fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, record_index: u8) -> us
 async fn echo_streams(
     channel: &TlsChannel,
     wire: &mut ScriptedPeer<'_>,
-    peer: &mut Peer<'_>,
+    peer: &mut SimulatedTunnelPeer<'_>,
     buffer: &mut [u8],
 ) -> DecodedStreams {
-    let (socket, mut contents) = (Socket::Tunnel(channel), DecodedStreams::default());
+    let (socket, mut contents) = (
+        BorrowedProxyStream::Tunnel(channel),
+        DecodedStreams::default(),
+    );
     while let Ok(count) = wire
-        .feed_until_ready(|cx| socket.poll_read(cx, buffer))
+        .send_input_until_read_completes(|cx| socket.poll_read(cx, buffer))
         .await
     {
         contents.unfinished.extend_from_slice(&buffer[..count]);
@@ -133,13 +136,13 @@ async fn echo_streams(
         let mut sent = 0;
         let sending = poll_fn(|cx| {
             let polled = socket.poll_write_all(cx, &contents.unfinished, &mut sent);
-            peer.receive();
+            peer.decrypt_available_bytes();
             polled
         });
         sending.await.expect("the peer reads");
         let finishing = poll_fn(|cx| channel.poll_finish_stream(cx));
         finishing.await.expect("both sides have ended the stream");
-        peer.receive();
+        peer.decrypt_available_bytes();
         contents
             .complete
             .push(std::mem::take(&mut contents.unfinished));
@@ -187,7 +190,7 @@ fn assert_datagrams_round_trip(stream: &[u8]) {
     }
 }
 
-impl<'a> Peer<'a> {
+impl<'a> SimulatedTunnelPeer<'a> {
     /// Completes a TLS handshake as the client. Returns this peer and the server's channel.
     async fn connect(
         near: tokio::net::TcpStream,
@@ -229,7 +232,7 @@ impl<'a> Peer<'a> {
     }
 
     /// Decrypts all data that is waiting in the socket, and appends it to `received`.
-    fn receive(&mut self) {
+    fn decrypt_available_bytes(&mut self) {
         while let Ok(1..) = self.tls.read_tls(&mut self.socket) {
             self.tls.process_new_packets().expect("intact records");
             let read = self.tls.reader().read_to_end(&mut self.received);

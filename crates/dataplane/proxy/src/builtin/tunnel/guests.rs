@@ -7,16 +7,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use catalog::{Fingerprint, GuestAccess, Timestamp};
+use catalog::{Fingerprint, GuestTunnelAuthorization, Timestamp};
 use net::bind_address;
 
-use super::{TlsChannel, Tunnels, tls_channel::PeerIdentity};
+use super::{TlsChannel, TunnelManager, tls_channel::PeerIdentity};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// TCP user timeout while a guest rechecks its connections: the peer must acknowledge data or a
 /// keep-alive probe within this time. It counts from the start of an outage, so it has to cover a
 /// short outage plus the backoff before the next retransmission.
-const CONNECTION_RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const GUEST_RECHECK_TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a guest's pooled connection. It is shorter than the TCP keep-alive time, so
 /// idle connections send no probes.
 const GUEST_IDLE_TIME_MAX: Duration = Duration::from_secs(50);
@@ -24,17 +24,21 @@ const GUEST_IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 /// Returns the access rights of the guest with this key, unless its invitation has expired. The
 /// proxy checks the expiry itself, since the agent may be down when the invitation expires.
 pub(super) fn unexpired_guest_access(
-    settings: &routes::Tunnels,
+    settings: &routes::TunnelProxyConfig,
     guest: Fingerprint,
-) -> Option<&GuestAccess> {
+) -> Option<&GuestTunnelAuthorization> {
     let access = settings.trust.guests.get(&guest)?;
     (Timestamp::from(SystemTime::now()) < access.until).then_some(access)
 }
 
-impl Tunnels {
+impl TunnelManager {
     /// Returns whether the peer of `channel` may open a stream to the instance port that `tag`
     /// identifies. Only guests may use targets on other hosts.
-    pub(in crate::builtin) fn may_use_target(&self, channel: &TlsChannel, tag: u64) -> bool {
+    pub(in crate::builtin) fn may_peer_open_stream_to_target(
+        &self,
+        channel: &TlsChannel,
+        tag: u64,
+    ) -> bool {
         let settings = lock(&self.settings).clone();
         let PeerIdentity::Guest(guest) = lock(&channel.peer).identity else {
             return settings.targets.contains_key(&tag);
@@ -65,7 +69,7 @@ impl Tunnels {
 
 /// Handle to the tunnel connections from a guest (an invited machine) to the cluster's hosts.
 #[derive(Debug, Clone)]
-pub struct GuestTunnels(pub(in crate::builtin) Arc<Tunnels>);
+pub struct GuestTunnels(pub(in crate::builtin) Arc<TunnelManager>);
 
 impl GuestTunnels {
     /// Closes idle tunnel connections before they would start sending keep-alive probes. This
@@ -85,14 +89,14 @@ impl GuestTunnels {
             channel.mark_not_reusable();
             let own = channel.tcp().local_addr();
             if own.is_ok_and(|own| bind_address::host_has_address(own.ip())) {
-                set_socket_options(channel.tcp(), Some(CONNECTION_RECHECK_TIMEOUT));
+                set_socket_options(channel.tcp(), Some(GUEST_RECHECK_TCP_USER_TIMEOUT));
             } else {
                 channel.force_close();
             }
         }
         let rechecked = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
-            tokio::time::sleep(2 * CONNECTION_RECHECK_TIMEOUT).await;
+            tokio::time::sleep(2 * GUEST_RECHECK_TCP_USER_TIMEOUT).await;
             // Connections that are still open have worked. Restore their default options, as they
             // may be idle for hours.
             for channel in rechecked.iter().filter_map(Weak::upgrade) {

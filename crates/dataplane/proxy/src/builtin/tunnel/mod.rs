@@ -6,8 +6,8 @@
 //! delays no other stream. Multiplexing would save CPU time with many concurrent small requests,
 //! but is slower for large bodies.
 //!
-//! A stream begins with the client's [`StreamRequest`] and the server's [`StreamResponse`]. The
-//! client therefore learns of a rejection before it sends data, and can try another endpoint.
+//! A stream begins with the client's [`OpenStreamRequest`] and the server's [`OpenStreamResponse`].
+//! The client therefore learns of a rejection before it sends data, and can try another endpoint.
 //!
 //! Submodules:
 //! - [`tls_config`]: TLS settings. [`peer_trust`]: peer authentication. [`tls_channel`]: encryption
@@ -66,7 +66,7 @@ use crate::lock;
 
 /// The client's first message in a stream, which names the target port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct StreamRequest {
+pub(super) struct OpenStreamRequest {
     /// Identifies the target port of an instance: see [`routes::TunneledPort::tag`].
     pub(super) tag: u64,
     /// Port at which the client's host accepts tunnels.
@@ -76,7 +76,7 @@ pub(super) struct StreamRequest {
 /// The server's response to a stream request: its first byte. A client treats any other value as a
 /// rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StreamResponse {
+pub(super) enum OpenStreamResponse {
     Connected = 0,
     /// The server has no target with the requested tag.
     Unknown = 1,
@@ -86,14 +86,14 @@ pub(super) enum StreamResponse {
 
 /// State of all inbound and outbound tunnels of one proxy: keys, connections and counters.
 #[derive(Debug, Default)]
-pub(super) struct Tunnels {
+pub(super) struct TunnelManager {
     /// Source IP address for connections to other hosts; `None` unless gossip is bound to a
     /// specific address.
     source: Option<IpAddr>,
     gossip_port: u16,
     /// Maximum number of idle connections in each direction.
     pub(super) idle_max: usize,
-    settings: Mutex<Arc<routes::Tunnels>>,
+    settings: Mutex<Arc<routes::TunnelProxyConfig>>,
     /// TLS settings for the current keys; `None` without keys.
     pub(super) keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
     /// Idle connections by the address of their server.
@@ -112,7 +112,7 @@ pub(super) struct Tunnels {
     pub(super) rejected_total: AtomicU64,
 }
 
-impl StreamRequest {
+impl OpenStreamRequest {
     pub(super) const ENCODED_BYTES: usize = 10;
 
     fn encode(self) -> [u8; Self::ENCODED_BYTES] {
@@ -130,7 +130,7 @@ impl StreamRequest {
     }
 }
 
-impl Tunnels {
+impl TunnelManager {
     pub(super) fn new(options: &BuiltinProxyOptions, descriptors: usize) -> Self {
         Self {
             source: options.gossip_ip,
@@ -145,12 +145,15 @@ impl Tunnels {
 
     /// Returns whether `settings` points to the very settings that are already applied. Compares
     /// pointers, not contents.
-    pub(super) fn uses_same_settings(&self, settings: &Arc<routes::Tunnels>) -> bool {
+    pub(super) fn is_same_settings_arc(&self, settings: &Arc<routes::TunnelProxyConfig>) -> bool {
         Arc::ptr_eq(&lock(&self.settings), settings)
     }
 
     /// Applies the TLS keys and the trust settings that came with new routes.
-    pub(super) fn apply_settings(self: &Arc<Self>, settings: &Arc<routes::Tunnels>) {
+    pub(super) fn apply_keys_and_trust_settings(
+        self: &Arc<Self>,
+        settings: &Arc<routes::TunnelProxyConfig>,
+    ) {
         let before = std::mem::replace(&mut *lock(&self.settings), settings.clone());
         let host_key = settings.trust.host_key.as_ref();
         let has_other_identity = before.trust.host_key.as_ref() != host_key;
@@ -169,7 +172,7 @@ impl Tunnels {
                 .for_each(|open| open.mark_not_reusable());
         }
         if have_keys_changed || before.trust != settings.trust {
-            self.revalidate_connections(have_keys_changed);
+            self.recheck_peer_trust_of_connections(have_keys_changed);
         }
     }
 

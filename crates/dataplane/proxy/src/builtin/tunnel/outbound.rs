@@ -1,7 +1,8 @@
 //! Client side of tunnels: opens streams, and keeps idle connections to each host.
 //!
 //! A firewall may lose its state for these connections and drop their packets. The remote host then
-//! seems dead, but still accepts a new connection. [`Tunnels::is_blackholed`] detects that case.
+//! seems dead, but still accepts a new connection. [`TunnelManager::is_blackholed`] detects that
+//! case.
 
 use std::{
     future::poll_fn,
@@ -18,8 +19,8 @@ use std::{
 use tokio::{net::TcpStream, runtime::Handle, time::timeout};
 
 use super::{
-    StreamRequest, StreamResponse, TlsChannel, Tunnels, outbound_handshakes::HandshakeQueue,
-    tls_channel::PeerIdentity,
+    OpenStreamRequest, OpenStreamResponse, TlsChannel, TunnelManager,
+    outbound_handshakes::OutboundHandshakeLimiter, tls_channel::PeerIdentity,
 };
 use crate::{
     builtin::socket_options::{IDLE_TIME_TO_RESET_KEEPALIVE, set_socket_options, with_io_timeout},
@@ -40,7 +41,7 @@ const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 const SERVER_SEND_BUFFER_BYTES_MIN: usize = 16 * 1024;
 /// If a peer has not responded after this time, the connection is checked for missing TCP ACKs.
 /// Most responses arrive earlier, so the check rarely runs.
-const BLACKHOLE_CHECK_DELAY: Duration = Duration::from_millis(200);
+const MISSING_ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When a host turns out to have closed one pooled connection, its other idle connections are
 /// dropped too, except those used within this time.
 const ASSUMED_ALIVE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -63,10 +64,10 @@ pub(in crate::builtin) struct TunnelStream {
 #[derive(Debug)]
 pub(super) struct TunnelPool {
     /// Idle connections, with the most recently used one last.
-    idle: Mutex<Vec<IdleChannel>>,
+    idle: Mutex<Vec<IdlePooledTlsChannel>>,
     /// Maximum total number of idle connections, over all hosts.
     idle_max: usize,
-    handshakes: HandshakeQueue,
+    handshakes: OutboundHandshakeLimiter,
     /// Start time of the last probe in which the host accepted a connection. Locked during a probe.
     last_reached: tokio::sync::Mutex<Option<Instant>>,
     /// Time and reason of the last handshake's failure, if the host rejected it.
@@ -74,12 +75,12 @@ pub(super) struct TunnelPool {
 }
 
 #[derive(Debug)]
-struct IdleChannel {
+struct IdlePooledTlsChannel {
     channel: Arc<TlsChannel>,
     since: Instant,
 }
 
-impl Tunnels {
+impl TunnelManager {
     /// Opens a stream through the tunnel to the host at `address`. `tag` identifies the target port
     /// of an instance there. `step_timeout` applies to each round trip separately. A single overall
     /// timeout would be either too short for a distant host or too slow to detect a dead one.
@@ -117,7 +118,7 @@ impl Tunnels {
                 let answered = async {
                     tokio::select! {
                         biased;
-                        response_code = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => response_code,
+                        response_code = self.send_stream_request(&channel, OpenStreamRequest { tag, gossip_port }) => response_code,
                         // Check for dropped packets only on a connection from the pool. A firewall
                         // can lose its state for an idle connection, but not for a new one.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
@@ -165,7 +166,7 @@ impl Tunnels {
     /// is unreachable.
     async fn is_blackholed(&self, channel: &TlsChannel, pool: &TunnelPool) -> bool {
         let sent = Instant::now();
-        tokio::time::sleep(BLACKHOLE_CHECK_DELAY).await;
+        tokio::time::sleep(MISSING_ACK_CHECK_DELAY).await;
         let address = lock(&channel.peer).address;
         // Boxed, so that this rarely used future does not enlarge the task of every connection.
         let is_forgotten = Box::pin(async {
@@ -221,7 +222,7 @@ impl Tunnels {
     pub(super) async fn connect(
         &self,
         address: SocketAddr,
-        queue: &HandshakeQueue,
+        queue: &OutboundHandshakeLimiter,
         step_timeout: Duration,
     ) -> io::Result<Arc<TlsChannel>> {
         let mut rejection =
@@ -245,11 +246,14 @@ impl Tunnels {
             };
             set_socket_options(&tcp, None);
             match queue
-                .wait_for_response(step_timeout, TlsChannel::establish(tcp, client, address))
+                .wait_for_handshake_response(
+                    step_timeout,
+                    TlsChannel::establish(tcp, client, address),
+                )
                 .await
             {
                 Ok(channel) => {
-                    let channel = self.register_if_trusted(channel)?;
+                    let channel = self.register_channel_if_peer_trusted(channel)?;
                     if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
                         self.send_key_proofs(&channel).await?;
                     }
@@ -278,7 +282,7 @@ impl Tunnels {
     async fn send_stream_request(
         &self,
         channel: &TlsChannel,
-        request: StreamRequest,
+        request: OpenStreamRequest,
     ) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
         self.read_and_verify_key_proofs(channel).await?;
@@ -295,15 +299,15 @@ impl Tunnels {
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 async fn has_overdue_acks(channel: &TlsChannel) -> bool {
     #[cfg(target_os = "linux")]
-    return crate::tcp_acks::are_acks_overdue(channel.tcp()).await;
+    return crate::tcp_acks::wait_for_ack_or_retransmission(channel.tcp()).await;
     #[cfg(not(target_os = "linux"))]
     false
 }
 
 fn error_for_stream_response(response_code: u8) -> Option<io::Error> {
     let reason = match response_code {
-        _ if response_code == StreamResponse::Connected as u8 => return None,
-        _ if response_code == StreamResponse::Unknown as u8 => "its host does not announce it",
+        _ if response_code == OpenStreamResponse::Connected as u8 => return None,
+        _ if response_code == OpenStreamResponse::Unknown as u8 => "its host does not announce it",
         _ => "its host cannot connect to it",
     };
     Some(io::Error::new(ErrorKind::ConnectionRefused, reason))
@@ -323,8 +327,9 @@ impl TunnelStream {
         &self.channel
     }
 
-    /// Detects that a firewall drops the packets of this stream: see [`Tunnels::is_blackholed`].
-    pub(super) async fn is_blackholed(&self, tunnels: &Tunnels) -> bool {
+    /// Detects that a firewall drops the packets of this stream: see
+    /// [`TunnelManager::is_blackholed`].
+    pub(super) async fn is_blackholed(&self, tunnels: &TunnelManager) -> bool {
         tunnels.is_blackholed(&self.channel, &self.pool).await
     }
 }
@@ -385,7 +390,7 @@ impl TunnelPool {
         Self {
             idle: Mutex::default(),
             idle_max,
-            handshakes: HandshakeQueue::new(),
+            handshakes: OutboundHandshakeLimiter::new(),
             last_reached: tokio::sync::Mutex::default(),
             failure: Mutex::default(),
         }
@@ -409,7 +414,7 @@ impl TunnelPool {
         if has_capacity && !channel.is_marked_not_reusable() {
             IDLE_CONNECTION_COUNT.fetch_add(1, Relaxed);
             let since = Instant::now();
-            idle.push(IdleChannel { channel, since });
+            idle.push(IdlePooledTlsChannel { channel, since });
         }
     }
 
@@ -437,7 +442,7 @@ impl TunnelPool {
             now.saturating_duration_since(idle.since) < POOLED_TUNNEL_IDLE_TIMEOUT
                 && idle.channel.is_reusable()
         });
-        for IdleChannel { channel, since } in idle.iter() {
+        for IdlePooledTlsChannel { channel, since } in idle.iter() {
             if now.saturating_duration_since(*since) < IDLE_TIME_TO_RESET_KEEPALIVE {
                 continue;
             }
@@ -458,7 +463,7 @@ impl TunnelPool {
     }
 }
 
-impl Drop for IdleChannel {
+impl Drop for IdlePooledTlsChannel {
     fn drop(&mut self) {
         IDLE_CONNECTION_COUNT.fetch_sub(1, Relaxed);
     }

@@ -23,12 +23,12 @@ pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
 const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
-pub(super) struct HandshakeQueue {
+pub(super) struct OutboundHandshakeLimiter {
     permits: Semaphore,
     last_success: Mutex<Instant>,
 }
 
-impl HandshakeQueue {
+impl OutboundHandshakeLimiter {
     pub(super) fn new() -> Self {
         Self {
             permits: Semaphore::new(CONCURRENT_HANDSHAKES_MAX),
@@ -61,7 +61,7 @@ impl HandshakeQueue {
     /// # Errors
     /// Any error of `response`; `TimedOut` if no handshake has succeeded during the last
     /// `stall_timeout` of the wait.
-    pub(super) async fn wait_for_response<T>(
+    pub(super) async fn wait_for_handshake_response<T>(
         &self,
         stall_timeout: Duration,
         response: impl Future<Output = io::Result<T>>,
@@ -89,7 +89,11 @@ mod tests {
     const STALL_TIMEOUT: Duration = Duration::from_millis(800);
 
     /// Returns the number of successes in a burst of 1,000 handshakes, and its duration.
-    async fn burst(queue: &HandshakeQueue, takes: Duration, succeeds: bool) -> (usize, Duration) {
+    async fn burst(
+        queue: &OutboundHandshakeLimiter,
+        takes: Duration,
+        succeeds: bool,
+    ) -> (usize, Duration) {
         let handshake = async || {
             sleep(takes).await;
             succeeds
@@ -103,7 +107,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn burst_waits_for_a_slow_host_but_not_for_a_dead_one() {
-        let queue = HandshakeQueue::new();
+        let queue = OutboundHandshakeLimiter::new();
         assert_eq!(
             burst(&queue, STALL_TIMEOUT, false).await,
             (0, STALL_TIMEOUT)
@@ -115,11 +119,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn answer_is_awaited_while_other_handshakes_succeed() {
-        let queue = HandshakeQueue::new();
+        let queue = OutboundHandshakeLimiter::new();
         let wait = async || {
             let (start, never) = (Instant::now(), std::future::pending::<io::Result<()>>());
             queue
-                .wait_for_response(STALL_TIMEOUT, never)
+                .wait_for_handshake_response(STALL_TIMEOUT, never)
                 .await
                 .unwrap_err();
             start.elapsed()

@@ -24,19 +24,19 @@ use sys::backoff::Backoff;
 use tokio::time::{sleep_until, timeout};
 
 use super::{
-    TlsChannel, Tunnels,
+    TlsChannel, TunnelManager,
     guests::unexpired_guest_access,
-    outbound_handshakes::HandshakeQueue,
-    tls_channel::{PeerIdentity, SharedKeyProofs},
+    outbound_handshakes::OutboundHandshakeLimiter,
+    tls_channel::{PeerIdentity, SharedGossipKeyProofs},
 };
 use crate::lock;
 
 /// Time that a peer has to prove a new key after the key that authenticated its connections is
 /// removed. After that, those connections are closed.
-const REAUTH_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
-/// Initial and maximum backoff between attempts within `REAUTH_TIMEOUT`.
-const REAUTH_BACKOFF_MIN: Duration = Duration::from_millis(100);
-const REAUTH_BACKOFF_MAX: Duration = Duration::from_secs(1);
+const NEW_KEY_PROOF_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
+/// Initial and maximum backoff between attempts within `NEW_KEY_PROOF_TIMEOUT`.
+const NEW_KEY_PROOF_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const NEW_KEY_PROOF_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Result of checking a tunnel peer's identity against the current keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,15 +47,15 @@ enum PeerTrust {
     Expelled,
 }
 
-impl Tunnels {
-    fn trust_of_identity(&self, identity: &PeerIdentity) -> PeerTrust {
+impl TunnelManager {
+    fn check_identity_against_current_keys(&self, identity: &PeerIdentity) -> PeerTrust {
         let Some(keyring) = self.keyring() else {
             return PeerTrust::Unverified;
         };
         let is_valid = match identity {
             PeerIdentity::Shared(pair) => keyring.has_shared_key(*pair),
             PeerIdentity::Unproven(host) | PeerIdentity::Host(host, _)
-                if self.is_expelled(*host) =>
+                if self.is_host_expelled_from_cluster(*host) =>
             {
                 return PeerTrust::Expelled;
             }
@@ -77,10 +77,10 @@ impl Tunnels {
 
     fn trust_of_channel_peer(&self, channel: &TlsChannel) -> PeerTrust {
         let identity = lock(&channel.peer).identity.clone();
-        self.trust_of_identity(&identity)
+        self.check_identity_against_current_keys(&identity)
     }
 
-    fn is_expelled(&self, host: Fingerprint) -> bool {
+    fn is_host_expelled_from_cluster(&self, host: Fingerprint) -> bool {
         lock(&self.settings).trust.expelled.contains(&host)
     }
 
@@ -94,7 +94,10 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if its peer is not trusted.
-    pub(super) fn register_if_trusted(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
+    pub(super) fn register_channel_if_peer_trusted(
+        &self,
+        channel: TlsChannel,
+    ) -> io::Result<Arc<TlsChannel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
         // Check trust only after adding the connection to the list, so that no concurrent key
@@ -132,7 +135,7 @@ impl Tunnels {
                 return Err(error);
             }
         }
-        self.register_if_trusted(channel)
+        self.register_channel_if_peer_trusted(channel)
     }
 
     /// Sends this host's proofs of a gossip key, preceded by their count.
@@ -140,9 +143,9 @@ impl Tunnels {
         let identity = lock(&channel.peer).identity.clone();
         let proofs = self.keyring().map(|keyring| match identity {
             PeerIdentity::Guest(guest) => {
-                keyring.key_proofs_for(self.key_for_guest(guest).as_slice())
+                keyring.gossip_key_proofs_for(self.key_for_guest(guest).as_slice())
             }
-            _ => keyring.key_proofs(),
+            _ => keyring.own_gossip_key_proofs(),
         });
         let proofs = proofs.unwrap_or_default();
         let mut bytes = vec![u8::try_from(proofs.len()).map_err(io::Error::other)?];
@@ -183,16 +186,16 @@ impl Tunnels {
             PeerIdentity::Host(host, Arc::new(Mutex::new(received.clone())));
         self.require_trusted_peer(channel)?;
         lock(&channel.peer).identity =
-            PeerIdentity::Host(host, self.replace_key_proofs(host, received));
+            PeerIdentity::Host(host, self.replace_host_gossip_key_proofs(host, received));
         Ok(true)
     }
 
     /// Replaces a host's stored proofs of a gossip key, for all its connections.
-    fn replace_key_proofs(
+    fn replace_host_gossip_key_proofs(
         &self,
         host: Fingerprint,
         received: Vec<GossipKeyProof>,
-    ) -> SharedKeyProofs {
+    ) -> SharedGossipKeyProofs {
         let mut by_host = lock(&self.key_proofs_by_host);
         let proofs = by_host.get(&host).and_then(Weak::upgrade);
         let proofs = proofs.unwrap_or_default();
@@ -202,11 +205,11 @@ impl Tunnels {
     }
 
     /// Applies a change of the keys or of the expelled hosts to the open connections.
-    pub(super) fn revalidate_connections(self: &Arc<Self>, have_keys_changed: bool) {
+    pub(super) fn recheck_peer_trust_of_connections(self: &Arc<Self>, have_keys_changed: bool) {
         let mut to_call = BTreeMap::<SocketAddr, Vec<Weak<TlsChannel>>>::new();
         for channel in self.open_channels() {
             let peer = lock(&channel.peer).clone();
-            match self.trust_of_identity(&peer.identity) {
+            match self.check_identity_against_current_keys(&peer.identity) {
                 PeerTrust::Expelled => channel.force_close(),
                 PeerTrust::Unverified => {
                     channel.mark_not_reusable();
@@ -229,7 +232,7 @@ impl Tunnels {
     /// Applies the expelled hosts and valid guests from `newer`, the trust settings of the proxy
     /// process that has replaced this one. The keys are not updated, since peers send proofs of new
     /// keys only to the newer proxy.
-    pub(in crate::builtin) fn apply_revocations(&self, newer: &TunnelAuthConfig) {
+    pub(in crate::builtin) fn apply_host_and_guest_revocations(&self, newer: &TunnelAuthConfig) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
         let has_expelled = !newer.expelled.is_subset(&trust.expelled);
@@ -242,7 +245,9 @@ impl Tunnels {
             // the shared key. That key does not identify the peer, so any of them may belong to the
             // expelled host.
             let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
-            if is_suspect || self.trust_of_identity(&identity) == PeerTrust::Expelled {
+            if is_suspect
+                || self.check_identity_against_current_keys(&identity) == PeerTrust::Expelled
+            {
                 channel.force_close();
             }
         }
@@ -262,11 +267,11 @@ impl Tunnels {
             )
         };
         let renewing = async {
-            let mut retries = Backoff::new(REAUTH_BACKOFF_MIN, REAUTH_BACKOFF_MAX);
+            let mut retries = Backoff::new(NEW_KEY_PROOF_BACKOFF_MIN, NEW_KEY_PROOF_BACKOFF_MAX);
             loop {
                 // Keep trying after a rejection, since the peer's proxy may receive the new keys in
                 // a moment.
-                if let Ok(identity) = self.probe_identity(address).await {
+                if let Ok(identity) = self.connect_to_verify_peer_identity(address).await {
                     self.set_identity_of_keyless_peers(&invalid(), &identity);
                     if invalid().is_empty() {
                         return;
@@ -276,7 +281,7 @@ impl Tunnels {
             }
         };
         // Whether or not this times out, the connections are checked below.
-        let _ = timeout(REAUTH_TIMEOUT, renewing).await;
+        let _ = timeout(NEW_KEY_PROOF_TIMEOUT, renewing).await;
         let invalid = invalid();
         if !invalid.is_empty() {
             tracing::info!(peer = %address, "closing tunnels of a host without a valid gossip key");
@@ -286,9 +291,12 @@ impl Tunnels {
 
     /// Makes a connection only to exchange key proofs. Returns the identity that the host at
     /// `address` has proved.
-    async fn probe_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
-        let queue = HandshakeQueue::new();
-        let channel = self.connect(address, &queue, REAUTH_TIMEOUT).await?;
+    async fn connect_to_verify_peer_identity(
+        &self,
+        address: SocketAddr,
+    ) -> io::Result<PeerIdentity> {
+        let queue = OutboundHandshakeLimiter::new();
+        let channel = self.connect(address, &queue, NEW_KEY_PROOF_TIMEOUT).await?;
         self.read_and_verify_key_proofs(&channel).await?;
         Ok(lock(&channel.peer).identity.clone())
     }

@@ -1,7 +1,7 @@
 //! Tests of the authentication. Those of streams are in `builtin::tests::tunnels`.
 
 use catalog::TunnelKey;
-use net::host_key::{KeyPair, derive_proof_key};
+use net::host_key::{KeyPair, derive_gossip_proof_key};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{tls_channel::PeerIdentity, *};
@@ -10,7 +10,7 @@ use super::{tls_channel::PeerIdentity, *};
 fn keyring(gossip_keys: &[&str], host_key: Option<u8>) -> Keyring {
     let keys = gossip_keys
         .iter()
-        .map(|key| derive_proof_key(key.as_bytes()));
+        .map(|key| derive_gossip_proof_key(key.as_bytes()));
     let host_key = host_key.map(|fill| TunnelKey([fill; 32]));
     Keyring::new(&Vec::from_iter(keys), host_key.as_ref()).unwrap()
 }
@@ -20,7 +20,7 @@ fn host_pair(fill: u8) -> KeyPair {
 }
 
 fn shared_pair(gossip_key: &str) -> KeyPair {
-    KeyPair::new(&derive_proof_key(gossip_key.as_bytes()))
+    KeyPair::new(&derive_gossip_proof_key(gossip_key.as_bytes()))
 }
 
 /// Returns the identities that the client and the server see; `None` for a side whose handshake

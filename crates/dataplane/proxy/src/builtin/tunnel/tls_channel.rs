@@ -1,8 +1,8 @@
 //! TLS connection between two proxies, which carries one stream after the other.
 //!
 //! Its plain text consists of frames. Each begins with a big-endian number of four bytes: the
-//! length of the data that follows, or a [`ControlFrame`]. A stream is over when both sides have
-//! sent [`ControlFrame::End`]. A connection that closes earlier resets its stream.
+//! length of the data that follows, or a [`TunnelControlFrame`]. A stream is over when both sides
+//! have sent [`TunnelControlFrame::End`]. A connection that closes earlier resets its stream.
 
 use std::{
     cell::RefCell,
@@ -44,7 +44,7 @@ thread_local! {
 /// Frames without data. A receiver ignores those that it does not know.
 #[derive(Debug, Clone, Copy)]
 #[repr(u32)]
-enum ControlFrame {
+enum TunnelControlFrame {
     /// The sender closes its half of the stream.
     End = 0,
     /// The sender accepts no further stream, so the connection should be closed instead of pooled.
@@ -58,7 +58,7 @@ enum ControlFrame {
 #[derive(Debug)]
 pub(in crate::builtin) struct TlsChannel {
     tcp: TcpStream,
-    state: Mutex<ChannelState>,
+    state: Mutex<TlsChannelIoState>,
     pub(in crate::builtin) peer: Mutex<TunnelPeer>,
     /// Whether a stream may have changed the options of the socket.
     pub(in crate::builtin) has_custom_options: AtomicBool,
@@ -84,15 +84,15 @@ pub(super) enum PeerIdentity {
     Unproven(Fingerprint),
     /// The peer's host key, with the key proofs from that host's latest connection. The proofs show
     /// that it has a gossip key.
-    Host(Fingerprint, SharedKeyProofs),
+    Host(Fingerprint, SharedGossipKeyProofs),
     /// The key of a guest (an invited machine that is not a member). It needs no gossip key.
     Guest(Fingerprint),
 }
 
-pub(super) type SharedKeyProofs = Arc<Mutex<Vec<GossipKeyProof>>>;
+pub(super) type SharedGossipKeyProofs = Arc<Mutex<Vec<GossipKeyProof>>>;
 
 #[derive(Debug)]
-struct ChannelState {
+struct TlsChannelIoState {
     tls: rustls::Connection,
     /// Received bytes that are not decrypted yet. `None` means that there are none, and that rustls
     /// has no buffered plaintext either.
@@ -101,7 +101,7 @@ struct ChannelState {
     has_sent_end: bool,
     /// Bytes of data that were sent in this stream.
     sent_bytes: usize,
-    /// Whether data was sent after the last [`ControlFrame::Acknowledge`].
+    /// Whether data was sent after the last [`TunnelControlFrame::Acknowledge`].
     may_request_acknowledgement: bool,
     is_aborted: bool,
 }
@@ -162,7 +162,7 @@ impl TlsChannel {
             tcp,
             peer: Mutex::new(peer),
             has_custom_options: AtomicBool::new(false),
-            state: Mutex::new(ChannelState {
+            state: Mutex::new(TlsChannelIoState {
                 tls,
                 unread: Some(Vec::new()),
                 frames: FrameReader::default(),
@@ -284,7 +284,7 @@ impl TlsChannel {
     /// afterwards.
     pub(in crate::builtin) fn end_stream(&self) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.send_control_frame(ControlFrame::End, &self.tcp)?;
+        state.send_control_frame(TunnelControlFrame::End, &self.tcp)?;
         state.has_sent_end = true;
         Ok(())
     }
@@ -317,7 +317,7 @@ impl TlsChannel {
     pub(in crate::builtin) fn announce_no_more_streams(&self) {
         self.mark_not_reusable();
         // Ignore a write error: the next read reports the broken connection.
-        let _ = lock(&self.state).send_control_frame(ControlFrame::Last, &self.tcp);
+        let _ = lock(&self.state).send_control_frame(TunnelControlFrame::Last, &self.tcp);
     }
 
     pub(in crate::builtin) fn is_marked_not_reusable(&self) -> bool {
@@ -335,7 +335,7 @@ impl TlsChannel {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
             // Ignore a write error: the next read reports the broken connection.
-            let _ = state.send_control_frame(ControlFrame::Acknowledge, &self.tcp);
+            let _ = state.send_control_frame(TunnelControlFrame::Acknowledge, &self.tcp);
         }
     }
 
@@ -373,7 +373,7 @@ impl TlsChannel {
     }
 }
 
-impl ChannelState {
+impl TlsChannelIoState {
     /// Decrypts data until `buffer` is full or the stream ends, and keeps the rest of `encrypted`.
     fn decrypt(&mut self, mut encrypted: &[u8], buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
@@ -400,7 +400,11 @@ impl ChannelState {
 
     /// Sends a control frame. Sends nothing if this side has already ended the stream, since the
     /// peer may have closed its socket by then.
-    fn send_control_frame(&mut self, signal: ControlFrame, tcp: &TcpStream) -> io::Result<()> {
+    fn send_control_frame(
+        &mut self,
+        signal: TunnelControlFrame,
+        tcp: &TcpStream,
+    ) -> io::Result<()> {
         match self.has_sent_end {
             true => Ok(()),
             false => self.send(&[IoSlice::new(&(signal as u32).to_be_bytes())], tcp),
@@ -450,9 +454,9 @@ impl FrameReader {
         self.header_bytes = (self.header_bytes + count) % self.header.len();
         if self.header_bytes == 0 {
             match u32::from_be_bytes(self.header) {
-                header if header == ControlFrame::End as u32 => self.has_ended = true,
-                header if header == ControlFrame::Last as u32 => self.is_last = true,
-                header if header == ControlFrame::Acknowledge as u32 => {
+                header if header == TunnelControlFrame::End as u32 => self.has_ended = true,
+                header if header == TunnelControlFrame::Last as u32 => self.is_last = true,
+                header if header == TunnelControlFrame::Acknowledge as u32 => {
                     self.is_acknowledgement_due = true;
                 }
                 length if length as usize <= FRAME_DATA_BYTES_MAX => {
@@ -533,7 +537,7 @@ mod tests {
                 plain.extend(part);
                 plain.extend((u32::MAX - 9).to_be_bytes());
             }
-            plain.extend([ControlFrame::Last, ControlFrame::End].map(|signal| (signal as u32).to_be_bytes()).concat());
+            plain.extend([TunnelControlFrame::Last, TunnelControlFrame::End].map(|signal| (signal as u32).to_be_bytes()).concat());
             let (mut frames, mut data) = (FrameReader::default(), Vec::<u8>::new());
             for mut piece in plain.chunks(piece_bytes) {
                 while !piece.is_empty() {

@@ -107,12 +107,12 @@ impl Keyring {
 
     /// Returns this host's key proofs: one for each valid gossip key, showing that this host has
     /// that key.
-    pub(super) fn key_proofs(&self) -> Vec<GossipKeyProof> {
-        self.key_proofs_for(&self.keys)
+    pub(super) fn own_gossip_key_proofs(&self) -> Vec<GossipKeyProof> {
+        self.gossip_key_proofs_for(&self.keys)
     }
 
     /// Returns this host's proofs of possession for `keys`; none if it has no host key.
-    pub(super) fn key_proofs_for(&self, keys: &[TunnelKey]) -> Vec<GossipKeyProof> {
+    pub(super) fn gossip_key_proofs_for(&self, keys: &[TunnelKey]) -> Vec<GossipKeyProof> {
         let Some(host) = &self.pairs.host else {
             return Vec::new();
         };

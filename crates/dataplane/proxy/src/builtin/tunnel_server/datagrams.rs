@@ -12,12 +12,12 @@ use tokio::{io::Interest, net::UdpSocket, task::coop};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::builtin::{
-    limits::udp_sessions::SessionSlot,
+    limits::udp_sessions::UdpSessionPermit,
     proxy_state::ProxyState,
-    tcp::copy::byte_counters,
+    tcp::copy::byte_counters_for_both_directions,
     tunnel::{
         TlsChannel,
-        datagrams::{MessageQueue, exchange_messages},
+        datagrams::{OutgoingDatagramQueue, send_and_receive_datagram_messages},
     },
     udp::{
         connect_udp_socket, is_endpoint_unreachable, receive_reply, send_to_instance,
@@ -28,10 +28,10 @@ use crate::builtin::{
 
 /// The UDP socket through which the tunnel server relays one session to an instance.
 #[derive(Debug)]
-struct InstanceSocket {
+struct UdpSocketToInstance {
     destination: routes::Destination,
     socket: UdpSocket,
-    seat: SessionSlot,
+    seat: UdpSessionPermit,
 }
 
 /// Serves the UDP sessions of one stream until the client ends it. Each session gets its own socket
@@ -43,9 +43,12 @@ pub(super) async fn serve(
     upstream: &Arc<Upstream>,
     shared: &Arc<ProxyState>,
 ) -> io::Result<()> {
-    let (queue, address) = (Arc::<MessageQueue>::default(), upstream.destination.address);
+    let (queue, address) = (
+        Arc::<OutgoingDatagramQueue>::default(),
+        upstream.destination.address,
+    );
     // Each session's task owns its socket, so this map holds only a weak reference.
-    let mut sessions = HashMap::<u32, (Weak<InstanceSocket>, AbortOnDropHandle<()>)>::new();
+    let mut sessions = HashMap::<u32, (Weak<UdpSocketToInstance>, AbortOnDropHandle<()>)>::new();
     let deliver = |number, datagram: Option<&[u8]>| {
         let Some(datagram) = datagram else {
             return drop(sessions.remove(&number));
@@ -60,12 +63,17 @@ pub(super) async fn serve(
             // Reject the session if its target is now behind another tunnel. That can happen for a
             // guest, whose sessions this host forwards to other hosts.
             let destination = Some(destination).filter(|route| route.tunnel.is_none())?;
-            let session = Arc::new(InstanceSocket {
+            let session = Arc::new(UdpSocketToInstance {
                 socket: connect_udp_socket(destination, shared).ok()?,
                 destination,
                 seat: shared.admit_udp_session(address)?,
             });
-            let replies = relay_replies(session.clone(), number, queue.clone(), shared.clone());
+            let replies = relay_udp_replies_into_tunnel(
+                session.clone(),
+                number,
+                queue.clone(),
+                shared.clone(),
+            );
             let task = AbortOnDropHandle::new(tokio::spawn(replies));
             sessions.insert(number, (Arc::downgrade(&session), task));
             Some(session)
@@ -75,23 +83,23 @@ pub(super) async fn serve(
             send_to_instance(&session.socket, session.destination, datagram)
         });
         match sent {
-            Some(Ok(length)) => byte_counters(&shared.tunnels.counts, upstream)
+            Some(Ok(length)) => byte_counters_for_both_directions(&shared.tunnels.counts, upstream)
                 .0
                 .add(length),
             Some(Err(error)) if !is_endpoint_unreachable(&error) => {}
             _ => drop(queue.push(number, None)),
         }
     };
-    exchange_messages(channel, &queue, deliver, || false).await
+    send_and_receive_datagram_messages(channel, &queue, deliver, || false).await
 }
 
-async fn relay_replies(
-    session: Arc<InstanceSocket>,
+async fn relay_udp_replies_into_tunnel(
+    session: Arc<UdpSocketToInstance>,
     number: u32,
-    queue: Arc<MessageQueue>,
+    queue: Arc<OutgoingDatagramQueue>,
     shared: Arc<ProxyState>,
 ) {
-    let InstanceSocket { socket, seat, .. } = &*session;
+    let UdpSocketToInstance { socket, seat, .. } = &*session;
     let pass = |reply: &[u8]| {
         seat.record_datagram(Instant::now());
         if queue.push(number, Some(reply)) {

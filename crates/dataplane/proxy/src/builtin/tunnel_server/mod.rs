@@ -18,13 +18,13 @@ use socket2::SockRef;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    link::{ProxyStream, Socket},
+    link::{BorrowedProxyStream, ProxyStream},
     metrics::port_counters::{GaugeGuard, PortCounters},
     proxy_state::{ProxyState, acquire_client_permit},
     socket_options::set_socket_options,
     tcp::{connection, copy},
     tunnel::{
-        StreamRequest, StreamResponse, TlsChannel,
+        OpenStreamRequest, OpenStreamResponse, TlsChannel,
         handshake_slots::{HandshakeSlot, HandshakeStage},
         outbound,
     },
@@ -88,8 +88,8 @@ impl TunnelAcceptor {
 
     /// Closes the tunnels of peers that `trust` no longer allows. Used by an old proxy that gets no
     /// further route updates.
-    pub fn apply_revocations(&self, trust: &catalog::TunnelAuthConfig) {
-        self.0.tunnels.apply_revocations(trust);
+    pub fn close_tunnels_of_revoked_peers(&self, trust: &catalog::TunnelAuthConfig) {
+        self.0.tunnels.apply_host_and_guest_revocations(trust);
     }
 }
 
@@ -112,7 +112,7 @@ async fn accept_tls_channel(
     let mut first = [0];
     tcp.peek(&mut first).await.ok()?;
     if first != [TLS_HANDSHAKE_RECORD_TYPE] {
-        Socket::Tcp(&tcp).reset_on_close();
+        BorrowedProxyStream::Tcp(&tcp).reset_on_close();
         return None;
     }
     // A proxy that has just started may not have its keys yet.
@@ -149,7 +149,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
         let request = tokio::select! {
             biased;
             () = &mut retiring => return Ok(()),
-            request = timeout(idle_timeout, channel.read_array()) => request??.map(StreamRequest::decode),
+            request = timeout(idle_timeout, channel.read_array()) => request??.map(OpenStreamRequest::decode),
         };
         drop(idle);
         // A retired connection, such as one whose key is no longer valid, gets no further stream.
@@ -192,9 +192,10 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
     let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
     let target = shared.tunnel_targets.get(tag);
-    let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use_target(channel, tag))
+    let Some((protocol, upstream)) =
+        target.filter(|_| shared.tunnels.may_peer_open_stream_to_target(channel, tag))
     else {
-        return reject_stream(channel, counts, StreamResponse::Unknown).await;
+        return reject_stream(channel, counts, OpenStreamResponse::Unknown).await;
     };
     let (destination, connect_timeout) = (upstream.destination, shared.limits.connect_timeout_last);
     let connecting = async {
@@ -218,13 +219,15 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
         Ok::<_, io::Error>((permit, instance))
     };
     let Ok(Ok((_permit, instance))) = timeout(connect_timeout, connecting).await else {
-        return reject_stream(channel, counts, StreamResponse::Refused).await;
+        return reject_stream(channel, counts, OpenStreamResponse::Refused).await;
     };
     let _open = GaugeGuard::new(&counts.open);
     match instance {
         Some(instance) => relay(channel, &instance, &upstream, shared).await,
         None => {
-            channel.write(&[StreamResponse::Connected as u8]).await?;
+            channel
+                .write(&[OpenStreamResponse::Connected as u8])
+                .await?;
             Box::pin(datagrams::serve(channel, tag, &upstream, shared)).await
         }
     }
@@ -233,7 +236,7 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
 async fn reject_stream(
     channel: &TlsChannel,
     counts: &PortCounters,
-    response: StreamResponse,
+    response: OpenStreamResponse,
 ) -> io::Result<()> {
     counts.unserved.fetch_add(1, Relaxed);
     channel.write(&[response as u8]).await
@@ -247,7 +250,7 @@ async fn relay(
     upstream: &Upstream,
     shared: &ProxyState,
 ) -> io::Result<()> {
-    struct ResetOnDrop<'a>(Option<Socket<'a>>);
+    struct ResetOnDrop<'a>(Option<BorrowedProxyStream<'a>>);
     impl Drop for ResetOnDrop<'_> {
         fn drop(&mut self) {
             if let Some(socket) = self.0 {
@@ -255,12 +258,12 @@ async fn relay(
             }
         }
     }
-    let client = Socket::Tunnel(channel);
+    let client = BorrowedProxyStream::Tunnel(channel);
     let instance = link.socket();
     // Use a drop guard for the reset, since this future is dropped when the proxy force-closes its
     // connections.
     let mut unfinished = ResetOnDrop(Some(instance));
-    client.write(&[StreamResponse::Connected as u8]).await?;
+    client.write(&[OpenStreamResponse::Connected as u8]).await?;
     link.set_options(None);
     let counts = &shared.tunnels.counts;
     let mut copying = pin!(copy::copy_bidirectional(

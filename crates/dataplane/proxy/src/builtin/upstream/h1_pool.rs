@@ -37,12 +37,12 @@ const AUTHENTICATED_CONN_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Connection-based authentication (NTLM, Negotiate) of a client at an endpoint. Only this client's
 /// requests use the connection, which is closed when this value is dropped.
 #[derive(Debug)]
-pub(in crate::builtin) struct ConnectionLogin {
+pub(in crate::builtin) struct AuthenticatedConnectionGuard {
     pub(in crate::builtin) upstream: Arc<Upstream>,
     pub(in crate::builtin) number: u64,
 }
 
-impl Drop for ConnectionLogin {
+impl Drop for AuthenticatedConnectionGuard {
     fn drop(&mut self) {
         let number = Some(self.number);
         self.upstream
@@ -163,7 +163,7 @@ impl H1Pool {
 
     /// Closes all idle connections, except those that a client has authenticated, since that client
     /// would have to log in again.
-    pub(in crate::builtin) fn close_unauthenticated(&self) {
+    pub(in crate::builtin) fn close_unauthenticated_connections(&self) {
         self.close_matching(|link| link.login.is_none());
     }
 

@@ -21,7 +21,7 @@ use h2::client::SendRequest;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 
 use super::Upstream;
-use crate::{builtin::limits::client_capacity::ClientCapacity, lock};
+use crate::{builtin::limits::client_capacity::ClientConnectionLimiter, lock};
 
 /// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
 const POOLED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ const ORPHANED_CONNECTION_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
 /// its locks.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct H2ClientHandle {
+pub(in crate::builtin) struct H2ClientPoolOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
     pub(in crate::builtin) connect_lock: tokio::sync::Mutex<()>,
     /// Locked while a request uses the one HTTP/1.1 endpoint connection that every client may have
@@ -46,12 +46,12 @@ pub(in crate::builtin) struct H2ClientHandle {
 pub(in crate::builtin) type H1ConnectionPermit =
     Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
-impl H2ClientHandle {
+impl H2ClientPoolOwner {
     /// Waits until a request of the client may use an HTTP/1.1 connection. If no additional permit
     /// is free, the client's requests take turns on the one connection that it always has.
     pub(in crate::builtin) async fn acquire_h1_connection_permit(
         &self,
-        capacity: &ClientCapacity,
+        capacity: &ClientConnectionLimiter,
     ) -> H1ConnectionPermit {
         tokio::select! {
             biased;
@@ -79,12 +79,12 @@ struct H2Connection {
     sender: SendRequest<Bytes>,
     /// Number of requests in flight on this connection.
     requests: Arc<AtomicUsize>,
-    client: Weak<H2ClientHandle>,
+    client: Weak<H2ClientPoolOwner>,
     used: Instant,
 }
 
 /// Result of a pool lookup when no new HTTP/2 connection has to be opened.
-pub(in crate::builtin) enum PoolLookup {
+pub(in crate::builtin) enum H2PoolLookupResult {
     /// An open connection has capacity for the request.
     Stream(ReservedStream),
     /// The endpoint does not support HTTP/2.
@@ -133,7 +133,7 @@ impl H2Pool {
         &self,
         sender: Result<SendRequest<Bytes>, Duration>,
         requests: Arc<AtomicUsize>,
-        client: &Arc<H2ClientHandle>,
+        client: &Arc<H2ClientPoolOwner>,
         upstream: &Upstream,
     ) -> Option<ReservedStream> {
         let now = Instant::now();
@@ -160,24 +160,27 @@ impl H2Pool {
     }
 
     /// Looks for a connection for a request of `client`. Returns `None` if it has to open one.
-    pub(in crate::builtin) fn lookup(&self, client: &Arc<H2ClientHandle>) -> Option<PoolLookup> {
+    pub(in crate::builtin) fn find_connection_for_client(
+        &self,
+        client: &Arc<H2ClientPoolOwner>,
+    ) -> Option<H2PoolLookupResult> {
         let now = Instant::now();
         let mut state = lock(&self.state);
         if state.http1_only_until.is_some_and(|until| now < until) {
-            return Some(PoolLookup::Http1Only);
+            return Some(H2PoolLookupResult::Http1Only);
         }
         state.connections.retain_mut(H2Connection::is_open);
         let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
         let own = state.connections.iter_mut().filter(is_own);
         if let Some(link) = own.into_iter().find(|link| link.has_capacity()) {
-            return Some(PoolLookup::Stream(link.reserve_stream(now)));
+            return Some(H2PoolLookupResult::Stream(link.reserve_stream(now)));
         }
         let is_free = |link: &&mut H2Connection| {
             link.client.strong_count() == 0 && link.requests.load(Acquire) == 0
         };
         let link = state.connections.iter_mut().find(is_free)?;
         link.client = Arc::downgrade(client);
-        Some(PoolLookup::Stream(link.reserve_stream(now)))
+        Some(H2PoolLookupResult::Stream(link.reserve_stream(now)))
     }
 
     /// Removes all connections from the pool, so that they get no new requests. Requests in flight

@@ -18,10 +18,10 @@ use routes::Destination;
 use tokio::net::TcpStream;
 
 use self::{h1_pool::H1Pool, h2_pool::H2Pool};
-use self::{silence::Reachability, source_ports::SourcePorts};
+use self::{silence::EndpointHostReachability, source_ports::SourcePortAllocator};
 use super::{
     cancel_flag::CancelFlag,
-    metrics::{call_meter::MeteredInstance, requests::RequestMetrics},
+    metrics::{call_meter::InstanceWithCallMeter, requests::RequestMetrics},
     tunnel::datagrams::SharedDatagramStream,
 };
 use crate::{calls::InstanceIdentifier, lock, lost_host_signs::probe_host_is_unresponsive};
@@ -52,22 +52,22 @@ pub(super) struct Upstream {
     pub(super) requests: RequestMetrics,
     /// The instance at this address, for which calls are counted. `None` on the server side of a
     /// tunnel, which counts no calls.
-    pub(super) instance: Mutex<Option<MeteredInstance>>,
+    pub(super) instance: Mutex<Option<InstanceWithCallMeter>>,
     /// Idle HTTP/1.1 connections.
     pub(super) h1_pool: H1Pool,
     /// HTTP/2 connections.
     pub(super) h2_pool: H2Pool,
     /// Stream for UDP sessions, if the endpoint is behind a tunnel.
     pub(super) datagram_stream: SharedDatagramStream,
-    pub(super) source_ports: SourcePorts,
-    pub(super) reachability: Reachability,
+    pub(super) source_ports: SourcePortAllocator,
+    pub(super) reachability: EndpointHostReachability,
     /// Hash that identifies the endpoint's instance. Set only if its route has
     /// [`routes::Balancing`] settings.
     instance_token: AtomicU64,
     /// Key of the signal that closes the connections to this endpoint when its instance fails or
-    /// its data moves; 0 if there is none. See [`Self::close_signal_key`].
+    /// its data moves; 0 if there is none. See [`Self::connection_close_signal_key`].
     close_key: AtomicU64,
-    /// Fires when the endpoint first gets a [`Self::close_signal_key`].
+    /// Fires when the endpoint first gets a [`Self::connection_close_signal_key`].
     pub(super) got_close_key: CancelFlag,
     latency: LatencyAverage,
     created: Instant,
@@ -96,8 +96,8 @@ impl Upstream {
             h1_pool: H1Pool::default(),
             h2_pool: H2Pool::default(),
             datagram_stream: SharedDatagramStream::default(),
-            source_ports: SourcePorts::default(),
-            reachability: Reachability::default(),
+            source_ports: SourcePortAllocator::default(),
+            reachability: EndpointHostReachability::default(),
             instance_token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
@@ -142,7 +142,7 @@ impl Upstream {
     pub(super) fn attribute_calls_to_instance(&self, name: InstanceIdentifier) {
         let mut holder = lock(&self.instance);
         if holder.as_ref().is_none_or(|holder| holder.name != name) {
-            *holder = Some(MeteredInstance { name, meter: None });
+            *holder = Some(InstanceWithCallMeter { name, meter: None });
         }
     }
 
@@ -160,7 +160,7 @@ impl Upstream {
 
     /// Returns the key of the endpoint's close signal in [`super::close_on_failure`], if it has
     /// one.
-    pub(super) fn close_signal_key(&self) -> Option<u64> {
+    pub(super) fn connection_close_signal_key(&self) -> Option<u64> {
         Some(self.close_key.load(Relaxed)).filter(|token| *token != 0)
     }
 

@@ -30,11 +30,11 @@ const CONNECT_DELAY_AFTER_HOST_RETURNS: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct Reachability {
+pub(in crate::builtin) struct EndpointHostReachability {
     /// Whether the endpoint's service has primary and standby roles.
     has_roles: AtomicBool,
     responsiveness: Mutex<HostResponsiveness>,
-    outage: Mutex<Option<Outage>>,
+    outage: Mutex<Option<UnansweredConnectPeriod>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,15 +53,15 @@ enum HostResponsiveness {
 
 /// Times of the first and last of a series of unanswered connection attempts.
 #[derive(Debug, Clone, Copy)]
-struct Outage {
+struct UnansweredConnectPeriod {
     first: Instant,
     last: Instant,
 }
 
-impl Reachability {
+impl EndpointHostReachability {
     /// Applies what the routes say about the endpoint: whether its host is unresponsive, and
     /// whether its service has primary and standby roles.
-    pub(in crate::builtin) fn apply_route_state(
+    pub(in crate::builtin) fn set_host_silence_and_role_flags(
         &self,
         is_silent: bool,
         has_roles: bool,
@@ -101,7 +101,7 @@ impl Reachability {
     /// Returns whether clients may open a new connection to the endpoint. They may not while the
     /// routes list its host as unresponsive: the address may belong to another machine by now, and
     /// only gossip can confirm that the same agent is back.
-    pub(in crate::builtin) fn allows_connect(&self, now: Instant) -> bool {
+    pub(in crate::builtin) fn allows_new_connections(&self, now: Instant) -> bool {
         match *lock(&self.responsiveness) {
             HostResponsiveness::Untried
             | HostResponsiveness::Responding
@@ -114,13 +114,17 @@ impl Reachability {
     }
 
     /// Records a connection attempt that got no response. Returns when the current outage began.
-    pub(in crate::builtin) fn record_outage(&self, last_contact: Instant, now: Instant) -> Instant {
+    pub(in crate::builtin) fn record_unanswered_connect(
+        &self,
+        last_contact: Instant,
+        now: Instant,
+    ) -> Instant {
         let mut outage = lock(&self.outage);
         let ongoing = outage.filter(|outage| {
             last_contact <= outage.first && now < outage.last + GAP_BETWEEN_OUTAGES_MIN
         });
         let first = ongoing.map_or(now, |outage| outage.first);
-        *outage = Some(Outage { first, last: now });
+        *outage = Some(UnansweredConnectPeriod { first, last: now });
         first
     }
 }
@@ -133,14 +137,14 @@ mod tests {
     fn clients_of_a_primary_wait_for_the_news_after_its_return() {
         let now = Instant::now();
         for (was_declared, has_roles) in [(true, true), (false, true), (true, false)] {
-            let silence = Reachability::default();
+            let silence = EndpointHostReachability::default();
             silence.record_connect_result(false, now);
-            silence.apply_route_state(was_declared, has_roles, now);
-            assert_eq!(silence.allows_connect(now), !was_declared);
-            silence.apply_route_state(false, has_roles, now);
+            silence.set_host_silence_and_role_flags(was_declared, has_roles, now);
+            assert_eq!(silence.allows_new_connections(now), !was_declared);
+            silence.set_host_silence_and_role_flags(false, has_roles, now);
             silence.record_connect_result(true, now);
-            assert_eq!(silence.allows_connect(now), !has_roles);
-            assert!(silence.allows_connect(now + CONNECT_DELAY_AFTER_HOST_RETURNS));
+            assert_eq!(silence.allows_new_connections(now), !has_roles);
+            assert!(silence.allows_new_connections(now + CONNECT_DELAY_AFTER_HOST_RETURNS));
         }
     }
 }

@@ -37,11 +37,11 @@ const KERNEL_CHOSEN_PORT_SHARE_DIVISOR: usize = 8;
 const BIND_ATTEMPTS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct SourcePorts(Mutex<SourcePortState>);
+pub(in crate::builtin) struct SourcePortAllocator(Mutex<SourcePortState>);
 
 #[derive(Debug, Default)]
 struct SourcePortState {
-    period: Option<KernelChosenPortCount>,
+    period: Option<KernelAssignedSourcePortCount>,
     /// Index in [`EphemeralPortRange::explicit_source_ports`] of the source port that was tried
     /// last.
     next: usize,
@@ -49,7 +49,7 @@ struct SourcePortState {
 
 /// Counts the connections in one period whose source port the kernel picked.
 #[derive(Debug)]
-struct KernelChosenPortCount {
+struct KernelAssignedSourcePortCount {
     start: Instant,
     count: usize,
     /// Source address of the latest connection. Explicit source ports are bound on this IP, since
@@ -57,7 +57,7 @@ struct KernelChosenPortCount {
     source: SocketAddr,
 }
 
-impl SourcePorts {
+impl SourcePortAllocator {
     /// Connects to an instance, binding a source port explicitly if ports are scarce. `create`
     /// returns a new socket and the address to connect it to.
     pub(in crate::builtin) async fn connect(
@@ -85,7 +85,7 @@ impl SourcePorts {
         let (socket, destination) = create()?;
         let stream = socket.connect(destination).await?;
         let source = stream.local_addr()?;
-        lock(&self.0).count_kernel_chosen_port(source, Instant::now());
+        lock(&self.0).count_kernel_assigned_source_port(source, Instant::now());
         Ok(stream)
     }
 }
@@ -105,7 +105,7 @@ impl SourcePortState {
         range: &EphemeralPortRange,
         now: Instant,
     ) -> Option<SocketAddr> {
-        let period = self.current_period(now)?;
+        let period = self.port_count_in_current_time_wait(now)?;
         if period.count < range.count / KERNEL_CHOSEN_PORT_SHARE_DIVISOR {
             return None;
         }
@@ -116,19 +116,22 @@ impl SourcePortState {
     }
 
     /// Counts a connection whose source port the kernel has chosen.
-    fn count_kernel_chosen_port(&mut self, source: SocketAddr, now: Instant) {
+    fn count_kernel_assigned_source_port(&mut self, source: SocketAddr, now: Instant) {
         let (start, count) = self
-            .current_period(now)
+            .port_count_in_current_time_wait(now)
             .map_or((now, 0), |period| (period.start, period.count));
-        self.period = Some(KernelChosenPortCount {
+        self.period = Some(KernelAssignedSourcePortCount {
             start,
             count: count + 1,
             source,
         });
     }
 
-    fn current_period(&self, now: Instant) -> Option<&KernelChosenPortCount> {
-        let is_current = |period: &&KernelChosenPortCount| {
+    fn port_count_in_current_time_wait(
+        &self,
+        now: Instant,
+    ) -> Option<&KernelAssignedSourcePortCount> {
+        let is_current = |period: &&KernelAssignedSourcePortCount| {
             now.saturating_duration_since(period.start) < TIME_WAIT_PERIOD
         };
         self.period.as_ref().filter(is_current)
@@ -150,7 +153,7 @@ mod tests {
         for now in [start, start + TIME_WAIT_PERIOD] {
             for port in [2, 4] {
                 assert_eq!(state.next_address_to_bind(&range, now), None);
-                state.count_kernel_chosen_port(at(port), now);
+                state.count_kernel_assigned_source_port(at(port), now);
             }
             let sources =
                 [(); 4].map(|()| state.next_address_to_bind(&range, now + TIME_WAIT_PERIOD / 2));
@@ -173,7 +176,10 @@ mod tests {
             explicit_source_ports: vec![OWN],
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (ports, address) = (SourcePorts::default(), listener.local_addr().unwrap());
+        let (ports, address) = (
+            SourcePortAllocator::default(),
+            listener.local_addr().unwrap(),
+        );
         let connect = async || {
             let create = || Ok((TcpSocket::new_v4()?, address));
             let client = ports.connect(&range, create).await.unwrap();

@@ -155,19 +155,19 @@ impl BuiltinProxyStatus {
                 "tunnel",
                 format!("the host at {address} rejects tunnels from this host"),
             )
-            .about(address)
-            .because(reason)
-            .fix("unless one of the two hosts was expelled, set SIDECAR_JOIN on both to the line that \
+            .with_subject(address)
+            .with_cause(reason)
+            .with_remedy("unless one of the two hosts was expelled, set SIDECAR_JOIN on both to the line that \
                  this command prints on a working host, and restart their agents")
             .with_command("sidecar join-token")
         });
         let stand_ins = self.stand_ins.failure.iter().map(|reason| {
             Problem::warning("compose", "the proxy cannot open its socket for stand-ins")
-                .because(reason)
-                .fix("check that SIDECAR_STATE_DIR is owned by the agent's user, has free space, and has a path of at most 80 bytes")
+                .with_cause(reason)
+                .with_remedy("check that SIDECAR_STATE_DIR is owned by the agent's user, has free space, and has a path of at most 80 bytes")
         });
         ports
-            .filter_map(|((number, port), in_use)| Some(port.problem(in_use)?.about(number)))
+            .filter_map(|((number, port), in_use)| Some(port.problem(in_use)?.with_subject(number)))
             .chain(failures)
             .chain(stand_ins)
             .collect()
@@ -287,8 +287,8 @@ impl PortStatus {
         }
         (self.is_foreign && self.mode != ProxyMode::Tcp).then(|| {
             Problem::warning("services", format!("{service}: the service does not speak HTTP"))
-                .because("its connections are relayed as in mode tcp, but other data planes would not serve it")
-                .fix("set the label ProxyMode=tcp")
+                .with_cause("its connections are relayed as in mode tcp, but other data planes would not serve it")
+                .with_remedy("set the label ProxyMode=tcp")
         })
     }
 }
@@ -322,7 +322,7 @@ pub struct EndpointStatus {
     pub received_bytes: u64,
     /// Request metrics; `None` in tcp mode.
     #[serde(default)]
-    pub requests: Option<RequestStatus>,
+    pub requests: Option<EndpointRequestMetrics>,
 }
 
 impl EndpointStatus {
@@ -338,7 +338,7 @@ impl EndpointStatus {
 
 /// Snapshot of one endpoint's request metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct RequestStatus {
+pub struct EndpointRequestMetrics {
     /// Responses by the first digit of their status: 1xx to 5xx.
     pub by_class: [u64; 5],
     /// Requests that were sent, at least in part, and got no response.
@@ -394,25 +394,25 @@ const PORT_IN_USE_REASON: &str = "another program listens there, or on this port
 // The next two strings are sent between proxies and agents of different versions, in place of enum
 // variants. Do not reword them.
 /// Reason given for a port that a container or process on this host needs.
-const PUBLISHED_LOCALLY_REASON: &str =
+const PORT_PUBLISHED_BY_CONTAINER_REASON: &str =
     "a container of this host publishes this port, and answers there itself";
 /// Prefix of the reason given when a port's socket is open but its nftables redirect does not work.
 const NOT_REDIRECTED_REASON_PREFIX: &str = "packets are not redirected to the proxy";
 
 impl std::fmt::Display for ListenError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.problem_without_service().fmt(f)
+        self.to_problem_without_service_name().fmt(f)
     }
 }
 
 impl ListenError {
     fn problem(&self, service: &str) -> Problem {
-        let mut problem = self.problem_without_service();
+        let mut problem = self.to_problem_without_service_name();
         problem.what = format!("{service}: {}", problem.what);
         problem
     }
 
-    fn problem_without_service(&self) -> Problem {
+    fn to_problem_without_service_name(&self) -> Problem {
         let (address, cause, remedy) = match self {
             Self::InUse { address } => (
                 address,
@@ -429,9 +429,9 @@ impl ListenError {
                 "no interface of this host has the address",
                 "add it again",
             ),
-            Self::Other { address, reason } if reason == PUBLISHED_LOCALLY_REASON => (
+            Self::Other { address, reason } if reason == PORT_PUBLISHED_BY_CONTAINER_REASON => (
                 address,
-                PUBLISHED_LOCALLY_REASON,
+                PORT_PUBLISHED_BY_CONTAINER_REASON,
                 "to balance its requests, give the agent the capability NET_ADMIN, or publish another port",
             ),
             Self::Other { address, reason } if reason.starts_with(NOT_REDIRECTED_REASON_PREFIX) => {
@@ -444,12 +444,12 @@ impl ListenError {
             Self::Other { address, reason } => (address, &**reason, ""),
         };
         Problem::failed("services", format!("cannot listen on {address}"))
-            .because(cause)
-            .fix(remedy)
+            .with_cause(cause)
+            .with_remedy(remedy)
     }
 
     pub(crate) fn port_published_by_container(address: SocketAddr) -> Self {
-        let reason = PUBLISHED_LOCALLY_REASON.to_owned();
+        let reason = PORT_PUBLISHED_BY_CONTAINER_REASON.to_owned();
         Self::Other { address, reason }
     }
 

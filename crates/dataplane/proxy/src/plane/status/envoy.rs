@@ -48,9 +48,9 @@ impl EnvoyStatus {
         let problems = rejected.map(|resource| {
             let what = format!("Envoy rejected a resource: {} {}", resource.kind, resource.name);
             Problem::failed("envoy", what)
-                .about(&resource.name)
-                .because(&resource.words)
-                .fix("correct the labels or settings of that service; other resources are not affected")
+                .with_subject(&resource.name)
+                .with_cause(&resource.words)
+                .with_remedy("correct the labels or settings of that service; other resources are not affected")
         });
         problems.collect()
     }

@@ -14,7 +14,7 @@ use crate::traffic::{EndpointTraffic, Traffic};
 pub struct KernelStatus {
     /// The kernel mechanism that sends connections to their endpoints.
     #[serde(skip_deserializing)]
-    pub mechanism: RedirectMechanism,
+    pub mechanism: KernelRedirectMechanism,
     /// Always empty. Kept for API compatibility.
     pub table: String,
     /// Whether the kernel's maps match the routes.
@@ -40,7 +40,7 @@ pub struct KernelStatus {
     /// microseconds.
     #[serde(
         rename = "last_apply_us",
-        serialize_with = "micros",
+        serialize_with = "serialize_as_micros",
         skip_deserializing
     )]
     #[schemars(with = "u64")]
@@ -48,7 +48,7 @@ pub struct KernelStatus {
     /// Total duration of all changes, in microseconds.
     #[serde(
         rename = "apply_us_total",
-        serialize_with = "micros",
+        serialize_with = "serialize_as_micros",
         skip_deserializing
     )]
     #[schemars(with = "u64")]
@@ -68,8 +68,8 @@ impl KernelStatus {
     pub(super) fn problems(&self) -> Vec<Problem> {
         Vec::from_iter(self.cannot_close.then(|| {
             Problem::warning("kernel", "connections to dead instances stay open")
-                .because("this kernel lacks CONFIG_INET_DIAG_DESTROY")
-                .fix("use a kernel with this option, or another data plane")
+                .with_cause("this kernel lacks CONFIG_INET_DIAG_DESTROY")
+                .with_remedy("use a kernel with this option, or another data plane")
                 .with_command("SIDECAR_PROXY=builtin")
         }))
     }
@@ -100,7 +100,7 @@ impl KernelStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Mechanism")]
-pub enum RedirectMechanism {
+pub enum KernelRedirectMechanism {
     /// No programs are attached.
     #[default]
     None,
@@ -108,7 +108,10 @@ pub enum RedirectMechanism {
     Sockets,
 }
 
-fn micros<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_as_micros<S: Serializer>(
+    duration: &Duration,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.serialize_u64(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX))
 }
 

@@ -66,7 +66,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     pub(super) fn has_caller_cached_ip(&self, container: &LocalContainer) -> bool {
-        let cached = self.changes().ips_cached_by_callers(&container.service);
+        let cached = self
+            .deploy_changes()
+            .ips_cached_by_callers(&container.service);
         container
             .addresses
             .iter()
@@ -81,11 +83,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         name: &str,
         serving: &[LocalContainer],
     ) -> usize {
-        let changes = self.changes();
+        let changes = self.deploy_changes();
         let is_vacant =
             |address: &&IpAddr| !serving.iter().any(|one| one.addresses.contains(address));
         let vacant = changes
-            .shared_networks_of(name)
+            .neighbour_networks_of(name)
             .map(|network| network.addresses.iter().filter(is_vacant).count());
         let permanent = serving
             .iter()
@@ -103,15 +105,15 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         services: &[&str],
     ) -> BTreeMap<String, BTreeSet<IpAddr>> {
-        let changes = self.changes();
+        let changes = self.deploy_changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
         for name in services {
-            let containers = self.release.initial_containers(name);
+            let containers = self.release.containers_before_deploy(name);
             let is_fixed = |address: &IpAddr| {
                 let mut fixed = containers.clone().flat_map(|old| &old.fixed_addresses);
                 fixed.any(|fixed| fixed == address)
             };
-            for shared in changes.shared_networks_of(name) {
+            for shared in changes.neighbour_networks_of(name) {
                 let Some(network) = &shared.bridge else {
                     continue;
                 };
@@ -151,24 +153,24 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Warns about containers that call a local service directly and may have cached an IP address
     /// that it no longer has.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
-        if !self.changes().has_address_caching_callers(name) {
+        if !self.deploy_changes().has_address_caching_callers(name) {
             return;
         }
         let Ok(containers) = self.engine.containers(name).await else {
             return;
         };
-        let changes = self.changes();
+        let changes = self.deploy_changes();
         let is_kept = |address| {
             containers
                 .iter()
                 .any(|container| container.addresses.contains(address))
         };
         let misled = changes
-            .shared_networks_of(name)
+            .neighbour_networks_of(name)
             .filter(|network| network.was_down || !network.addresses.iter().all(is_kept));
         let misled: BTreeSet<_> = misled.flat_map(|network| &network.neighbours).collect();
         let change = if changes
-            .shared_networks_of(name)
+            .neighbour_networks_of(name)
             .any(|network| network.was_down)
         {
             "was down, and may have a new IP address"

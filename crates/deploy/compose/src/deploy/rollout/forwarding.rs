@@ -15,7 +15,7 @@ use sys::text::format_list;
 use super::task::RolloutTask;
 use crate::{
     deploy::{
-        changes::SharedNetwork,
+        changes::NetworkSharedWithDirectCallers,
         effects::{ActionOutcome, AgentApi, ContainerEngine},
     },
     engine::forwarder::ForwarderSpec,
@@ -24,7 +24,7 @@ use crate::{
 
 /// Whether the temporary addresses in a network still work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ForwardingOutcome {
+enum AddressForwardingOutcome {
     /// Every temporary address reaches the service.
     Kept,
     Lost,
@@ -54,7 +54,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let mut misled = BTreeSet::new();
         for network in self.networks_shared_with_callers(name) {
             let forwarded = self.start_forwarders(&network, &serving).await;
-            if forwarded != Ok(ForwardingOutcome::Kept) {
+            if forwarded != Ok(AddressForwardingOutcome::Kept) {
                 misled.extend(network.neighbours);
             }
             self.warn_if_failed(forwarded.map(drop));
@@ -72,7 +72,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Records the containers' IP addresses as temporary ones. An address that the service already
     /// had before the deploy is not recorded.
     pub(super) fn record_temporary_addresses(&self, containers: &[LocalContainer]) {
-        for network in &mut self.changes_mut().shared_networks {
+        for network in &mut self.deploy_changes_mut().shared_networks {
             let own = containers
                 .iter()
                 .filter(|container| container.service == network.service);
@@ -84,32 +84,35 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
     }
 
-    fn networks_shared_with_callers(&self, name: &str) -> Vec<SharedNetwork> {
-        self.changes().shared_networks_of(name).cloned().collect()
+    fn networks_shared_with_callers(&self, name: &str) -> Vec<NetworkSharedWithDirectCallers> {
+        self.deploy_changes()
+            .neighbour_networks_of(name)
+            .cloned()
+            .collect()
     }
 
     async fn start_forwarders(
         &self,
-        network: &SharedNetwork,
+        network: &NetworkSharedWithDirectCallers,
         serving: &[LocalContainer],
-    ) -> Result<ForwardingOutcome, Error> {
+    ) -> Result<AddressForwardingOutcome, Error> {
         let mut targets = Vec::from_iter(serving.iter().flat_map(|one| one.addresses.clone()));
         targets.retain(|address| network.contains(address));
         let mut vacant = network.temporary_addresses.clone();
         vacant.retain(|address| !targets.contains(address));
         if vacant.is_empty() {
-            return Ok(ForwardingOutcome::Kept);
+            return Ok(AddressForwardingOutcome::Kept);
         }
         let service = &network.service;
         let ports = self.forwarded_ports(serving);
         let Some(bridge) = &network.bridge else {
-            return Ok(ForwardingOutcome::Lost);
+            return Ok(AddressForwardingOutcome::Lost);
         };
         let needed = vacant.iter().filter(|address| address.is_ipv4()).count();
         if targets.is_empty() || ports.is_empty() || needed > network.forwarders_max {
-            return Ok(ForwardingOutcome::Lost);
+            return Ok(AddressForwardingOutcome::Lost);
         }
-        for other in &mut self.changes_mut().shared_networks {
+        for other in &mut self.deploy_changes_mut().shared_networks {
             if other.bridge == network.bridge {
                 let added = needed.saturating_sub(network.forwarders.len());
                 other.forwarders_max = other.forwarders_max.saturating_sub(added);
@@ -133,7 +136,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     .engine
                     .remove(&started.id)
                     .await
-                    .map(|()| ForwardingOutcome::Lost);
+                    .map(|()| AddressForwardingOutcome::Lost);
             }
             vacant.retain(|address: &IpAddr| !started.addresses.contains(address));
         }
@@ -146,9 +149,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .into_iter();
         let has_udp = declared.any(|(protocol, _)| protocol != Protocol::Tcp);
         Ok(if has_udp {
-            ForwardingOutcome::Lost
+            AddressForwardingOutcome::Lost
         } else {
-            ForwardingOutcome::Kept
+            AddressForwardingOutcome::Kept
         })
     }
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use deploy_state::ExitVerdict;
+use deploy_state::ContainerExitVerdict;
 use discovery::{describe_exit, describe_last_exit};
 use docker::{ContainerState, HealthState};
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 use sys::text::{pluralize, values::format_duration};
 use tokio::time::{Instant, timeout};
 
@@ -70,7 +70,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     &format!("watch for {}", format_duration(watch)),
                 );
             }
-            match self.watch_for_issue(&healthy, tolerance, watch).await? {
+            match self
+                .watch_for_unhealthy_container(&healthy, tolerance, watch)
+                .await?
+            {
                 None => return Ok(()),
                 Some((container, HealthIssue::Pending(reason) | HealthIssue::Port(reason)))
                     if Instant::now() < deadline =>
@@ -89,7 +92,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) fn health_deadline(&self) -> Instant {
         Instant::now()
             + self
-                .changes()
+                .deploy_changes()
                 .options
                 .timeout
                 .unwrap_or(BECOME_HEALTHY_TIMEOUT)
@@ -100,7 +103,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .iter()
             .filter(|container| container.is_up() && !container.is_stand_in);
         let times = running.map(|container| {
-            self.changes().options.watch.unwrap_or_else(|| {
+            self.deploy_changes().options.watch.unwrap_or_else(|| {
                 self.release
                     .service(&container.service)
                     .configured_monitor_period()
@@ -131,7 +134,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             // user's `healthcheck` settings already limit that phase.
             if container.health == HealthState::Starting
                 && container.restarts == 0
-                && self.changes().options.timeout.is_none()
+                && self.deploy_changes().options.timeout.is_none()
             {
                 deadline = self.health_deadline();
             }
@@ -156,7 +159,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .first_check_after
             .filter(|interval| *interval >= SLOW_HEALTHCHECK_INTERVAL)
             && began.elapsed() >= FIRST_HEALTHCHECK_DELAY_MAX
-            && self.changes_mut().slow_checks.insert(name.clone())
+            && self.deploy_changes_mut().slow_checks.insert(name.clone())
         {
             self.info(&format!("the deploy waits for the first health check of {name}, which Docker runs after the `interval` of {}; \
 with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its `healthcheck`", format_duration(interval)));
@@ -164,7 +167,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     /// Polls healthy containers for `time`, and returns the first one that becomes unhealthy.
-    async fn watch_for_issue(
+    async fn watch_for_unhealthy_container(
         &self,
         containers: &[LocalContainer],
         tolerance: RestartTolerance,
@@ -197,7 +200,10 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     ) -> Option<(LocalContainer, HealthIssue)> {
         let mut pending = None;
         for (earlier, container) in earlier.iter().zip(present) {
-            match self.health_issue(earlier, container, tolerance).await {
+            match self
+                .diagnose_container_health(earlier, container, tolerance)
+                .await
+            {
                 None => {}
                 Some(issue @ HealthIssue::Final(_)) => return Some((container.clone(), issue)),
                 // Do not wait for a worker that exits and restarts after each batch of work, since
@@ -209,7 +215,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         pending
     }
 
-    async fn health_issue(
+    async fn diagnose_container_health(
         &self,
         earlier: &LocalContainer,
         container: &LocalContainer,
@@ -220,10 +226,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             // A renamed service is not allowed to crash and restart, because the working container
             // that it replaces is down in the meantime.
             let is_successor = !self.is_marked_for_replacement(container)
-                && self
-                    .release
-                    .orphan_containers()
-                    .any(|orphan| orphan.is_up() && orphan.conflicts_with(container));
+                && self.release.orphan_containers().any(|orphan| {
+                    orphan.is_up() && orphan.shares_name_port_or_static_ip(container)
+                });
             return match tolerance {
                 _ if is_successor => Some(HealthIssue::Final(reason)),
                 RestartTolerance::Restarts if container.is_running => {
@@ -281,12 +286,12 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         {
             return Some(HealthIssue::Port(reason));
         }
-        self.agent_check_failure(container)
+        self.agent_health_check_failure(container)
             .await
             .map(HealthIssue::Pending)
     }
 
-    async fn agent_check_failure(&self, container: &LocalContainer) -> Option<String> {
+    async fn agent_health_check_failure(&self, container: &LocalContainer) -> Option<String> {
         if !self.is_announced_instance(container) {
             return None;
         }
@@ -363,7 +368,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         let mut containers = self.list_service_containers(&dependencies).await?;
         containers.retain(|container| !container.health.is_passing());
         let subject = self.release.progress_label(services);
-        let (began, timeout) = (Instant::now(), self.changes().options.timeout);
+        let (began, timeout) = (Instant::now(), self.deploy_changes().options.timeout);
         for container in containers {
             let is_failing = container.health == HealthState::Unhealthy && !container.is_stand_in;
             let limit = timeout.unwrap_or(if is_failing {
@@ -392,13 +397,13 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 "deploy",
                 format!("{subject} timed out after {limit} waiting for a dependency"),
             )
-            .because(no_healthy_instance_message(&service))
-            .fix(format!(
+            .with_cause(no_healthy_instance_message(&service))
+            .with_remedy(format!(
                 "deploy {service} first; if it is already deployed, run this on {}",
                 self.release.plan.cluster.hostname
             ))
             .with_command(format!("sidecar explain {service}"));
-            return Err(Error::new(Exit::Unhealthy, problem));
+            return Err(Error::new(CommandExitCode::Unhealthy, problem));
         }
         Ok(())
     }
@@ -421,7 +426,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     &self.release.qualified_name(&container.service),
                 ));
             } else if let Some(HealthIssue::Final(reason)) = self
-                .health_issue(&container, &container, RestartTolerance::Restarts)
+                .diagnose_container_health(&container, &container, RestartTolerance::Restarts)
                 .await
             {
                 return Err(self.fail_with_logs(&container, &reason).await);
@@ -433,7 +438,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     async fn health_error(&self, container: &LocalContainer, issue: HealthIssue) -> Error {
         let limit = format_duration(
-            self.changes()
+            self.deploy_changes()
                 .options
                 .timeout
                 .unwrap_or(BECOME_HEALTHY_TIMEOUT),
@@ -454,7 +459,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                  `ports`, or add a `healthcheck`",
             ),
         };
-        self.fail_with_logs(container, &reason).await.fix(remedy)
+        self.fail_with_logs(container, &reason)
+            .await
+            .with_remedy(remedy)
     }
 
     /// Shows the end of a failed container's log, and returns the failure.
@@ -462,8 +469,11 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         self.end_action(ActionOutcome::Failed);
         self.show_log(&container.id, &container.name).await;
         let problem =
-            Problem::failed("deploy", format!("{} failed", container.name)).because(reason);
-        Error::new(Exit::Unhealthy, problem.about(&container.id))
+            Problem::failed("deploy", format!("{} failed", container.name)).with_cause(reason);
+        Error::new(
+            CommandExitCode::Unhealthy,
+            problem.with_subject(&container.id),
+        )
     }
 
     pub(super) async fn show_log(&self, id: &str, name: &str) {
@@ -476,7 +486,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     fn is_restart_tolerated(&self, container: &LocalContainer) -> bool {
         let restart = (container.id.clone(), container.restarts);
-        self.changes().tolerated_restarts.contains(&restart)
+        self.deploy_changes().tolerated_restarts.contains(&restart)
     }
 
     /// Describes how the container crashed. Returns `None` if its last exit was a normal one after
@@ -494,10 +504,10 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
         let last_run = self.engine.container_last_run(&container.id).await;
         let has_port = !self.required_ports(container).is_empty();
-        let baseline = self.baseline(&container.service).await;
-        if baseline.classify_exit(&last_run, has_port) != ExitVerdict::Crash {
+        let baseline = self.fetch_pre_deploy_baseline(&container.service).await;
+        if baseline.classify_exit(&last_run, has_port) != ContainerExitVerdict::Crash {
             let restart = (container.id.clone(), container.restarts);
-            self.changes_mut().tolerated_restarts.insert(restart);
+            self.deploy_changes_mut().tolerated_restarts.insert(restart);
             return None;
         }
         if !container.is_up() {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::task::{CONTAINER_POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::effects::{AgentApi, ContainerEngine, RecreatePolicy},
-    files::DeployPhase,
+    files::MountedFileUpdatePhase,
     project::LocalContainer,
 };
 
@@ -34,12 +34,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
             return self
                 .engine
-                .update_mounted_files(&[job], DeployPhase::Success);
+                .update_mounted_files(&[job], MountedFileUpdatePhase::Success);
         };
         // Restore the previous bind-mounted files, which the old containers may mount too.
         self.warn_if_failed(
             self.engine
-                .update_mounted_files(&[job], DeployPhase::Rollback),
+                .update_mounted_files(&[job], MountedFileUpdatePhase::Rollback),
         );
         let exit = describe_exit(failed.exit_code, failed.is_out_of_memory);
         let mut error = self
@@ -51,7 +51,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     async fn start_job(&self, job: &str) -> Result<(), Error> {
-        let Some(lock) = self.release.job_lock_service(job) else {
+        let Some(lock) = self.release.job_lock_helper_name(job) else {
             self.begin_progress_action(job, "start");
             return self
                 .compose_up(&[job], RecreatePolicy::ReplaceOutdated)

@@ -30,19 +30,21 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 use self::{health::RestartTolerance, task::RolloutTask};
 use super::{
     changes::DeployChanges,
     effects::{ActionOutcome, AgentApi, ContainerEngine, ProgressReporter, RecreatePolicy},
-    release::{DeployStep, Release, Replacement},
+    release::{DeployStep, ProjectReleaseOnHost, ServiceReplacement},
 };
-use crate::{files::DeployPhase, project::LocalContainer, rules::verification::VerificationScope};
+use crate::{
+    files::MountedFileUpdatePhase, project::LocalContainer, rules::verification::VerificationScope,
+};
 
 /// The state of one deploy on this host, from its first change onwards.
 pub struct Rollout<'a, E, A> {
-    pub release: Release<'a>,
+    pub release: ProjectReleaseOnHost<'a>,
     pub engine: &'a E,
     pub agent: &'a A,
     pub progress: &'a dyn ProgressReporter,
@@ -66,15 +68,15 @@ impl<E, A> fmt::Debug for Rollout<'_, E, A> {
 impl<E: ContainerEngine, A: AgentApi> Rollout<'_, E, A> {
     pub async fn run(&self, steps: &[DeployStep<'_>]) -> Result<(), Error> {
         let task = RolloutTask::new(self, 0);
-        task.record_ports_of_current_containers();
+        task.refresh_ports_of_up_to_date_containers();
         task.record_container_ips(self.release.plan.containers);
         let outcome = match Box::pin(task.execute_steps(steps)).await {
             Ok(()) => {
-                task.clear_pending_record_entries();
+                task.clear_records_of_departed_services();
                 Ok(())
             }
             Err(error) => {
-                let error = Box::pin(task.remove_failed_incoming_services(error)).await;
+                let error = Box::pin(task.remove_failed_moved_in_services(error)).await;
                 task.record_new_portless_services().await;
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
@@ -93,7 +95,7 @@ impl<E: ContainerEngine, A: AgentApi> Rollout<'_, E, A> {
 
     /// Runs the replacements in parallel. Each succeeds or is rolled back independently. The first
     /// failure is returned, and the others are shown.
-    async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Error> {
+    async fn replace_all(&self, replacements: &[ServiceReplacement<'_>]) -> Result<(), Error> {
         let replace = async |(number, replacement)| {
             let task = RolloutTask::new(self, number);
             let outcome = task.replace(replacement).await;
@@ -115,7 +117,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         for (position, step) in steps.iter().enumerate() {
             self.check_interrupted()?;
             if position > 0 && matches!(step, DeployStep::Replace(_) | DeployStep::Remove { .. }) {
-                self.verify_stable(VerificationScope::Crashes).await?;
+                self.verify_services_stay_stable(VerificationScope::Crashes)
+                    .await?;
             }
             self.record_step_start(step).await?;
             match step {
@@ -150,7 +153,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let outcome = self
             .with_container_ips_preserved(services, Box::pin(start))
             .await;
-        for name in services.iter().filter(|name| self.release.is_local(name)) {
+        for name in services
+            .iter()
+            .filter(|name| self.release.is_real_service_container(name))
+        {
             self.warn_of_lost_addresses(name).await;
         }
         outcome
@@ -160,12 +166,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// unhealthy.
     async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
         self.engine
-            .update_mounted_files(services, DeployPhase::Start)?;
+            .update_mounted_files(services, MountedFileUpdatePhase::Start)?;
         let started = self.engine.compose_up(services, existing).await;
         for name in services {
             self.warn_if_failed(self.restore_container_names(name).await);
         }
-        started.map_err(|error| error.with_exit_code(Exit::Unhealthy))
+        started.map_err(|error| error.with_exit_code(CommandExitCode::Unhealthy))
     }
 
     async fn check_health(&self, services: &[&str]) -> Result<(), Error> {
@@ -178,7 +184,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let routed = self
             .run_failing_if_container_exits(&running, self.await_routes(&running))
             .await;
-        self.tolerate_unconfirmed_route(routed)?;
+        self.downgrade_unrouted_error_to_warning(routed)?;
         self.watch_incoming_error_rates(&running).await?;
         self.record_services_passed_checks(services, &running).await;
         Ok(())

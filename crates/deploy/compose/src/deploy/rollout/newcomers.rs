@@ -13,18 +13,18 @@ use crate::{
         effects::{AgentApi, ContainerEngine},
         release::format_service_names,
     },
-    options::StageKind,
+    options::DeployStageKind,
     project::LocalContainer,
 };
 
 impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     /// Returns the services that this stage starts here while another host serves them.
     pub(super) fn services_moving_to_this_host(&self) -> Vec<&'a str> {
-        let (release, changes) = (self.release, self.changes());
+        let (release, changes) = (self.release, self.deploy_changes());
         let Some(stage) = changes
             .stage
             .as_ref()
-            .filter(|stage| stage.kind == StageKind::Release)
+            .filter(|stage| stage.kind == DeployStageKind::Release)
         else {
             return Vec::new();
         };
@@ -33,7 +33,7 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
                 && !release.is_job(name)
                 && release.can_roll_back(&[name])
                 && release
-                    .initial_containers(name)
+                    .containers_before_deploy(name)
                     .all(|container| container.is_stand_in)
                 && release.plan.remote_instances(name).any(Instance::is_alive)
         };
@@ -48,7 +48,11 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     ) -> Result<(), Error> {
         let (newcomers, moving) = (
             self.services_moving_to_this_host(),
-            self.changes().stage.clone().unwrap_or_default().moving,
+            self.deploy_changes()
+                .stage
+                .clone()
+                .unwrap_or_default()
+                .moving,
         );
         let mut watched = running.to_vec();
         watched.retain(|container| {
@@ -61,7 +65,7 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
 
     /// Removes the services that were moving to this host but did not pass their checks. Adds the
     /// outcome to `error`.
-    pub(super) async fn remove_failed_incoming_services(&self, error: Error) -> Error {
+    pub(super) async fn remove_failed_moved_in_services(&self, error: Error) -> Error {
         self.begin_rollback();
         let mut failed = self.services_moving_to_this_host();
         failed.retain(|name| self.release_record_mut().unfinished.contains_key(*name));

@@ -1,4 +1,4 @@
-//! Maintains the [`ReleaseRecord`]. Each step is recorded before it touches a container.
+//! Maintains the [`StateForNextDeploy`]. Each step is recorded before it touches a container.
 
 use std::{cell::RefMut, net::SocketAddr};
 
@@ -8,18 +8,18 @@ use super::task::RolloutTask;
 use crate::{
     deploy::{
         effects::{ActionOutcome, AgentApi, ContainerEngine},
-        ports::{self, Ports, ReleasePortUsage, RequiredPorts},
-        record::ReleaseRecord,
+        ports::{self, Ports, ReleasePortUsage, RequiredListeningPorts},
+        record::StateForNextDeploy,
         release::{DeployStep, ReplacementStrategy},
     },
-    files::DeployPhase,
-    options::StageKind,
+    files::MountedFileUpdatePhase,
+    options::DeployStageKind,
     project::LocalContainer,
 };
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    pub(super) fn release_record_mut(&self) -> RefMut<'_, ReleaseRecord> {
-        RefMut::map(self.changes_mut(), |changes| &mut changes.record)
+    pub(super) fn release_record_mut(&self) -> RefMut<'_, StateForNextDeploy> {
+        RefMut::map(self.deploy_changes_mut(), |changes| &mut changes.record)
     }
 
     pub(super) fn is_kept_for_rollback(&self, container: &LocalContainer) -> bool {
@@ -28,7 +28,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .contains(&container.id)
     }
 
-    pub(super) fn required_ports(&self, container: &LocalContainer) -> RequiredPorts {
+    pub(super) fn required_ports(&self, container: &LocalContainer) -> RequiredListeningPorts {
         let earlier = self
             .release_record_mut()
             .ports
@@ -47,10 +47,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Refreshes the recorded ports of up-to-date containers. A process may have opened ports after
     /// its deploy, or `up` may have replaced the container.
-    pub(super) fn record_ports_of_current_containers(&self) {
+    pub(super) fn refresh_ports_of_up_to_date_containers(&self) {
         for container in self.release.plan.containers {
             let open = self
-                .changes()
+                .deploy_changes()
                 .listeners
                 .get(&container.id)
                 .map(|listeners| ports::reachable_ports(listeners));
@@ -68,7 +68,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn record_step_start(&self, step: &DeployStep<'_>) -> Result<(), Error> {
         match step {
             DeployStep::Start(services) => {
-                for name in services.iter().filter(|name| self.release.is_local(name)) {
+                for name in services
+                    .iter()
+                    .filter(|name| self.release.is_real_service_container(name))
+                {
                     self.release_record_mut()
                         .unfinished
                         .entry((*name).to_owned())
@@ -90,7 +93,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     for name in &replacement.services {
                         self.record_containers_for_rollback(name).await?;
                         if replacement.strategy == ReplacementStrategy::ViaTemporary {
-                            self.record_pending_addresses(name);
+                            self.record_ips_cached_by_callers(name);
                         }
                     }
                 }
@@ -98,9 +101,9 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             DeployStep::Retire(orphan) if self.release.can_roll_back(&[orphan]) => {
                 let ids = self
                     .release
-                    .initial_containers(orphan)
+                    .containers_before_deploy(orphan)
                     .map(|container| container.id.clone());
-                self.changes_mut().outdated.extend(ids);
+                self.deploy_changes_mut().outdated.extend(ids);
                 self.record_containers_for_rollback(orphan).await?;
             }
             DeployStep::Retire(_)
@@ -137,15 +140,15 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
     }
 
-    fn record_pending_addresses(&self, service: &str) {
-        let cached = self.changes().ips_cached_by_callers(service);
+    fn record_ips_cached_by_callers(&self, service: &str) {
+        let cached = self.deploy_changes().ips_cached_by_callers(service);
         let mut record = self.release_record_mut();
         let earlier = record.pending_addresses.insert(service.to_owned(), cached);
         let names = record.pending_names.entry(service.to_owned()).or_default();
         // Keep the names that an unfinished run recorded, because the current containers may be
         // temporary ones with other names.
         if earlier.is_none() || names.is_empty() {
-            let old = self.release.initial_containers(service);
+            let old = self.release.containers_before_deploy(service);
             *names = old.map(|old| old.name.clone()).collect();
         }
     }
@@ -158,7 +161,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         old.retain(|container| container.is_up() && self.is_marked_for_replacement(container));
         let is_unfinished = self.release_record_mut().unfinished.contains_key(name);
         if is_unfinished {
-            self.changes_mut().resumed.insert(name.to_owned());
+            self.deploy_changes_mut().resumed.insert(name.to_owned());
             let has_others = !old.is_empty()
                 && !old
                     .iter()
@@ -220,10 +223,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         containers: &[LocalContainer],
     ) {
         self.end_action(ActionOutcome::Done);
-        self.report_passed_services(services).await;
+        self.report_services_passed_checks(services).await;
         self.warn_if_failed(
             self.engine
-                .update_mounted_files(services, DeployPhase::Success),
+                .update_mounted_files(services, MountedFileUpdatePhase::Success),
         );
         self.record_container_ips(containers);
         for name in services {
@@ -300,12 +303,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Removes the pending entries from the release record after the last step. Any entry that is
     /// still pending then belongs to a service that left this host.
-    pub(super) fn clear_pending_record_entries(&self) {
+    pub(super) fn clear_records_of_departed_services(&self) {
         if self
-            .changes()
+            .deploy_changes()
             .stage
             .as_ref()
-            .is_some_and(|stage| stage.kind != StageKind::Remove)
+            .is_some_and(|stage| stage.kind != DeployStageKind::Remove)
         {
             return;
         }
@@ -323,10 +326,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn save_record_and_prune_snapshots(&self) -> Result<(), Error> {
         let record = self.release_record_mut().clone();
         self.engine.store_release_record(&record).await?;
-        let snapshots = std::mem::take(&mut self.changes_mut().snapshots);
+        let snapshots = std::mem::take(&mut self.deploy_changes_mut().snapshots);
         for snapshot in snapshots {
             if self.is_kept_for_rollback(&snapshot.container) {
-                self.changes_mut().snapshots.push(snapshot);
+                self.deploy_changes_mut().snapshots.push(snapshot);
             } else {
                 self.warn_if_failed(self.engine.delete_snapshot(&snapshot).await);
             }

@@ -3,11 +3,11 @@
 use docker::ContainerState;
 use problem::Error;
 
-use super::{health::RestartTolerance, rollback::TakeSnapshot, task::RolloutTask};
+use super::{health::RestartTolerance, rollback::OldContainerSnapshotPolicy, task::RolloutTask};
 use crate::{
     deploy::{
         effects::{ActionOutcome, AgentApi, ContainerEngine, RecreatePolicy},
-        release::{Replacement, ReplacementStrategy},
+        release::{ReplacementStrategy, ServiceReplacement},
     },
     output::StopFirstNotice,
     project::LocalContainer,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
-    pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
+    pub(super) async fn replace(&self, replacement: &ServiceReplacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
         self.end_action(ActionOutcome::Done);
@@ -42,7 +42,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         outcome
     }
 
-    async fn replace_or_roll_back(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
+    async fn replace_or_roll_back(
+        &self,
+        replacement: &ServiceReplacement<'_>,
+    ) -> Result<(), Error> {
         let (services, name) = (&replacement.services, replacement.services[0]);
         let outcome = match replacement.strategy {
             ReplacementStrategy::StartFirst | ReplacementStrategy::ViaTemporary => {
@@ -73,7 +76,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 containers.into_iter().partition(LocalContainer::is_up);
             // Remove stopped containers, including the previous batch, or Compose would start them
             // again.
-            self.drain_and_stop(&stopped, &[], TakeSnapshot::Yes)
+            self.drain_and_stop(&stopped, &[], OldContainerSnapshotPolicy::Yes)
                 .await?;
             self.remove_containers(&stopped).await?;
 
@@ -93,10 +96,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             self.watch_error_rate(&new).await?;
             self.run_failing_if_container_exits(
                 &new,
-                self.verify_stable(VerificationScope::Peers(&[name])),
+                self.verify_services_stay_stable(VerificationScope::Peers(&[name])),
             )
             .await?;
-            self.drain_and_stop(batch, &new, TakeSnapshot::No).await?;
+            self.drain_and_stop(batch, &new, OldContainerSnapshotPolicy::No)
+                .await?;
             if later.is_empty() {
                 return Ok(new);
             }
@@ -105,7 +109,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Stops the old containers, then starts and checks the new ones. Returns the new containers.
     async fn replace_stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
-        self.verify_stable(VerificationScope::Peers(services))
+        self.verify_services_stay_stable(VerificationScope::Peers(services))
             .await?;
         let before = self.list_service_containers(services).await?;
         self.check_interrupted()?;
@@ -125,11 +129,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let routed = self
             .run_failing_if_container_exits(&new, self.await_routes(&new))
             .await;
-        self.tolerate_unconfirmed_route(routed)?;
+        self.downgrade_unrouted_error_to_warning(routed)?;
         self.watch_error_rate(&new).await?;
         self.run_failing_if_container_exits(
             &new,
-            self.verify_stable(VerificationScope::Peers(services)),
+            self.verify_services_stay_stable(VerificationScope::Peers(services)),
         )
         .await?;
         self.require_running(&new).await?;
@@ -186,7 +190,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Replaces the temporary containers with permanent ones, which get the IP addresses of the old
     /// containers. If the permanent containers fail, the temporary ones keep serving.
     async fn replace_temporary_containers(&self, name: &str) -> Result<(), Error> {
-        self.enter_finishing_phase();
+        self.enter_irreversible_phase();
         let containers = self.engine.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(LocalContainer::is_up);
@@ -203,7 +207,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         self.begin_rollback();
         self.drain_and_remove(&self.added_containers(name, &serving).await?)
             .await?;
-        Err(error.fix(format!(
+        Err(error.with_remedy(format!(
             "{name} runs the new version; run the command again to give it its old IP address"
         )))
     }
@@ -229,7 +233,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .with_traffic_withheld(&[name], serving, Box::pin(start))
             .await?;
         self.transfer_container_names(name, &added, serving).await;
-        self.tolerate_unconfirmed_route(
+        self.downgrade_unrouted_error_to_warning(
             self.run_failing_if_container_exits(&added, self.await_routes(&added))
                 .await,
         )
@@ -267,7 +271,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     pub(super) async fn restore_container_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
         let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));
-        let renamed = Vec::from_iter(self.release.initial_containers(service).filter(is_renamed));
+        let renamed = Vec::from_iter(
+            self.release
+                .containers_before_deploy(service)
+                .filter(is_renamed),
+        );
         if renamed.is_empty() || self.release.service(service).container_name.is_some() {
             return Ok(());
         }
@@ -298,7 +306,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Tells the user that a service will stop before it is replaced, unless the command already
     /// said so. This only happens in a stage of `sidecar up`, which may discover such a service
     /// after the deploy has begun.
-    fn print_stop_first_notice(&self, replacement: &Replacement<'_>) {
+    fn print_stop_first_notice(&self, replacement: &ServiceReplacement<'_>) {
         let Some(stage) = &self.release.plan.stage else {
             return;
         };

@@ -7,18 +7,19 @@
 use std::{collections::BTreeMap, slice};
 
 use futures_util::future::join_all;
-use problem::{Error, Exit};
+use problem::{CommandExitCode, Error};
 
 use super::{health::RestartTolerance, task::RolloutTask};
 use crate::{
     deploy::{
         effects::{ActionOutcome, AgentApi, ContainerEngine},
         release::{
-            Replacement, ReplacementStrategy, format_container_names, progress_label_for_containers,
+            ReplacementStrategy, ServiceReplacement, format_container_names,
+            progress_label_for_containers,
         },
-        snapshots::Snapshot,
+        snapshots::ContainerSnapshot,
     },
-    files::DeployPhase,
+    files::MountedFileUpdatePhase,
     project::LocalContainer,
 };
 
@@ -28,7 +29,7 @@ const PARALLEL_STOPS_MAX: usize = 50;
 
 /// Whether to snapshot an old container after stopping it, so that a rollback can recreate it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TakeSnapshot {
+pub(super) enum OldContainerSnapshotPolicy {
     Yes,
     No,
 }
@@ -38,7 +39,7 @@ pub(super) enum TakeSnapshot {
 struct Predecessor {
     container: LocalContainer,
     /// The snapshot from which to recreate the container; set only if it has been removed.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<ContainerSnapshot>,
 }
 
 impl Predecessor {
@@ -49,11 +50,11 @@ impl Predecessor {
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Decides whether to snapshot the services' old containers before they are removed.
-    pub(super) fn snapshot_policy_for(&self, services: &[&str]) -> TakeSnapshot {
+    pub(super) fn snapshot_policy_for(&self, services: &[&str]) -> OldContainerSnapshotPolicy {
         if self.release.can_roll_back(services) {
-            TakeSnapshot::Yes
+            OldContainerSnapshotPolicy::Yes
         } else {
-            TakeSnapshot::No
+            OldContainerSnapshotPolicy::No
         }
     }
 
@@ -65,10 +66,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         containers: &[LocalContainer],
         successors: &[LocalContainer],
-        save: TakeSnapshot,
+        save: OldContainerSnapshotPolicy,
     ) -> Result<(), Error> {
         let mut saved = containers.to_vec();
-        saved.retain(|container| save == TakeSnapshot::Yes && self.is_kept_for_rollback(container));
+        saved.retain(|container| {
+            save == OldContainerSnapshotPolicy::Yes && self.is_kept_for_rollback(container)
+        });
         for container in &saved {
             // If the container's image is gone, the snapshot may fail. Try it now, while the
             // container is still serving and the deploy can stop without harm.
@@ -122,7 +125,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    async fn save_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
+    async fn save_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error> {
         let name = &container.name;
         self.begin_progress_action(
             &progress_label_for_containers(slice::from_ref(container)),
@@ -133,12 +136,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .take_snapshot(container)
             .await
             .map_err(|error| {
-                error.fix(format!(
+                error.with_remedy(format!(
                 "to deploy without the option to roll back, first run `docker stop {name}` on {}",
                 self.release.plan.cluster.hostname
             ))
             })?;
-        let snapshots = &mut self.changes_mut().snapshots;
+        let snapshots = &mut self.deploy_changes_mut().snapshots;
         snapshots.retain(|earlier| earlier.container.id != container.id);
         snapshots.push(snapshot.clone());
         Ok(snapshot)
@@ -159,7 +162,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         containers: &[LocalContainer],
     ) -> Result<(), Error> {
-        Box::pin(self.drain_and_stop(containers, &[], TakeSnapshot::No)).await?;
+        Box::pin(self.drain_and_stop(containers, &[], OldContainerSnapshotPolicy::No)).await?;
         self.remove_containers(containers).await
     }
 
@@ -169,10 +172,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let containers = self.engine.containers(name).await?;
         if !containers
             .iter()
-            .any(|orphan| self.release.needs_container_name_of(orphan))
+            .any(|orphan| self.release.is_orphan_container_name_needed(orphan))
         {
             return self
-                .drain_and_stop(&containers, &[], TakeSnapshot::No)
+                .drain_and_stop(&containers, &[], OldContainerSnapshotPolicy::No)
                 .await;
         }
         self.drain_and_stop(&containers, &[], self.snapshot_policy_for(&[name]))
@@ -181,7 +184,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Rolls back a failed replacement, and adds the outcome of the rollback to `error`.
-    pub(super) async fn roll_back(&self, replacement: &Replacement<'_>, error: Error) -> Error {
+    pub(super) async fn roll_back(
+        &self,
+        replacement: &ServiceReplacement<'_>,
+        error: Error,
+    ) -> Error {
         self.begin_rollback();
         self.warn(&format!(
             "rolling back {}",
@@ -195,11 +202,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// runs.
     async fn try_roll_back(
         &self,
-        Replacement { services, strategy }: &Replacement<'_>,
+        ServiceReplacement { services, strategy }: &ServiceReplacement<'_>,
     ) -> Result<String, Error> {
         let name = services[0];
         let mut others = self.list_service_containers(services).await?;
-        let old = self.predecessors(services, &others);
+        let old = self.restorable_old_containers(services, &others);
         others.retain(|container| !self.is_kept_for_rollback(container));
         let starts_first = !matches!(strategy, ReplacementStrategy::StopFirst(_));
         let has_run = others.iter().any(|container| {
@@ -236,7 +243,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         self.drain_and_remove(&conflicting).await?;
         self.warn_if_failed(
             self.engine
-                .update_mounted_files(services, DeployPhase::Rollback),
+                .update_mounted_files(services, MountedFileUpdatePhase::Rollback),
         );
         self.restore_predecessors(&old).await?;
         self.drain_and_remove(&beside).await?;
@@ -275,7 +282,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Restores a service that was removed from the Compose file. Returns `None` if its containers
     /// are gone, or if the service that replaces it has passed its checks.
     async fn restore_orphan(&self, name: &str) -> Result<Option<String>, Error> {
-        let old = self.predecessors(&[name], &self.engine.containers(name).await?);
+        let old = self.restorable_old_containers(&[name], &self.engine.containers(name).await?);
         let services: Vec<_> = self.release.services().collect();
         let mut successors = self.list_service_containers(&services).await?;
         successors.retain(|new| conflicts_with_predecessors(new, &old));
@@ -297,8 +304,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Returns the predecessors that can be restored, in the order of `services`, which is the
     /// reverse of the stop order.
-    fn predecessors(&self, services: &[&str], present: &[LocalContainer]) -> Vec<Predecessor> {
-        let changes = self.changes();
+    fn restorable_old_containers(
+        &self,
+        services: &[&str],
+        present: &[LocalContainer],
+    ) -> Vec<Predecessor> {
+        let changes = self.deploy_changes();
         let find = |id: &String| {
             if let Some(container) = present.iter().find(|container| container.id == *id) {
                 return Some(Predecessor {
@@ -337,7 +348,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let mut started = self.restart_predecessors(&stopped).await?;
         // The service was already failing before the deploy, so waiting for it would only delay the
         // others.
-        if self.baseline(&started[0].service).await.was_failing() {
+        if self
+            .fetch_pre_deploy_baseline(&started[0].service)
+            .await
+            .was_failing()
+        {
             return self.resume_traffic(&started).await;
         }
         match self
@@ -345,16 +360,16 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .await
         {
             Ok(_) => {}
-            Err(error) if error.exit == Exit::Unhealthy => {
+            Err(error) if error.exit == CommandExitCode::Unhealthy => {
                 self.warn(&format!("{error}; recreating the container from its image"));
-                started = self.restart_from_image(stopped, &started).await?;
+                started = self.recreate_from_original_image(stopped, &started).await?;
                 self.await_health(&started, RestartTolerance::Restarts, self.health_deadline())
                     .await?;
             }
             Err(error) => return Err(error),
         }
         self.resume_traffic(&started).await?;
-        self.tolerate_unconfirmed_route(self.await_routes(&started).await)
+        self.downgrade_unrouted_error_to_warning(self.await_routes(&started).await)
     }
 
     async fn resume_traffic(&self, containers: &[LocalContainer]) -> Result<(), Error> {
@@ -388,7 +403,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 }
                 None => container.id.clone(),
             };
-            self.changes_mut().outdated.insert(id.clone());
+            self.deploy_changes_mut().outdated.insert(id.clone());
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
@@ -402,7 +417,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Recreates the old containers from their original images. A process that was killed leaves
     /// its PID file behind, and may then only start in a fresh container. This is only a fallback,
     /// because the fresh container lacks the secrets that Compose copied into the old one.
-    async fn restart_from_image(
+    async fn recreate_from_original_image(
         &self,
         mut stopped: Vec<Predecessor>,
         failed: &[LocalContainer],
@@ -426,7 +441,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         self.end_action(ActionOutcome::from_result(&undone));
         match undone {
             Ok(outcome) => error.prepend_to_remedy(&outcome),
-            Err(second) => error.fix(format!(
+            Err(second) => error.with_remedy(format!(
                 "the rollback failed too ({second}); run the command again"
             )),
         }
@@ -434,5 +449,6 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 }
 
 fn conflicts_with_predecessors(new: &LocalContainer, old: &[Predecessor]) -> bool {
-    old.iter().any(|old| old.container.conflicts_with(new))
+    old.iter()
+        .any(|old| old.container.shares_name_port_or_static_ip(new))
 }

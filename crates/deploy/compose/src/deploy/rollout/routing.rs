@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api_types::{DeployLockOutcome, Instance, WaitOutcome};
 use futures_util::future::join_all;
-use problem::{Error, Exit, Problem};
+use problem::{CommandExitCode, Error, Problem};
 use sys::text::{format_list, pluralize, values::format_duration};
 use tokio::{
     sync::Notify,
@@ -162,7 +162,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .release
             .catalog_instance(container)
             .is_some_and(Instance::is_draining);
-        let was_retired = self.changes().resumed.contains(&container.service);
+        let was_retired = self.deploy_changes().resumed.contains(&container.service);
         if was_drained && !was_retired {
             return Ok(());
         }
@@ -287,11 +287,11 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                     format_list(&waited.unconfirmed)
                 ),
             )
-            .fix(format!(
+            .with_remedy(format!(
                 "run `sidecar doctor` on {}",
                 format_list(&waited.unconfirmed)
             ));
-            return Err(Error::new(Exit::Unrouted, problem));
+            return Err(Error::new(CommandExitCode::Unrouted, problem));
         }
         // Continue even if some members are unable to confirm routes. Members that run Go Sidecar
         // never confirm them.
@@ -318,12 +318,12 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Turns the error that some hosts did not confirm a route into a warning. Use this only when
     /// no old container is still serving.
-    pub(super) fn tolerate_unconfirmed_route(
+    pub(super) fn downgrade_unrouted_error_to_warning(
         &self,
         routed: Result<(), Error>,
     ) -> Result<(), Error> {
         match routed {
-            Err(error) if error.exit == Exit::Unrouted => {
+            Err(error) if error.exit == CommandExitCode::Unrouted => {
                 self.warn_if_failed(Err(error));
                 self.rollout.has_unconfirmed_route.set(true);
                 Ok(())
@@ -460,7 +460,7 @@ fn ignore_not_found(outcome: Result<(), Error>) -> Result<(), Error> {
 /// Explains why some hosts will not route to a healthy instance. The text follows the container's
 /// name in a message.
 fn unrouted_reason(own: &Instance, all: &[Instance]) -> Option<&'static str> {
-    let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
+    let has_other_mode = |other: &Instance| !other.is_tombstone() && other.mode != own.mode;
     if own.is_draining() {
         Some(
             "gets no traffic: the container or its host is drained; run `sidecar undrain` to restore \

@@ -13,7 +13,7 @@ use crate::{
     deploy::{
         changes::DeployChanges,
         effects::{ActionOutcome, AgentApi, ContainerEngine},
-        release::Release,
+        release::ProjectReleaseOnHost,
     },
     project::LocalContainer,
 };
@@ -23,15 +23,15 @@ pub(super) const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct RolloutTask<'a, E, A> {
     pub(super) rollout: &'a Rollout<'a, E, A>,
-    pub(super) release: Release<'a>,
+    pub(super) release: ProjectReleaseOnHost<'a>,
     pub(super) engine: &'a E,
     pub(super) agent: &'a A,
     number: usize,
-    phase: Cell<TaskPhase>,
+    phase: Cell<RolloutTaskPhase>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TaskPhase {
+enum RolloutTaskPhase {
     /// The new version is being started and checked. Ctrl-C interrupts only this phase.
     Deploying,
     /// The new version has passed, and the old containers cannot be restored.
@@ -47,15 +47,15 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
             engine: rollout.engine,
             agent: rollout.agent,
             number,
-            phase: Cell::new(TaskPhase::Deploying),
+            phase: Cell::new(RolloutTaskPhase::Deploying),
         }
     }
 
-    pub(super) fn changes(&self) -> Ref<'a, DeployChanges> {
+    pub(super) fn deploy_changes(&self) -> Ref<'a, DeployChanges> {
         self.rollout.changes.borrow()
     }
 
-    pub(super) fn changes_mut(&self) -> RefMut<'a, DeployChanges> {
+    pub(super) fn deploy_changes_mut(&self) -> RefMut<'a, DeployChanges> {
         self.rollout.changes.borrow_mut()
     }
 
@@ -108,23 +108,23 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     }
 
     pub(super) fn check_interrupted(&self) -> Result<(), Error> {
-        if self.rollout.is_interrupted.get() && self.phase.get() == TaskPhase::Deploying {
+        if self.rollout.is_interrupted.get() && self.phase.get() == RolloutTaskPhase::Deploying {
             return Err(Error::msg("interrupted"));
         }
         Ok(())
     }
 
-    pub(super) fn enter_finishing_phase(&self) {
-        self.phase.set(TaskPhase::Finishing);
+    pub(super) fn enter_irreversible_phase(&self) {
+        self.phase.set(RolloutTaskPhase::Finishing);
     }
 
     pub(super) fn begin_rollback(&self) {
         self.end_action(ActionOutcome::Failed);
-        self.phase.set(TaskPhase::RollingBack);
+        self.phase.set(RolloutTaskPhase::RollingBack);
     }
 
     pub(super) fn is_rolling_back(&self) -> bool {
-        self.phase.get() == TaskPhase::RollingBack
+        self.phase.get() == RolloutTaskPhase::RollingBack
     }
 
     /// The containers of these services, in their order.
@@ -152,6 +152,6 @@ impl<'a, E: ContainerEngine, A: AgentApi> RolloutTask<'a, E, A> {
     }
 
     pub(super) fn is_marked_for_replacement(&self, container: &LocalContainer) -> bool {
-        self.changes().outdated.contains(&container.id)
+        self.deploy_changes().outdated.contains(&container.id)
     }
 }

@@ -13,10 +13,10 @@ use crate::{
         effects::{ActionOutcome, AgentApi, ContainerEngine, InstanceCallStats},
         release::progress_label_for_containers,
     },
-    output::{NO_REQUESTS_REASON, WATCH_CALLS_ACTION},
+    output::{NO_REQUESTS_REASON, WATCH_ERROR_RATE_ACTION},
     project::LocalContainer,
     rules::verification::{
-        ErrorRateVerdict, INCONCLUSIVE_CALLS_TIMEOUT, describe_failed_call_count, sum_calls,
+        ErrorRateVerdict, INCONCLUSIVE_ERROR_RATE_TIMEOUT, describe_failed_call_count, sum_calls,
     },
 };
 
@@ -25,11 +25,11 @@ const CALL_STATS_POLL_INTERVAL: Duration = Duration::from_millis(1250);
 /// The amount by which a new instance's error rate must exceed that of the old instances to fail
 /// the deploy. The limit is relative to the old instances because a service may already be failing,
 /// and the deploy that fixes it must pass.
-const ERROR_RATE_MARGIN: f64 = 0.25;
+const ERROR_RATE_INCREASE_MAX: f64 = 0.25;
 
 /// Call counts of the watched containers so far.
 #[derive(Default)]
-struct CallTally {
+struct ErrorRateWatchTally {
     total: u64,
     inconclusive_reason: Option<String>,
 }
@@ -50,7 +50,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
         self.begin_progress_action(
             &progress_label_for_containers(&callable),
-            WATCH_CALLS_ACTION,
+            WATCH_ERROR_RATE_ACTION,
         );
         let until = Instant::now() + time;
         let peers = self
@@ -62,7 +62,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             let tally = self.check_error_rates(&callable, &peers).await?;
             self.show_progress_detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
             let end = if tally.inconclusive_reason.is_some() {
-                until + INCONCLUSIVE_CALLS_TIMEOUT
+                until + INCONCLUSIVE_ERROR_RATE_TIMEOUT
             } else {
                 until
             };
@@ -100,8 +100,8 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         &self,
         containers: &[LocalContainer],
         peers: &[ServiceStatus],
-    ) -> Result<CallTally, Error> {
-        let mut tally = CallTally::default();
+    ) -> Result<ErrorRateWatchTally, Error> {
+        let mut tally = ErrorRateWatchTally::default();
         for of_service in containers.chunk_by(|one, other| one.service == other.service) {
             let name = &of_service[0].service;
             // Without call stats, only the health checks decide.
@@ -120,7 +120,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
                 .iter()
                 .partition(|one| is_watched(&one.id) || has_passed(&one.id));
             let error_limit = error_rate_limit(&old);
-            self.changes_mut()
+            self.deploy_changes_mut()
                 .error_limits
                 .insert(name.clone(), error_limit);
             let count = |instance: &&InstanceCallStats| CallCount {
@@ -158,7 +158,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 /// may be left from a failed deploy.
 fn error_rate_limit(old: &[&InstanceCallStats]) -> f64 {
     let shares = old.iter().filter_map(|instance| instance.error_share);
-    shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_RATE_MARGIN
+    shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_RATE_INCREASE_MAX
 }
 
 #[cfg(test)]

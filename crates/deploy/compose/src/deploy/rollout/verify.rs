@@ -8,8 +8,10 @@ use tokio::time::Instant;
 use super::task::RolloutTask;
 use crate::{
     deploy::effects::{ActionOutcome, AgentApi, ContainerEngine},
-    options::StageKind,
-    rules::verification::{self, StabilityVerification, VerificationScope, add_other_failures},
+    options::DeployStageKind,
+    rules::verification::{
+        self, StabilityVerification, VerificationScope, add_other_failed_services_to_error,
+    },
 };
 
 impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
@@ -23,10 +25,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         }
     }
 
-    pub(super) async fn report_passed_services(&self, services: &[&str]) {
+    pub(super) async fn report_services_passed_checks(&self, services: &[&str]) {
         let limits = services
             .iter()
-            .filter_map(|name| self.changes().error_limits.get(*name).copied());
+            .filter_map(|name| self.deploy_changes().error_limits.get(*name).copied());
         let error_limit = limits.max_by(f64::total_cmp);
         let services = services.iter().map(ToString::to_string).collect();
         self.report_event(DeployEvent::Passed {
@@ -38,7 +40,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
 
     /// Returns how a service ran before this deploy. If the agent has no record of that, a service
     /// with an old container is assumed to have run steadily.
-    pub(super) async fn baseline(&self, service: &str) -> PreDeployBaseline {
+    pub(super) async fn fetch_pre_deploy_baseline(&self, service: &str) -> PreDeployBaseline {
         let mut statuses = Vec::new();
         if self.rollout.is_tracked {
             let compared = self
@@ -69,9 +71,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     /// Finishes a run whose steps have all succeeded. A stage of `sidecar up` skips the final
     /// check, because `up` checks all hosts itself.
     pub(super) async fn finish_successful_run(&self) -> Result<(), Error> {
-        let Some(stage) = self.changes().stage.clone() else {
+        let Some(stage) = self.deploy_changes().stage.clone() else {
             self.report_event(DeployEvent::Finished).await;
-            self.verify_stable(VerificationScope::All).await?;
+            self.verify_services_stay_stable(VerificationScope::All)
+                .await?;
             self.report_event(DeployEvent::Succeeded {
                 covers_all_hosts: false,
             })
@@ -82,7 +85,7 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         let passed = stage
             .subjects
             .iter()
-            .filter(|_| stage.kind != StageKind::Start);
+            .filter(|_| stage.kind != DeployStageKind::Start);
         self.report_event(DeployEvent::Passed {
             services: passed.cloned().collect(),
             error_limit: None,
@@ -92,12 +95,16 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
     }
 
     /// Checks that the services in `scope` are still stable. Prints nothing if they are.
-    pub(super) async fn verify_stable(&self, scope: VerificationScope<'_>) -> Result<(), Error> {
+    pub(super) async fn verify_services_stay_stable(
+        &self,
+        scope: VerificationScope<'_>,
+    ) -> Result<(), Error> {
         let asks_peers = matches!(scope, VerificationScope::Peers(_));
-        if !self.rollout.is_tracked || (asks_peers && self.changes().stage.is_none()) {
+        if !self.rollout.is_tracked || (asks_peers && self.deploy_changes().stage.is_none()) {
             return Ok(());
         }
-        let mut verification = StabilityVerification::new(scope, self.changes().options.timeout);
+        let mut verification =
+            StabilityVerification::new(scope, self.deploy_changes().options.timeout);
         let (began, mut is_waiting) = (Instant::now(), false);
         let verdict = async || {
             let compare = || {
@@ -122,10 +129,10 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
         };
         self.end_action(ActionOutcome::Done);
         let statuses =
-            Box::pin(self.poll_until_some(verification::VERIFY_INTERVAL, verdict)).await?;
+            Box::pin(self.poll_until_some(verification::STABILITY_POLL_INTERVAL, verdict)).await?;
         self.end_action(ActionOutcome::Done);
         if matches!(scope, VerificationScope::All) {
-            for (warning, container) in verification::restart_warnings(&statuses) {
+            for (warning, container) in verification::clean_exit_restart_loop_warnings(&statuses) {
                 self.show_log(container.id, container.name).await;
                 self.warn(&warning.to_string());
             }
@@ -148,13 +155,13 @@ impl<E: ContainerEngine, A: AgentApi> RolloutTask<'_, E, A> {
             .report_event(project, &DeployEvent::Failed)
             .await
             .is_ok();
-        if is_noted && self.changes().stage.is_none() {
+        if is_noted && self.deploy_changes().stage.is_none() {
             let statuses = self
                 .agent
                 .compare_with_desired_state(project, false)
                 .await
                 .unwrap_or_default();
-            for container in add_other_failures(&mut error, &statuses) {
+            for container in add_other_failed_services_to_error(&mut error, &statuses) {
                 self.show_log(container.id, container.name).await;
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api_types::{Home, Homes};
 use catalog::{HomeReason, Timestamp};
-use discovery::docker::{inventory::ProjectDataInventory, placement::StatefulService};
+use discovery::docker::{inventory::HostProjectServicesAndVolumes, placement::StatefulService};
 
 use super::*;
 use crate::{
@@ -14,10 +14,10 @@ use crate::{
         local::{current_mount_records, record_mounts_in_placement},
     },
     engine::{store, volumes},
-    options::Stage,
+    options::DeployStage,
     override_file::unmanaged::is_unplanned_stateful_container,
     plan,
-    project::MountRecord,
+    project::DataMountRecord,
     rules::{DataMoveMode, data::decide_data_placement},
 };
 
@@ -94,7 +94,7 @@ struct View {
 
 impl View {
     /// Also returns the containers that the preflight checks consider.
-    fn plan(&self, stage: Option<Stage>) -> (Plan<'_>, Vec<LocalContainer>) {
+    fn plan(&self, stage: Option<DeployStage>) -> (Plan<'_>, Vec<LocalContainer>) {
         let mut plan = Plan::new(
             &self.project,
             self.services.clone(),
@@ -204,7 +204,7 @@ impl ClusterModel {
         host: usize,
         names_database: bool,
         forces: bool,
-    ) -> Result<(), CheckCode> {
+    ) -> Result<(), PreflightCheckCode> {
         self.deploy(host, names_database, forces, None)
     }
 
@@ -215,23 +215,24 @@ impl ClusterModel {
             UpFlag::None | UpFlag::MoveData => vec![target, 1 - target],
         };
         let views = Vec::from_iter(reached.iter().map(|&host| self.view(host, host == target)));
-        let mut stage = Stage {
+        let mut stage = DeployStage {
             covers_all_hosts: flag != UpFlag::SkipOther,
-            ..Stage::default()
+            ..DeployStage::default()
         };
         let plans = Vec::from_iter(views.iter().map(|view| view.plan(Some(stage.clone()))));
-        let facts =
-            Vec::from_iter(plans.iter().map(|(plan, containers)| {
-                preflight::service_data_facts(plan, self.name, containers)
-            }));
+        let facts = Vec::from_iter(plans.iter().map(|(plan, containers)| {
+            preflight::local_data_placement_facts(plan, self.name, containers)
+        }));
         let copying = if flag == UpFlag::MoveData {
             DataMoveMode::Requested
         } else {
             DataMoveMode::No
         };
-        let decision = decide_data_placement(self.name, &facts, copying, FixWording::Up);
+        let decision = decide_data_placement(self.name, &facts, copying, FixAdviceWording::Up);
         for check in &decision.failed_checks {
-            assert!(check.is_data_check() && !check.problem.to_string().contains("SidecarData"));
+            assert!(
+                check.is_data_loss_check() && !check.problem.to_string().contains("SidecarData")
+            );
         }
         if !decision.failed_checks.is_empty() || decision.conflict.is_some() {
             return false;
@@ -299,8 +300,8 @@ impl ClusterModel {
         host: usize,
         names_database: bool,
         forces: bool,
-        stage: Option<Stage>,
-    ) -> Result<(), CheckCode> {
+        stage: Option<DeployStage>,
+    ) -> Result<(), PreflightCheckCode> {
         let view = self.view(host, names_database);
         let (mut plan, planned) = view.plan(stage);
         if let Some(check) = preflight::failed_checks(&plan, &planned)
@@ -519,8 +520,8 @@ impl ClusterModel {
             &plan::known_data_mount_records(previous, containers),
         );
         project.scan.at = Some(at(self.clock));
-        let checkout = MountContents {
-            files: FileState::Unwritten,
+        let checkout = ScannedMountSummary {
+            files: MountFilesKind::Unwritten,
             shows_use: false,
             filled_at: Some(at(0)),
         };
@@ -536,8 +537,8 @@ impl ClusterModel {
             {
                 project.scan.contents.push((
                     self.place(number),
-                    MountContents {
-                        files: FileState::Data,
+                    ScannedMountSummary {
+                        files: MountFilesKind::Data,
                         shows_use,
                         filled_at: Some(at(data.made)),
                     },
@@ -553,7 +554,7 @@ impl ClusterModel {
             is_running: database.is_running,
             has_labels: !database.is_plain,
             last_run: Some(at(database.last_run)),
-            records: vec![MountRecord {
+            records: vec![DataMountRecord {
                 service: database.name.into(),
                 path: "/data".into(),
                 source: self.place(database.place),
@@ -587,7 +588,7 @@ impl ClusterModel {
         cluster
     }
 
-    fn inventory(&self, host: &Host, name: &str) -> ProjectDataInventory {
+    fn inventory(&self, host: &Host, name: &str) -> HostProjectServicesAndVolumes {
         let service = |database: &Database| StatefulService {
             service: database.name.into(),
             is_running: database.is_running,
@@ -609,7 +610,7 @@ impl ClusterModel {
                 volumes.push(volume);
             }
         }
-        ProjectDataInventory {
+        HostProjectServicesAndVolumes {
             chosen: host
                 .placement
                 .iter()

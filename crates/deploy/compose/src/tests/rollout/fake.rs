@@ -13,11 +13,11 @@ use std::{
 
 use api_types::{
     DeployLockOutcome, DeployLockResponse, DeployProgress, DifferenceKind, DrainResponse, Instance,
-    WaitOutcome, WaitResponse,
+    InstanceWaitResponse, WaitOutcome,
 };
 use catalog::Timestamp;
-use deploy_state::{DeployEvent, ServiceStatus, StateDifference};
-use docker::{ContainerState, LastRun};
+use deploy_state::{DeployEvent, DesiredStateMismatch, ServiceStatus};
+use docker::{ContainerState, LastContainerRun};
 use problem::Error;
 use serde_json::json;
 use tokio::{sync::Notify, task::yield_now, time::Instant};
@@ -28,11 +28,11 @@ use crate::{
             ActionOutcome, AgentApi, ContainerEngine, HealthCheckResult, InstanceCallStats,
             ProgressReporter, RecreatePolicy,
         },
-        record::ReleaseRecord,
-        snapshots::Snapshot,
+        record::StateForNextDeploy,
+        snapshots::ContainerSnapshot,
     },
     engine::forwarder::ForwarderSpec,
-    files::DeployPhase,
+    files::MountedFileUpdatePhase,
     project::{ComposeService, LocalContainer, Project},
 };
 
@@ -56,14 +56,14 @@ pub(super) enum Fault {
 #[derive(Debug, Clone, Default)]
 pub(super) struct FakeState {
     pub(super) containers: Vec<LocalContainer>,
-    pub(super) snapshots: Vec<Snapshot>,
-    pub(super) record: ReleaseRecord,
+    pub(super) snapshots: Vec<ContainerSnapshot>,
+    pub(super) record: StateForNextDeploy,
     pub(super) drained: BTreeSet<String>,
     pub(super) placeholders: BTreeSet<IpAddr>,
     /// The targets of each forwarder, by its address, which is also its ID.
     pub(super) forwarders: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The last change of the mounted files of each service.
-    pub(super) files: BTreeMap<String, DeployPhase>,
+    pub(super) files: BTreeMap<String, MountedFileUpdatePhase>,
     /// Makes the deploy a stage, during which the new containers of another host exit after so many
     /// calls.
     pub(super) peer_fails_at: Option<usize>,
@@ -322,8 +322,8 @@ impl ContainerEngine for Fake<'_> {
             .then(|| ports.iter().map(|port| ([0; 4], *port).into()).collect())
     }
 
-    async fn container_last_run(&self, _: &str) -> LastRun {
-        LastRun::default()
+    async fn container_last_run(&self, _: &str) -> LastContainerRun {
+        LastContainerRun::default()
     }
 
     async fn last_log_lines(&self, _: &str) -> Vec<String> {
@@ -404,12 +404,12 @@ impl ContainerEngine for Fake<'_> {
         container.image_id != "lost"
     }
 
-    async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
+    async fn take_snapshot(&self, container: &LocalContainer) -> Result<ContainerSnapshot, Error> {
         if !self.is_container_image_present(container).await {
             return Err(Error::msg("the image is lost"));
         }
         let mut world = self.call("save").await?;
-        let snapshot = Snapshot {
+        let snapshot = ContainerSnapshot {
             container: world.get(&container.id)?.clone(),
             image: container.id.clone(),
             description: json!({ "pid_file": world.with_pid_file.contains(&container.id) }),
@@ -423,7 +423,7 @@ impl ContainerEngine for Fake<'_> {
 
     async fn restore_snapshot(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &ContainerSnapshot,
         _: &mut BTreeMap<String, String>,
     ) -> Result<String, Error> {
         let mut world = self.call("create").await?;
@@ -441,7 +441,7 @@ impl ContainerEngine for Fake<'_> {
         Ok(id)
     }
 
-    async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error> {
+    async fn delete_snapshot(&self, snapshot: &ContainerSnapshot) -> Result<(), Error> {
         self.call("discard")
             .await?
             .snapshots
@@ -478,13 +478,17 @@ impl ContainerEngine for Fake<'_> {
         })
     }
 
-    fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
+    fn update_mounted_files(
+        &self,
+        services: &[&str],
+        event: MountedFileUpdatePhase,
+    ) -> Result<(), Error> {
         let changes = services.iter().map(|name| ((*name).to_owned(), event));
         self.world.borrow_mut().files.extend(changes);
         Ok(())
     }
 
-    async fn store_release_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
+    async fn store_release_record(&self, record: &StateForNextDeploy) -> Result<(), Error> {
         self.call("store").await?.record = record.clone();
         Ok(())
     }
@@ -549,12 +553,16 @@ impl AgentApi for Fake<'_> {
         Ok(())
     }
 
-    async fn wait_until_routed(&self, id: &str, _: Duration) -> Result<WaitResponse, Error> {
+    async fn wait_until_routed(
+        &self,
+        id: &str,
+        _: Duration,
+    ) -> Result<InstanceWaitResponse, Error> {
         let passes = matches!(
             self.health_check_result(id).await?,
             HealthCheckResult::Passes
         );
-        Ok(WaitResponse {
+        Ok(InstanceWaitResponse {
             outcome: if passes {
                 WaitOutcome::Confirmed
             } else {
@@ -600,9 +608,9 @@ impl AgentApi for Fake<'_> {
             host: "peer".into(),
             service: service.clone(),
             progress: DeployProgress::Passed,
-            difference: Some(StateDifference {
+            difference: Some(DesiredStateMismatch {
                 kind: DifferenceKind::Stopped,
-                ..StateDifference::default()
+                ..DesiredStateMismatch::default()
             }),
             ..ServiceStatus::default()
         };

@@ -2,22 +2,22 @@ use super::{
     moves::{moving, separate_disks},
     *,
 };
-use crate::messages::{HostOwnedFiles, MountAccess, MountDigest, MountInput};
+use crate::messages::{MountAccess, MountDigest, MountFilesReport, NonCheckoutFiles};
 
 /// `web` runs on the first host, which has files for it, and comes to the second.
-fn with_input(stays: bool, change: fn(&mut MountInput, &mut MountInput)) -> Vec<Host> {
+fn with_input(stays: bool, change: fn(&mut MountFilesReport, &mut MountFilesReport)) -> Vec<Host> {
     let mount = DataMount {
         service: "web".into(),
         ..DataMount::default()
     };
-    let mut new = MountInput {
+    let mut new = MountFilesReport {
         mount,
-        host_files: HostOwnedFiles::None,
-        ..MountInput::default()
+        host_files: NonCheckoutFiles::None,
+        ..MountFilesReport::default()
     };
-    let mut old = MountInput {
+    let mut old = MountFilesReport {
         is_in_use: true,
-        host_files: HostOwnedFiles::Some(Some(1)),
+        host_files: NonCheckoutFiles::Some(Some(1)),
         ..new.clone()
     };
     change(&mut old, &mut new);
@@ -36,9 +36,9 @@ fn with_input(stays: bool, change: fn(&mut MountInput, &mut MountInput)) -> Vec<
 fn outcome(
     stays: bool,
     move_data: bool,
-    change: fn(&mut MountInput, &mut MountInput),
+    change: fn(&mut MountFilesReport, &mut MountFilesReport),
 ) -> &'static str {
-    let DataPlan {
+    let DataTransferPlan {
         copies,
         moves,
         failed_checks: failed,
@@ -74,7 +74,7 @@ fn host_that_may_work_as_it_is_gets_at_most_a_warning() {
     assert_eq!(outcome(|_, new| new.is_in_use = true), "warning");
     assert_eq!(outcome(|_, new| new.is_sent = true), "warning");
     assert_eq!(
-        outcome(|_, new| new.host_files = HostOwnedFiles::Some(Some(2))),
+        outcome(|_, new| new.host_files = NonCheckoutFiles::Some(Some(2))),
         "warning"
     );
     assert_eq!(
@@ -82,18 +82,20 @@ fn host_that_may_work_as_it_is_gets_at_most_a_warning() {
         "nothing"
     );
     assert_eq!(
-        outcome(|old, _| old.host_files = HostOwnedFiles::None),
+        outcome(|old, _| old.host_files = NonCheckoutFiles::None),
         "nothing"
     );
     assert_eq!(
-        outcome(|_, new| new.host_files = HostOwnedFiles::Unknown),
+        outcome(|_, new| new.host_files = NonCheckoutFiles::Unknown),
         "nothing"
     );
 }
 
 #[test]
 fn copy_without_a_hash_is_compared_and_never_assumed_equal() {
-    let hosts = with_input(false, |_, new| new.host_files = HostOwnedFiles::Some(None));
+    let hosts = with_input(false, |_, new| {
+        new.host_files = NonCheckoutFiles::Some(None);
+    });
     let digest = |listing: &str, contents: Option<&str>| {
         Some(MountDigest {
             listing: listing.into(),
@@ -146,7 +148,7 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
             ("app", "/storage", MountAccess::Data),
             ("proxy", "/storage/public", MountAccess::ReadOnly),
         ] {
-            host.report.inputs.push(MountInput {
+            host.report.inputs.push(MountFilesReport {
                 mount: DataMount {
                     service: service.into(),
                     source: source.into(),
@@ -156,11 +158,11 @@ fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
                 access,
                 is_in_use: index == 0,
                 host_files: if index == 0 {
-                    HostOwnedFiles::Some(Some(1))
+                    NonCheckoutFiles::Some(Some(1))
                 } else {
-                    HostOwnedFiles::None
+                    NonCheckoutFiles::None
                 },
-                ..MountInput::default()
+                ..MountFilesReport::default()
             });
         }
     }
@@ -173,7 +175,7 @@ fn reader_of_moving_data_gets_no_copy_and_starts_after_the_move() {
     hosts[1]
         .work
         .actions
-        .push(("proxy".into(), ServiceAction::Start));
+        .push(("proxy".into(), ServiceDeployAction::Start));
     let plan = data_plan(&hosts, true);
     let steps = schedule::schedule_steps(&hosts, &plan.moves, &UpOptions::default());
     let [RunStep::Release(preparation), RunStep::Move(_), ..] = &steps[..] else {
@@ -206,7 +208,7 @@ fn reader_apart_from_its_writer_is_told_to_join_it() {
 fn reader_of_disposable_data_still_needs_its_files() {
     let mut hosts = with_reader(1, 1);
     for host in &mut hosts[..2] {
-        host.report.services[0].data = DataState::None;
+        host.report.services[0].data = ServiceDataPresence::None;
     }
     assert!(!data_plan(&hosts, false).failed_checks[0].is_warning());
     assert_eq!(data_plan(&hosts, true).copies.len(), 1);

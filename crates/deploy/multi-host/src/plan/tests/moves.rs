@@ -1,12 +1,12 @@
 use problem::Error;
 
-use compose::options::StageKind;
+use compose::options::DeployStageKind;
 
 use super::*;
 use crate::{
     messages::{Container, DiskUsage, MountDigest, PlannedBackup, ProtocolRevision, ServiceImage},
     plan::{
-        moves::{self, DataMove, HostStorage, MountLocation},
+        moves::{self, DataMove, HostStorageQueries, MountOnHost},
         rollback::FailedRun,
     },
 };
@@ -36,8 +36,8 @@ pub(super) fn separate_disks(used_bytes: u64) -> Disks {
     }
 }
 
-impl HostStorage for Disks {
-    fn measure_disk_usage(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error> {
+impl HostStorageQueries for Disks {
+    fn measure_disk_usage(&mut self, location: MountOnHost<'_>) -> Result<DiskUsage, Error> {
         Ok(if location.host == 0 {
             extent(3_000_000)
         } else {
@@ -45,11 +45,11 @@ impl HostStorage for Disks {
         })
     }
 
-    fn digest(&mut self, location: MountLocation<'_>) -> Option<MountDigest> {
+    fn digest(&mut self, location: MountOnHost<'_>) -> Option<MountDigest> {
         self.digests[location.host].clone()
     }
 
-    fn is_same_storage(&mut self, _: MountLocation<'_>, _: MountLocation<'_>) -> Option<bool> {
+    fn is_same_storage(&mut self, _: MountOnHost<'_>, _: MountOnHost<'_>) -> Option<bool> {
         self.is_shared
     }
 }
@@ -64,7 +64,10 @@ pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
             source: source.into(),
             labels: Vec::new(),
         });
-        for (host, data) in hosts.iter_mut().zip([DataState::Here, DataState::Declared]) {
+        for (host, data) in hosts
+            .iter_mut()
+            .zip([ServiceDataPresence::Here, ServiceDataPresence::Declared])
+        {
             host.description.revision = ProtocolRevision::CURRENT;
             host.report.services.push(Service {
                 name: name.into(),
@@ -85,7 +88,7 @@ pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
         hosts[1]
             .work
             .actions
-            .push((name.into(), ServiceAction::Start));
+            .push((name.into(), ServiceDeployAction::Start));
     }
     hosts
 }
@@ -136,7 +139,7 @@ fn second_copy_is_described_and_nobody_is_told_to_delete_it() {
 #[test]
 fn shared_storage_is_neither_copied_nor_a_second_copy() {
     let mut hosts = moving(&[("web", &["/nas"])]);
-    hosts[1].report.services[0].data = DataState::Here;
+    hosts[1].report.services[0].data = ServiceDataPresence::Here;
     assert_eq!(plan(&hosts, separate_disks(1)).0, []);
     let disks = Disks {
         is_shared: Some(true),
@@ -177,7 +180,7 @@ fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<RunStep>) {
     hosts[0]
         .work
         .actions
-        .push(("web".into(), ServiceAction::Replace));
+        .push(("web".into(), ServiceDeployAction::Replace));
     let (planned, _) = plan(&hosts, separate_disks(0));
     let steps = schedule::schedule_steps(&hosts, &planned, &UpOptions::default());
     (hosts, steps)
@@ -190,7 +193,7 @@ fn titles(steps: &[RunStep]) -> String {
         RunStep::Release(stages) => {
             let stage = &stages[0].1;
             match (stage.kind, &stage.subjects[..]) {
-                (StageKind::Start, []) => format!("Prepare for {}", stage.arriving.join(" ")),
+                (DeployStageKind::Start, []) => format!("Prepare for {}", stage.arriving.join(" ")),
                 (kind, subjects) => format!("{kind:?} {}", subjects.join(" ")),
             }
         }
@@ -265,7 +268,7 @@ fn image_warning_needs_the_same_tag_without_a_common_digest() {
                 digests,
             });
         }
-        moves::image_warnings(&plan(&hosts, separate_disks(0)).0[0], &hosts).len()
+        moves::image_mismatch_warnings(&plan(&hosts, separate_disks(0)).0[0], &hosts).len()
     };
     assert_eq!(
         [
@@ -281,7 +284,7 @@ fn image_warning_needs_the_same_tag_without_a_common_digest() {
 fn joining_host_does_not_replace_an_unlisted_home() {
     let mut hosts = moving(&[("db", &["rows"])]);
     let on_member = &mut hosts[0].report.services[0];
-    (on_member.data, on_member.home) = (DataState::Declared, Some("old".into()));
+    (on_member.data, on_member.home) = (ServiceDataPresence::Declared, Some("old".into()));
     let (_, text) = plan(&hosts, separate_disks(0));
     assert!(
         text.starts_with("db has its data on old, and would start on h1 without it"),

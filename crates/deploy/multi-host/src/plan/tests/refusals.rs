@@ -5,7 +5,7 @@ mod page;
 
 use std::{fs, path::Path};
 
-use compose::files::{ForwardedVariables, ProjectMount, ScratchDirectory, Upload};
+use compose::files::{ForwardedVariables, MountInProjectDirectory, ScratchDirectory, Upload};
 
 use self::page::section;
 use super::{
@@ -13,7 +13,7 @@ use super::{
     *,
 };
 use crate::{
-    messages::{HostOwnedFiles, MountInput},
+    messages::{MountFilesReport, NonCheckoutFiles},
     name,
     plan::{self, variables},
     project::{Checkout, ComposeReferences, SidecarYamlSettings},
@@ -190,7 +190,7 @@ fn placements() -> String {
         ),
         section(
             "Placement: an unlisted host",
-            placement::unlisted_hosts_warning(&hosts, "shop"),
+            placement::hosts_outside_run_warning(&hosts, "shop"),
         ),
         section(
             "Placement: the old host is skipped",
@@ -233,11 +233,11 @@ fn upload(checkout: &Checkout, existing: &str, has_git: bool) -> Vec<Problem> {
     }
     let scratch = ScratchDirectory::create(home.path().join("scratch")).unwrap();
     let mut upload = Upload::begin(&root, scratch, manifest).unwrap();
-    let mount = ProjectMount {
+    let mount = MountInProjectDirectory {
         service: "db".into(),
         path: "data".into(),
         is_writable: true,
-        ..ProjectMount::default()
+        ..MountInProjectDirectory::default()
     };
     let conflicts = upload
         .plan_file_changes(&[mount], &["db"], &["db"])
@@ -254,10 +254,10 @@ fn files() -> String {
         manifest: &checkout.build_manifest().unwrap(),
         options: &UpOptions::default(),
     };
-    let input = MountInput {
+    let input = MountFilesReport {
         project_path: Some("data/seed".into()),
         is_missing: true,
-        ..media(HostOwnedFiles::None)
+        ..media(NonCheckoutFiles::None)
     };
     let local = checkout.find_local_mount_source(&input);
     [
@@ -305,39 +305,39 @@ fn shell_variables() -> String {
     let shell = ForwardedVariables(shell.map(|(name, value)| (name.to_owned(), value)).into());
     section(
         "Variables: unset or empty",
-        variables::check_forwarded_variables(&hosts, &shell, &references),
+        variables::forwarded_variable_problems(&hosts, &shell, &references),
     )
 }
 
-fn media(host_files: HostOwnedFiles) -> MountInput {
+fn media(host_files: NonCheckoutFiles) -> MountFilesReport {
     let mount = DataMount {
         service: "db".into(),
         source: "/srv/media".into(),
         ..DataMount::default()
     };
-    MountInput {
+    MountFilesReport {
         mount,
         host_files,
-        ..MountInput::default()
+        ..MountFilesReport::default()
     }
 }
 
 fn read_only_mounts() -> String {
     [
-        ("is missing", HostOwnedFiles::None),
-        ("differs", HostOwnedFiles::Some(Some(2))),
+        ("is missing", NonCheckoutFiles::None),
+        ("differs", NonCheckoutFiles::Some(Some(2))),
     ]
     .map(|(title, files)| {
         let hosts = shop(|hosts| {
-            hosts[0].report.inputs.push(MountInput {
+            hosts[0].report.inputs.push(MountFilesReport {
                 is_in_use: true,
-                ..media(HostOwnedFiles::Some(Some(1)))
+                ..media(NonCheckoutFiles::Some(Some(1)))
             });
             hosts[1].report.inputs.push(media(files));
             db(&mut hosts[1]).is_local = true;
         });
         let mut failed = Vec::new();
-        plan::inputs::plan_mount_copies(
+        plan::inputs::plan_read_only_mount_copies(
             &hosts,
             &UpOptions::default(),
             &mut separate_disks(0),
@@ -402,7 +402,7 @@ fn data_moves() -> String {
         ),
         plain(
             "db returns to its previous host",
-            &shop(|hosts| db(&mut hosts[1]).data = DataState::HandedOver),
+            &shop(|hosts| db(&mut hosts[1]).data = ServiceDataPresence::HandedOver),
         ),
         plain(
             "db is listed twice",
@@ -411,7 +411,7 @@ fn data_moves() -> String {
         plain(
             "both hosts have a volume",
             &shop(|hosts| {
-                db(&mut hosts[1]).data = DataState::Here;
+                db(&mut hosts[1]).data = ServiceDataPresence::Here;
                 let risk = FailedCheck::data_at_risk("db", Problem::default());
                 hosts[0].report.failed_checks.push(risk);
             }),
@@ -419,7 +419,7 @@ fn data_moves() -> String {
         plain(
             "the host with the data is not listed",
             &shop(|hosts| {
-                db(&mut hosts[0]).data = DataState::Declared;
+                db(&mut hosts[0]).data = ServiceDataPresence::Declared;
                 db(&mut hosts[0]).home = Some("web-03".into());
             }),
         ),

@@ -12,7 +12,10 @@ struct Site {
 impl Site {
     fn new() -> Self {
         let mut host = Host::default();
-        for (name, data) in [("web", DataState::None), ("db", DataState::Here)] {
+        for (name, data) in [
+            ("web", ServiceDataPresence::None),
+            ("db", ServiceDataPresence::Here),
+        ] {
             host.report.services.push(Service {
                 name: name.into(),
                 is_local: true,

@@ -9,8 +9,8 @@ use std::{
 
 use catalog::Timestamp;
 use compose::{
-    options::{Stage, StageKind},
-    rules::{DataState, ServiceAction},
+    options::{DeployStage, DeployStageKind},
+    rules::{ServiceDataPresence, ServiceDeployAction},
 };
 use deploy_state::containers::{DeployedContainer, RunState};
 use deploy_state::{
@@ -21,8 +21,8 @@ use sys::lock;
 
 use crate::{
     messages::{
-        Container, DataMount, DiskUsage, HostDescription, HostReport, ImageHistory,
-        PendingHostWork, ProtocolRevision, Request, Service, TeardownPlan,
+        Container, DataMount, DiskUsage, HostDescription, HostReport, ImageVariableHistory,
+        ProtocolRevision, RemainingHostDeployWork, Request, Service, TeardownPlan,
     },
     transport::{
         Frame, Session,
@@ -201,7 +201,9 @@ impl FakeCluster {
                 self.worked_at_last_check[index] = host.works();
                 return vec![Frame::from_message(&host.compare(HOSTS[index], true))];
             }
-            Request::ImageHistory(_) => return vec![Frame::from_message(&ImageHistory::default())],
+            Request::ImageHistory(_) => {
+                return vec![Frame::from_message(&ImageVariableHistory::default())];
+            }
             Request::RequireRoot | Request::RemoveProbe | Request::RecordSuccess { .. } => {}
             other => return vec![self.take_down(index, other)],
         }
@@ -281,9 +283,11 @@ impl FakeCluster {
         };
         let database = Service {
             data: match self.home {
-                _ if host.volume.is_empty() || host.is_unfinished_copy => DataState::Declared,
-                Some(home) if home == index => DataState::Here,
-                _ => DataState::HandedOver,
+                _ if host.volume.is_empty() || host.is_unfinished_copy => {
+                    ServiceDataPresence::Declared
+                }
+                Some(home) if home == index => ServiceDataPresence::Here,
+                _ => ServiceDataPresence::HandedOver,
             },
             data_mounts: vec![DataMount {
                 service: "db".into(),
@@ -302,17 +306,17 @@ impl FakeCluster {
         }
     }
 
-    fn work(&self, index: usize) -> PendingHostWork {
+    fn work(&self, index: usize) -> RemainingHostDeployWork {
         let host = &self.hosts[index];
         let action = |name: &String| match host.running.get(name) {
-            None => Some((name.clone(), ServiceAction::Start)),
+            None => Some((name.clone(), ServiceDeployAction::Start)),
             Some(version) => (*version != self.version || host.broken.contains_key(name))
-                .then(|| (name.clone(), ServiceAction::Replace)),
+                .then(|| (name.clone(), ServiceDeployAction::Replace)),
         };
-        PendingHostWork {
+        RemainingHostDeployWork {
             actions: host.session.checked.iter().filter_map(action).collect(),
             has_more: host.placed != host.session.checked,
-            ..PendingHostWork::default()
+            ..RemainingHostDeployWork::default()
         }
     }
 
@@ -346,11 +350,11 @@ impl FakeCluster {
         }
     }
 
-    fn run_stage(&mut self, index: usize, stage: Stage) {
+    fn run_stage(&mut self, index: usize, stage: DeployStage) {
         for name in stage
             .subjects
             .iter()
-            .filter(|_| stage.kind != StageKind::Check)
+            .filter(|_| stage.kind != DeployStageKind::Check)
         {
             match name.as_str() {
                 "migrate" => {
@@ -371,7 +375,7 @@ impl FakeCluster {
         let host = &mut self.hosts[index];
         host.running.retain(|name, _| stage.services.contains(name));
         host.placed = stage.services;
-        if stage.kind != StageKind::Start {
+        if stage.kind != DeployStageKind::Start {
             host.note(DeployEvent::Passed {
                 services: stage.subjects,
                 error_limit: None,
@@ -405,7 +409,7 @@ impl FakeHost {
         let containers = self.containers();
         self.record
             .get_or_insert_with(|| DeployRecord::new("shop"))
-            .apply(event, &containers, Timestamp::EPOCH);
+            .apply_deploy_event(event, &containers, Timestamp::EPOCH);
     }
 
     fn containers(&self) -> Vec<DeployedContainer> {

@@ -1,15 +1,15 @@
 use std::sync::Arc;
 
 use catalog::{HomeDecisionMetadata, HomeReason, Homes, Timestamp};
-use discovery::docker::jobs::{Job, Jobs};
-use routes::RoutingView;
+use discovery::docker::jobs::{ComposeJobState, LocalComposeJobs};
+use routes::CatalogWithRoutes;
 
 use super::*;
 
 /// The host `a`, which grants every lock. The home of `shop/db` is `b`, whose responses the test
 /// must supply.
 struct Rig {
-    holding: HolderMachine,
+    holding: LockHolderStateMachine,
     seen: LockContext,
     /// The lock requests sent to `a`.
     questions: Vec<GrantorRequest>,
@@ -27,21 +27,21 @@ impl Rig {
         homes
             .record_decision("shop/db", Some("b"), occasion)
             .unwrap();
-        let mut view = RoutingView::empty("a", "lab");
+        let mut view = CatalogWithRoutes::empty("a", "lab");
         view.is_routing = true;
         Arc::make_mut(&mut view.host).homes = Arc::new(homes);
         let seen = LockContext {
             view: Arc::new(view),
             members: Arc::default(),
             address: ([10, 0, 0, 1], 7946).into(),
-            jobs: Jobs {
+            jobs: LocalComposeJobs {
                 is_current: true,
-                ..Jobs::default()
+                ..LocalComposeJobs::default()
             },
             now: Instant::now(),
         };
         Self {
-            holding: HolderMachine::new(&seen),
+            holding: LockHolderStateMachine::new(&seen),
             seen,
             questions: Vec::new(),
         }
@@ -107,9 +107,9 @@ fn silent_grantor_delays_no_unrelated_lock() {
     assert!(matches!(outcome, Ok(LockOutcome::Granted(None))));
     let renewal = rig.seen.lock_request("blog/build");
     assert_eq!(rig.pass(LOCK_RENEW_INTERVAL), [renewal]);
-    let ended = Job {
+    let ended = ComposeJobState {
         starts: 1,
-        ..Job::default()
+        ..ComposeJobState::default()
     };
     rig.seen.jobs.by_name.insert("blog/build".to_owned(), ended);
     rig.holding.handle_jobs_changed(&rig.seen);
@@ -150,7 +150,7 @@ fn lock_of_the_previous_agent_is_released_once_its_job_had_time_to_start() {
     rig.seen
         .jobs
         .by_name
-        .insert("blog/build".to_owned(), Job::default());
+        .insert("blog/build".to_owned(), ComposeJobState::default());
     rig.seen.jobs.existing.insert("blog/build".to_owned());
     rig.holding.handle_jobs_changed(&rig.seen);
     assert_eq!(rig.pass(Duration::ZERO), []);

@@ -14,11 +14,11 @@ fn web(host: &str, id: &str, status: Status) -> Service {
     let mut record = service(host, id, 100, status);
     record.name = WEB.to_owned();
     record.ports = None;
-    record.tags.set_project_services("web");
+    record.tags.set_compose_service_names("web");
     record
 }
 
-fn find(replica: &mut Replica, id: &str, status: Status) {
+fn find(replica: &mut CatalogReplica, id: &str, status: Status) {
     let update = LocalInstanceUpdate::Present {
         service: web("me", id, status),
         checked: true,
@@ -29,14 +29,18 @@ fn find(replica: &mut Replica, id: &str, status: Status) {
     replica.reevaluate_traffic_holds(now(100));
 }
 
-fn take(replica: &mut Replica, service: &str, second: u64) -> Result<(), TooManyHolds> {
+fn take(
+    replica: &mut CatalogReplica,
+    service: &str,
+    second: u64,
+) -> Result<(), TooManyTrafficHolds> {
     let except = vec!["old".to_owned()];
     replica.apply_traffic_hold_command(service, TrafficHoldOperation::Take { except }, now(second))
 }
 
 /// A replica with the healthy instances `old` and `new`, where `new` has started under a hold.
-fn holding() -> Replica {
-    let mut replica = Replica::new("me", "default", [], now(100));
+fn holding() -> CatalogReplica {
+    let mut replica = CatalogReplica::new("me", "default", [], now(100));
     replica.finish_first_join(now(100));
     find(&mut replica, "old", Alive);
     take(&mut replica, WEB, 100).unwrap();
@@ -44,7 +48,7 @@ fn holding() -> Replica {
     replica
 }
 
-fn status_at(replica: &mut Replica, second: u64) -> Status {
+fn status_at(replica: &mut CatalogReplica, second: u64) -> Status {
     replica.reevaluate_traffic_holds(now(second));
     replica.record("me", "new").unwrap().status
 }
@@ -106,7 +110,7 @@ fn next_agent_without_stored_drains_restores_a_drain_but_no_hold() {
     for (order, expected) in [(DrainOperation::Undrain, Alive), (DRAIN, Draining)] {
         let mut previous = holding();
         previous.apply_drain_command("new", order, now(100));
-        let mut next = Replica::new("me", "default", [], now(102));
+        let mut next = CatalogReplica::new("me", "default", [], now(102));
         next.merge_remote(previous.record("me", "new").unwrap().clone(), now(102));
         find(&mut next, "new", Alive);
         next.finish_first_join(now(102));
@@ -117,9 +121,9 @@ fn next_agent_without_stored_drains_restores_a_drain_but_no_hold() {
 #[test]
 fn full_table_refuses_only_further_services() {
     let mut replica = holding();
-    for number in 1..TRAFFIC_HOLDS_MAX {
+    for number in 1..SERVICES_WITH_TRAFFIC_HOLD_MAX {
         take(&mut replica, &number.to_string(), 100).unwrap();
     }
-    assert_eq!(take(&mut replica, "further", 100), Err(TooManyHolds));
+    assert_eq!(take(&mut replica, "further", 100), Err(TooManyTrafficHolds));
     assert_eq!(take(&mut replica, WEB, 100), Ok(()));
 }

@@ -119,7 +119,7 @@ fn started(name: &str, at: u64) -> TestReplica {
     replica
 }
 
-fn records_of(replica: &Replica) -> Vec<Service> {
+fn records_of(replica: &CatalogReplica) -> Vec<Service> {
     let services = replica.snapshot().services();
     services.map(|service| Service::clone(service)).collect()
 }
@@ -187,7 +187,9 @@ fn records_of_a_conflicting_host_end_with_it() {
     // The host is killed, and restarts under another name.
     twins.replicas[1] = started("renamed", twins.at);
     twins.run(260, false);
-    let record = twins.replicas[2].snapshot().service("twin", "b");
+    let record = twins.replicas[2]
+        .snapshot()
+        .instance_by_host_and_id("twin", "b");
     assert!(record.unwrap().is_alive());
     twins.run(100, false);
     twins.expect(&["a"]);

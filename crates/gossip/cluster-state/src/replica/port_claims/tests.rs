@@ -13,7 +13,7 @@ use routes::Routes;
 
 use crate::{
     drains::DrainOperation,
-    state_machine::ClusterMachine,
+    state_machine::ClusterStateMachine,
     test_cluster::{TIME_STEP, TestCluster, health_checked_update, member, service},
 };
 
@@ -93,7 +93,7 @@ impl PortCluster {
 
     fn drain(&mut self, id: &str) {
         let order = DrainOperation::Drain { timeout: None };
-        let drain = |core: &mut ClusterMachine, now| core.apply_drain_command(id, order, now);
+        let drain = |core: &mut ClusterStateMachine, now| core.apply_drain_command(id, order, now);
         self.lab.with_machine(self.containers[id].0, drain).unwrap();
         self.run(1);
     }
@@ -102,7 +102,8 @@ impl PortCluster {
     /// check them a little later.
     fn restart(&mut self, hosts: &[usize], says_farewell: bool, keeps_files: bool) {
         for &host in hosts.iter().filter(|_| says_farewell) {
-            self.lab.with_machine(host, ClusterMachine::deregister_all);
+            self.lab
+                .with_machine(host, ClusterStateMachine::deregister_all);
         }
         self.run_steps(2);
         for &host in hosts {
@@ -123,7 +124,7 @@ impl PortCluster {
             }
             self.run_steps(1);
             self.lab
-                .with_machine(host, ClusterMachine::first_join_attempted);
+                .with_machine(host, ClusterStateMachine::mark_first_join_attempted);
         }
         for &host in hosts {
             self.run_steps(5);
@@ -140,7 +141,7 @@ impl PortCluster {
         let host = self.lab.add_unjoined_host(0);
         self.lab.join(host, 0);
         self.lab
-            .with_machine(host, ClusterMachine::first_join_attempted);
+            .with_machine(host, ClusterStateMachine::mark_first_join_attempted);
         self.run(2);
     }
 
@@ -405,7 +406,9 @@ fn age_decides_against_an_agent_that_never_waits() {
     // The record of `wiki` as a released agent writes it.
     let wiki = world.containers["wiki-1"].1.clone();
     world.remove("wiki-1");
-    world.lab.with_machine(0, ClusterMachine::deregister_all);
+    world
+        .lab
+        .with_machine(0, ClusterStateMachine::deregister_all);
     world.lab.restart(0, false);
     let meta = r#"{"Generation":1,"Queries":2}"#;
     let joined = Event::Joined(member("old", 9, meta));
@@ -425,7 +428,7 @@ fn age_decides_against_an_agent_that_never_waits() {
     );
     world
         .lab
-        .with_machine(0, ClusterMachine::first_join_attempted);
+        .with_machine(0, ClusterStateMachine::mark_first_join_attempted);
     world.run(7);
     assert_eq!(world.routes(0).by_port[&PORT].service, "shop");
 }
@@ -590,7 +593,7 @@ proptest! {
         let snapshot = world.lab.hosts[0].core.snapshot().clone();
         for record in snapshot.services().filter(|record| !record.is_tombstone()) {
             let port = &record.port_list()[0];
-            let holds = port.service_port == PORT && port.claim_state != catalog::ClaimState::Waiting;
+            let holds = port.service_port == PORT && port.claim_state != catalog::ServicePortOwnership::Waiting;
             prop_assert!(!holds || Some(&record.name) == owner.as_ref(), "{record:?}");
         }
         world.run(70);

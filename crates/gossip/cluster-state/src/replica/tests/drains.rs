@@ -91,8 +91,8 @@ fn host_drain_covers_later_instances_and_leaves_single_drains_alone() {
 #[test]
 fn stored_host_drain_lasts_until_its_timeout() {
     let until = Some(now(9000).wall);
-    let replica = Replica::new("me", "c", [SourceName::Static], now(100))
-        .with_drains(Some(Vec::new()), now(100))
+    let replica = CatalogReplica::new("me", "c", [SourceName::Static], now(100))
+        .with_stored_drains(Some(Vec::new()), now(100))
         .with_host_drain(Some(crate::drains::HostDrain { until }), now(100));
     let mut replica = TestReplica(replica);
     replica.joined(now(100));
@@ -131,8 +131,8 @@ fn stored_drain_applies_before_the_first_announcement() {
     first.drain("2", Some(Duration::from_secs(60)), now(102));
     let kept = first.take_changed_drains().unwrap();
 
-    let second = Replica::new("me", "c", [SourceName::Static], now(170));
-    let mut second = TestReplica(second.with_drains(Some(kept), now(170)));
+    let second = CatalogReplica::new("me", "c", [SourceName::Static], now(170));
+    let mut second = TestReplica(second.with_stored_drains(Some(kept), now(170)));
     second.tick(now(170));
     for id in ["1", "2"] {
         // The cluster may still hold the second one as draining, but its timeout has passed
@@ -173,8 +173,8 @@ fn pause_before_a_restart_does_not_become_a_drain() {
     let kept = first.take_changed_drains();
     assert_eq!(first.take_changed_drains(), None, "stored once");
 
-    let second = Replica::new("me", "c", [SourceName::Static], now(170));
-    let mut second = TestReplica(second.with_drains(kept, now(170)));
+    let second = CatalogReplica::new("me", "c", [SourceName::Static], now(170));
+    let mut second = TestReplica(second.with_stored_drains(kept, now(170)));
     second.discover("1", 170);
     second.remote(service("me", "1", 102, Draining), now(170));
     second.joined(now(171));

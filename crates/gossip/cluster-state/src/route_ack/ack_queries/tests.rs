@@ -3,7 +3,7 @@ use std::{cell::Cell, collections::BTreeSet, sync::Arc};
 use catalog::{Status, Timestamp};
 
 use super::*;
-use crate::route_ack::ExpectedRouting;
+use crate::route_ack::RoutingStateToConfirm;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -12,12 +12,12 @@ fn cluster(size: usize) -> Snapshot {
     snapshot.version = 3;
     snapshot
         .members
-        .insert_mut("us".into(), ExpiryPolicy::Membership);
+        .insert_mut("us".into(), RecordExpiryPolicy::Membership);
     for number in 1..size {
         let name = format!("h{number:03}");
         snapshot
             .members
-            .insert_mut(name.as_str().into(), ExpiryPolicy::Membership);
+            .insert_mut(name.as_str().into(), RecordExpiryPolicy::Membership);
     }
     snapshot
 }
@@ -26,20 +26,20 @@ fn stamp(seconds: u64) -> Timestamp {
     Timestamp::EPOCH.plus(Duration::from_secs(seconds))
 }
 
-fn expected(stamp: Timestamp, is_routed: Option<bool>) -> ExpectedRecord {
-    ExpectedRecord {
+fn expected(stamp: Timestamp, is_routed: Option<bool>) -> RecordExpectedInRoutes {
+    RecordExpectedInRoutes {
         key: ("us".into(), "1".into()),
         timestamp: stamp,
         is_routed,
     }
 }
 
-fn version(stamp: Timestamp) -> Vec<ExpectedRecord> {
+fn version(stamp: Timestamp) -> Vec<RecordExpectedInRoutes> {
     vec![expected(stamp, None)]
 }
 
-fn stored(stamp: Timestamp) -> Option<RecordRoutingState> {
-    Some(RecordRoutingState {
+fn stored(stamp: Timestamp) -> Option<RecordCatalogAndRouteState> {
+    Some(RecordCatalogAndRouteState {
         timestamp: stamp,
         is_alive: true,
         is_excluded_from_route: false,
@@ -70,24 +70,28 @@ fn inquire(
     route_acks.start_query(number, subject, 30 * SECOND, "us", peers, now);
 }
 
-fn poll(route_acks: &mut RouteAckTracker, snapshot: &Snapshot, now: Instant) -> Vec<AckOutput> {
+fn poll(
+    route_acks: &mut RouteAckTracker,
+    snapshot: &Snapshot,
+    now: Instant,
+) -> Vec<RouteAckTrackerOutput> {
     let settled = |_: &str| version(stamp(7)).pop();
     route_acks.poll(snapshot, settled, |_| stored(stamp(7)), now)
 }
 
-fn recipients(outputs: &[AckOutput]) -> Vec<String> {
+fn recipients(outputs: &[RouteAckTrackerOutput]) -> Vec<String> {
     let recipients = outputs.iter().filter_map(|output| match output {
-        AckOutput::Request { to, .. } => Some(to.clone()),
+        RouteAckTrackerOutput::Request { to, .. } => Some(to.clone()),
         _ => None,
     });
     recipients.collect()
 }
 
 /// Result of a confirmation query, which must be the only output.
-fn result(outputs: &[AckOutput], inquiry: u64) -> &RouteAckResult {
+fn result(outputs: &[RouteAckTrackerOutput], inquiry: u64) -> &RouteAckResult {
     match outputs {
         [
-            AckOutput::Done {
+            RouteAckTrackerOutput::Done {
                 query_id: number,
                 result: applied,
             },
@@ -152,7 +156,10 @@ fn request_is_confirmed_once_routes_include_the_record() {
     route_acks.set_applied_routes(version_applied(5));
     let to = "h001".to_owned();
     let outputs = poll(&mut route_acks, &snapshot, now);
-    assert_eq!(outputs, [AckOutput::Confirm { to, query_id: 9 }]);
+    assert_eq!(
+        outputs,
+        [RouteAckTrackerOutput::Confirm { to, query_id: 9 }]
+    );
     assert!(poll(&mut route_acks, &snapshot, now).is_empty());
 
     // A request for a record that never arrives expires.
@@ -183,7 +190,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     let snapshot = cluster(3);
     let now = Instant::now();
 
-    let confirms = |is_routed, stored: Option<RecordRoutingState>| {
+    let confirms = |is_routed, stored: Option<RecordCatalogAndRouteState>| {
         let mut route_acks = RouteAckTracker::default();
         route_acks.set_applied_routes(version_applied(snapshot.version));
         let request = vec![expected(stamp(7), Some(is_routed))];
@@ -194,7 +201,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     };
     let dead = |stamp| {
         let is_alive = false;
-        Some(RecordRoutingState {
+        Some(RecordCatalogAndRouteState {
             is_alive,
             ..stored(stamp)?
         })
@@ -202,7 +209,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
     assert!(confirms(true, stored(stamp(7))) && confirms(true, stored(stamp(8))));
     assert!(!confirms(true, stored(stamp(6))) && !confirms(true, None));
     assert!(!confirms(true, dead(stamp(8))));
-    let left_out = stored(stamp(8)).map(|stored| RecordRoutingState {
+    let left_out = stored(stamp(8)).map(|stored| RecordCatalogAndRouteState {
         is_excluded_from_route: true,
         ..stored
     });
@@ -215,7 +222,7 @@ fn routing_is_confirmed_by_outcome_not_by_version() {
 fn unserved_ports_are_not_confirmed() {
     for is_routed in [None, Some(true), Some(false)] {
         let expected = expected(stamp(7), is_routed);
-        let stored = |has_ports| RecordRoutingState {
+        let stored = |has_ports| RecordCatalogAndRouteState {
             timestamp: stamp(7),
             is_alive: is_routed != Some(false),
             is_excluded_from_route: false,
@@ -237,7 +244,7 @@ fn unsupported_agents_are_listed_and_skipped() {
     let snapshot = cluster(3);
     let now = Instant::now();
     let mut route_acks = RouteAckTracker::default();
-    let subject = RouteAckSubject::Routing(ExpectedRouting {
+    let subject = RouteAckSubject::Routing(RoutingStateToConfirm {
         records: [].into(),
         is_routed: true,
     });
@@ -256,7 +263,7 @@ fn unsupported_agents_are_listed_and_skipped() {
 
 #[test]
 fn hosts_that_die_meanwhile_are_not_awaited() {
-    let routing = RouteAckSubject::Routing(ExpectedRouting {
+    let routing = RouteAckSubject::Routing(RoutingStateToConfirm {
         records: [].into(),
         is_routed: true,
     });
@@ -291,7 +298,10 @@ fn repeated_request_outlasts_a_slow_data_plane() {
     route_acks.set_applied_routes(version_applied(snapshot.version));
     let outputs = poll(&mut route_acks, &snapshot, now + 17 * SECOND);
     let to = "h001".to_owned();
-    assert_eq!(outputs, [AckOutput::Confirm { to, query_id: 9 }]);
+    assert_eq!(
+        outputs,
+        [RouteAckTrackerOutput::Confirm { to, query_id: 9 }]
+    );
 }
 
 #[test]

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     member_meta::Kind,
-    replica::{Replica, ReplicaEffects},
-    state_machine::{Action, ClusterMachine},
+    replica::{CatalogReplica, ReplicaEffects},
+    state_machine::{Action, ClusterStateMachine},
     test_cluster::{now, service},
 };
 
@@ -20,8 +20,8 @@ fn record(host: &str, id: usize, seconds: u64, status: Status) -> Service {
 }
 
 /// An agent with the members `h0` to `h3`.
-fn agent(name: &str) -> Replica {
-    let mut replica = Replica::new(name, "c", [], now(100));
+fn agent(name: &str) -> CatalogReplica {
+    let mut replica = CatalogReplica::new(name, "c", [], now(100));
     replica.finish_first_join(now(100));
     for host in 0..4 {
         replica.member_up(&format!("h{host}"), Kind::Ours, now(100));
@@ -41,13 +41,13 @@ fn head() -> MessageHeader {
     }
 }
 
-fn receive(replica: &mut Replica, record: Service) {
+fn receive(replica: &mut CatalogReplica, record: Service) {
     replica.merge_remote(record, now(200));
     assert!(replica.effects.rejected.is_empty());
 }
 
 /// Two agents that hold the same live records of `h0`.
-fn pair_with(records: usize) -> (Replica, Replica) {
+fn pair_with(records: usize) -> (CatalogReplica, CatalogReplica) {
     let (mut one, mut other) = (agent("one"), agent("other"));
     for id in 0..records {
         receive(&mut one, record("h0", id, 150, Alive));
@@ -84,11 +84,15 @@ fn records_in(list: &[u8]) -> Vec<Service> {
 }
 
 /// Runs a whole exchange that `one` starts. The network drops a message if `lost` returns `true`.
-fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bool) -> Cost {
+fn exchange(
+    one: &mut CatalogReplica,
+    other: &mut CatalogReplica,
+    mut lost: impl FnMut() -> bool,
+) -> Cost {
     let mut cost = Cost::default();
-    let opening = opening_message(one.snapshot(), clock(), Some(1));
+    let opening = encode_root_hash_message(one.snapshot(), clock(), Some(1));
     cost.of(vec![opening.clone()]);
-    let reply = reply_without_member_table(other.snapshot(), &opening, clock(), 1)
+    let reply = reply_to_member_hash_opening(other.snapshot(), &opening, clock(), 1)
         .expect("a brief opening");
     let (head, _) = Message::decode(&reply).expect("valid message");
     assert_eq!(head.from, other.hostname());
@@ -115,8 +119,12 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
         let replica = if to_other { &mut *other } else { &mut *one };
         let answers = match message {
             Message::Offer { buckets, records } => {
-                let better =
-                    replica.merge_offered_buckets(&from, &buckets, records_in(&records), now(200));
+                let better = replica.merge_peer_bucket_records(
+                    &from,
+                    &buckets,
+                    records_in(&records),
+                    now(200),
+                );
                 encode_record_batches(
                     &MessageHeader::from_snapshot(replica.snapshot(), clock()),
                     &better,
@@ -145,7 +153,7 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
     cost
 }
 
-fn root(replica: &Replica) -> u64 {
+fn root(replica: &CatalogReplica) -> u64 {
     replica.snapshot().digest.root_hash()
 }
 
@@ -174,20 +182,20 @@ fn records_and_member_tables_are_compared_separately() {
         }
         let ours = other.snapshot();
         for (members, compared) in [(7, Same), (8, Differ)] {
-            let opening = opening_message(one.snapshot(), clock(), Some(7));
-            let reply = reply_without_member_table(ours, &opening, clock(), members)
+            let opening = encode_root_hash_message(one.snapshot(), clock(), Some(7));
+            let reply = reply_to_member_hash_opening(ours, &opening, clock(), members)
                 .expect("a brief opening");
             assert_eq!(verdict(&reply), (same, compared));
         }
         // Tables that are sent are not compared, and the reply to a table contains the responder's.
         for members in [None, Some(7)] {
-            let opening = opening_message(one.snapshot(), clock(), members);
+            let opening = encode_root_hash_message(one.snapshot(), clock(), members);
             let response = reply_to_opening_message(ours, &opening, clock());
             assert_eq!(verdict(&response), (same, NotCompared));
         }
-        let with_table = opening_message(one.snapshot(), clock(), None);
+        let with_table = encode_root_hash_message(one.snapshot(), clock(), None);
         assert_eq!(
-            reply_without_member_table(ours, &with_table, clock(), 7),
+            reply_to_member_hash_opening(ours, &with_table, clock(), 7),
             None
         );
     }
@@ -199,7 +207,7 @@ fn records_and_member_tables_are_compared_separately() {
         Message::Same { members: Differ }.encode(&head()),
     ] {
         assert_eq!(
-            reply_without_member_table(ours, &other, clock(), 7),
+            reply_to_member_hash_opening(ours, &other, clock(), 7),
             None,
             "{other:?}"
         );
@@ -208,7 +216,7 @@ fn records_and_member_tables_are_compared_separately() {
 
 #[test]
 fn differing_member_tables_are_sent_at_a_limited_rate() {
-    let mut core = ClusterMachine::new(agent("one"), Arc::default(), 1);
+    let mut core = ClusterStateMachine::new(agent("one"), Arc::default(), 1);
     let mut receive = |from: &str, message: Message, at: u64| -> Vec<String> {
         let head = MessageHeader {
             from: from.to_owned(),
@@ -238,7 +246,7 @@ fn differing_member_tables_are_sent_at_a_limited_rate() {
     assert_eq!(receive("h1", digest(Differ), 201), ["h1"]);
     // The exchange that follows does not compare the tables, which ends the sequence.
     let (one, other) = (agent("one"), agent("h1"));
-    let opening = opening_message(one.snapshot(), clock(), None);
+    let opening = encode_root_hash_message(one.snapshot(), clock(), None);
     let full = reply_to_opening_message(other.snapshot(), &opening, clock());
     let (_, full) = Message::decode(&full).expect("valid message");
     assert_eq!(receive("h1", full, 210), [""; 0]);
@@ -351,7 +359,9 @@ fn exchange_with_stale_host_revives_no_records() {
         };
         exchange(one, other, || false);
         for replica in [&awake, &sleeper] {
-            let visible = replica.snapshot().service("h0", "000000000001");
+            let visible = replica
+                .snapshot()
+                .instance_by_host_and_id("h0", "000000000001");
             assert_eq!(visible.map(|record| record.status), Some(Tombstone));
         }
         assert_eq!(root(&awake), root(&sleeper));
@@ -550,7 +560,7 @@ fn messages_of_detached_hosts_survive_encoding_and_reject_truncation() {
         from: "laptop".to_owned(),
         clock: Timestamp::EPOCH,
     };
-    let position = FeedPosition {
+    let position = ChangeFeedPosition {
         root: 1,
         version: 2,
         members: 3,

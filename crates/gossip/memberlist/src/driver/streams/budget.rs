@@ -51,12 +51,12 @@ impl MemoryReservation {
 }
 
 /// Data for the application that keeps its share of the budget until it is dropped.
-struct ReservedBytes {
+struct BytesWithMemoryReservation {
     bytes: Bytes,
     _reserved: MemoryReservation,
 }
 
-impl AsRef<[u8]> for ReservedBytes {
+impl AsRef<[u8]> for BytesWithMemoryReservation {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -67,7 +67,7 @@ impl AsRef<[u8]> for ReservedBytes {
 pub(super) fn attach_reservation(bytes: Bytes, mut reserved: MemoryReservation) -> Bytes {
     // Release the part of the reservation that exceeds the length of `bytes`.
     drop(reserved.split_off(bytes.len()));
-    Bytes::from_owner(ReservedBytes {
+    Bytes::from_owner(BytesWithMemoryReservation {
         bytes,
         _reserved: reserved,
     })

@@ -9,7 +9,9 @@ use tokio::net::TcpStream;
 
 use super::budget::{MemoryReservation, attach_reservation};
 use super::reading::ReceivedMessage;
-use super::{ConnectionPermit, ExchangeParams, ExchangeRole, StreamContext, StreamError};
+use super::{
+    ConnectionPermit, ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionContext,
+};
 use crate::driver::core::CoreTask;
 use crate::node::Event;
 use crate::wire::error::EncryptionProblem;
@@ -21,7 +23,7 @@ use crate::wire::{StreamEncryption, StreamSide, WireError};
 const UNREAD_INPUT_DRAIN_BYTES_MAX: u64 = 256 * 1024;
 const UNREAD_INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl StreamContext {
+impl TcpConnectionContext {
     pub(super) async fn serve_connection(
         &self,
         mut stream: TcpStream,
@@ -110,7 +112,8 @@ impl StreamContext {
                     // and would use up its connection limit.
                     drop(permit);
                     let request = remote.user_state.clone();
-                    let is_banned = move |core: &mut CoreTask, _| core.node.is_banned(&request);
+                    let is_banned =
+                        move |core: &mut CoreTask, _| core.node.metadata_has_ban_marker(&request);
                     if !hold.await || self.core.run_on_core_task(is_banned).await? {
                         return Ok(());
                     }
@@ -165,8 +168,10 @@ impl StreamContext {
     ) -> Result<(), StreamError> {
         // A detached node still responds to joins, because the joining node can find the cluster
         // through its member table.
-        let needs_member =
-            !remote.join && !self.delegate.responds_when_detached(&remote.user_state);
+        let needs_member = !remote.join
+            && !self
+                .delegate
+                .is_query_allowed_while_detached(&remote.user_state);
         if needs_member
             && self
                 .core
@@ -181,7 +186,7 @@ impl StreamContext {
             .map_err(|_| StreamError::Busy)?;
         let admit = |core: &mut CoreTask, now| {
             core.node
-                .check_request_cluster(now, &remote)
+                .require_request_from_own_cluster(now, &remote)
                 .map(|()| remote)
         };
         let remote = match self.core.run_on_core_task(admit).await? {
@@ -197,7 +202,7 @@ impl StreamContext {
         let join = remote.join;
         // Encode the reply before merging the request: a restarted peer must see what this node had
         // stored about it before the restart.
-        let exchange = ExchangeParams {
+        let exchange = OutgoingPushPullParams {
             join,
             // An empty member table means that the peer omitted it, since a real one lists at least
             // its sender.

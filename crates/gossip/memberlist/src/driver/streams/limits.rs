@@ -2,7 +2,7 @@
 //! a limit are closed before anything is read.
 //!
 //! If the application shares the port, it is handed two kinds of connections: TLS connections,
-//! which do not count against the limits, and [`AppConnection`]s, which do.
+//! which do not count against the limits, and [`NonGossipConnection`]s, which do.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::StreamContext;
+use super::TcpConnectionContext;
 use crate::driver::sockets;
 
 /// Maximum number of incoming connections, in total and per address.
@@ -27,7 +27,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
-/// First byte of an [`AppConnection`]. No gossip stream begins with this byte.
+/// First byte of an [`NonGossipConnection`]. No gossip stream begins with this byte.
 pub const APP_CONNECTION_FIRST_BYTE: u8 = b'S';
 /// Initial backoff after a failed accept. Doubles each time, up to one second. Also the brief wait
 /// for a first byte when too many connections are already waiting.
@@ -36,16 +36,16 @@ const ACCEPT_ERROR_BACKOFF_INITIAL: Duration = Duration::from_millis(5);
 /// Channels that hand non-gossip connections to the application. A connection is closed if its
 /// channel is full.
 #[derive(Debug, Clone)]
-pub struct AppConnectionSenders {
+pub struct NonGossipConnectionSenders {
     /// Receives the connections that begin with a TLS handshake, unread.
     pub tls_tx: mpsc::Sender<TcpStream>,
     /// Receives the connections that begin with [`APP_CONNECTION_FIRST_BYTE`], unread.
-    pub connections_tx: mpsc::Sender<AppConnection>,
+    pub connections_tx: mpsc::Sender<NonGossipConnection>,
 }
 
 /// A connection that speaks one of the application's own protocols.
 #[derive(Debug)]
-pub struct AppConnection {
+pub struct NonGossipConnection {
     /// The accepted TCP stream, from which nothing has been read.
     pub stream: TcpStream,
     /// Permit that counts the connection against the inbound limits. The application drops it once
@@ -64,7 +64,7 @@ pub struct ConnectionPermit {
 /// Counts one connection against its source address's limit until dropped.
 #[derive(Debug)]
 struct PerAddressConnectionGuard {
-    streams: Arc<StreamContext>,
+    streams: Arc<TcpConnectionContext>,
     address: IpAddr,
 }
 
@@ -82,9 +82,9 @@ impl Drop for PerAddressConnectionGuard {
 
 /// Accepts connections until cancelled.
 pub(in crate::driver) async fn run_accept_loop(
-    streams: Arc<StreamContext>,
+    streams: Arc<TcpConnectionContext>,
     listener: TcpListener,
-    app_channels: Option<AppConnectionSenders>,
+    app_channels: Option<NonGossipConnectionSenders>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
@@ -118,13 +118,17 @@ pub(in crate::driver) async fn run_accept_loop(
                 tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
                     match peek_first_byte(&stream, permit).await {
                         TLS_HANDSHAKE_BYTE => {
-                            streams.hand_to_app(&app_channels.tls_tx, Some(stream));
+                            streams
+                                .forward_non_gossip_connection(&app_channels.tls_tx, Some(stream));
                         }
                         APP_CONNECTION_FIRST_BYTE => {
                             let connection = streams
                                 .try_acquire_permit(peer)
-                                .map(|permit| AppConnection { stream, permit });
-                            streams.hand_to_app(&app_channels.connections_tx, connection);
+                                .map(|permit| NonGossipConnection { stream, permit });
+                            streams.forward_non_gossip_connection(
+                                &app_channels.connections_tx,
+                                connection,
+                            );
                         }
                         _ => {
                             if let Some(serve) = streams.serve_if_within_limits(stream, peer) {
@@ -157,10 +161,14 @@ async fn peek_first_byte(stream: &TcpStream, permit: Option<OwnedSemaphorePermit
     first[0]
 }
 
-impl StreamContext {
+impl TcpConnectionContext {
     /// Hands a connection to the application. Counts it as refused if it is `None` or the channel
     /// is full.
-    fn hand_to_app<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: Option<T>) {
+    fn forward_non_gossip_connection<T>(
+        &self,
+        receiver_tx: &mpsc::Sender<T>,
+        connection: Option<T>,
+    ) {
         let is_taken =
             connection.is_some_and(|connection| receiver_tx.try_send(connection).is_ok());
         if !is_taken {

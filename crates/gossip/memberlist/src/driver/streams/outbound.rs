@@ -7,19 +7,19 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 
 use super::budget::{MemoryReservation, attach_reservation};
-use super::{ExchangeParams, ExchangeRole, StreamContext, StreamError};
+use super::{ExchangeRole, OutgoingPushPullParams, StreamError, TcpConnectionContext};
 use crate::driver::core::CoreTask;
 use crate::driver::sockets;
 use crate::driver::stats::micros;
-use crate::node::{StreamRequest, TcpOutcome};
+use crate::node::{StreamRequest, TcpPingOutcome};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{Envelope, StreamEncryption, StreamSide};
 
 /// Connect timeout for fetching a peer's state. After this long, it is better to try another
 /// member. The timeout leaves time for Linux to retransmit a lost SYN, which it does after 1 s.
-const FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+const STATE_FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-impl StreamContext {
+impl TcpConnectionContext {
     /// Carries out a request of the node and reports the outcome.
     pub(in crate::driver) async fn execute_request(&self, request: StreamRequest) {
         match request {
@@ -94,7 +94,7 @@ impl StreamContext {
             .await
             .map_err(|_| StreamError::Stopped)?;
         let mut stream = self.dial(to).await?;
-        let exchange = ExchangeParams {
+        let exchange = OutgoingPushPullParams {
             join,
             may_omit_table: !join && !full,
             is_fetch: false,
@@ -107,7 +107,7 @@ impl StreamContext {
         drop(stream);
         let admit = move |core: &mut CoreTask, now| {
             core.node
-                .check_reply_cluster(now, to, &remote)
+                .require_reply_from_own_cluster(now, to, &remote)
                 .map(|()| remote)
         };
         let remote = self.core.run_on_core_task(admit).await??;
@@ -129,7 +129,9 @@ impl StreamContext {
         }
         let _permit = self.outbound.try_acquire().map_err(|_| StreamError::Busy)?;
         let stream = self.dial(to).await?;
-        let (remote, reserved) = self.exchange_without_table(stream, query, envelope).await?;
+        let (remote, reserved) = self
+            .push_pull_without_member_table(stream, query, envelope)
+            .await?;
         Ok(attach_reservation(remote.user_state, reserved))
     }
 
@@ -139,18 +141,18 @@ impl StreamContext {
         to: SocketAddr,
         request: Bytes,
     ) -> Result<(Bytes, Option<u64>), StreamError> {
-        let dialled = tokio::time::timeout(FETCH_CONNECT_TIMEOUT, self.dial(to)).await;
-        let stream =
-            dialled.map_err(|_| StreamError::Timeout(FETCH_CONNECT_TIMEOUT, "connecting"))??;
+        let dialled = tokio::time::timeout(STATE_FETCH_CONNECT_TIMEOUT, self.dial(to)).await;
+        let stream = dialled
+            .map_err(|_| StreamError::Timeout(STATE_FETCH_CONNECT_TIMEOUT, "connecting"))??;
         let (mut remote, reserved) = self
-            .exchange_without_table(stream, request, self.security.envelope())
+            .push_pull_without_member_table(stream, request, self.security.envelope())
             .await?;
         let state = attach_reservation(std::mem::take(&mut remote.user_state), reserved);
         if remote.nodes.is_empty() {
             return Ok((state, None));
         }
         let copy = move |core: &mut CoreTask, now| {
-            core.node.check_reply_cluster(now, to, &remote)?;
+            core.node.require_reply_from_own_cluster(now, to, &remote)?;
             let digest = core.node.apply_fetched_table(now, remote.nodes);
             // Deliver the membership events first: the application must know the members before it
             // gets their state.
@@ -161,7 +163,7 @@ impl StreamContext {
     }
 
     /// Sends application state without a member table, and returns the reply.
-    async fn exchange_without_table(
+    async fn push_pull_without_member_table(
         &self,
         mut stream: TcpStream,
         query: Bytes,
@@ -201,7 +203,7 @@ impl StreamContext {
         };
         let dialled = self.dial(to).await;
         if !matches!(&dialled, Err(error) if error.is_unresponsive()) {
-            report(TcpOutcome::Reached).await?;
+            report(TcpPingOutcome::Reached).await?;
         }
         let mut stream = dialled?;
         let encode = self.reply_encoder(&StreamEncryption::None);
@@ -211,7 +213,9 @@ impl StreamContext {
             .read_message(&mut stream, StreamSide::Accepting)
             .await?;
         match reply.message {
-            StreamMessage::Ack(ack) if ack.seq_no == seq_no => report(TcpOutcome::Answered).await,
+            StreamMessage::Ack(ack) if ack.seq_no == seq_no => {
+                report(TcpPingOutcome::Answered).await
+            }
             _ => Err(StreamError::Unexpected("answer to a ping")),
         }
     }

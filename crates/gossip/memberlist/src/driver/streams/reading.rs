@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::budget::{DECODING_BUDGET_KIB, MemoryReservation};
-use super::{StreamContext, StreamError};
+use super::{StreamError, TcpConnectionContext};
 use crate::wire::message::{PushPullEntry, StreamMessage};
 use crate::wire::{
     DECOMPRESSED_STREAM_BYTES_MAX, Envelope, StreamDecoder, StreamEncryption, StreamProgress,
@@ -82,7 +82,7 @@ impl PartialMessageReader {
         if self.fed < INLINE_DECODE_BYTES_MAX {
             return available.min(INLINE_DECODE_BYTES_MAX - self.fed);
         }
-        match self.decoder.bytes_until_slow_decode() {
+        match self.decoder.bytes_until_decrypt_or_decompress() {
             Some(missing) if missing <= available => 0,
             _ => available,
         }
@@ -102,7 +102,7 @@ impl PartialMessageReader {
     }
 }
 
-impl StreamContext {
+impl TcpConnectionContext {
     /// Reads the one message that `side` sends. Returns [`StreamError::NoResponse`] if there is
     /// none.
     pub(super) async fn read_message(
@@ -140,7 +140,7 @@ impl StreamContext {
                     let message;
                     (reader, message, bytes) = self.decode_next_chunk(reader, bytes).await?;
                     if let Some(message) = message {
-                        self.count_skipped_entries(&reader.decoder);
+                        self.record_skipped_push_pull_entries(&reader.decoder);
                         return Ok(ReceivedMessage {
                             message,
                             protection: reader.decoder.encryption(),
@@ -189,7 +189,7 @@ impl StreamContext {
         opened.await.map_err(|_| StreamError::Stopped)?
     }
 
-    fn count_skipped_entries(&self, decoder: &StreamDecoder) {
+    fn record_skipped_push_pull_entries(&self, decoder: &StreamDecoder) {
         if let Some(error) = decoder.first_skipped_entry_error() {
             let skipped = decoder.skipped_entry_count();
             tracing::debug!(skipped, first = %error, "entries of a state exchange");

@@ -1,6 +1,6 @@
 //! Broadcasts, rounds, leaving and state exchanges.
 
-use super::super::gossip::EAGER_BROADCASTS_MAX;
+use super::super::gossip::IMMEDIATE_BROADCASTS_MAX;
 use super::super::sync::push_pull_interval_factor;
 use super::*;
 use crate::wire::{Key, Keyring};
@@ -91,7 +91,7 @@ fn repeated_accusations_queue_one_refutation() {
         bench.receive(&suspect_message("us", incarnation, "n9"));
     }
     assert_eq!(bench.node.counters().refutations, 4999);
-    assert_eq!(bench.node.eager.len(), EAGER_BROADCASTS_MAX);
+    assert_eq!(bench.node.eager.len(), IMMEDIATE_BROADCASTS_MAX);
     assert_eq!(bench.node.queued_membership_message_count(), 1);
 }
 

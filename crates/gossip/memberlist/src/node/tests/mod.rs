@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::timers::Timer;
-use super::{BroadcastPriority, Config, Event, Node, StreamRequest, TcpOutcome, Transmit};
+use super::{BroadcastPriority, Config, Event, Node, StreamRequest, TcpPingOutcome, Transmit};
 use crate::wire::{decode_packet, message::*, testing::*};
 
 /// Receivers and messages of datagrams.

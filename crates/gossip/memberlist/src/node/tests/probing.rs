@@ -24,7 +24,9 @@ fn suspecting(count: u8) -> TestNode {
 fn refuse_connections(bench: &mut TestNode) {
     for request in bench.requests() {
         if let StreamRequest::Ping { ping, .. } = request {
-            bench.node.handle_tcp_ping(ping.seq_no, TcpOutcome::Reached);
+            bench
+                .node
+                .handle_tcp_ping(ping.seq_no, TcpPingOutcome::Reached);
         }
     }
 }
@@ -155,7 +157,7 @@ fn silent_target_is_probed_through_relays_and_by_stream() {
 /// received. Returns the health score after it.
 fn failed_round(count: u8, nacks: u32, score: u32) -> (TestNode, u32) {
     let mut bench = probing(count);
-    bench.node.awareness.apply_delta(score as i32);
+    bench.node.awareness.adjust_score(score as i32);
     let (_, seq_no, _) = bench.next_ping();
     bench.advance(MS * 600);
     for _ in 0..nacks {
@@ -194,7 +196,7 @@ fn missing_nacks_raise_the_health_score() {
 #[test]
 fn poor_health_stretches_only_the_round() {
     let mut bench = probing(5);
-    bench.node.awareness.apply_delta(3);
+    bench.node.awareness.adjust_score(3);
     let (target, _, _) = bench.next_ping();
     bench.advance(MS * 499);
     assert_eq!(without_pings_to(target, bench.transmits()), []);
@@ -216,8 +218,8 @@ fn ack_by_stream_alone_is_a_success_and_counted() {
     let (_, seq_no, _) = bench.next_ping();
     bench.advance(MS * 600);
     let other = seq_no.wrapping_add(1);
-    bench.node.handle_tcp_ping(other, TcpOutcome::Answered);
-    bench.node.handle_tcp_ping(seq_no, TcpOutcome::Answered);
+    bench.node.handle_tcp_ping(other, TcpPingOutcome::Answered);
+    bench.node.handle_tcp_ping(seq_no, TcpPingOutcome::Answered);
     bench.advance(MS * 400);
     let counters = bench.node.counters();
     assert_eq!(counters.probes_answered_by_tcp_only, 1);
@@ -228,7 +230,7 @@ fn ack_by_stream_alone_is_a_success_and_counted() {
 fn ping_that_cannot_be_sent_starts_indirect_probes_at_once() {
     let mut bench = probing(5);
     let (target, seq_no, _) = bench.next_ping();
-    bench.node.awareness.apply_delta(2);
+    bench.node.awareness.adjust_score(2);
     bench.node.handle_send_error(bench.now, target);
     bench.node.handle_send_error(bench.now, target);
     assert_eq!(bench.transmits().len(), 3);

@@ -89,9 +89,11 @@ fn states_are_exchanged_only_with_a_node_of_the_same_name() {
         panic!("{requests:?}");
     };
     assert_eq!((*to, ping.node.as_str()), (numbered_node_address(2), "n2"));
-    bench.node.handle_tcp_ping(ping.seq_no, TcpOutcome::Reached);
+    bench
+        .node
+        .handle_tcp_ping(ping.seq_no, TcpPingOutcome::Reached);
     assert_eq!(bench.requests(), [], "another node");
-    for outcome in [TcpOutcome::Answered; 2] {
+    for outcome in [TcpPingOutcome::Answered; 2] {
         bench.node.handle_tcp_ping(ping.seq_no, outcome);
     }
     assert_eq!(bench.requests(), [exchange(2, false, true)]);

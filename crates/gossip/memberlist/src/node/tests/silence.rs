@@ -11,7 +11,7 @@ fn probing(members: u8) -> TestNode {
 }
 
 /// Lets time pass while all members but `silent` answer by UDP. TCP pings end with `outcome`.
-fn pass(bench: &mut TestNode, time: Duration, silent: &[u8], outcome: Option<TcpOutcome>) {
+fn pass(bench: &mut TestNode, time: Duration, silent: &[u8], outcome: Option<TcpPingOutcome>) {
     let end = bench.now + time;
     while bench.now < end {
         bench.advance(MS * 5);
@@ -29,7 +29,7 @@ fn pass(bench: &mut TestNode, time: Duration, silent: &[u8], outcome: Option<Tcp
 }
 
 /// Time from the first accusation of `n2` to its death, with three more accusers 1.1 s later.
-fn time_to_death(members: u8, accused: &[u8], outcome: Option<TcpOutcome>) -> Duration {
+fn time_to_death(members: u8, accused: &[u8], outcome: Option<TcpPingOutcome>) -> Duration {
     let mut bench = probing(members);
     let begin = bench.now;
     let accuse = |bench: &mut TestNode, by: &str| {
@@ -58,7 +58,7 @@ fn silent_host_dies_sooner_than_a_stopped_agent() {
         // The local round ends after one second.
         let silent = time_to_death(members, &[2], None);
         assert!((MS * 2900..MS * 3000).contains(&silent), "{silent:?}");
-        let stopped = time_to_death(members, &[2], Some(TcpOutcome::Reached));
+        let stopped = time_to_death(members, &[2], Some(TcpPingOutcome::Reached));
         assert!(regular.contains(&stopped), "{stopped:?}");
     }
 }
@@ -76,7 +76,7 @@ fn accusing(members: u8) -> TestNode {
 fn one_refused_connection_leaves_the_time_for_a_restart() {
     let mut bench = accusing(2);
     pass(&mut bench, MS * 1500, &[2], None);
-    pass(&mut bench, MS * 200, &[2], Some(TcpOutcome::Reached));
+    pass(&mut bench, MS * 200, &[2], Some(TcpPingOutcome::Reached));
     pass(&mut bench, MS * 3200, &[2], None);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));
 }
@@ -93,7 +93,7 @@ fn frozen_observer_tests_the_silence_again() {
     let mut bench = accusing(2);
     bench.now += SECOND * 3;
     bench.node.handle_timeout(bench.now);
-    pass(&mut bench, MS * 300, &[2], Some(TcpOutcome::Reached));
+    pass(&mut bench, MS * 300, &[2], Some(TcpPingOutcome::Reached));
     pass(&mut bench, SECOND * 5, &[2], None);
     assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));
 }
@@ -190,7 +190,7 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
         config.rejoin_interval = Duration::ZERO;
     });
     bench.fill(2);
-    pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
+    pass(&mut bench, SECOND * 5, &[2], Some(TcpPingOutcome::Answered));
     let closed = bench.node.tcp_only_members();
     assert_eq!(closed.len(), 1);
     assert_eq!((closed[0].name.as_str(), closed[0].is_heard), ("n2", false));
@@ -229,7 +229,7 @@ fn broadcast_after_an_exchange_causes_another() {
         config.gossip_interval = MS;
     });
     bench.fill(2);
-    pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
+    pass(&mut bench, SECOND * 5, &[2], Some(TcpPingOutcome::Answered));
     // Returns whether a state exchange follows within 0.6 seconds.
     let mut is_followed = || {
         bench.broadcast("news");
@@ -252,7 +252,7 @@ fn first_ack_by_udp_resumes_gossip() {
         config.rejoin_interval = Duration::ZERO;
     });
     bench.fill(2);
-    pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
+    pass(&mut bench, SECOND * 5, &[2], Some(TcpPingOutcome::Answered));
     assert_eq!(bench.node.tcp_only_members().len(), 1);
     pass(&mut bench, SECOND * 2, &[], None);
     assert_eq!(bench.node.tcp_only_members(), []);

@@ -3,7 +3,8 @@
 use catalog::{HomeReason, Homes};
 use cluster_state::{
     data_homes::{
-        Action, HomeDecision, HomeSync, HomesContext, HomesQuery, HomesTable, HomesTableExchange,
+        Action, DataHomeChange, DataHomesClusterSnapshot, DataHomesTable, HomesQuery,
+        HomesTableExchange, HomesTableSyncMachine,
         homes_file::{self, StoredHomes},
     },
     peer_query::PeerQuery as _,
@@ -17,9 +18,9 @@ use crate::simulated_cluster::host_name;
 
 pub(super) struct HostHomes {
     file: StoredHomes,
-    pub(super) table: HomesTable,
+    pub(super) table: DataHomesTable,
     /// `None` until the agent has joined.
-    agreement: Option<HomeSync>,
+    agreement: Option<HomesTableSyncMachine>,
     /// Whether the first sync round, which routing waits for, has finished.
     pub(super) has_compared: bool,
     /// The table as of the last decision that the host reported as stored.
@@ -30,7 +31,7 @@ impl HostHomes {
     pub(super) fn new(id: HostId) -> Self {
         let file = homes_file::load(&StateDirectory::default(), &host_name(id), [0; 4].into());
         Self {
-            table: HomesTable::new(file.clone()),
+            table: DataHomesTable::new(file.clone()),
             file,
             agreement: None,
             has_compared: false,
@@ -64,13 +65,13 @@ fn includes(table: &Homes, part: &Homes) -> bool {
 impl LockSimulation {
     pub(super) fn start_homes(&mut self, id: HostId) {
         let own = &mut self.homes[id];
-        own.table = HomesTable::new(own.file.clone());
+        own.table = DataHomesTable::new(own.file.clone());
         own.agreement = None;
         own.has_compared = false;
     }
 
-    fn observe_homes(&self, id: HostId) -> HomesContext {
-        HomesContext {
+    fn observe_homes(&self, id: HostId) -> DataHomesClusterSnapshot {
+        DataHomesClusterSnapshot {
             view: self.agent(id).view.clone(),
             members: self.agent(id).members.clone(),
             address: Some(self.machines.network.host_addr(id).ip()),
@@ -87,7 +88,7 @@ impl LockSimulation {
             return;
         }
         let (seen, own) = (self.observe_homes(id), &mut self.homes[id]);
-        let first = || HomeSync::new(self.rng.random(), seen.now.monotonic);
+        let first = || HomesTableSyncMachine::new(self.rng.random(), seen.now.monotonic);
         let agreement = own.agreement.get_or_insert_with(first);
         if let Some(exchange) = agreement.handle_timeout(&own.table, &seen) {
             self.count("rounds");
@@ -99,13 +100,13 @@ impl LockSimulation {
 
     pub(super) fn decide_home(&mut self, id: HostId) {
         let host = host_name(self.rng.random_range(self.hosts()));
-        let decision = HomeDecision {
+        let decision = DataHomeChange {
             service: FILES.to_owned(),
             host: self.rng.random_bool(0.9).then_some(host),
             reason: HomeReason::Command,
             client: None,
         };
-        let exchange = HomesTableExchange::with_decision(
+        let exchange = HomesTableExchange::with_home_change_to_record(
             decision,
             &self.homes[id].table,
             &self.observe_homes(id),

@@ -9,12 +9,12 @@ use std::{
 use cluster_state::{
     locks::{
         GrantTable, GrantorRequest, GrantorResponse, HolderRequest, LockContext, LockOutcome,
-        granting::{self, GrantorMachine},
-        holding::{self, HolderMachine},
+        granting::{self, LockGrantorStateMachine},
+        holding::{self, LockHolderStateMachine},
     },
     peer_query::PeerQuery as _,
 };
-use discovery::docker::jobs::{Job, Jobs};
+use discovery::docker::jobs::{ComposeJobState, LocalComposeJobs};
 use memberlist::sim::HostId;
 use rand::RngExt as _;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -31,8 +31,8 @@ const LOCK_LASTS: Duration = Duration::from_secs(30);
 pub(super) struct HostLocks {
     /// Empty before the first write.
     file: Vec<u8>,
-    granting: Option<GrantorMachine>,
-    holding: Option<HolderMachine>,
+    granting: Option<LockGrantorStateMachine>,
+    holding: Option<LockHolderStateMachine>,
     runs: [Run; JOBS.len()],
 }
 
@@ -85,21 +85,21 @@ impl LockSimulation {
     pub(super) fn start_locks(&mut self, id: HostId) {
         let (seen, own) = (self.observe_locks(id), &mut self.locks[id]);
         let table = serde_json::from_slice(&own.file).unwrap_or_default();
-        own.granting = Some(GrantorMachine::new(table, seen.now));
-        own.holding = Some(HolderMachine::new(&seen));
+        own.granting = Some(LockGrantorStateMachine::new(table, seen.now));
+        own.holding = Some(LockHolderStateMachine::new(&seen));
         for run in &mut own.runs {
             run.starts = 0;
         }
-        self.hold(id, HolderMachine::handle_jobs_changed);
+        self.hold(id, LockHolderStateMachine::handle_jobs_changed);
     }
 
     fn observe_locks(&self, id: HostId) -> LockContext {
-        let mut jobs = Jobs {
+        let mut jobs = LocalComposeJobs {
             is_current: true,
-            ..Jobs::default()
+            ..LocalComposeJobs::default()
         };
         for (job, run) in self.locks[id].runs.iter().enumerate() {
-            let containers = Job {
+            let containers = ComposeJobState {
                 is_running: matches!(run.stage, Stage::RunsUntil(_)),
                 starts: run.starts,
                 dependencies: dependencies(job),
@@ -127,20 +127,20 @@ impl LockSimulation {
             .poll_timeout()
             .is_some_and(|due| due <= now)
         {
-            self.hold(id, HolderMachine::handle_timeout);
+            self.hold(id, LockHolderStateMachine::handle_timeout);
         }
     }
 
-    fn holding(&mut self, id: HostId) -> &mut HolderMachine {
+    fn holding(&mut self, id: HostId) -> &mut LockHolderStateMachine {
         self.locks[id].holding.as_mut().unwrap()
     }
 
-    fn granting(&mut self, id: HostId) -> &mut GrantorMachine {
+    fn granting(&mut self, id: HostId) -> &mut LockGrantorStateMachine {
         self.locks[id].granting.as_mut().unwrap()
     }
 
     /// Gives an input to the holding side of a host, if its agent runs.
-    fn hold(&mut self, id: HostId, input: impl FnOnce(&mut HolderMachine, &LockContext)) {
+    fn hold(&mut self, id: HostId, input: impl FnOnce(&mut LockHolderStateMachine, &LockContext)) {
         if self.agents[id].is_err() {
             return;
         }
@@ -154,7 +154,7 @@ impl LockSimulation {
     }
 
     /// Gives an input to the granting side of a host.
-    fn grant<T>(&mut self, id: HostId, input: impl FnOnce(&mut GrantorMachine) -> T) -> T {
+    fn grant<T>(&mut self, id: HostId, input: impl FnOnce(&mut LockGrantorStateMachine) -> T) -> T {
         let result = input(self.granting(id));
         while let Some(action) = self.granting(id).poll() {
             match action {
@@ -310,11 +310,11 @@ impl LockSimulation {
                 };
                 run.stage = Stage::RunsUntil(now + seconds * SECOND);
                 run.starts += 1;
-                self.hold(id, HolderMachine::handle_jobs_changed);
+                self.hold(id, LockHolderStateMachine::handle_jobs_changed);
             }
             Stage::RunsUntil(end) if *end <= now => {
                 run.stage = Stage::Idle;
-                self.hold(id, HolderMachine::handle_jobs_changed);
+                self.hold(id, LockHolderStateMachine::handle_jobs_changed);
             }
             _ => {}
         }

@@ -20,7 +20,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use catalog::{Port, PortAccess, Protocol, Service};
+use catalog::{Port, PortReachability, Protocol, Service};
 use docker::{Container, HostAddress, PublishedPort, without_brackets};
 
 use super::{
@@ -46,7 +46,7 @@ pub(super) struct ContainerPorts {
 
 /// Returns the published TCP and UDP ports, or the container's own ports if it has the label
 /// `SidecarNetwork`.
-pub(super) fn collect_public_ports(
+pub(super) fn collect_published_or_direct_ports(
     container: &Container,
     advertise_ip: IpAddr,
     warnings: &mut Vec<Diagnostic>,
@@ -86,7 +86,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         let Some(port) = port.filter(|port| {
             service_port(container, *port) != 0
                 && is_unpublished(container, *port)
-                && remedy::diagnose_unpublished(container, *port, value).is_none()
+                && remedy::diagnose_unpublished_port_label(container, *port, value).is_none()
         }) else {
             continue;
         };
@@ -104,7 +104,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
 /// Returns a copy of the container that also has those `inspected` ports that may be private ports.
 /// This is needed because Docker's listing omits all ports of a container that is on an internal
 /// network or shares another container's network.
-pub(in crate::docker) fn with_unlisted_ports(
+pub(in crate::docker) fn with_ports_omitted_from_listing(
     container: &Container,
     inspected: &[PublishedPort],
 ) -> Container {
@@ -173,8 +173,8 @@ impl ContainerPorts {
         let ip = context.private_ip.or_else(|| container.addresses().next());
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let access = match context.has_gossip_key {
-            true => PortAccess::Tunnel,
-            false => PortAccess::Local,
+            true => PortReachability::Tunnel,
+            false => PortReachability::Local,
         };
         let labelled = unpublished_ports(container).into_iter();
         let labelled =
@@ -191,7 +191,7 @@ impl ContainerPorts {
                 service_port,
                 ip: ip.to_string(),
                 access,
-                claim_state: catalog::ClaimState::Holding,
+                claim_state: catalog::ServicePortOwnership::Holding,
             });
         }
     }
@@ -207,7 +207,7 @@ impl ContainerPorts {
             let is_host_only = self.announced.iter().filter(is_same).all(is_loopback);
             if port.service_port != 0 && is_host_only {
                 self.add_unless_duplicate(Port {
-                    access: PortAccess::Tunnel,
+                    access: PortReachability::Tunnel,
                     ..port
                 });
             }
@@ -239,7 +239,9 @@ impl ContainerPorts {
                 });
             }
             let Some(ip) = announced_ip(listed, advertise_ip) else {
-                if service_port != 0 && !has_announced_binding(container, listed, advertise_ip) {
+                if service_port != 0
+                    && !is_other_port_binding_announced(container, listed, advertise_ip)
+                {
                     warnings.push(remedy::diagnose_wrong_ip_family(
                         container,
                         listed,
@@ -253,8 +255,8 @@ impl ContainerPorts {
                 port,
                 service_port,
                 ip,
-                access: PortAccess::Public,
-                claim_state: catalog::ClaimState::Holding,
+                access: PortReachability::Public,
+                claim_state: catalog::ServicePortOwnership::Holding,
             });
         }
     }
@@ -292,8 +294,8 @@ impl ContainerPorts {
                 port,
                 service_port: service_port(container, port),
                 ip: ip.to_owned(),
-                access: PortAccess::Public,
-                claim_state: catalog::ClaimState::Holding,
+                access: PortReachability::Public,
+                claim_state: catalog::ServicePortOwnership::Holding,
             });
         }
     }
@@ -327,7 +329,7 @@ fn announced_ip(listed: &PublishedPort, advertise_ip: IpAddr) -> Option<String> 
 }
 
 /// Whether another binding of the same container port is announced.
-fn has_announced_binding(
+fn is_other_port_binding_announced(
     container: &Container,
     port: &PublishedPort,
     advertise_ip: IpAddr,

@@ -30,7 +30,7 @@ pub(super) fn diagnose_port_labels(
             let text = format!(
                 "label {label} has no effect: {suffix:?} is not a container port from 1 to 65535"
             );
-            let diagnostic = Diagnostic::new(text).remove_label(label);
+            let diagnostic = Diagnostic::new(text).with_label_removal_fix(label);
             let meant =
                 leading_port(suffix).or_else(|| unlabelled_ports(container).first().copied());
             return Some(meant.iter().fold(diagnostic, |diagnostic, port| {
@@ -38,7 +38,7 @@ pub(super) fn diagnose_port_labels(
             }));
         };
         if is_unpublished(container, port)
-            && let Some(diagnostic) = diagnose_unpublished(container, port, value)
+            && let Some(diagnostic) = diagnose_unpublished_port_label(container, port, value)
         {
             return Some(diagnostic);
         }
@@ -82,7 +82,7 @@ pub(super) fn suggest_unused_service_port(service: &str, port: u16) -> u16 {
 /// The label is an error if the port is not exposed either and the label appears to be meant for
 /// another port. Such a label claims no ServicePort, since that ServicePort could belong to a
 /// working service. Exposing the port with `--expose` makes the label valid.
-pub(super) fn diagnose_unpublished(
+pub(super) fn diagnose_unpublished_port_label(
     container: &Container,
     port: u16,
     value: &str,
@@ -111,7 +111,7 @@ pub(super) fn diagnose_unpublished(
     }
     let open = unlabelled_ports(container);
     let moved = |hint: String, to, value: &str| {
-        let diagnostic = diagnostic("exposed", &hint).remove_label(&label);
+        let diagnostic = diagnostic("exposed", &hint).with_label_removal_fix(&label);
         Some(diagnostic.set_label(&port_label_name(to), value))
     };
     let expose = format!("add --expose {port}");

@@ -1,14 +1,14 @@
 //! Tests of the mapping from labels to instances, one container at a time.
 
-use catalog::PortAccess;
+use catalog::PortReachability;
 use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::docker::fixtures::{context, parse};
+use crate::docker::fixtures::{default_conversion_context, parse};
 
 fn mapped(container: &Value) -> ContainerConversion {
-    convert_container_to_instance(&parse(container.clone()), context())
+    convert_container_to_instance(&parse(container.clone()), default_conversion_context())
 }
 
 /// A container with these labels and these ports as (IP, private, public, type).
@@ -26,7 +26,7 @@ fn describe(container: &Value) -> String {
     let mut lines = format!("{} {:?} {}\n", service.id, service.name, service.proxy_mode);
     for port in service.port_list() {
         let (ip, kind, service_port) = (&port.ip, &port.kind, port.service_port);
-        let is_private = port.access == PortAccess::Tunnel;
+        let is_private = port.access == PortReachability::Tunnel;
         let private = if is_private { " private" } else { "" };
         lines += &format!("{ip}:{}/{kind} <- {service_port}{private}\n", port.port);
     }

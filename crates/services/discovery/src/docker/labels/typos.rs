@@ -15,13 +15,16 @@ pub(super) fn suggest_correct_label_spelling(
     if label.chars().count() > COMPARED_WORD_CHARS_MAX || right.clone().any(|name| name == label) {
         return None;
     }
-    let plain = suggest::normalize(label);
+    let plain = suggest::lowercase_without_separators(label);
     let letters = plain.trim_end_matches(|char: char| char.is_ascii_digit());
-    if is_typo(letters, &suggest::normalize(SERVICE_PORT_LABEL_PREFIX)) {
+    if is_typo(
+        letters,
+        &suggest::lowercase_without_separators(SERVICE_PORT_LABEL_PREFIX),
+    ) {
         return Some(suggest_port_label(&plain[letters.len()..], ports));
     }
     right
-        .find(|name| is_typo(&plain, &suggest::normalize(name)))
+        .find(|name| is_typo(&plain, &suggest::lowercase_without_separators(name)))
         .map(str::to_owned)
 }
 

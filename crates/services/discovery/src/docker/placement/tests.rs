@@ -20,7 +20,7 @@ fn plain(service: &str) -> Container {
 }
 
 fn covered(service: &str) -> Container {
-    let labels = json!({ project::SERVICE_NAME_LABEL: format!("shop/{service}"), project::SERVICES_LABEL: "db,web" });
+    let labels = json!({ project::SERVICE_NAME_LABEL: format!("shop/{service}"), project::PROJECT_SERVICE_LIST_LABEL: "db,web" });
     container(service, &labels, &json!([]))
 }
 
@@ -40,11 +40,11 @@ fn volume(version: u32, number: u64) -> Volume {
 }
 
 fn labelled(label: &str) -> Volume {
-    serde_json::from_value(json!({ "Labels": { PLACEMENT_LABEL: label } })).unwrap()
+    serde_json::from_value(json!({ "Labels": { PROJECT_PLACEMENT_VOLUME_LABEL: label } })).unwrap()
 }
 
-fn uncovered(projects: &ComposeProjects) -> Vec<(PlacementStatus, bool)> {
-    let all = projects.local_projects().uncovered.into_values();
+fn uncovered(projects: &ComposeProjects) -> Vec<(ServiceHostAssignment, bool)> {
+    let all = projects.local_compose_status().uncovered.into_values();
     all.map(|one| (one.placement_status, one.has_data))
         .collect()
 }
@@ -57,27 +57,33 @@ fn containers_are_judged_by_the_stored_choice() {
     for (container, expected) in [
         (covered("web"), None),
         (covered("db"), None),
-        (covered("backup"), Some((PlacementStatus::Tool, false))),
-        (plain("db"), Some((PlacementStatus::PlacedElsewhere, true))),
+        (
+            covered("backup"),
+            Some((ServiceHostAssignment::Tool, false)),
+        ),
+        (
+            plain("db"),
+            Some((ServiceHostAssignment::PlacedElsewhere, true)),
+        ),
         (
             container("web", &none, &bind("/srv/scripts")),
-            Some((PlacementStatus::PlacedHere, false)),
+            Some((ServiceHostAssignment::PlacedHere, false)),
         ),
         (
             container("new", &none, &named),
-            Some((PlacementStatus::Unknown, true)),
+            Some((ServiceHostAssignment::Unknown, true)),
         ),
         (
             container("new", &none, &bind("/srv/rows")),
-            Some((PlacementStatus::Unknown, true)),
+            Some((ServiceHostAssignment::Unknown, true)),
         ),
         (
             container("new", &none, &bind("/etc/localtime")),
-            Some((PlacementStatus::Unknown, false)),
+            Some((ServiceHostAssignment::Unknown, false)),
         ),
         (
             container("new", &json!({ project::STATEFUL_LABEL: "false" }), &named),
-            Some((PlacementStatus::Unknown, false)),
+            Some((ServiceHostAssignment::Unknown, false)),
         ),
         (
             container(
@@ -105,7 +111,7 @@ fn containers_are_judged_by_the_stored_choice() {
         ),
     ] {
         let mut projects = ComposeProjects {
-            placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
+            placements: StoredProjectPlacement::latest_by_project([&volume(1, 1)]),
             ..ComposeProjects::default()
         };
         projects.record_container(&container);
@@ -123,13 +129,16 @@ fn without_a_stored_choice_other_containers_show_a_spread_project() {
     projects.record_container(&plain("db"));
     assert_eq!(uncovered(&projects), []);
     projects.record_container(&covered("web"));
-    assert_eq!(uncovered(&projects), [(PlacementStatus::Unknown, false)]);
-    projects.record_exit("web");
     assert_eq!(
         uncovered(&projects),
-        [(PlacementStatus::FormerPlacement, false)]
+        [(ServiceHostAssignment::Unknown, false)]
     );
-    projects.apply_listing([].iter());
+    projects.forget_container("web");
+    assert_eq!(
+        uncovered(&projects),
+        [(ServiceHostAssignment::FormerPlacement, false)]
+    );
+    projects.sync_with_container_listing([].iter());
     projects.record_container(&plain("db"));
     assert_eq!(uncovered(&projects), []);
 }
@@ -142,9 +151,9 @@ fn stand_in_that_was_never_routed_is_awaited() {
         &json!([]),
     );
     let mut projects = ComposeProjects::default();
-    projects.apply_listing([stand_in, covered("web")].iter());
+    projects.sync_with_container_listing([stand_in, covered("web")].iter());
     assert!(
-        projects.local_projects().pending["shop/db"]
+        projects.local_compose_status().pending["shop/db"]
             .iter()
             .eq(["db", "web"])
     );
@@ -153,16 +162,18 @@ fn stand_in_that_was_never_routed_is_awaited() {
 #[test]
 fn latest_choice_counts_and_a_later_version_is_not_parsed() {
     let other = labelled("no JSON");
-    let latest = StoredPlacement::latest_by_project([&volume(1, 10), &volume(1, 9), &other]);
+    let latest = StoredProjectPlacement::latest_by_project([&volume(1, 10), &volume(1, 9), &other]);
     let choice = &latest["shop"];
     assert_eq!(choice.head.number, 10);
     let written = labelled(&choice.to_label_value());
     assert_eq!(
-        StoredPlacement::from_volume(&written).as_ref(),
+        StoredProjectPlacement::from_volume(&written).as_ref(),
         Some(choice)
     );
     assert_eq!(
-        StoredPlacement::from_volume(&volume(2, 1)).unwrap().body,
+        StoredProjectPlacement::from_volume(&volume(2, 1))
+            .unwrap()
+            .body,
         None
     );
 }
@@ -183,12 +194,12 @@ fn running_caller_needs_the_stand_ins_to_which_its_links_lead() {
         (vec![stand_in("db")], vec![]),
     ] {
         let mut projects = ComposeProjects {
-            placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
+            placements: StoredProjectPlacement::latest_by_project([&volume(1, 1)]),
             ..ComposeProjects::default()
         };
-        projects.apply_listing(containers.iter());
+        projects.sync_with_container_listing(containers.iter());
         assert_eq!(
-            Vec::from_iter(projects.local_projects().absent_stand_ins),
+            Vec::from_iter(projects.local_compose_status().absent_stand_ins),
             expected
         );
     }
@@ -205,12 +216,12 @@ fn direct_service_counts_while_a_caller_runs() {
         (vec![covered("bus")], None),
     ] {
         let mut projects = ComposeProjects {
-            placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
+            placements: StoredProjectPlacement::latest_by_project([&volume(1, 1)]),
             ..ComposeProjects::default()
         };
-        projects.apply_listing(containers.iter());
+        projects.sync_with_container_listing(containers.iter());
         assert_eq!(
-            projects.local_projects().direct.remove("shop/bus"),
+            projects.local_compose_status().direct.remove("shop/bus"),
             expected
         );
     }

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 
 use super::*;
-use crate::CallerIndex;
+use crate::ContainerIndexByIpAndCgroup;
 
 const C: &str = "cccccccccccc0000000000000000000000000000000000000000000000000000";
 
@@ -16,13 +16,17 @@ fn hidden(id: &str, name: &str, networks: Value) -> Value {
     })
 }
 
-async fn until(source: &Source, holds: impl Fn(&CallerIndex) -> bool) {
+async fn until(source: &Source, holds: impl Fn(&ContainerIndexByIpAndCgroup) -> bool) {
     let mut sources_rx = source.sources_tx.subscribe();
     let waiting = sources_rx.wait_for(|sources| holds(&sources.containers));
     timeout(EVENT_TIMEOUT, waiting).await.unwrap().unwrap();
 }
 
-fn name_at<'a>(containers: &'a CallerIndex, ip: &str, time: SystemTime) -> Option<&'a str> {
+fn name_at<'a>(
+    containers: &'a ContainerIndexByIpAndCgroup,
+    ip: &str,
+    time: SystemTime,
+) -> Option<&'a str> {
     containers.service_name_at(ip.parse().unwrap(), time)
 }
 

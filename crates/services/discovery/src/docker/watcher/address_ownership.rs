@@ -1,18 +1,19 @@
-//! Records which container owns the IP address of a private port ([`AddressOwnership`]). The proxy
-//! uses this to avoid connecting to a later container that reuses the address.
+//! Records which container owns the IP address of a private port
+//! ([`ContainerIpOwnershipEvidence`]). The proxy uses this to avoid connecting to a later container
+//! that reuses the address.
 
 use std::collections::BTreeMap;
 
-use catalog::AddressOwnership;
+use catalog::ContainerIpOwnershipEvidence;
 use docker::{ContainerDetails, EngineError};
 
 use hyper::StatusCode;
 
 use super::{
-    DockerWatcher, SessionEnd,
-    isolation::{Reachability, is_process_in_container},
+    DockerSessionEndReason, DockerWatcher,
+    isolation::{ContainerReachability, is_process_in_container},
 };
-use net::{address_ownership::has_lost_address, interfaces::bridge_port};
+use net::{address_ownership::container_has_lost_address, interfaces::bridge_port};
 
 /// Maximum number of `--network container:…` links to follow in order to find the container that
 /// owns a network.
@@ -27,30 +28,32 @@ impl DockerWatcher {
     /// address may already belong to another container. To rule that out, the container is
     /// inspected last. If the container still has the address at that point, the bridge port was
     /// its own.
-    pub(super) async fn find_address_ownership(
+    pub(super) async fn collect_ip_ownership_evidence(
         &self,
         id: &str,
         process: Option<u32>,
-        reachability: &Reachability,
-    ) -> AddressOwnership {
-        let port = reachability.bridged_ip().and_then(bridge_port);
+        reachability: &ContainerReachability,
+    ) -> ContainerIpOwnershipEvidence {
+        let port = reachability
+            .directly_reachable_bridge_ip()
+            .and_then(bridge_port);
         let process = process.filter(|process| is_process_in_container(*process, id));
         let owner = match self.inspect_network_owner(id).await {
             Ok(owner) => owner,
             // A Docker socket proxy has denied the inspection, so assume that the address in the
             // container listing is still current.
             Err(EngineError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
-                return AddressOwnership::Known { port, process };
+                return ContainerIpOwnershipEvidence::Known { port, process };
             }
-            Err(_) => return AddressOwnership::Unknown,
+            Err(_) => return ContainerIpOwnershipEvidence::Unknown,
         };
         let has_address = reachability
-            .bridged_ip()
+            .directly_reachable_bridge_ip()
             .is_none_or(|ip| owner.addresses.contains(&ip));
         if owner.running_since.is_none() || !has_address {
-            return AddressOwnership::Unknown;
+            return ContainerIpOwnershipEvidence::Unknown;
         }
-        AddressOwnership::Known { port, process }
+        ContainerIpOwnershipEvidence::Known { port, process }
     }
 
     /// Inspects the container that owns the network namespace of container `id`. That may be the
@@ -66,10 +69,10 @@ impl DockerWatcher {
         Ok(inspected)
     }
 
-    pub(super) fn publish_address_ownership(&self) {
+    pub(super) fn publish_container_ip_ownership(&self) {
         let announced = self.announced_private_port_access();
         let containers =
-            announced.map(|(id, private)| (id.to_owned(), private.to_private_container()));
+            announced.map(|(id, private)| (id.to_owned(), private.to_private_container_address()));
         let containers: BTreeMap<_, _> = BTreeMap::from_iter(containers);
         self.config.host_tx.send_if_modified(|host| {
             let is_changed = host.containers != containers;
@@ -80,10 +83,12 @@ impl DockerWatcher {
 
     /// Withdraws the containers that the kernel shows to have exited. Used while the Docker daemon
     /// is unreachable and so cannot report exits.
-    pub(super) async fn withdraw_exited_containers(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_exited_containers(
+        &mut self,
+    ) -> Result<(), DockerSessionEndReason> {
         let ended = self
             .announced_private_port_access()
-            .filter(|(_, private)| has_lost_address(private.address_ownership));
+            .filter(|(_, private)| container_has_lost_address(private.address_ownership));
         for id in ended.map(|(id, _)| id.to_owned()).collect::<Vec<_>>() {
             tracing::info!(
                 instance = id,

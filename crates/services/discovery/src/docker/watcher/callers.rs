@@ -1,5 +1,5 @@
-//! Records the IP addresses and cgroups of all running containers in [`CallerIndex`], using the
-//! listings and events that the watcher reads anyway.
+//! Records the IP addresses and cgroups of all running containers in
+//! [`ContainerIndexByIpAndCgroup`], using the listings and events that the watcher reads anyway.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,16 +16,16 @@ use super::{
         shared_network::{ContainerNetwork, resolve_network},
     },
     DockerWatcher,
-    tracked::EventOverride,
+    tracked::EventReportedContainerState,
 };
-use crate::containers::{CallerIndex, CallerKey, RunningCaller};
+use crate::containers::{CallerIpOrCgroup, ContainerIndexByIpAndCgroup, RunningContainerIdentity};
 
 /// Maximum length of a calling container's service name, in bytes. Needed because the labels of
 /// unannounced containers are not validated.
 const CALLER_NAME_BYTES_MAX: usize = 255;
 
 /// Which containers a listing covers.
-pub(super) enum ListingScope {
+pub(super) enum ContainerListingScope {
     /// A full listing: containers that are missing from it have exited.
     AllContainers,
     OneContainer,
@@ -51,13 +51,18 @@ impl DockerWatcher {
         }
     }
 
-    /// Whether a container is in the [`CallerIndex`] as running, even if it is not announced.
+    /// Whether a container is in the [`ContainerIndexByIpAndCgroup`] as running, even if it is not
+    /// announced.
     pub(super) fn is_in_caller_index(&self, id: &str) -> bool {
         self.config.sources_tx.borrow().containers.is_running(id)
     }
 
     /// Records the addresses and cgroups of the `listed` containers.
-    pub(super) async fn record_callers(&mut self, listed: &[Container], scope: ListingScope) {
+    pub(super) async fn record_container_ips_and_cgroups(
+        &mut self,
+        listed: &[Container],
+        scope: ContainerListingScope,
+    ) {
         let running: Vec<&Container> = listed
             .iter()
             .filter(|container| self.is_running_on_local_daemon(container))
@@ -73,17 +78,19 @@ impl DockerWatcher {
             ));
         }
         let running = callers.into_iter().collect();
-        let is_complete = matches!(scope, ListingScope::AllContainers);
+        let is_complete = matches!(scope, ContainerListingScope::AllContainers);
         self.update_caller_index(|containers| {
-            containers.update(&running, is_complete, SystemTime::now())
+            containers.record_running_containers(&running, is_complete, SystemTime::now())
         });
     }
 
     fn is_running_on_local_daemon(&self, container: &Container) -> bool {
-        let event_override = self.tracked.event_override(&container.id, Instant::now());
-        self.client.is_local()
+        let event_override = self
+            .tracked
+            .unexpired_event_state(&container.id, Instant::now());
+        self.client.is_daemon_on_this_host()
             && !container.is_restarting()
-            && event_override != Some(EventOverride::Ended)
+            && event_override != Some(EventReportedContainerState::Ended)
     }
 
     /// Builds a container's entry for the caller index. A container that shares another container's
@@ -93,21 +100,21 @@ impl DockerWatcher {
         container: &Container,
         listed: &[Container],
         groups: Vec<u64>,
-    ) -> RunningCaller {
+    ) -> RunningContainerIdentity {
         let owner = match resolve_network(container, listed) {
             ContainerNetwork::Shared(owners) => owners.last().copied().unwrap_or(container),
             ContainerNetwork::Own | ContainerNetwork::Absent(_) => container,
         };
         let name = Some(self.config.naming.service_name(owner));
         let name = name.filter(|name| (1..=CALLER_NAME_BYTES_MAX).contains(&name.len()));
-        let addresses = container.addresses().map(CallerKey::Address);
-        let groups = groups.into_iter().map(CallerKey::ControlGroup);
+        let addresses = container.addresses().map(CallerIpOrCgroup::Address);
+        let groups = groups.into_iter().map(CallerIpOrCgroup::ControlGroup);
         let created = u64::try_from(container.created.unwrap_or_default()).unwrap_or_default();
         let connected = self
             .tracked
             .get(&container.id)
             .and_then(|tracked| tracked.connected_at);
-        RunningCaller {
+        RunningContainerIdentity {
             name: name.unwrap_or_else(|| owner.display_name()).to_owned(),
             caller_keys: addresses.chain(groups).collect(),
             since: connected
@@ -115,7 +122,7 @@ impl DockerWatcher {
         }
     }
 
-    fn update_caller_index(&self, change: impl FnOnce(&mut CallerIndex) -> bool) {
+    fn update_caller_index(&self, change: impl FnOnce(&mut ContainerIndexByIpAndCgroup) -> bool) {
         let sources_tx = &self.config.sources_tx;
         sources_tx.send_if_modified(|sources| change(Arc::make_mut(&mut sources.containers)));
     }

@@ -20,7 +20,7 @@ use super::{
         labels, project,
         stop::{SIGKILL_EXIT_CODE, SIGNAL_EXIT_CODES},
     },
-    DockerWatcher, SessionEnd,
+    DockerSessionEndReason, DockerWatcher,
 };
 use crate::{Crash, Instance, SourceEvent};
 
@@ -84,7 +84,10 @@ impl DockerWatcher {
 
     /// Records that a process of the container was OOM-killed. This event may arrive after the exit
     /// event.
-    pub(super) async fn handle_oom_event(&mut self, id: &str) -> Result<(), SessionEnd> {
+    pub(super) async fn handle_oom_event(
+        &mut self,
+        id: &str,
+    ) -> Result<(), DockerSessionEndReason> {
         self.tracked.entry(id).is_out_of_memory = true;
         let announced = self.announced.get_mut(short_id(id));
         tracing::warn!(
@@ -113,7 +116,10 @@ impl DockerWatcher {
 
     /// Keeps the crash of a `--rm` container announced after Docker removes it. Containers that
     /// offer no port are skipped, as they are most likely failed one-off commands.
-    pub(super) async fn keep_crash_if_auto_removed(&mut self, id: &str) -> Result<(), SessionEnd> {
+    pub(super) async fn keep_crash_if_auto_removed(
+        &mut self,
+        id: &str,
+    ) -> Result<(), DockerSessionEndReason> {
         let crashed = self.announced_crashed_instance(short_id(id));
         if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_routable))
         {
@@ -148,24 +154,28 @@ impl DockerWatcher {
     pub(super) fn is_auto_removed_crashed_instance(&self, id: &str) -> bool {
         self.announced
             .get(id)
-            .and_then(crash_announced_until)
+            .and_then(crash_announcement_expiry)
             .is_some()
     }
 
     /// Returns the crashed `--rm` containers that stay announced although Docker has removed them.
     /// Skips those that have expired, or that one of the `listed` instances replaces.
-    pub(super) fn retained_crashed_instances(&self, listed: &[Instance]) -> Vec<Instance> {
+    pub(super) fn crashed_autoremoved_instances(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
-        let kept = all.filter(|instance| is_crash_outdated(instance, listed.iter()) == Some(false));
+        let kept = all.filter(|instance| {
+            should_stop_announcing_crash(instance, listed.iter()) == Some(false)
+        });
         kept.take(KEPT_AUTO_REMOVED_CRASHES_MAX).cloned().collect()
     }
 
     /// Withdraws each crashed `--rm` container that has been announced for long enough, or whose
     /// service has a running instance again.
-    pub(super) async fn withdraw_outdated_crashed_instances(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_outdated_crashed_instances(
+        &mut self,
+    ) -> Result<(), DockerSessionEndReason> {
         let mut outdated = Vec::new();
         for (id, instance) in &self.announced {
-            if is_crash_outdated(instance, self.announced.values()) == Some(true) {
+            if should_stop_announcing_crash(instance, self.announced.values()) == Some(true) {
                 outdated.push(id.clone());
             }
         }
@@ -188,7 +198,7 @@ impl DockerWatcher {
     }
 
     /// Whether the container has a service name or a service port, and is not hidden.
-    pub(super) fn is_service(&self, container: &Container) -> bool {
+    pub(super) fn is_discoverable_service(&self, container: &Container) -> bool {
         let is_named = self.config.naming.service_name(container) != container.image();
         (is_named || container.has_service_port_labels())
             && !labels::is_hidden_from_discovery(container)
@@ -204,7 +214,7 @@ impl DockerWatcher {
             return None;
         }
         let tags = project::service_record_tags(container, &[]);
-        if !tags.is_in_project() || tags.stores_local_data() {
+        if !tags.is_in_compose_project() || tags.stores_local_data() {
             return None;
         }
         let described = Box::pin(self.client.inspect_container(&container.id))
@@ -235,7 +245,7 @@ impl DockerWatcher {
             Some(code) => code,
             None => self.exit_code_of_failed_start(container).await?,
         };
-        if exit_code == 0 || !self.is_service(container) {
+        if exit_code == 0 || !self.is_discoverable_service(container) {
             return None;
         }
         let inspected = self.client.inspect_container_or_log(&container.id).await?;
@@ -270,20 +280,20 @@ pub(super) fn mark_as_crashed(instance: &mut Instance, crash: Crash) {
     instance.listener = None;
 }
 
-fn crash_announced_until(instance: &Instance) -> Option<Instant> {
+fn crash_announcement_expiry(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
 /// Returns whether to stop announcing a crashed `--rm` container, because its announcement has
 /// expired or one of `others` runs the same service. Returns `None` if `instance` is not such a
 /// container.
-fn is_crash_outdated<'a>(
+fn should_stop_announcing_crash<'a>(
     instance: &Instance,
     mut others: impl Iterator<Item = &'a Instance>,
 ) -> Option<bool> {
     let replaces =
         |other: &Instance| other.crash.is_none() && other.service.name == instance.service.name;
-    Some(crash_announced_until(instance)? <= Instant::now() || others.any(replaces))
+    Some(crash_announcement_expiry(instance)? <= Instant::now() || others.any(replaces))
 }
 
 /// Converts Unix nanoseconds to a timestamp, defaulting to now.

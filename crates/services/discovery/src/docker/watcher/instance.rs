@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use super::{
     super::{correction::ContainerCorrection, labels},
     DockerWatcher,
-    isolation::PrivatePortAccess,
+    isolation::PrivatePortReachability,
     problems,
-    tracked::{EventOverride, LastKnownDockerHealth, TrackedContainer},
+    tracked::{EventReportedContainerState, LastKnownDockerHealth, TrackedContainer},
 };
 use crate::{
     ContainerEdit, Diagnostic, DockerHealthResult, Instance, TroubleshootingHints, rfc3339_from_now,
@@ -28,7 +28,7 @@ impl DockerWatcher {
         listed: &[Container],
     ) -> Option<Instance> {
         let id = short_id(&container.id);
-        let event_override = self.tracked.event_override(id, Instant::now());
+        let event_override = self.tracked.unexpired_event_state(id, Instant::now());
         if container.is_restarting() {
             self.record_container_restart(container, container.exit_code().unwrap_or_default())
                 .await;
@@ -36,11 +36,11 @@ impl DockerWatcher {
         // An event takes precedence over the listing, which may be older.
         let resumed;
         let container = match event_override {
-            Some(EventOverride::Resumed) => {
-                resumed = container.as_unpaused();
+            Some(EventReportedContainerState::Resumed) => {
+                resumed = container.clone_as_unpaused();
                 &resumed
             }
-            Some(EventOverride::Killed | EventOverride::Ended) => {
+            Some(EventReportedContainerState::Killed | EventReportedContainerState::Ended) => {
                 return self.announced_crashed_instance(id).cloned();
             }
             _ if container.is_restarting() => return self.find_crashed_instance(container).await,
@@ -52,7 +52,7 @@ impl DockerWatcher {
             ControlFlow::Continue(owner) => owner,
             ControlFlow::Break(instance) => return instance,
         };
-        let (container, unpublishable) = self.with_corrected_ports(container, owner);
+        let (container, unpublishable) = self.with_listing_ports_corrected(container, owner);
         self.running_container_to_instance(&container, listed, event_override, &unpublishable)
             .await
     }
@@ -60,7 +60,7 @@ impl DockerWatcher {
     /// Returns the container with corrections for the ports that Docker's listing omits or
     /// misstates. Also returns the ports that no `-p` option can publish on this host's address. If
     /// the container shares another container's network, `owner` is that other container.
-    fn with_corrected_ports<'a>(
+    fn with_listing_ports_corrected<'a>(
         &self,
         container: &'a Container,
         owner: Option<&Container>,
@@ -86,20 +86,21 @@ impl DockerWatcher {
         &mut self,
         container: &Container,
         listed: &[Container],
-        event_override: Option<EventOverride>,
+        event_override: Option<EventReportedContainerState>,
         unpublishable: &[u16],
     ) -> Option<Instance> {
         let id = short_id(&container.id);
-        let is_stopping = event_override == Some(EventOverride::Stopping);
-        let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
+        let is_stopping = event_override == Some(EventReportedContainerState::Stopping);
+        let is_paused =
+            container.is_paused() || event_override == Some(EventReportedContainerState::Paused);
         self.start_socket_observer(container).await;
         let private = self
             .determine_private_port_access(container, is_stopping || is_paused)
             .await;
         // Add the ports that Docker's inspection shows but its listing leaves out.
-        let exposing = private
-            .as_ref()
-            .map(|private| labels::with_unlisted_ports(container, &private.inspected.ports));
+        let exposing = private.as_ref().map(|private| {
+            labels::with_ports_omitted_from_listing(container, &private.inspected.ports)
+        });
         let container = exposing.as_ref().unwrap_or(container);
         let context = labels::ContainerConversionContext {
             private_ip: private.as_ref().map(|private| private.ip),
@@ -144,8 +145,9 @@ impl DockerWatcher {
             .suggest_fix_text_and_command(container, &correction, has_users)
             .await;
         let config_error = problems::config_problem(container, &mapped.warnings);
-        let mut faults =
-            Vec::from_iter(config_error.map(|problem| problem.fix(&remedy).with_command(&command)));
+        let mut faults = Vec::from_iter(
+            config_error.map(|problem| problem.with_remedy(&remedy).with_command(&command)),
+        );
         let mut unreachable =
             private.and_then(|private| private.unreachable_problem(container, &remedy, &command));
         let mut is_unreachable = unreachable.is_some();
@@ -166,7 +168,7 @@ impl DockerWatcher {
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
-        self.apply_observed_sockets(container, &mut instance);
+        self.add_observed_sockets_to_instance(container, &mut instance);
         instance.guidance = TroubleshootingHints {
             inspect_command: problems::logs_command(container),
             remedy,
@@ -193,7 +195,7 @@ impl DockerWatcher {
         if !self.config.has_gossip_key
             && let Some(port) = unpublishable.first()
         {
-            faults.push(problems::needs_tunnel_problem(
+            faults.push(problems::unpublishable_without_tunnel_problem(
                 container,
                 *port,
                 self.config.advertise_ip,
@@ -214,7 +216,7 @@ impl DockerWatcher {
     async fn diagnose_by_inspecting_container(
         &mut self,
         container: &Container,
-        private: Option<&PrivatePortAccess>,
+        private: Option<&PrivatePortReachability>,
         warnings: &mut Vec<Diagnostic>,
     ) -> (Option<String>, Vec<ContainerEdit>) {
         let isolation = self.diagnose_isolated_network(container).await;
@@ -240,7 +242,7 @@ impl DockerWatcher {
         let until = self
             .tracked
             .get(id)
-            .and_then(TrackedContainer::override_expires_at);
+            .and_then(TrackedContainer::event_state_expires_at);
         let now = Instant::now();
         let left = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
         format!(
@@ -300,11 +302,15 @@ impl DockerWatcher {
         let name = if id.is_empty() { "a container" } else { id };
         let summary = format!("{name} is ignored, its description cannot be decoded");
         let problem = Problem::warning("docker", summary)
-            .about(name)
-            .because(&skipped.reason);
+            .with_subject(name)
+            .with_cause(&skipped.reason);
         self.report.set_diagnostics(id, name, None, vec![problem]);
         let previous = self.announced.get(id).cloned();
-        previous.filter(|_| self.tracked.event_override(id, Instant::now()).is_none())
+        previous.filter(|_| {
+            self.tracked
+                .unexpired_event_state(id, Instant::now())
+                .is_none()
+        })
     }
 }
 
@@ -336,14 +342,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::docker::fixtures::{context, parse};
+    use crate::docker::fixtures::{default_conversion_context, parse};
 
     #[test]
     fn port_order_is_no_change() {
         let instance = |ports: [u16; 2]| {
             let port = |number| json!({"PrivatePort": number, "PublicPort": number, "Type": "tcp"});
             let container = parse(json!({"Id": "aaaaaaaaaaaa", "Ports": ports.map(port)}));
-            let mapped = labels::convert_container_to_instance(&container, context());
+            let mapped =
+                labels::convert_container_to_instance(&container, default_conversion_context());
             mapped.instance.unwrap()
         };
         let first = instance([80, 443]);

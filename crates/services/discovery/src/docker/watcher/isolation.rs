@@ -22,14 +22,14 @@ use std::{
     time::Duration,
 };
 
-use catalog::{AddressOwnership, PrivateContainer, Protocol};
+use catalog::{ContainerIpOwnershipEvidence, ContainerWithPrivatePorts, Protocol};
 use docker::{
     Container, ContainerDetails, EngineError, Network, SERVICE_PORT_LABEL_PREFIX, short_id,
 };
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
 
-pub(super) use self::reachability::{Reachability, is_process_in_container};
+pub(super) use self::reachability::{ContainerReachability, is_process_in_container};
 use self::reachability::{ReachabilityTarget, bridge_addresses};
 use super::{
     super::{
@@ -40,7 +40,7 @@ use super::{
 };
 use crate::{ContainerEdit, Diagnostic};
 use net::{
-    address_ownership::has_lost_address,
+    address_ownership::container_has_lost_address,
     interfaces::{bridge_port, interfaces, source_address_for},
 };
 use sys::task::sleep_until_or_forever;
@@ -72,18 +72,18 @@ const PLACEHOLDER_IP_COUNT: u32 = 1 << 27;
 /// The periodic reachability tests of private ports.
 #[derive(Debug, Default)]
 pub(super) struct ReachabilityTests {
-    running: JoinSet<(ReachabilityTarget, Reachability)>,
+    running: JoinSet<(ReachabilityTarget, ContainerReachability)>,
     /// When the next round of reachability tests starts; `None` if no round is scheduled.
     next_round: Option<Instant>,
 }
 
 /// How this host reaches a container's private (unpublished) ports.
 #[derive(Debug, Clone)]
-pub(super) struct PrivatePortAccess {
+pub(super) struct PrivatePortReachability {
     /// The address in the container's service record.
     pub(super) ip: IpAddr,
-    pub(super) reachability: Reachability,
-    pub(super) address_ownership: AddressOwnership,
+    pub(super) reachability: ContainerReachability,
+    pub(super) address_ownership: ContainerIpOwnershipEvidence,
     pub(super) inspected: ContainerDetails,
     /// The ports on which the container was seen listening. The reachability test covered these
     /// too.
@@ -106,7 +106,7 @@ enum DaemonLocation {
 /// by [`DockerWatcher::handle_reachability_test_event`].
 pub(super) enum ReachabilityTestEvent {
     Round,
-    Tested(Box<(ReachabilityTarget, Reachability)>),
+    Tested(Box<(ReachabilityTarget, ContainerReachability)>),
 }
 
 impl ReachabilityTests {
@@ -122,11 +122,11 @@ impl ReachabilityTests {
     }
 }
 
-impl PrivatePortAccess {
+impl PrivatePortReachability {
     /// Returns what routing needs to reach the container: its IP address, the ownership of that
     /// address, and its network namespace.
-    pub(super) fn to_private_container(&self) -> PrivateContainer {
-        PrivateContainer {
+    pub(super) fn to_private_container_address(&self) -> ContainerWithPrivatePorts {
+        ContainerWithPrivatePorts {
             ip: self.ip,
             residence: self.address_ownership,
             namespace: self.reachability.namespace,
@@ -138,17 +138,17 @@ impl PrivatePortAccess {
     /// port, is now available.
     fn is_address_ownership_stale(&self) -> bool {
         match self.address_ownership {
-            AddressOwnership::Unknown => !self.reachability.ip.is_unspecified(),
-            AddressOwnership::Known { port: None, .. }
+            ContainerIpOwnershipEvidence::Unknown => !self.reachability.ip.is_unspecified(),
+            ContainerIpOwnershipEvidence::Known { port: None, .. }
                 if self
                     .reachability
-                    .bridged_ip()
+                    .directly_reachable_bridge_ip()
                     .and_then(bridge_port)
                     .is_some() =>
             {
                 true
             }
-            known @ AddressOwnership::Known { .. } => has_lost_address(known),
+            known @ ContainerIpOwnershipEvidence::Known { .. } => container_has_lost_address(known),
         }
     }
 
@@ -186,7 +186,7 @@ impl PrivatePortAccess {
         remedy: &str,
         command: &str,
     ) -> Option<Problem> {
-        let Reachability {
+        let ContainerReachability {
             ip,
             unreachable,
             namespace_error,
@@ -203,12 +203,14 @@ impl PrivatePortAccess {
         let problem = problems::container_warning(container, &fault);
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
-        let problem = problem.clone().mark_confidential(&problem.what);
+        let problem = problem
+            .clone()
+            .redact_for_unauthorized_readers(&problem.what);
         if self.target.addresses.is_empty() && self.engine != DaemonLocation::Remote {
             return Some(
                 problem
-                    .because("the container has no address")
-                    .fix("run it in a bridge network"),
+                    .with_cause("the container has no address")
+                    .with_remedy("run it in a bridge network"),
             );
         }
         // Do not advise granting the agent more privileges if the container is a Swarm task that is
@@ -247,11 +249,11 @@ impl PrivatePortAccess {
         };
         let problem = match namespace_error {
             Some(namespace_error) => problem
-                .because(format!("{cause}, and the agent cannot enter the container's network namespace: {namespace_error}"))
-                .fix(format!(
+                .with_cause(format!("{cause}, and the agent cannot enter the container's network namespace: {namespace_error}"))
+                .with_remedy(format!(
                     "give the agent CAP_SYS_ADMIN, CAP_SYS_PTRACE and the host's PID namespace (docs/reference/security.md), or {direct}"
                 )),
-            None => problem.because(cause).fix(direct),
+            None => problem.with_cause(cause).with_remedy(direct),
         };
         Some(problem.with_command(command))
     }
@@ -266,7 +268,7 @@ impl DockerWatcher {
         &mut self,
         container: &Container,
         is_leaving: bool,
-    ) -> Option<PrivatePortAccess> {
+    ) -> Option<PrivatePortReachability> {
         let id = short_id(&container.id);
         if labels::is_hidden_from_discovery(container) || !labels::may_have_private_ports(container)
         {
@@ -275,10 +277,15 @@ impl DockerWatcher {
         }
         let previous = self.tracked.entry(id).private.clone();
         let mut private = match previous {
-            Some(previous) if is_leaving && !has_lost_address(previous.address_ownership) => {
+            Some(previous)
+                if is_leaving && !container_has_lost_address(previous.address_ownership) =>
+            {
                 previous
             }
-            previous => self.test_private_ports(container, previous).await,
+            previous => {
+                self.test_private_port_reachability(container, previous)
+                    .await
+            }
         };
         private.ip = self.ip_to_announce(id, &private.reachability);
         self.tracked.entry(id).private = Some(private.clone());
@@ -290,7 +297,7 @@ impl DockerWatcher {
     /// Chooses the IP address for a container's service record. This is the container's own
     /// address, unless another container may have the same one; then it is a placeholder address.
     /// The placeholder is derived from the container ID, so that it survives an agent restart.
-    fn ip_to_announce(&self, id: &str, reachability: &Reachability) -> IpAddr {
+    fn ip_to_announce(&self, id: &str, reachability: &ContainerReachability) -> IpAddr {
         let Some(namespace) = reachability.namespace.filter(|_| !reachability.is_bridged) else {
             return reachability.ip;
         };
@@ -318,11 +325,11 @@ impl DockerWatcher {
 
     /// Tests how this host can reach the container's private ports. Reuses the `previous` result
     /// instead if there is one and the container has not changed.
-    async fn test_private_ports(
+    async fn test_private_port_reachability(
         &mut self,
         container: &Container,
-        previous: Option<PrivatePortAccess>,
-    ) -> PrivatePortAccess {
+        previous: Option<PrivatePortReachability>,
+    ) -> PrivatePortReachability {
         let mut addresses: Vec<_> = container.addresses_with_prefix().collect();
         // Try the ingress network last: a swarm task's address there drops even the task's own
         // connections.
@@ -334,7 +341,9 @@ impl DockerWatcher {
             .map(|(_, address)| address.addr())
             .collect();
         let observation = self.tracked.entry(&container.id).observation.as_ref();
-        let observed = observation.map(SocketObserver::ports).unwrap_or_default();
+        let observed = observation
+            .map(SocketObserver::observed_listening_ports)
+            .unwrap_or_default();
         let inspected = match &previous {
             Some(previous)
                 if previous.reachability.are_all_ports_directly_reachable()
@@ -369,7 +378,7 @@ impl DockerWatcher {
             return previous.clone();
         }
         let ports = labels::private_ports(
-            &labels::with_unlisted_ports(container, &inspected.ports),
+            &labels::with_ports_omitted_from_listing(container, &inspected.ports),
             &observed,
         );
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
@@ -389,7 +398,8 @@ impl DockerWatcher {
         }
         let reachability = match previous {
             Some(previous)
-                if previous.target == target && !has_lost_address(previous.address_ownership) =>
+                if previous.target == target
+                    && !container_has_lost_address(previous.address_ownership) =>
             {
                 previous.reachability
             }
@@ -404,10 +414,10 @@ impl DockerWatcher {
                     .await
             }
         };
-        PrivatePortAccess {
+        PrivatePortReachability {
             ip: reachability.ip,
             address_ownership: self
-                .find_address_ownership(&container.id, inspected.process, &reachability)
+                .collect_ip_ownership_evidence(&container.id, inspected.process, &reachability)
                 .await,
             reachability,
             inspected,
@@ -418,7 +428,7 @@ impl DockerWatcher {
     }
 
     async fn daemon_location(&mut self) -> Result<DaemonLocation, EngineError> {
-        Ok(if !self.client.is_local() {
+        Ok(if !self.client.is_daemon_on_this_host() {
             DaemonLocation::Remote
         } else if self.client.is_rootless().await? {
             DaemonLocation::Rootless
@@ -496,7 +506,7 @@ impl DockerWatcher {
     /// The announced containers with private ports, by short ID.
     pub(super) fn announced_private_port_access(
         &self,
-    ) -> impl Iterator<Item = (&str, &PrivatePortAccess)> {
+    ) -> impl Iterator<Item = (&str, &PrivatePortReachability)> {
         let announced = self
             .tracked
             .iter()

@@ -12,9 +12,9 @@ use super::{
         labels,
         shared_network::{self, ContainerNetwork},
     },
-    DockerWatcher, SessionEnd,
+    DockerSessionEndReason, DockerWatcher,
     problems::container_warning,
-    tracked::{ContainerId, EventOverride},
+    tracked::{ContainerId, EventReportedContainerState},
 };
 use crate::Instance;
 
@@ -100,10 +100,16 @@ impl DockerWatcher {
         let mut user = container;
         let mut user_since = self.running_since(&user.id).await;
         for owner in owners {
-            let event_override = self.tracked.event_override(&owner.id, Instant::now());
+            let event_override = self
+                .tracked
+                .unexpired_event_state(&owner.id, Instant::now());
             if matches!(
                 event_override,
-                Some(EventOverride::Stopping | EventOverride::Killed | EventOverride::Ended)
+                Some(
+                    EventReportedContainerState::Stopping
+                        | EventReportedContainerState::Killed
+                        | EventReportedContainerState::Ended
+                )
             ) {
                 return Some(SharedNetworkFault::Ending(owner.display_name().to_owned()));
             }
@@ -149,7 +155,7 @@ impl DockerWatcher {
                         .with_command(format!("docker start {short} && docker restart {user}"))
                 }
                 Err(EngineError::NotFound { .. }) => lost("which owned the network, was removed")
-                    .fix("recreate it with the network of a running container"),
+                    .with_remedy("recreate it with the network of a running container"),
                 _ => return None,
             },
         ))
@@ -168,7 +174,7 @@ impl DockerWatcher {
     pub(super) async fn refresh_containers_sharing_network(
         &mut self,
         id: &str,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), DockerSessionEndReason> {
         if self.is_network_shared_by_others(id) {
             self.resync().await?;
         }

@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use super::{
     super::{
         compose,
-        placement::{PLACEMENT_LABEL, StoredPlacement},
+        placement::{PROJECT_PLACEMENT_VOLUME_LABEL, StoredProjectPlacement},
         project,
     },
     DockerWatcher,
-    tracked::EventOverride,
+    tracked::EventReportedContainerState,
 };
 
 /// Timeout for listing Docker's volumes. The watcher is blocked during the listing, which can be
@@ -23,7 +23,7 @@ const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether the watcher has read the stored project placements since its last container listing.
 #[derive(Debug)]
-pub(super) enum PlacementsReadState {
+pub(super) enum StoredPlacementsReadState {
     Due,
     Read,
     /// The placements could not be read, for this reason. The watcher keeps the previous
@@ -35,8 +35,11 @@ impl DockerWatcher {
     /// Records the current state of a Compose container. This includes containers that are not
     /// service instances, such as stand-ins.
     pub(super) async fn record_compose_container(&mut self, container: &Container) {
-        let state = self.tracked.event_override(&container.id, Instant::now());
-        if compose::compose_project_name(container).is_none() || state == Some(EventOverride::Ended)
+        let state = self
+            .tracked
+            .unexpired_event_state(&container.id, Instant::now());
+        if compose::compose_project_name(container).is_none()
+            || state == Some(EventReportedContainerState::Ended)
         {
             return;
         }
@@ -73,29 +76,33 @@ impl DockerWatcher {
     /// Reads the project placements from Docker's volumes. Does nothing if they were already
     /// requested since the last container listing, or if no Compose container is running.
     pub(super) async fn load_placements_if_due(&mut self) {
-        if !matches!(self.placements_state, PlacementsReadState::Due)
+        if !matches!(self.placements_state, StoredPlacementsReadState::Due)
             || !self.compose_projects.has_containers()
         {
             return;
         }
-        let request = Box::pin(self.client.list_volumes(&[Filter::Label(PLACEMENT_LABEL)]));
+        let request = Box::pin(
+            self.client
+                .list_volumes(&[Filter::Label(PROJECT_PLACEMENT_VOLUME_LABEL)]),
+        );
         self.placements_state = match with_timeout(LIST_VOLUMES_TIMEOUT, request).await {
             Ok(volumes) => {
-                self.compose_projects.placements = StoredPlacement::latest_by_project(&volumes);
-                PlacementsReadState::Read
+                self.compose_projects.placements =
+                    StoredProjectPlacement::latest_by_project(&volumes);
+                StoredPlacementsReadState::Read
             }
-            Err(error) => PlacementsReadState::Failed(error.to_string()),
+            Err(error) => StoredPlacementsReadState::Failed(error.to_string()),
         };
     }
 
-    pub(super) fn placement_read_problem(&self) -> Option<Problem> {
-        let PlacementsReadState::Failed(cause) = &self.placements_state else {
+    pub(super) fn unreadable_project_placement_problem(&self) -> Option<Problem> {
+        let StoredPlacementsReadState::Failed(cause) = &self.placements_state else {
             return None;
         };
         let what = "cannot read the placement saved by `sidecar compose`, so a container on the wrong host may go unnoticed";
         let problem = Problem::warning("docker", what)
-            .because(cause)
-            .fix("allow the agent to list Docker volumes: GET /volumes");
+            .with_cause(cause)
+            .with_remedy("allow the agent to list Docker volumes: GET /volumes");
         self.compose_projects
             .has_multi_host_project()
             .then_some(problem)

@@ -95,8 +95,8 @@ impl DockerWatcher {
         container: &Container,
     ) -> Option<Diagnostic> {
         let is_named = self.config.naming.service_name(container) != container.image();
-        let has_ports =
-            container.has_service_port_labels() || project::qualified_name(container).is_some();
+        let has_ports = container.has_service_port_labels()
+            || project::multi_host_service_name(container).is_some();
         if (is_named && has_ports) || labels::is_hidden_from_discovery(container) {
             return None;
         }
@@ -130,7 +130,7 @@ impl DockerWatcher {
                 .inspect_container_details(id)
                 .await
                 .is_ok_and(|container| container.is_restarted)
-            && let Ok(listing) = self.client.list_running_by_id(id).await
+            && let Ok(listing) = self.client.list_running_container_by_id(id).await
             && let Some(container) = listing.containers.first()
         {
             self.record_container_restart(container, code).await;
@@ -169,7 +169,7 @@ impl DockerWatcher {
         self.is_in_restart_loop(id)
             && self
                 .client
-                .list_running_by_id(id)
+                .list_running_container_by_id(id)
                 .await
                 .is_ok_and(is_listed)
     }
@@ -182,8 +182,8 @@ impl DockerWatcher {
             && !container.has_service_port_labels()
             && Box::pin(self.client.fetch_last_container_run(&container.id))
                 .await
-                .did_work_and_succeeded();
-        if is_intended || !self.is_service(container) {
+                .succeeded_after_min_duration();
+        if is_intended || !self.is_discoverable_service(container) {
             return;
         }
         let (subject, service) = (
@@ -192,10 +192,10 @@ impl DockerWatcher {
         );
         let id = short_id(&container.id);
         let summary = format!("container {subject} of service {service:?} exits and is restarted");
-        let problem = Problem::warning("check", summary).about(id);
+        let problem = Problem::warning("check", summary).with_subject(id);
         let exit = describe_exit(code, self.tracked.entry(id).is_out_of_memory);
         let problem = problem
-            .because(format!("it {exit}"))
+            .with_cause(format!("it {exit}"))
             .with_command(logs_command(container));
         self.tracked.entry(id).restart =
             Some((Instant::now() + RESTART_LOOP_RECOVERY_UPTIME, problem));
@@ -212,9 +212,11 @@ impl DockerWatcher {
             let (crash, service) = (instance.crash.as_ref()?, &instance.service.name);
             let name = &crash.container;
             let summary = format!("container {name} ({id}) of service {service:?} has crashed");
-            let problem = Problem::warning("check", summary).about(id).because(crash);
+            let problem = Problem::warning("check", summary)
+                .with_subject(id)
+                .with_cause(crash);
             Some(match crash.kept_until {
-                Some(_) => problem.fix(
+                Some(_) => problem.with_remedy(
                     "start a new container; otherwise this problem \
                      clears an hour after the crash",
                 ),
@@ -227,7 +229,7 @@ impl DockerWatcher {
             .filter_map(|(_, tracked)| tracked.restart.as_ref());
         let restarts = restarts.map(|(_, problem)| problem.clone());
         let problems: Vec<Problem> = restarts.chain(crashes).collect();
-        self.exits.set(problems);
+        self.exits.replace_problems(problems);
     }
 
     /// Publishes the problems of Compose projects, such as a service with running containers in
@@ -241,13 +243,15 @@ impl DockerWatcher {
             })
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
         let mut problems = compose::service_in_many_projects_warnings(containers);
-        problems.extend(self.placement_read_problem());
+        problems.extend(self.unreadable_project_placement_problem());
         problems.extend(self.invisible_processes_problem());
-        self.projects.set(problems);
-        let projects = self.compose_projects.local_projects();
+        self.projects.replace_problems(problems);
+        let projects = self.compose_projects.local_compose_status();
         let instances = self.announced.values();
         let unshared = instances
-            .filter(|instance| instance.crash.is_none() && !instance.service.tags.is_in_project())
+            .filter(|instance| {
+                instance.crash.is_none() && !instance.service.tags.is_in_compose_project()
+            })
             .filter_map(|instance| instance.compose_service.clone())
             .filter(|service| !projects.uncovered.contains_key(service))
             .collect();
@@ -263,7 +267,7 @@ impl DockerWatcher {
 /// A warning about a container.
 pub(super) fn container_warning(container: &Container, fault: &str) -> Problem {
     let subject = container.name_with_short_id();
-    Problem::warning("docker", format!("container {subject}: {fault}")).about(subject)
+    Problem::warning("docker", format!("container {subject}: {fault}")).with_subject(subject)
 }
 
 /// Combines a container's diagnostics into one problem, without a remedy; `None` if there are none.
@@ -283,23 +287,24 @@ pub(super) fn config_problem(container: &Container, diagnostics: &[Diagnostic]) 
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
     let headline = container_warning(container, "its settings are invalid").what;
-    (!texts.is_empty())
-        .then(|| container_warning(container, &texts.join("; ")).mark_confidential(&headline))
+    (!texts.is_empty()).then(|| {
+        container_warning(container, &texts.join("; ")).redact_for_unauthorized_readers(&headline)
+    })
 }
 
 /// Builds the problem for a port that Docker cannot publish on this host's address
 /// ([`labels::unpublishable_ports`]), when there is no tunnel to reach it either.
-pub(super) fn needs_tunnel_problem(
+pub(super) fn unpublishable_without_tunnel_problem(
     container: &Container,
     port: u16,
     advertise_ip: IpAddr,
 ) -> Problem {
     container_warning(container, &format!("other hosts cannot reach its port {port}"))
-        .because(format!(
+        .with_cause(format!(
             "its network does not publish it at {advertise_ip}, this host's address, and without a gossip key there \
              is no tunnel"
         ))
-        .fix("start all agents with the join line that this command prints")
+        .with_remedy("start all agents with the join line that this command prints")
         .with_command("sidecar join-token")
 }
 

@@ -8,13 +8,13 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-use catalog::AddressOwnership;
+use catalog::ContainerIpOwnershipEvidence;
 use docker::{EngineEndpoint, EngineError};
 use hyper::StatusCode;
 use sys::text::pluralize;
 use tokio::time::Instant;
 
-use super::{DockerWatcher, SessionEnd};
+use super::{DockerSessionEndReason, DockerWatcher};
 use crate::{Instance, SourceEvent};
 
 /// A new daemon that does not respond within this time counts as starting. A running daemon
@@ -41,7 +41,7 @@ impl DockerWatcher {
     pub(super) async fn handle_possible_daemon_exit(
         &mut self,
         error: &EngineError,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), DockerSessionEndReason> {
         // A daemon that hangs or returns an error has not exited.
         let has_ended = matches!(
             error,
@@ -84,7 +84,7 @@ impl DockerWatcher {
                     other == id
                         && matches!(
                             private.address_ownership,
-                            AddressOwnership::Known {
+                            ContainerIpOwnershipEvidence::Known {
                                 process: Some(_),
                                 ..
                             }
@@ -93,14 +93,19 @@ impl DockerWatcher {
     }
 
     /// Withdraws a container for which no exit event arrived.
-    pub(super) async fn withdraw_without_exit_event(&mut self, id: &str) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_without_exit_event(
+        &mut self,
+        id: &str,
+    ) -> Result<(), DockerSessionEndReason> {
         self.tracked.entry(id).on_exit(Instant::now());
         self.delete_instance(id).await
     }
 
     /// While a daemon restart is expected, withdraws all instances if the daemon accepts a ping but
     /// does not respond.
-    pub(super) async fn withdraw_if_daemon_starting(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_instances_if_daemon_starting(
+        &mut self,
+    ) -> Result<(), DockerSessionEndReason> {
         if !matches!(self.restart, DaemonRestartState::Exited) {
             return Ok(());
         }

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::{
     super::{
         labels,
-        observation::{ProcessVisibility, SocketObserver},
+        observation::{ContainerProcessVisibility, SocketObserver},
         project,
     },
-    DockerWatcher, SessionEnd,
+    DockerSessionEndReason, DockerWatcher,
 };
 use crate::Instance;
 
@@ -57,7 +57,7 @@ impl DockerWatcher {
     /// A worker may inherit `EXPOSE` from a server's image without ever opening those ports. If the
     /// deploy accepted the service without a listening port, the exposed ports therefore count as
     /// undeclared until the container listens on one of them.
-    pub(super) fn apply_observed_sockets(
+    pub(super) fn add_observed_sockets_to_instance(
         &mut self,
         container: &Container,
         instance: &mut Instance,
@@ -83,7 +83,7 @@ impl DockerWatcher {
     pub(super) async fn reread_sockets(&mut self, id: &str) {
         let known = &mut self.tracked.entry(id).observation;
         if let Some(observation) =
-            known.take_if(|known| known.visibility == ProcessVisibility::Visible)
+            known.take_if(|known| known.visibility == ContainerProcessVisibility::Visible)
         {
             *known = poll_sockets_within_time_limit(vec![observation])
                 .await
@@ -109,7 +109,9 @@ impl DockerWatcher {
     }
 
     /// Polls the containers that are due, and announces their changes.
-    pub(super) async fn poll_sockets(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn poll_due_container_sockets(
+        &mut self,
+    ) -> Result<(), DockerSessionEndReason> {
         let now = Instant::now();
         let all = self.socket_observers().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
@@ -119,7 +121,9 @@ impl DockerWatcher {
                 continue;
             };
             let before = std::mem::replace(known, polled);
-            if before.ports() != known.ports() || before.listeners != known.listeners {
+            if before.observed_listening_ports() != known.observed_listening_ports()
+                || before.listeners != known.listeners
+            {
                 self.refresh_container(&before.id).await?;
             } else if before.visibility != known.visibility {
                 self.publish_compose_projects();
@@ -131,9 +135,9 @@ impl DockerWatcher {
 
     /// Returns a problem if the agent cannot see the processes of some containers.
     pub(super) fn invisible_processes_problem(&self) -> Option<Problem> {
-        let hidden = self
-            .socket_observers()
-            .filter(|(_, observation)| observation.visibility == ProcessVisibility::Hidden);
+        let hidden = self.socket_observers().filter(|(_, observation)| {
+            observation.visibility == ContainerProcessVisibility::Hidden
+        });
         let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
         // Skip containers that are stopping or paused. A killed container may have no visible
         // process although its exit is reported only much later.
@@ -151,11 +155,11 @@ impl DockerWatcher {
             "docker",
             "only the declared ports of Compose services are reachable",
         )
-        .because(format!(
+        .with_cause(format!(
             "the agent does not see the processes of {}",
             format_list_up_to(&services, SERVICES_IN_MESSAGE_MAX)
         ))
-        .fix(format!("{remedy}, or list all other ports under `expose:`"));
+        .with_remedy(format!("{remedy}, or list all other ports under `expose:`"));
         Some(problem)
     }
 

@@ -20,12 +20,12 @@ use tokio::time::Instant;
 
 use super::{
     super::{labels::variables::EnvVariables, observation::SocketObserver},
-    isolation::PrivatePortAccess,
+    isolation::PrivatePortReachability,
 };
 use crate::DockerHealthResult;
 
 /// Time after which listings are expected to reflect an event.
-const LISTING_LAG_MAX: Duration = Duration::from_secs(2);
+const DOCKER_LISTING_LAG_MAX: Duration = Duration::from_secs(2);
 
 /// The short ID of a container, which is also that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +39,7 @@ pub(super) struct TrackedContainers(BTreeMap<ContainerId, TrackedContainer>);
 #[derive(Debug, Default)]
 pub(super) struct TrackedContainer {
     /// State from an event that listings may not reflect yet, and the time at which it expires.
-    event_override: Option<(EventOverride, Instant)>,
+    event_override: Option<(EventReportedContainerState, Instant)>,
     /// Whether the container was stopped deliberately, so that its exit is not a crash.
     pub(super) is_stopped: bool,
     /// Exit code from the container's latest exit event.
@@ -63,7 +63,7 @@ pub(super) struct TrackedContainer {
     /// Time of the container's first network event since the last listing or its last exit.
     pub(super) connected_at: Option<SystemTime>,
     /// How the private ports of the current run are reached.
-    pub(super) private: Option<PrivatePortAccess>,
+    pub(super) private: Option<PrivatePortReachability>,
     /// The listening sockets of the current run, if the container is part of a project.
     pub(super) observation: Option<SocketObserver>,
 }
@@ -74,7 +74,7 @@ pub(super) type CachedFixSuggestion = ((String, String), (String, String));
 
 /// A container state that an event reported. It overrides Docker's listings, which may lag behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EventOverride {
+pub(super) enum EventReportedContainerState {
     /// The container has exited.
     Ended,
     /// The container is paused.
@@ -110,7 +110,7 @@ pub(super) enum ListedContainerState {
 
 /// How a container listing contradicts an earlier event, although Docker has had time to catch up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListingContradiction {
+pub(super) enum ListingEventMismatch {
     /// The container has exited but is still listed as running. Docker may just be slow.
     StillListed,
     /// The container received a stop signal but did not exit.
@@ -150,31 +150,36 @@ impl TrackedContainers {
 
     /// Returns the state that a recent event reported for a container, while it still overrides
     /// listings.
-    pub(super) fn event_override(&self, id: &str, now: Instant) -> Option<EventOverride> {
-        self.get(id)?.event_override(now)
+    pub(super) fn unexpired_event_state(
+        &self,
+        id: &str,
+        now: Instant,
+    ) -> Option<EventReportedContainerState> {
+        self.get(id)?.unexpired_event_state(now)
     }
 
-    /// When the next [`EventOverride`] expires. The containers must then be listed again.
-    pub(super) fn next_override_expiry(&self) -> Option<Instant> {
+    /// When the next [`EventReportedContainerState`] expires. The containers must then be listed
+    /// again.
+    pub(super) fn next_event_state_expiry(&self) -> Option<Instant> {
         self.0
             .values()
-            .filter_map(TrackedContainer::override_expires_at)
+            .filter_map(TrackedContainer::event_state_expires_at)
             .min()
     }
 
     /// Applies a full container listing, keyed by short ID. Returns the containers whose listed
     /// state contradicts an earlier event.
-    pub(super) fn apply_listing(
+    pub(super) fn reconcile_with_docker_listing(
         &mut self,
         listing: &BTreeMap<&str, ListedContainerState>,
         now: Instant,
-    ) -> Vec<(ContainerId, ListingContradiction)> {
+    ) -> Vec<(ContainerId, ListingEventMismatch)> {
         let mut contradictions = Vec::new();
         self.0.retain(|id, tracked| {
             let Some(listed) = listing.get(id.as_str()) else {
                 return false;
             };
-            let contradiction = tracked.apply_listing(*listed, now);
+            let contradiction = tracked.reconcile_with_docker_listing(*listed, now);
             contradictions.extend(contradiction.map(|kind| (id.clone(), kind)));
             true
         });
@@ -199,7 +204,10 @@ impl TrackedContainer {
     /// Records an exit event.
     pub(super) fn on_exit(&mut self, now: Instant) {
         self.is_stopped |= self.is_stopping(now);
-        self.event_override = Some((EventOverride::Ended, now + LISTING_LAG_MAX));
+        self.event_override = Some((
+            EventReportedContainerState::Ended,
+            now + DOCKER_LISTING_LAG_MAX,
+        ));
         self.health = LastKnownDockerHealth::Unknown;
         self.connected_at = None;
         self.private = None;
@@ -208,12 +216,12 @@ impl TrackedContainer {
 
     /// Updates the container's state from a new container listing. If the listing contradicts an
     /// earlier event, returns the contradiction.
-    fn apply_listing(
+    fn reconcile_with_docker_listing(
         &mut self,
         listed: ListedContainerState,
         now: Instant,
-    ) -> Option<ListingContradiction> {
-        let in_effect = self.event_override(now);
+    ) -> Option<ListingEventMismatch> {
+        let in_effect = self.unexpired_event_state(now);
         let ListedContainerState::Running { has_health } = listed else {
             *self = Self {
                 is_stopped: self.is_stopped || self.is_stopping(now),
@@ -225,7 +233,7 @@ impl TrackedContainer {
         };
         // The container is listed as running, so clear `is_stopped`, unless it exited so recently
         // that the listing may be out of date.
-        self.is_stopped &= in_effect == Some(EventOverride::Ended);
+        self.is_stopped &= in_effect == Some(EventReportedContainerState::Ended);
         self.restart.take_if(|(until, _)| *until <= now);
         self.connected_at = None;
         if !has_health {
@@ -234,9 +242,11 @@ impl TrackedContainer {
         }
         let (expired, _) = self.event_override.take_if(|(_, until)| *until <= now)?;
         match expired {
-            EventOverride::Ended => Some(ListingContradiction::StillListed),
-            EventOverride::Stopping | EventOverride::Killed => Some(ListingContradiction::Survived),
-            EventOverride::Paused | EventOverride::Resumed => None,
+            EventReportedContainerState::Ended => Some(ListingEventMismatch::StillListed),
+            EventReportedContainerState::Stopping | EventReportedContainerState::Killed => {
+                Some(ListingEventMismatch::Survived)
+            }
+            EventReportedContainerState::Paused | EventReportedContainerState::Resumed => None,
         }
     }
 
@@ -248,37 +258,37 @@ impl TrackedContainer {
             return;
         }
         let state = match is_paused {
-            true => EventOverride::Paused,
-            false => EventOverride::Resumed,
+            true => EventReportedContainerState::Paused,
+            false => EventReportedContainerState::Resumed,
         };
-        self.event_override = Some((state, now + LISTING_LAG_MAX));
+        self.event_override = Some((state, now + DOCKER_LISTING_LAG_MAX));
     }
 
     /// Records that the container has received a stop signal, and has until `until` to exit.
     pub(super) fn set_stopping(&mut self, until: Instant) {
-        self.event_override = Some((EventOverride::Stopping, until));
+        self.event_override = Some((EventReportedContainerState::Stopping, until));
     }
 
     /// Records that the container has received SIGKILL. Listings may show it as running until
     /// `until`.
-    pub(super) fn set_killed(&mut self, until: Instant) {
-        self.event_override = Some((EventOverride::Killed, until));
+    pub(super) fn record_sigkill(&mut self, until: Instant) {
+        self.event_override = Some((EventReportedContainerState::Killed, until));
     }
 
     /// Whether the container has received a stop signal and is still within its grace period.
     pub(super) fn is_stopping(&self, now: Instant) -> bool {
         matches!(
-            self.event_override(now),
-            Some(EventOverride::Stopping | EventOverride::Killed)
+            self.unexpired_event_state(now),
+            Some(EventReportedContainerState::Stopping | EventReportedContainerState::Killed)
         )
     }
 
-    /// When the container's [`EventOverride`] expires.
-    pub(super) fn override_expires_at(&self) -> Option<Instant> {
+    /// When the container's [`EventReportedContainerState`] expires.
+    pub(super) fn event_state_expires_at(&self) -> Option<Instant> {
         self.event_override.map(|(_, until)| until)
     }
 
-    fn event_override(&self, now: Instant) -> Option<EventOverride> {
+    fn unexpired_event_state(&self, now: Instant) -> Option<EventReportedContainerState> {
         let (state, until) = self.event_override?;
         (until > now).then_some(state)
     }
@@ -297,23 +307,29 @@ mod tests {
         let now = Instant::now();
         let mut tracked = TrackedContainer::default();
         tracked.on_exit(now);
-        assert_eq!(tracked.override_expires_at(), Some(now + LISTING_LAG_MAX));
-        assert_eq!(tracked.apply_listing(RUNNING, now), None);
-        assert_eq!(tracked.event_override(now), Some(EventOverride::Ended));
-        let later = now + LISTING_LAG_MAX;
-        assert_eq!(tracked.event_override(later), None);
-        let contradiction = tracked.apply_listing(RUNNING, later);
-        assert_eq!(contradiction, Some(ListingContradiction::StillListed));
-        assert_eq!(tracked.override_expires_at(), None);
+        assert_eq!(
+            tracked.event_state_expires_at(),
+            Some(now + DOCKER_LISTING_LAG_MAX)
+        );
+        assert_eq!(tracked.reconcile_with_docker_listing(RUNNING, now), None);
+        assert_eq!(
+            tracked.unexpired_event_state(now),
+            Some(EventReportedContainerState::Ended)
+        );
+        let later = now + DOCKER_LISTING_LAG_MAX;
+        assert_eq!(tracked.unexpired_event_state(later), None);
+        let contradiction = tracked.reconcile_with_docker_listing(RUNNING, later);
+        assert_eq!(contradiction, Some(ListingEventMismatch::StillListed));
+        assert_eq!(tracked.event_state_expires_at(), None);
         tracked.on_exit(later);
         assert_eq!(
-            tracked.apply_listing(ListedContainerState::Stopped, later),
+            tracked.reconcile_with_docker_listing(ListedContainerState::Stopped, later),
             None
         );
-        assert_eq!(tracked.override_expires_at(), None);
+        assert_eq!(tracked.event_state_expires_at(), None);
         tracked.on_exit(later);
         tracked.on_start();
-        assert_eq!(tracked.event_override(later), None);
+        assert_eq!(tracked.unexpired_event_state(later), None);
     }
 
     #[test]
@@ -325,11 +341,14 @@ mod tests {
         tracked.set_paused(true, now);
         tracked.set_paused(false, now);
         let late = now + Duration::from_secs(14);
-        assert_eq!(tracked.apply_listing(RUNNING, late), None);
-        assert_eq!(tracked.event_override(late), Some(EventOverride::Stopping));
-        let contradiction = tracked.apply_listing(RUNNING, until);
-        assert_eq!(contradiction, Some(ListingContradiction::Survived));
-        assert_eq!(tracked.event_override(until), None);
+        assert_eq!(tracked.reconcile_with_docker_listing(RUNNING, late), None);
+        assert_eq!(
+            tracked.unexpired_event_state(late),
+            Some(EventReportedContainerState::Stopping)
+        );
+        let contradiction = tracked.reconcile_with_docker_listing(RUNNING, until);
+        assert_eq!(contradiction, Some(ListingEventMismatch::Survived));
+        assert_eq!(tracked.unexpired_event_state(until), None);
         assert!(!tracked.is_stopped);
     }
 
@@ -339,7 +358,7 @@ mod tests {
         let ends: [fn(&mut TrackedContainer, Instant); 2] =
             [TrackedContainer::on_exit, |tracked, now| {
                 assert_eq!(
-                    tracked.apply_listing(ListedContainerState::Stopped, now),
+                    tracked.reconcile_with_docker_listing(ListedContainerState::Stopped, now),
                     None
                 );
             }];
@@ -369,17 +388,17 @@ mod tests {
                     0 => tracked.on_start(),
                     1 => tracked.on_exit(now),
                     2 => tracked.set_paused(true, now),
-                    3 => tracked.set_stopping(now + LISTING_LAG_MAX),
+                    3 => tracked.set_stopping(now + DOCKER_LISTING_LAG_MAX),
                     _ => tracked.connected_at = Some(SystemTime::UNIX_EPOCH),
                 }
             }
             let state = |runs| if runs { RUNNING } else { ListedContainerState::Stopped };
             let listing = listed.iter().map(|(index, runs)| (short_id(&ids[*index]), state(*runs)));
             let listing: BTreeMap<_, _> = listing.collect();
-            containers.apply_listing(&listing, now);
+            containers.reconcile_with_docker_listing(&listing, now);
             for (id, tracked) in containers.iter() {
                 prop_assert!(listing.contains_key(id));
-                prop_assert!(listing[id] == RUNNING || tracked.override_expires_at().is_none());
+                prop_assert!(listing[id] == RUNNING || tracked.event_state_expires_at().is_none());
             }
         }
     }

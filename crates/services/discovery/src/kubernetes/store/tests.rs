@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    super::{objects::KeyedObject, test_recordings::items},
+    super::{objects::KeyedObject, test_recordings::recorded_list_items},
     *,
 };
 
@@ -36,24 +36,32 @@ fn node(name: &str, ip: &str) -> KeyedObject<Node> {
 }
 
 /// A store that has listed two nodes, a Service and these pods, and the resulting update.
-fn store(node_name: Option<&str>, pods: Vec<KeyedObject<Pod>>) -> (KubernetesStore, StoreUpdate) {
+fn store(
+    node_name: Option<&str>,
+    pods: Vec<KeyedObject<Pod>>,
+) -> (KubernetesStore, PodInstanceChanges) {
     let mut store = KubernetesStore::new(node_name.map(str::to_owned));
     let ports = json!([{ "port": 10020, "nodePort": 30020 }]);
-    let update = store.apply_service(ObjectEvent::InitApply(service("shop", "web", ports)));
+    let update = store.apply_service_event(ObjectEvent::InitApply(service("shop", "web", ports)));
     assert!(update.events.is_empty());
-    assert!(store.apply_service(ObjectEvent::InitDone).events.is_empty());
+    assert!(
+        store
+            .apply_service_event(ObjectEvent::InitDone)
+            .events
+            .is_empty()
+    );
     for (name, ip) in [("node-a", "10.30.0.4"), ("node-b", "10.30.0.5")] {
         store.apply_node(ObjectEvent::InitApply(node(name, ip)));
     }
     assert!(store.apply_node(ObjectEvent::InitDone).events.is_empty());
     for pod in pods {
-        store.apply_pod(ObjectEvent::InitApply(pod));
+        store.apply_pod_event(ObjectEvent::InitApply(pod));
     }
-    let update = store.apply_pod(ObjectEvent::InitDone);
+    let update = store.apply_pod_event(ObjectEvent::InitDone);
     (store, update)
 }
 
-fn announced(update: &StoreUpdate) -> Vec<&Instance> {
+fn announced(update: &PodInstanceChanges) -> Vec<&Instance> {
     let instances = update.events.iter().filter_map(|event| match event {
         SourceEvent::InitApply(instance) | SourceEvent::Apply(instance) => Some(instance),
         _ => None,
@@ -80,8 +88,8 @@ fn pod_is_announced_at_its_node_ports() {
         port: 30020,
         service_port: 10020,
         ip: "10.30.0.4".to_owned(),
-        access: catalog::PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: catalog::PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     };
     assert_eq!(service.ports.as_deref(), Some(&[port][..]));
     assert_eq!(instance.engine_health.as_ref().unwrap().healthy, Some(true));
@@ -117,7 +125,7 @@ fn announces_only_eligible_pods() {
             }),
         ]
     };
-    let ids = |update: &StoreUpdate| -> Vec<String> {
+    let ids = |update: &PodInstanceChanges| -> Vec<String> {
         let instances = announced(update);
         let ids = instances.iter().map(|instance| instance.service.id.clone());
         ids.collect()
@@ -144,11 +152,11 @@ fn announces_only_eligible_pods() {
 fn uses_only_services_of_the_pod_namespace() {
     let (mut store, _) = store(None, vec![pod("a", |_| {})]);
     let other = service("other", "web", json!([{ "port": 1, "nodePort": 30001 }]));
-    let update = store.apply_service(ObjectEvent::Apply(other));
+    let update = store.apply_service_event(ObjectEvent::Apply(other));
     assert_eq!(announced(&update)[0].service.port_list().len(), 1);
     // A second Service adds its ports; of two with one port the first by name counts.
     let ports = json!([{ "port": 10020, "nodePort": 30099 }, { "port": 10021, "nodePort": 30021 }]);
-    let update = store.apply_service(ObjectEvent::Apply(service("shop", "web-2", ports)));
+    let update = store.apply_service_event(ObjectEvent::Apply(service("shop", "web-2", ports)));
     let ports = announced(&update)[0].service.port_list();
     let ports: Vec<_> = ports
         .iter()
@@ -156,8 +164,9 @@ fn uses_only_services_of_the_pod_namespace() {
         .collect();
     assert_eq!(ports, [(10020, 30020), (10021, 30021)]);
 
-    store.apply_service(ObjectEvent::Delete(service("shop", "web", json!([]))));
-    let update = store.apply_service(ObjectEvent::Delete(service("shop", "web-2", json!([]))));
+    store.apply_service_event(ObjectEvent::Delete(service("shop", "web", json!([]))));
+    let update =
+        store.apply_service_event(ObjectEvent::Delete(service("shop", "web-2", json!([]))));
     assert_eq!(announced(&update)[0].service.ports, None);
     let remark = &update.diagnostics[0].1[0];
     assert!(remark.contains("ServiceName=web"), "{remark}");
@@ -169,7 +178,7 @@ fn sends_only_relevant_changes() {
     let heartbeat = pod("a", |pod| pod["status"]["startTime"] = "later".into());
     assert!(
         store
-            .apply_pod(ObjectEvent::Apply(heartbeat))
+            .apply_pod_event(ObjectEvent::Apply(heartbeat))
             .events
             .is_empty()
     );
@@ -181,26 +190,31 @@ fn sends_only_relevant_changes() {
             .is_empty()
     );
 
-    let update = store.apply_pod(ObjectEvent::Apply(pod("b", |_| {})));
+    let update = store.apply_pod_event(ObjectEvent::Apply(pod("b", |_| {})));
     assert!(matches!(&update.events[..], [SourceEvent::Apply(new)] if new.service.id == "b"));
     assert_eq!(store.instance_count(), 2);
     let leaving = pod("b", |pod| {
         pod["metadata"]["deletionTimestamp"] = "now".into();
     });
-    let update = store.apply_pod(ObjectEvent::Apply(leaving.clone()));
+    let update = store.apply_pod_event(ObjectEvent::Apply(leaving.clone()));
     assert_eq!(update.events, [SourceEvent::Delete { id: "b".to_owned() }]);
     assert_eq!(update.diagnostics[0].1.len(), 1);
     // Deleting a pod removes its diagnostic, even if the pod was no longer announced.
-    let update = store.apply_pod(ObjectEvent::Delete(leaving));
+    let update = store.apply_pod_event(ObjectEvent::Delete(leaving));
     assert!(update.events.is_empty());
     assert_eq!(update.diagnostics, [("shop/b".to_owned(), Vec::new())]);
 
     // A listing without any difference sends no events, one with a difference is complete.
-    store.apply_pod(ObjectEvent::Init);
-    store.apply_pod(ObjectEvent::InitApply(pod("a", |_| {})));
-    assert!(store.apply_pod(ObjectEvent::InitDone).events.is_empty());
-    store.apply_pod(ObjectEvent::Init);
-    let update = store.apply_pod(ObjectEvent::InitDone);
+    store.apply_pod_event(ObjectEvent::Init);
+    store.apply_pod_event(ObjectEvent::InitApply(pod("a", |_| {})));
+    assert!(
+        store
+            .apply_pod_event(ObjectEvent::InitDone)
+            .events
+            .is_empty()
+    );
+    store.apply_pod_event(ObjectEvent::Init);
+    let update = store.apply_pod_event(ObjectEvent::InitDone);
     assert_eq!(update.events, [SourceEvent::Init, SourceEvent::InitDone]);
     assert_eq!(store.instance_count(), 0);
 }
@@ -209,7 +223,7 @@ fn sends_only_relevant_changes() {
 /// the recorded node `n1`. `change` modifies the pod, the Service and the node.
 fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Vec<String>) {
     let find = |list: &str, name: &str| {
-        let mut objects = items(list).into_iter();
+        let mut objects = recorded_list_items(list).into_iter();
         objects
             .find(|object| object["metadata"]["name"] == name)
             .unwrap()
@@ -223,12 +237,12 @@ fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Ve
     service["spec"]["selector"] = json!({ "app": "web" });
     change([&mut pod, &mut service, &mut node]);
     let mut store = KubernetesStore::new(None);
-    store.apply_service(ObjectEvent::InitApply(object(service)));
-    store.apply_service(ObjectEvent::InitDone);
+    store.apply_service_event(ObjectEvent::InitApply(object(service)));
+    store.apply_service_event(ObjectEvent::InitDone);
     store.apply_node(ObjectEvent::InitApply(object(node)));
     store.apply_node(ObjectEvent::InitDone);
-    store.apply_pod(ObjectEvent::InitApply(object(pod)));
-    let update = store.apply_pod(ObjectEvent::InitDone);
+    store.apply_pod_event(ObjectEvent::InitApply(object(pod)));
+    let update = store.apply_pod_event(ObjectEvent::InitDone);
     let remarks = update.diagnostics.iter().flat_map(|entry| entry.1.clone());
     (announced(&update)[0].service.clone(), remarks.collect())
 }

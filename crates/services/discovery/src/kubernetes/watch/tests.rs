@@ -5,13 +5,13 @@ use serde_json::json;
 use super::{
     super::{
         objects::{Node, Pod, PodState},
-        test_recordings::body,
+        test_recordings::recorded_response_body,
     },
     *,
 };
 
 fn list_watch(from_cache: bool) -> ListWatch<Node> {
-    ListWatch::new(ObjectSelection {
+    ListWatch::new(ObjectListFilter {
         namespace: None,
         labels: Some("a,b!=c".to_owned()),
         fields: None,
@@ -107,15 +107,17 @@ fn cached_listing_has_one_page() {
 fn expired_continue_token_restarts_without_pages() {
     let mut list_watch = list_watch(false);
     let start = list_watch.next_request();
-    let first = body("list-page-1");
+    let first = recorded_response_body("list-page-1");
     list_watch.receive_page(first.as_bytes()).unwrap();
-    let error = list_watch.handle_error_response(410, body("410-continue").as_bytes());
+    let error =
+        list_watch.handle_error_response(410, recorded_response_body("410-continue").as_bytes());
     // Only an expired watch is retried without backoff.
     let is_refused = |error| matches!(error, WatchError::Refused { code: 410, .. });
     assert!(is_refused(error));
     let whole = "/api/v1/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
     assert_eq!(list_watch.next_request().path, whole);
-    let error = list_watch.handle_error_response(410, body("410-continue").as_bytes());
+    let error =
+        list_watch.handle_error_response(410, recorded_response_body("410-continue").as_bytes());
     assert!(is_refused(error));
     assert_eq!(list_watch.next_request(), start);
     list_watch.receive_page(first.as_bytes()).unwrap();
@@ -127,7 +129,10 @@ fn expired_continue_token_restarts_without_pages() {
 #[test]
 fn follows_recorded_pod_lifecycle() {
     let mut list_watch = ListWatch::<Pod>::new(list_watch(true).selection);
-    let (empty, life) = (body("list-empty"), body("watch-pod-life"));
+    let (empty, life) = (
+        recorded_response_body("list-empty"),
+        recorded_response_body("watch-pod-life"),
+    );
     list_watch.receive_page(empty.as_bytes()).unwrap();
     list_watch.start_watch();
     list_watch.receive_watch_bytes(life.as_bytes()).unwrap();
@@ -193,11 +198,12 @@ fn bookmark_advances_the_version_without_an_event() {
 #[test]
 fn expired_watch_causes_a_new_listing() {
     let mut refused = listed();
-    let error = refused.handle_error_response(410, body("410-continue").as_bytes());
+    let error =
+        refused.handle_error_response(410, recorded_response_body("410-continue").as_bytes());
     assert!(matches!(error, WatchError::Expired), "{error}");
 
     let mut interrupted = listed();
-    let stream = line("ADDED", "a", 6) + &body("watch-410-cache");
+    let stream = line("ADDED", "a", 6) + &recorded_response_body("watch-410-cache");
     let error = interrupted
         .receive_watch_bytes(stream.as_bytes())
         .unwrap_err();

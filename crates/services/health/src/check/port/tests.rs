@@ -20,8 +20,8 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         port: *port,
         service_port: *service_port,
         ip: if ip.is_empty() { "10.20.0.11" } else { ip }.to_owned(),
-        access: catalog::PortAccess::Public,
-        claim_state: catalog::ClaimState::Holding,
+        access: catalog::PortReachability::Public,
+        claim_state: catalog::ServicePortOwnership::Holding,
     });
     let bindings = ports
         .iter()
@@ -171,8 +171,8 @@ fn with_private(mut instance: Instance) -> Instance {
         port: 80,
         service_port: 9500,
         ip: "172.17.0.2".to_owned(),
-        access: catalog::PortAccess::Local,
-        claim_state: catalog::ClaimState::Holding,
+        access: catalog::PortReachability::Local,
+        claim_state: catalog::ServicePortOwnership::Holding,
     });
     instance
 }

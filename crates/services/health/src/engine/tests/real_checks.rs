@@ -1,6 +1,6 @@
 //! Tests of the health checker with real sockets and commands.
 
-use sys::subprocess::test_observer::{ProcessObserver, wait_for_exit};
+use sys::subprocess::test_observer::{SpawnedProcessExitProbe, wait_for_exit};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
@@ -99,10 +99,10 @@ async fn tcp_check_follows_the_listener() {
 #[tokio::test]
 async fn command_is_killed_when_its_instance_is_removed() {
     let mut engine = real(INTERVAL);
-    let witness = ProcessObserver::new();
-    let external = instance("a", "External", &witness.command_line());
+    let witness = SpawnedProcessExitProbe::new();
+    let external = instance("a", "External", &witness.sleeping_grandchild_command());
     engine.discover(&external).await;
-    let (_, fifo, _witness) = witness.wait_for_start().await;
+    let (_, fifo, _witness) = witness.wait_for_process_start().await;
     engine
         .send(SourceEvent::Delete { id: "a".to_owned() })
         .await;
@@ -113,10 +113,10 @@ async fn command_is_killed_when_its_instance_is_removed() {
 #[tokio::test]
 async fn command_is_killed_at_shutdown() {
     let engine = real(INTERVAL);
-    let witness = ProcessObserver::new();
-    let external = instance("a", "External", &witness.command_line());
+    let witness = SpawnedProcessExitProbe::new();
+    let external = instance("a", "External", &witness.sleeping_grandchild_command());
     engine.apply(&external).await;
-    let (_, fifo, _witness) = witness.wait_for_start().await;
+    let (_, fifo, _witness) = witness.wait_for_process_start().await;
     engine.shutdown.cancel();
     let ended = timeout(Duration::from_secs(30), engine.checker).await;
     ended.unwrap().unwrap();

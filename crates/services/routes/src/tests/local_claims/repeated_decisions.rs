@@ -12,17 +12,21 @@ fn only_a_new_claim_state_has_to_be_announced() {
         (Passed, &[&rival], false),
     ] {
         let own = [contender(&web, check)];
-        let has_changed =
-            agent
-                .local_claims
-                .decide_claim(&claim(&web), &own, records, |_| false, agent.start);
+        let has_changed = agent.local_claims.decide_hold_or_wait_for_port(
+            &claim(&web),
+            &own,
+            records,
+            |_| false,
+            agent.start,
+        );
         assert_eq!(has_changed, is_new, "{check:?} {records:?}");
     }
 }
 
 #[test]
 fn claim_is_decided_again_after_a_record_that_can_change_it() {
-    let waiting = |service: Service| service.with_claim_state(ClaimState::Waiting);
+    let waiting =
+        |service: Service| service.with_service_port_ownership(ServicePortOwnership::Waiting);
     for (local_state, record, has_rival, is_due) in [
         (Holding, wiki(), true, true),
         (Holding, at_port(81, wiki()), true, false),
@@ -59,7 +63,7 @@ fn untried_claim_holds_once_its_service_has_served_elsewhere() {
         (
             Untried,
             Status::Unknown,
-            sibling().with_claim_state(ClaimState::Waiting),
+            sibling().with_service_port_ownership(ServicePortOwnership::Waiting),
             Untried,
         ),
         // For an instance on this host, only its own check shows that it has served.

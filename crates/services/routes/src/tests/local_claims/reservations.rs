@@ -22,7 +22,7 @@ fn port_passes_on_a_minute_after_its_holder_has_ended() {
 
 #[test]
 fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
-    use Workload::{Named, Static};
+    use RenameStableWorkload::{Named, Static};
     let former = |real_port| instance("here", "old-1", "old", 1, &[(80, real_port)]);
     let [first, second, other] = [
         ["web-1", "shop/web"],
@@ -50,10 +50,10 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
         for mut agent in [Agent::new(), Agent::behind(&former)] {
             agent
                 .local_claims
-                .record_claims_released(&former, was, agent.now());
+                .record_port_claims_released(&former, was, agent.now());
             agent.see(Status::Alive, ended(former.clone()));
             let web = web();
-            let own = LocalClaimant {
+            let own = LocalPortClaimant {
                 workload: is,
                 ..contender(&web, Passed)
             };
@@ -75,13 +75,15 @@ fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
         agent.decide_for(contender(&rival, Passed), &[&former]),
         Waiting
     );
-    agent
-        .local_claims
-        .record_claims_released(&former, Workload::Static, agent.now());
+    agent.local_claims.record_port_claims_released(
+        &former,
+        RenameStableWorkload::Static,
+        agent.now(),
+    );
     agent.see(Status::Alive, ended(former));
     let web = web();
-    let own = LocalClaimant {
-        workload: Workload::Static,
+    let own = LocalPortClaimant {
+        workload: RenameStableWorkload::Static,
         ..contender(&web, Passed)
     };
     assert_eq!(agent.decide_for(own, &[]), Holding);
@@ -94,13 +96,15 @@ fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     let former = instance("here", "old-1", "old", 1, &[(80, 8080)]);
     let mut agent = Agent::new();
     agent.see(Status::Alive, ended(wiki()));
-    agent
-        .local_claims
-        .record_claims_released(&former, Workload::Static, agent.now());
+    agent.local_claims.record_port_claims_released(
+        &former,
+        RenameStableWorkload::Static,
+        agent.now(),
+    );
     agent.see(Status::Alive, ended(former));
     let web = web();
-    let own = LocalClaimant {
-        workload: Workload::Static,
+    let own = LocalPortClaimant {
+        workload: RenameStableWorkload::Static,
         ..contender(&web, Passed)
     };
     assert_eq!(agent.decide_for(own, &[]), Waiting);
@@ -115,7 +119,7 @@ fn newcomer_waits_only_for_a_port_that_another_service_has_held() {
         (Status::Tombstone, ended(wiki()), Holding),
         (
             Status::Alive,
-            ended(wiki()).with_claim_state(ClaimState::Waiting),
+            ended(wiki()).with_service_port_ownership(ServicePortOwnership::Waiting),
             Holding,
         ),
         (Status::Alive, ended(at_port(79, wiki())), Holding),
@@ -155,7 +159,7 @@ fn minute_of_an_instance_that_this_host_never_saw_runs_from_its_stamp() {
     ] {
         let mut agent = Agent::new();
         agent.at(second).observe(
-            &Change {
+            &CatalogInstanceChange {
                 derived,
                 ..change(previous, ended(wiki()))
             },
@@ -181,7 +185,7 @@ fn minute_runs_from_the_end_of_the_last_instance() {
 fn port_that_is_taken_from_a_lost_host_returns_with_that_host() {
     let mut agent = Agent::behind(&wiki());
     agent.observe(
-        &Change {
+        &CatalogInstanceChange {
             derived: true,
             ..change(Status::Alive, ended(wiki()))
         },
@@ -189,14 +193,14 @@ fn port_that_is_taken_from_a_lost_host_returns_with_that_host() {
     );
     assert_eq!(agent.decide(Passed, &[]), Waiting);
     assert_eq!(agent.at(60).decide(Passed, &[]), Acting);
-    let own = web().with_claim_state(ClaimState::Acting);
+    let own = web().with_service_port_ownership(ServicePortOwnership::Acting);
     assert_eq!(agent.decide(Passed, &[&own]), Acting);
     assert_eq!(agent.decide(Passed, &[&own, &wiki()]), Waiting);
 }
 
 #[test]
 fn successor_inherits_the_port_within_the_minute() {
-    let rival = wiki().with_claim_state(ClaimState::Waiting);
+    let rival = wiki().with_service_port_ownership(ServicePortOwnership::Waiting);
     for (second, expected) in [(59, Holding), (60, Waiting), (61, Waiting)] {
         let mut agent = Agent::new();
         agent.see(Status::Alive, ended(sibling()));
@@ -307,7 +311,7 @@ fn lost_port_is_free_at_once_unless_another_service_was_serving_at_it() {
         (
             wiki(),
             Status::Alive,
-            wiki().with_claim_state(ClaimState::Waiting),
+            wiki().with_service_port_ownership(ServicePortOwnership::Waiting),
         ),
         (other_mode.clone(), Status::Alive, portless(other_mode)),
     ] {

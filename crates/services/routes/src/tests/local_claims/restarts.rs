@@ -4,19 +4,31 @@ use super::*;
 
 #[test]
 fn agent_resumes_from_its_record_and_its_file() {
-    let record = |claim_state| Some(web().with_claim_state(claim_state));
+    let record = |claim_state| Some(web().with_service_port_ownership(claim_state));
     let on_loopback = at_ip("127.0.0.1", web());
     for (announced, stored, expected) in [
         (None, None, Untried),
         (None, Some(Holding), Holding),
         (None, Some(Acting), Acting),
         (None, Some(Waiting), Waiting),
-        (record(ClaimState::Holding), None, Holding),
-        (record(ClaimState::Acting), None, Acting),
+        (record(ServicePortOwnership::Holding), None, Holding),
+        (record(ServicePortOwnership::Acting), None, Acting),
         // The record decides whether the claim waits, and the file adds whether it has been tried.
-        (record(ClaimState::Waiting), Some(Holding), Waiting),
-        (record(ClaimState::Holding), Some(Waiting), Holding),
-        (record(ClaimState::Holding), Some(Untried), Untried),
+        (
+            record(ServicePortOwnership::Waiting),
+            Some(Holding),
+            Waiting,
+        ),
+        (
+            record(ServicePortOwnership::Holding),
+            Some(Waiting),
+            Holding,
+        ),
+        (
+            record(ServicePortOwnership::Holding),
+            Some(Untried),
+            Untried,
+        ),
         // It may have been healthy before, unless no other host has ever routed to it.
         (Some(failing(web())), None, Holding),
         (Some(on_loopback.clone()), None, Holding),
@@ -26,7 +38,7 @@ fn agent_resumes_from_its_record_and_its_file() {
         (Some(over_udp(web())), None, Untried),
     ] {
         let web = web();
-        let own = LocalClaimant {
+        let own = LocalPortClaimant {
             announced: announced.as_ref(),
             ..contender(&web, Pending)
         };
@@ -54,12 +66,12 @@ fn instance_with_an_unknown_past_contends_by_age_with_a_possible_junior() {
         (false, None, wiki(), true, Waiting),
     ] {
         let mut agent = Agent::new();
-        let own = LocalClaimant {
+        let own = LocalPortClaimant {
             is_found_at_start,
             announced,
             ..contender(&web, Passed)
         };
-        agent.local_claims.decide_claim(
+        agent.local_claims.decide_hold_or_wait_for_port(
             &claim(&web),
             &[own],
             &[&holder],

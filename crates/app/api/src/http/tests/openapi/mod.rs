@@ -7,7 +7,7 @@ mod paths;
 use schemars::{Schema, generate::SchemaSettings, transform::RecursiveTransform};
 use serde_json::{Value, json};
 
-use crate::schema::{AgentStatusEvent, HelloEvent, ResetEvent, TrafficEvent};
+use crate::schema::{AgentStatusEvent, HelloEvent, MissedChangesEvent, TrafficEvent};
 
 /// Longest value that is written on one line, in bytes.
 const LINE_BYTES_MAX: usize = 200;
@@ -36,7 +36,7 @@ fn openapi_file_is_generated_from_the_types() {
     }
     // The data of server-sent events.
     types.subschema_for::<HelloEvent>();
-    types.subschema_for::<ResetEvent>();
+    types.subschema_for::<MissedChangesEvent>();
     types.subschema_for::<AgentStatusEvent>();
     types.subschema_for::<TrafficEvent>();
     let schemas = &mut document["components"]["schemas"];

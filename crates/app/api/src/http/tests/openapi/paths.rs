@@ -95,7 +95,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/inventories/{name}", "inventories", &["documents"])
             .summary("The containers and volumes with data of a Compose project, on all members")
             .text("path", "name", "The name that the project has in Compose.")
-            .json(200, "The answers within 5 s", types.subschema_for::<ProjectDataInventories>()),
+            .json(200, "The answers within 5 s", types.subschema_for::<ProjectContainersAndVolumesByHost>()),
         Operation::new("GET /api/v2/problems", "problems", &["documents"])
             .summary("The problems of the other members, and releases that differ between hosts")
             .json(200, "The answers within 3 s", types.subschema_for::<ClusterProblems>()),
@@ -158,19 +158,19 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
             .text("query", "except", "IDs of the instances that are not held, with commas between them.")
-            .json(200, "The hold is in force", types.subschema_for::<TrafficHoldState>())
+            .json(200, "The hold is in force", types.subschema_for::<NewInstanceTrafficHoldState>())
             .json(409, "This host has too many holds", named("Error"))
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("POST /api/v2/holds/{service}/end", "endHold", &["commands"])
             .summary("End that hold")
             .secured()
             .text("path", "service", "`PROJECT/SERVICE`, percent-encoded.")
-            .json(200, "The hold has ended", types.subschema_for::<TrafficHoldState>())
+            .json(200, "The hold has ended", types.subschema_for::<NewInstanceTrafficHoldState>())
             .or(&["BadQuery", "Forbidden", "Misdirected", "Unavailable"]),
         Operation::new("GET /api/v2/admissions", "admissions", &["documents"])
             .summary("Invitations, expulsions and guests")
             .text("query", "lists", "`false` leaves the lists empty, for a client that needs only `exclusion`.")
-            .json(200, "The lists", types.subschema_for::<Admissions>()),
+            .json(200, "The lists", types.subschema_for::<ClusterAccessRecords>()),
         Operation::new("POST /api/v2/host/join", "join", &["commands"])
             .summary("Take the join line in a file of the state directory; for `sidecar join` and `invite`")
             .secured()
@@ -213,7 +213,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .json(200, "The state", types.subschema_for::<LocalStatusResponse>()),
         Operation::new("GET /api/v2/access", "access", &["documents"])
             .summary("Whether the agent accepts commands from this client")
-            .json(200, "The permissions", types.subschema_for::<Permissions>()),
+            .json(200, "The permissions", types.subschema_for::<ClientPermissions>()),
         Operation::new("GET /api/v2/explain/{subject}", "explain", &["documents"])
             .summary("Why a service, an instance or a port is routed on this host or not, as `sidecar explain --json` prints it")
             .text("path", "subject", "Name of a service, ID of an instance or its beginning, or a ServicePort.")
@@ -222,7 +222,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
         Operation::new("GET /api/v2/names/{name}", "named", &["documents"])
             .summary("The service and the container of this host that have a name")
             .text("path", "name", "Name of a service or a container.")
-            .json(200, "The meanings, also of an unknown name", types.subschema_for::<NameLookupResponse>()),
+            .json(200, "The meanings, also of an unknown name", types.subschema_for::<ServiceOrContainerLookupResponse>()),
         Operation::new("GET /api/v2/settings", "settings", &["documents"])
             .summary("The settings of this agent, without secrets")
             .json(200, "The settings", types.subschema_for::<Settings>()),
@@ -238,7 +238,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .summary("Events of the last 24 hours on all hosts: deploys, failed checks, drains, members that joined or were lost")
             .text("query", "service", "Return only the events of this service, and of its hosts.")
             .text("query", "since", "Maximum age of the events, as a Go duration such as 2h.")
-            .json(200, "The events", types.subschema_for::<History>())
+            .json(200, "The events", types.subschema_for::<ClusterEventHistory>())
             .or(&["BadQuery"]),
         Operation::new("GET /api/v2/traffic", "traffic", &["news"])
             .summary("Calls to the services over all hosts: rates, errors, latency and callers")
@@ -262,7 +262,7 @@ pub(super) fn operations(types: &mut SchemaGenerator) -> Vec<Operation> {
             .parameter("query", "count", "Number of healthy instances; 1 by default.", json!({"type": "integer", "minimum": 1, "maximum": 256}))
             .parameter("query", "gone", "true to wait until no host routes to any of the instances.", json!({"type": "boolean"}))
             .text("query", "timeout", "Longest wait, as a Go duration; 60s by default, up to 1h.")
-            .json(200, "The outcome", types.subschema_for::<WaitResponse>())
+            .json(200, "The outcome", types.subschema_for::<InstanceWaitResponse>())
             .or(&["BadQuery"]),
         Operation::new("GET /debug/pprof/profile", "profile", &["operation"])
             .summary("Processor time profile of the agent and its proxy")
@@ -363,7 +363,7 @@ fn key_change(
         .secured()
         .text("query", "proof", "Proof that the client may write to the agent's state directory, made by `sidecar join-token`.")
         .text("query", "without", "Names of hosts that may lose contact, separated by commas.")
-        .json(200, "The outcome", types.subschema_for::<KeyChangeResponse>())
+        .json(200, "The outcome", types.subschema_for::<GossipKeyChangeResponse>())
         .json(404, "The agent was not started with a join token", named("Error"))
         .json(409, "The change is not possible now, as another one has not been finished, there is none, or `without` names an unknown host", named("Error"))
         .or(&["BadQuery", "Forbidden", "Misdirected"])

@@ -62,13 +62,14 @@ fn servers() -> impl Strategy<Value = BTreeMap<String, ObservedServer>> {
 /// Any state, as manual changes and interrupted batches may leave it.
 fn observed() -> impl Strategy<Value = ObservedHaproxyState> {
     let value = prop_oneof![
-        (pool_kinds(), 0u16..5).prop_map(|(kind, number)| BackendPool { kind, number }.to_string()),
+        (pool_kinds(), 0u16..5)
+            .prop_map(|(kind, number)| PreallocatedBackend { kind, number }.to_string()),
         Just("elsewhere".to_owned())
     ];
     let ports = collection::btree_map(7999u16..8007, collection::btree_set(value, 1..3), 0..6);
     let strays = collection::vec(Just("0x1".to_owned()), 0..2);
     let pools = collection::btree_map(
-        (pool_kinds(), 0u16..4).prop_map(|(kind, number)| BackendPool { kind, number }),
+        (pool_kinds(), 0u16..4).prop_map(|(kind, number)| PreallocatedBackend { kind, number }),
         servers(),
         0..12,
     );
@@ -83,7 +84,7 @@ fn observed() -> impl Strategy<Value = ObservedHaproxyState> {
 fn reached(observed: &ObservedHaproxyState, port: u16) -> Option<BTreeSet<SocketAddr>> {
     let values = observed.ports.get(&port)?;
     assert_eq!(values.len(), 1, "{values:?}");
-    let pool: BackendPool = values.first()?.parse().expect("a port leads to a pool");
+    let pool: PreallocatedBackend = values.first()?.parse().expect("a port leads to a pool");
     let ready = observed.pools[&pool]
         .values()
         .filter(|server| server.state == ServerState::Ready);
@@ -100,11 +101,11 @@ proptest! {
         // The first plan may free pools for the second.
         let mut after = observed.clone();
         for command in plan_commands(&observed, &wanted).changes {
-            after.apply(&command);
+            after.simulate_command(&command);
         }
         let first = plan_commands(&after, &wanted);
         for command in &first.changes {
-            after.apply(command);
+            after.simulate_command(command);
         }
         for (port, desired_backend) in &wanted {
             if first.unplaced.contains_key(port) {
@@ -113,7 +114,7 @@ proptest! {
             }
             let addresses = desired_backend.targets.iter().map(|server| server.address).collect();
             prop_assert_eq!(reached(&after, *port), Some(addresses));
-            let pool: BackendPool = after.ports[port].first().unwrap().parse().unwrap();
+            let pool: PreallocatedBackend = after.ports[port].first().unwrap().parse().unwrap();
             prop_assert_eq!(pool.kind, desired_backend.kind);
             for servers in pool.self_and_grpc_pool().filter_map(|pool| after.pools.get(&pool)) {
                 let ready = servers.values().filter(|server| server.state == ServerState::Ready);
@@ -129,7 +130,7 @@ proptest! {
         prop_assert_eq!(second.changes, vec![]);
         // The remaining servers are deleted as soon as their connections have ended.
         for command in &second.cleanup {
-            after.apply(command);
+            after.simulate_command(command);
         }
         let third = plan_commands(&after, &wanted);
         prop_assert_eq!(third.cleanup, vec![]);
@@ -140,11 +141,11 @@ proptest! {
 
     #[test]
     fn port_never_leads_to_another_service(before in desired_backends(), wanted in desired_backends()) {
-        let pools = BackendPool::all(3, 3);
+        let pools = PreallocatedBackend::all(3, 3);
         let mut observed = predict_state_after_plan(&ObservedHaproxyState::default(), &before, pools);
         let mut commands = std::collections::VecDeque::from(plan_commands(&observed, &wanted).changes);
         while let Some(command) = commands.pop_front() {
-            observed.apply(&command);
+            observed.simulate_command(&command);
             if commands.is_empty() {
                 commands.extend(plan_commands(&observed, &wanted).changes);
             }
@@ -161,12 +162,12 @@ proptest! {
 
     #[test]
     fn unchanged_server_gets_no_command(before in desired_backends(), wanted in desired_backends()) {
-        let observed = predict_state_after_plan(&ObservedHaproxyState::default(), &before, BackendPool::all(6, 6));
+        let observed = predict_state_after_plan(&ObservedHaproxyState::default(), &before, PreallocatedBackend::all(6, 6));
         let plan = plan_commands(&observed, &wanted);
         let commands: String = plan.changes.iter().chain(&plan.cleanup).map(|command| format!("{command}  \n")).collect();
         for (port, desired_backend) in &wanted {
             let Some(old) = before.get(port).filter(|old| old.kind == desired_backend.kind) else { continue };
-            let pool: BackendPool = observed.ports[port].first().unwrap().parse().unwrap();
+            let pool: PreallocatedBackend = observed.ports[port].first().unwrap().parse().unwrap();
             for target in old.targets.intersection(&desired_backend.targets) {
                 let (name, _) = find_server(&observed.pools[&pool], target).unwrap();
                 let server = format!(" {pool}/{name} ");
@@ -183,7 +184,7 @@ proptest! {
         let name = desired_server(&endpoint).name;
         prop_assert!(name.len() <= SERVER_NAME_BYTES_MAX);
         prop_assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'));
-        let pool = BackendPool { kind: PoolKind::Http, number: 7 };
+        let pool = PreallocatedBackend { kind: PoolKind::Http, number: 7 };
         let line = AdminSocketCommand::AddServer(pool, name.clone(), endpoint.address, 7).to_string();
         prop_assert_eq!(line, format!("add server h7/{name} 10.0.0.1:80 weight 7"));
     }
@@ -213,9 +214,12 @@ fn unchanged_state_needs_no_command() {
     let observed = predict_state_after_plan(
         &ObservedHaproxyState::default(),
         &wanted,
-        BackendPool::all(2, 2),
+        PreallocatedBackend::all(2, 2),
     );
-    assert_eq!(plan_commands(&observed, &wanted), CommandPlan::default());
+    assert_eq!(
+        plan_commands(&observed, &wanted),
+        AdminCommandPlan::default()
+    );
 }
 
 #[test]
@@ -224,7 +228,7 @@ fn ports_without_a_free_pool_are_reported() {
     let observed = predict_state_after_plan(
         &ObservedHaproxyState::default(),
         &wanted,
-        BackendPool::all(5, 2),
+        PreallocatedBackend::all(5, 2),
     );
     assert_eq!(observed.ports.keys().copied().collect::<Vec<_>>(), [80, 81]);
     let plan = plan_commands(&observed, &wanted);
@@ -239,17 +243,17 @@ fn returning_endpoint_is_enabled_while_it_drains() {
     let mut observed = predict_state_after_plan(
         &ObservedHaproxyState::default(),
         &both,
-        BackendPool::all(0, 1),
+        PreallocatedBackend::all(0, 1),
     );
     let leaving = plan_commands(&observed, &one);
-    let pool: BackendPool = "t0".parse().unwrap();
+    let pool: PreallocatedBackend = "t0".parse().unwrap();
     let name = || "node-a-1".to_owned();
     assert_eq!(leaving.changes, [AdminSocketCommand::Disable(pool, name())]);
     assert_eq!(
         leaving.cleanup,
         [AdminSocketCommand::DeleteServer(pool, name())]
     );
-    observed.apply(&leaving.changes[0]);
+    observed.simulate_command(&leaving.changes[0]);
     let returning = plan_commands(&observed, &both);
     assert_eq!(
         returning.changes,
@@ -259,10 +263,10 @@ fn returning_endpoint_is_enabled_while_it_drains() {
 
 #[test]
 fn names_of_pools_are_read_back_exactly() {
-    for pool in BackendPool::all(3, 3) {
+    for pool in PreallocatedBackend::all(3, 3) {
         assert_eq!(pool.to_string().parse(), Ok(pool));
     }
     for text in ["", "h", "h01", "h+1", "x1", "h70000", "ä1"] {
-        assert_eq!(text.parse::<BackendPool>(), Err(()), "{text}");
+        assert_eq!(text.parse::<PreallocatedBackend>(), Err(()), "{text}");
     }
 }

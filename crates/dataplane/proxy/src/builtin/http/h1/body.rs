@@ -11,7 +11,10 @@ use tokio::task::coop;
 
 use super::{
     buffer::{DEFAULT_BUFFER_BYTES, ReadBuffer},
-    chunks::{BodyEncoding, BodySender, ChunkError, ChunkedDecoder, parse_trailers},
+    chunks::{
+        ChunkError, ChunkedBodyOrigin, ChunkedDecoder, OutgoingBodyEncoding,
+        parse_forwardable_trailers,
+    },
     head::Framing,
     socket::{Reader, Writer},
 };
@@ -21,7 +24,7 @@ use crate::builtin::tcp::copy::{self, CopyError};
 #[derive(Debug)]
 pub(super) struct BodyRelay {
     left: RemainingBody,
-    encoding: BodyEncoding,
+    encoding: OutgoingBodyEncoding,
     /// Number of body bytes relayed so far, without the chunk framing.
     pub(super) data_bytes: u64,
     /// Trailers of a chunked body that was relayed without framing: see [`Self::trailers`].
@@ -37,7 +40,11 @@ enum RemainingBody {
 }
 
 impl BodyRelay {
-    pub(super) fn new(sender: BodySender, framing: Framing, form: BodyEncoding) -> Self {
+    pub(super) fn new(
+        sender: ChunkedBodyOrigin,
+        framing: Framing,
+        form: OutgoingBodyEncoding,
+    ) -> Self {
         let left = match framing {
             Framing::Empty => RemainingBody::Nothing,
             Framing::Length(length) => RemainingBody::Length(length),
@@ -183,7 +190,7 @@ impl BodyRelay {
 
     /// Returns the parsed trailers, for an HTTP/2 client, which gets them in a separate frame.
     pub(super) fn trailers(&self) -> Vec<httparse::Header<'_>> {
-        parse_trailers(&self.trailers)
+        parse_forwardable_trailers(&self.trailers)
     }
 
     /// Handles EOF from the sender, which is an error unless EOF delimits the body.
@@ -191,7 +198,7 @@ impl BodyRelay {
         if !matches!(self.left, RemainingBody::UntilEnd) {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        if self.encoding != BodyEncoding::Plain {
+        if self.encoding != OutgoingBodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n\r\n");
         }
         self.left = RemainingBody::Nothing;
@@ -202,7 +209,9 @@ impl BodyRelay {
     fn bytes_to_copy_unparsed(&self) -> Option<u64> {
         match self.left {
             RemainingBody::Length(left) if left >= DEFAULT_BUFFER_BYTES as u64 => Some(left),
-            RemainingBody::UntilEnd if self.encoding == BodyEncoding::Plain => Some(u64::MAX),
+            RemainingBody::UntilEnd if self.encoding == OutgoingBodyEncoding::Plain => {
+                Some(u64::MAX)
+            }
             _ => None,
         }
     }

@@ -21,24 +21,24 @@ use super::{
             body::{self, BodyPart, BodySource, H2Body},
             client::{H2Request, H2Responder},
         },
-        head_error::ParseResult,
+        head_error::HeadParseResult,
         retry::{Attempt, AttemptError},
-        upload::{Upload, UploadProgress},
+        upload::{RequestBodyUpload, UploadProgress},
     },
     body::BodyRelay,
     buffer::WriteBuffer,
-    chunks::{BodyEncoding, BodySender},
+    chunks::{ChunkedBodyOrigin, OutgoingBodyEncoding},
     endpoint::H1EndpointAttempt,
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
-    request::TRAILER_REQUEST_HEADERS,
+    request::ACCEPT_TRAILERS_HEADER_LINES,
     response::{ParsedResponseHead, parse_head},
     socket::{Reader, Writer},
 };
 use crate::builtin::{
     http::{
         error_responses::ProxyError,
-        header_fields::{HeaderKind, authenticates_connection},
+        header_fields::{HeaderKind, is_connection_based_auth_scheme},
     },
     tcp::copy::CopyError,
     upstream::h1_pool::KeepAliveTimeout,
@@ -76,7 +76,7 @@ pub(in super::super) async fn forward_over_http1(
             progress
                 .record_upload_result(send_body(&mut request.body, encoding, &to, &progress).await)
         });
-        let mut upload = Upload::new(sending, &progress);
+        let mut upload = RequestBodyUpload::new(sending, &progress);
         let waiting = exchange.await_response_head(
             attempt,
             client,
@@ -90,11 +90,15 @@ pub(in super::super) async fn forward_over_http1(
             return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
         if head.keep_alive.is_none() {
-            progress.record_endpoint_closing();
+            progress.mark_endpoint_may_stop_reading();
         }
         let mut body = ResponseBody {
             from: endpoint.from,
-            relay: BodyRelay::new(BodySender::Endpoint, head.framing, BodyEncoding::Plain),
+            relay: BodyRelay::new(
+                ChunkedBodyOrigin::Endpoint,
+                head.framing,
+                OutgoingBodyEncoding::Plain,
+            ),
         };
         let relaying = client.send_response(head.parts, &mut body, &mut upload, exchange, attempt);
         let is_reusable = relaying.await;
@@ -109,7 +113,7 @@ pub(in super::super) async fn forward_over_http1(
 pub(in super::super) fn parse_head_and_relay_if_1xx(
     bytes: &[u8],
     client: &mut H2Responder<'_>,
-) -> ParseResult<Option<ResponseHeadForH2Client>> {
+) -> HeadParseResult<Option<ResponseHeadForH2Client>> {
     parse_head(bytes, client.is_head, |head| {
         if head.is_interim_response() {
             client.send_1xx_response(to_h2_response_head(&head));
@@ -128,28 +132,28 @@ pub(in super::super) fn parse_head_and_relay_if_1xx(
 fn has_ntlm_or_negotiate_auth(fields: &HeaderMap) -> bool {
     let names = [header::AUTHORIZATION, header::PROXY_AUTHORIZATION];
     let mut credentials = names.iter().filter_map(|name| fields.get(name));
-    credentials.any(|value| authenticates_connection(value.as_bytes()))
+    credentials.any(|value| is_connection_based_auth_scheme(value.as_bytes()))
 }
 
 /// Encodes an HTTP/2 request head as HTTP/1.1 into `out`. Returns the encoding for the body.
-fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> BodyEncoding {
+fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> OutgoingBodyEncoding {
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
     for part in [head.method.as_str(), " ", path, " HTTP/1.1\r\n"] {
         out.extend_from_slice(part.as_bytes());
     }
     for (name, value) in &head.headers {
         if name == header::TE {
-            out.extend_from_slice(TRAILER_REQUEST_HEADERS);
+            out.extend_from_slice(ACCEPT_TRAILERS_HEADER_LINES);
         } else {
             write_field(out, name.as_str(), value.as_bytes());
         }
     }
     let is_measured = head.headers.contains_key(header::CONTENT_LENGTH);
     let encoding = if is_empty || is_measured {
-        BodyEncoding::Plain
+        OutgoingBodyEncoding::Plain
     } else {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
-        BodyEncoding::Chunks
+        OutgoingBodyEncoding::Chunks
     };
     let may_have_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
     if is_empty && !is_measured && may_have_body {
@@ -165,7 +169,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
 /// When reading from the client or writing to the endpoint fails.
 async fn send_body(
     body: &mut H2Body,
-    encoding: BodyEncoding,
+    encoding: OutgoingBodyEncoding,
     to: &Writer<'_>,
     progress: &UploadProgress,
 ) -> Result<(), CopyError> {
@@ -181,7 +185,7 @@ async fn send_body(
             }
             BodyPart::Trailers(fields) => (trailers, is_over) = (fields, true),
         }
-        if is_over && encoding != BodyEncoding::Plain {
+        if is_over && encoding != OutgoingBodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n");
             for (name, value) in &trailers {
                 write_field(&mut out, name.as_str(), value.as_bytes());

@@ -10,10 +10,10 @@ use std::{
 };
 
 use super::{
-    super::head_error::{HeadError, ParseResult},
-    head::{check_head_length, may_contain_head_end},
+    super::head_error::{HeadError, HeadParseResult},
+    head::{check_head_within_size_limit, may_contain_head_end},
 };
-use crate::builtin::link::Socket;
+use crate::builtin::link::BorrowedProxyStream;
 
 /// Initial size of a read buffer in bytes. A buffer grows only to hold a message head that is
 /// longer than this.
@@ -61,7 +61,7 @@ impl ReadBuffer {
     pub(super) fn parse_head<T>(
         &mut self,
         searched: &mut usize,
-        parse: impl FnOnce(&[u8]) -> ParseResult<T>,
+        parse: impl FnOnce(&[u8]) -> HeadParseResult<T>,
     ) -> Result<Option<T>, HeadError> {
         let bytes = self.bytes();
         let examined = std::mem::replace(searched, bytes.len());
@@ -69,7 +69,7 @@ impl ReadBuffer {
             return Ok(None);
         }
         if examined > 0 && !may_contain_head_end(bytes, examined) {
-            return check_head_length(bytes).map(|()| None);
+            return check_head_within_size_limit(bytes).map(|()| None);
         }
         let Some((length, head)) = parse(bytes)? else {
             return Ok(None);
@@ -93,7 +93,7 @@ impl ReadBuffer {
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        from: Socket<'_>,
+        from: BorrowedProxyStream<'_>,
     ) -> Poll<io::Result<usize>> {
         self.make_room_for_read();
         let polled = from.poll_read(cx, &mut self.buffer[self.end..]);

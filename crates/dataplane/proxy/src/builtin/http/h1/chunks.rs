@@ -17,12 +17,12 @@ const TRAILER_BYTES_MAX: usize = 16 * 1024;
 const TRAILER_FIELDS_MAX: usize = 100;
 
 /// Maximum length in bytes of a trailer's name and value in
-/// [`BodyEncoding::ChunksWithShortTrailers`].
+/// [`OutgoingBodyEncoding::ChunksWithShortTrailers`].
 const CURL_SAFE_TRAILER_BYTES_MAX: usize = 4000;
 
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BodyEncoding {
+pub(super) enum OutgoingBodyEncoding {
     /// Chunked transfer encoding, with the trailers.
     Chunks,
     /// Like `Chunks`, but drops long trailers. Used for a client that has not sent `TE: trailers`:
@@ -33,7 +33,7 @@ pub(super) enum BodyEncoding {
     Plain,
 }
 
-impl BodyEncoding {
+impl OutgoingBodyEncoding {
     /// Appends a piece of body data to `out` in this encoding.
     pub(super) fn write_data(self, out: &mut Vec<u8>, data: &[u8]) {
         // Do not frame empty data as a chunk, since a chunk of size zero marks the end of the body.
@@ -48,7 +48,7 @@ impl BodyEncoding {
 
 /// Sender of a chunked body. Obsolete line folding in trailers is accepted only from an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BodySender {
+pub(super) enum ChunkedBodyOrigin {
     Client,
     Endpoint,
 }
@@ -71,7 +71,7 @@ pub(super) enum ChunkError {
 /// Parser state of a chunked body.
 #[derive(Debug)]
 pub(super) struct ChunkedDecoder {
-    sender: BodySender,
+    sender: ChunkedBodyOrigin,
     state: ChunkState,
     extension_bytes: usize,
     trailers: Vec<u8>,
@@ -97,7 +97,7 @@ enum ChunkState {
 }
 
 impl ChunkedDecoder {
-    pub(super) fn new(sender: BodySender) -> Self {
+    pub(super) fn new(sender: ChunkedBodyOrigin) -> Self {
         Self {
             sender,
             state: ChunkState::Start,
@@ -112,7 +112,7 @@ impl ChunkedDecoder {
     }
 
     /// Returns the raw trailers. They are kept only for a complete body that was written in
-    /// [`BodyEncoding::Plain`].
+    /// [`OutgoingBodyEncoding::Plain`].
     pub(super) fn into_trailers(self) -> Vec<u8> {
         self.trailers
     }
@@ -127,7 +127,7 @@ impl ChunkedDecoder {
     pub(super) fn decode(
         &mut self,
         input: &[u8],
-        encoding: BodyEncoding,
+        encoding: OutgoingBodyEncoding,
         out: &mut Vec<u8>,
     ) -> Result<usize, ChunkError> {
         let mut at = 0;
@@ -156,7 +156,7 @@ impl ChunkedDecoder {
     fn decode_byte(
         &mut self,
         byte: u8,
-        encoding: BodyEncoding,
+        encoding: OutgoingBodyEncoding,
         out: &mut Vec<u8>,
     ) -> Result<ChunkState, ChunkError> {
         Ok(match self.state {
@@ -189,7 +189,7 @@ impl ChunkedDecoder {
             ChunkState::SizeEnd(size) => match (byte, size) {
                 (b'\n', 0) => ChunkState::Trailers,
                 (b'\n', _) => {
-                    if encoding != BodyEncoding::Plain {
+                    if encoding != OutgoingBodyEncoding::Plain {
                         write_chunk_size(out, size);
                     }
                     ChunkState::Data(size)
@@ -198,7 +198,7 @@ impl ChunkedDecoder {
             },
             ChunkState::DataCr if byte == b'\r' => ChunkState::DataLf,
             ChunkState::DataLf if byte == b'\n' => {
-                if encoding != BodyEncoding::Plain {
+                if encoding != OutgoingBodyEncoding::Plain {
                     out.extend_from_slice(b"\r\n");
                 }
                 ChunkState::Start
@@ -238,11 +238,11 @@ impl ChunkedDecoder {
     /// Handles the complete trailers, which follow the last chunk.
     fn finish_trailers(
         &mut self,
-        encoding: BodyEncoding,
+        encoding: OutgoingBodyEncoding,
         out: &mut Vec<u8>,
     ) -> Result<(), ChunkError> {
         let mut trailers = std::mem::take(&mut self.trailers);
-        if self.sender == BodySender::Endpoint {
+        if self.sender == ChunkedBodyOrigin::Endpoint {
             unfold_header_lines(&mut trailers).map_err(|_| ChunkError::Trailers)?;
         }
         let mut header_slots = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
@@ -252,14 +252,14 @@ impl ChunkedDecoder {
             Ok(httparse::Status::Complete((length, fields))) if length == trailers.len() => fields,
             _ => return Err(ChunkError::Trailers),
         };
-        if encoding == BodyEncoding::Plain {
+        if encoding == OutgoingBodyEncoding::Plain {
             self.trailers = trailers;
             return Ok(());
         }
         out.extend_from_slice(b"0\r\n");
         for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
             let is_short = field.name.len() + field.value.len() <= CURL_SAFE_TRAILER_BYTES_MAX;
-            if is_short || encoding == BodyEncoding::Chunks {
+            if is_short || encoding == OutgoingBodyEncoding::Chunks {
                 super::head::write_field(out, field.name, field.value);
             }
         }
@@ -279,7 +279,7 @@ fn hex_digit_value(byte: u8) -> Option<u64> {
 }
 
 /// Parses trailers that the decoder has validated, and returns the fields that may be forwarded.
-pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
+pub(super) fn parse_forwardable_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
     let mut header_slots = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
     match httparse::parse_headers(trailers, &mut header_slots) {
         Ok(httparse::Status::Complete((_, fields))) => {

@@ -17,17 +17,17 @@ use super::{
     super::{
         LINGER_TOTAL_TIMEOUT, box_cold_future,
         exchange::{ClientSide, HttpExchange},
-        head_error::ParseResult,
+        head_error::HeadParseResult,
         retry::{Attempt, AttemptError, RetryState},
         upload::{
-            PostResponseUploadOutcome, Upload, UploadProgress, is_success,
+            PostResponseUploadOutcome, RequestBodyUpload, UploadProgress, is_success,
             stall_timeout_after_response,
         },
     },
-    ClientConnection, ClientConnectionOutcome, ConnectionNextStep, PendingRequest,
+    ClientConnection, ClientConnectionOutcome, NextStepAfterResponse, PendingRequest,
     body::BodyRelay,
     buffer::{DEFAULT_BUFFER_BYTES, WriteBuffer},
-    chunks::BodySender,
+    chunks::ChunkedBodyOrigin,
     endpoint::H1EndpointAttempt,
     endpoint_connection::H1Connection,
     head::Framing,
@@ -37,13 +37,13 @@ use super::{
 };
 use crate::builtin::{
     http::{deadline_timer::DeadlineTimer, error_responses::ProxyError},
-    link::Socket,
+    link::BorrowedProxyStream,
     metrics::call::{CallTracker, HARMLESS_HALF_CLOSE_WINDOW},
     proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
     tcp::copy::{self, CopyError},
-    upstream::{h1_pool::ConnectionLogin, wait_for_host_loss},
+    upstream::{h1_pool::AuthenticatedConnectionGuard, wait_for_host_loss},
 };
 
 /// Delay before a client's half-close (EOF) is forwarded to the endpoint. Some endpoints abort a
@@ -56,7 +56,7 @@ impl ClientConnection<'_> {
     pub(super) fn handle_request(
         &mut self,
         pending: PendingRequest,
-    ) -> impl Future<Output = ConnectionNextStep> {
+    ) -> impl Future<Output = NextStepAfterResponse> {
         let head = pending.request;
         let body = pending.body;
         let counts = &self.port.counts;
@@ -75,14 +75,14 @@ impl ClientConnection<'_> {
             self.login.as_ref().map(|login| login.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         let (from, to) = socket::split_with_byte_counters(
-            Socket::Tcp(self.client),
+            BorrowedProxyStream::Tcp(self.client),
             &mut self.read_buffer,
             received,
             sent,
         );
         let mut request = H1Request {
             out: pending.out,
-            rest: UnreadRequestInput { from, body },
+            rest: RemainingRequestBodyReader { from, body },
         };
         let mut client = H1Responder {
             to,
@@ -92,7 +92,7 @@ impl ClientConnection<'_> {
             login: &mut self.login,
             head,
             interim: Vec::new(),
-            next: ConnectionNextStep::End(ClientConnectionOutcome::Reset),
+            next: NextStepAfterResponse::End(ClientConnectionOutcome::Reset),
         };
         async move {
             exchange.run(&mut client, &mut request).await;
@@ -107,30 +107,30 @@ struct H1Responder<'a> {
     address: &'a SocketAddr,
     port: &'a ServedPort,
     shared: &'a ProxyState,
-    login: &'a mut Option<ConnectionLogin>,
+    login: &'a mut Option<AuthenticatedConnectionGuard>,
     head: RequestProperties,
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
     /// What to do with the client's connection after this request. The initial value resets the
     /// connection, and is replaced only when the response is complete.
-    next: ConnectionNextStep,
+    next: NextStepAfterResponse,
 }
 
 struct H1Request<'a> {
     /// Buffer that holds the start of the request for the endpoint, and is then reused for the
     /// response to the client.
     out: WriteBuffer,
-    rest: UnreadRequestInput<'a>,
+    rest: RemainingRequestBodyReader<'a>,
 }
 
 /// What the client sends after the first read of a request: the rest of the body, and possibly EOF.
-struct UnreadRequestInput<'a> {
+struct RemainingRequestBodyReader<'a> {
     from: Reader<'a>,
     body: BodyRelay,
 }
 
 /// Response that has arrived completely.
-struct CompleteResponse {
+struct FullyReceivedResponse {
     head: ResponseProperties,
     body_bytes: u64,
     at: Instant,
@@ -160,7 +160,8 @@ impl<'a> ClientSide for H1Responder<'a> {
             };
         }
         let progress = UploadProgress::new(!request.rest.body.is_finished());
-        let receiving = self.send_and_receive(&mut link, request, &progress, exchange, attempt);
+        let receiving = self
+            .send_request_and_receive_response(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
             // The response was cut off after its head, so no retry is possible. `next` keeps its
@@ -189,12 +190,15 @@ impl<'a> ClientSide for H1Responder<'a> {
             let keeps_client = response.head.keeps_client
                 && (request.rest.body.is_finished()
                     || box_cold_future(request.rest.discard_body()).await);
-            self.next = ConnectionNextStep::after_response(keeps_client, response.at);
+            self.next = NextStepAfterResponse::after_response(keeps_client, response.at);
         }
         Ok(())
     }
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+    fn poll_ready_for_response_head(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AttemptError>> {
         if !self.interim.is_empty() {
             let to = self.to.half;
             let mut sent = 0;
@@ -210,10 +214,10 @@ impl<'a> ClientSide for H1Responder<'a> {
         bytes: &[u8],
         progress: &UploadProgress,
         out: &mut Vec<u8>,
-    ) -> ParseResult<Option<ResponseProperties>> {
+    ) -> HeadParseResult<Option<ResponseProperties>> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
-        let reuse = if !progress.has_stopped_sending() {
+        let reuse = if !progress.is_body_send_finished_or_failed() {
             // Keep the client's connection open even if the proxy wants to close client
             // connections, since closing it now would abort the upload. It is closed after a later
             // response instead.
@@ -250,7 +254,7 @@ impl<'a> ClientSide for H1Responder<'a> {
         let body = if self.head.is_head { "" } else { &message };
         out.extend_from_slice(body.as_bytes());
         self.to.write(out).await.ok()?;
-        self.next = ConnectionNextStep::after_response(keeps_client, Instant::now());
+        self.next = NextStepAfterResponse::after_response(keeps_client, Instant::now());
         Some(body.len())
     }
 }
@@ -259,14 +263,14 @@ impl H1Responder<'_> {
     /// Sends the request and receives the response. A response that arrives in one piece is left in
     /// the request's buffer; any other is relayed here. Returns `None` if the response was cut
     /// short.
-    async fn send_and_receive(
+    async fn send_request_and_receive_response(
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
         progress: &UploadProgress,
         exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
-    ) -> Result<Option<CompleteResponse>, AttemptError> {
+    ) -> Result<Option<FullyReceivedResponse>, AttemptError> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= request.rest.body.data_bytes == 0;
         let (mut endpoint, to) = H1EndpointAttempt::new(link, attempt, &mut request.out, progress);
@@ -281,7 +285,7 @@ impl H1Responder<'_> {
                 .forward_half_close(&to, progress, started)
                 .await
         });
-        let mut upload = Upload::new(sending, progress);
+        let mut upload = RequestBodyUpload::new(sending, progress);
         let waiting =
             exchange.await_response_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
         let mut head = waiting.await?;
@@ -299,14 +303,16 @@ impl H1Responder<'_> {
         {
             response::append_field_to_encoded_head(endpoint.out, name, value);
         }
-        let mut body = BodyRelay::new(BodySender::Endpoint, head.framing, head.encoding);
+        let mut body = BodyRelay::new(ChunkedBodyOrigin::Endpoint, head.framing, head.encoding);
         if let Err(error) = body.move_buffered_bytes(endpoint.from.buffer, endpoint.out) {
             return Err(ProxyError::MalformedResponse(error.to_string().into()).into());
         }
         if !body.is_finished() || !progress.is_complete() {
             let mut download =
                 Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
-            let relayed = upload.run_with_download(download.as_mut()).await;
+            let relayed = upload
+                .run_alongside_response_download(download.as_mut())
+                .await;
             drop(download);
             if let Err(error) = relayed {
                 tracing::debug!(port = attempt.port.address.port(), client = %self.address,
@@ -318,7 +324,12 @@ impl H1Responder<'_> {
                 return Ok(None);
             }
             if !progress.is_complete()
-                && box_cold_future(self.finish_upload(&mut upload, &mut head, attempt)).await
+                && box_cold_future(self.send_remaining_request_body(
+                    &mut upload,
+                    &mut head,
+                    attempt,
+                ))
+                .await
                     == PostResponseUploadOutcome::Lost
             {
                 exchange.call.fail();
@@ -327,7 +338,7 @@ impl H1Responder<'_> {
             }
             at = Instant::now();
         }
-        Ok(Some(CompleteResponse {
+        Ok(Some(FullyReceivedResponse {
             head,
             body_bytes: body.data_bytes,
             at,
@@ -336,9 +347,9 @@ impl H1Responder<'_> {
 
     /// Sends the rest of the request body after the response has ended. Updates `head` to say
     /// whether the client connection and the endpoint connection can be reused.
-    async fn finish_upload(
+    async fn send_remaining_request_body(
         &self,
-        upload: &mut Upload<'_>,
+        upload: &mut RequestBodyUpload<'_>,
         head: &mut ResponseProperties,
         attempt: &Attempt<'_>,
     ) -> PostResponseUploadOutcome {
@@ -352,7 +363,7 @@ impl H1Responder<'_> {
             return PostResponseUploadOutcome::Abandoned;
         }
         if head.keep_alive.is_none() {
-            upload.progress.record_endpoint_closing();
+            upload.progress.mark_endpoint_may_stop_reading();
         }
         let stall_limit = stall_timeout_after_response(head.status, &self.shared.limits);
         let end = upload
@@ -399,12 +410,12 @@ impl H1Responder<'_> {
             None,
         )
         .await?;
-        self.next = ConnectionNextStep::End(ClientConnectionOutcome::Closed);
+        self.next = NextStepAfterResponse::End(ClientConnectionOutcome::Closed);
         Ok(())
     }
 }
 
-impl UnreadRequestInput<'_> {
+impl RemainingRequestBodyReader<'_> {
     /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
     /// only with an error. One such error is that the endpoint has left the routes and its host is
     /// gone. This function has to detect a lost host itself, because the endpoint connection has no

@@ -109,7 +109,8 @@ impl<C: ClientSide> EndpointSide<C> for H1EndpointAttempt<'_> {
                     return Poll::Ready(Ok(head));
                 }
                 Err(error) => {
-                    break response::to_proxy_error(self.from.buffer.bytes(), error).into();
+                    break response::invalid_response_head_error(self.from.buffer.bytes(), error)
+                        .into();
                 }
             }
             match ready!(self.from.poll_fill_buffer(cx, false)) {

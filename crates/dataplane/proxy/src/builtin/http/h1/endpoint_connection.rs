@@ -23,7 +23,7 @@ use crate::builtin::{
     socket_options::set_user_timeout,
     upstream::{
         Upstream,
-        h1_pool::{ConnectionLogin, KeepAliveTimeout},
+        h1_pool::{AuthenticatedConnectionGuard, KeepAliveTimeout},
     },
 };
 
@@ -57,7 +57,7 @@ impl H1Connection {
     pub(super) async fn take_from_pool_or_connect(
         attempt: &Attempt<'_>,
         now: Instant,
-        login: Option<&ConnectionLogin>,
+        login: Option<&AuthenticatedConnectionGuard>,
     ) -> Result<Self, AttemptError> {
         let own =
             login.and_then(|login| Self::take_from_pool(attempt, now, false, Some(login.number)));
@@ -96,11 +96,17 @@ impl H1Connection {
 
     /// Reserves the connection for the client that is logging in on it with NTLM or Negotiate, so
     /// that no other client's request uses it.
-    pub(super) fn reserve_for_client_login(&mut self, upstream: &Arc<Upstream>) -> ConnectionLogin {
-        static NEXT_LOGIN_ID: AtomicU64 = AtomicU64::new(0);
-        let (upstream, number) = (upstream.clone(), NEXT_LOGIN_ID.fetch_add(1, Relaxed));
+    pub(super) fn reserve_for_client_login(
+        &mut self,
+        upstream: &Arc<Upstream>,
+    ) -> AuthenticatedConnectionGuard {
+        static NEXT_AUTHENTICATED_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
+        let (upstream, number) = (
+            upstream.clone(),
+            NEXT_AUTHENTICATED_CONNECTION_ID.fetch_add(1, Relaxed),
+        );
         self.login = Some(number);
-        ConnectionLogin { upstream, number }
+        AuthenticatedConnectionGuard { upstream, number }
     }
 
     pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {

@@ -12,7 +12,8 @@ use super::super::{
     head_error::{HEADER_FIELDS_MAX, HeadError},
 };
 use crate::builtin::http::header_fields::{
-    HeaderKind, authenticates_connection, comma_list_contains, parse_digits, split_comma_list,
+    HeaderKind, comma_list_contains, is_connection_based_auth_scheme, parse_digits,
+    split_comma_list,
 };
 
 /// Maximum total length of the Connection headers, in bytes. The limit bounds the cost of searching
@@ -23,7 +24,7 @@ const HEADERS_ON_STACK_MAX: usize = 100;
 
 /// Runs `parse` with stack arrays for a head's fields and their kinds. If it fails with
 /// [`HeadError::TooLarge`], runs it again with larger arrays on the heap.
-pub(super) fn with_field_buffers<'a, T>(
+pub(super) fn parse_with_stack_or_heap_buffers<'a, T>(
     mut parse: impl FnMut(
         &mut [MaybeUninit<httparse::Header<'a>>],
         &mut [HeaderKind],
@@ -43,7 +44,7 @@ pub(super) fn with_field_buffers<'a, T>(
 ///
 /// # Errors
 /// When `bytes` exceeds the limit.
-pub(super) fn check_head_length(bytes: &[u8]) -> Result<(), HeadError> {
+pub(super) fn check_head_within_size_limit(bytes: &[u8]) -> Result<(), HeadError> {
     if bytes.len() <= MESSAGE_HEAD_BYTES_MAX {
         return Ok(());
     }
@@ -81,7 +82,7 @@ pub(super) enum Framing {
 
 /// Properties of a message and its connection, according to the fields of the head.
 #[derive(Debug)]
-pub(super) struct HeaderSummary<'a> {
+pub(super) struct ParsedHeaderProperties<'a> {
     /// Kind of each header field, in the order of the fields.
     pub(super) kinds: &'a [HeaderKind],
     pub(super) length: Option<u64>,
@@ -109,7 +110,7 @@ pub(super) struct HeaderSummary<'a> {
     pub(super) keep_alive_secs: Option<u64>,
 }
 
-impl<'a> HeaderSummary<'a> {
+impl<'a> ParsedHeaderProperties<'a> {
     /// Extracts the message's properties from its header fields, and writes the kind of each field
     /// to `kinds`.
     ///
@@ -188,7 +189,7 @@ impl<'a> HeaderSummary<'a> {
                 HeaderKind::ForwardedProto => info.has_forwarded_proto = true,
                 HeaderKind::Date => info.has_date = true,
                 HeaderKind::Authorization | HeaderKind::ProxyAuthorization => {
-                    info.authenticates_connection |= authenticates_connection(value);
+                    info.authenticates_connection |= is_connection_based_auth_scheme(value);
                 }
                 HeaderKind::MaxForwards => info.max_forwards = parse_digits(value),
                 HeaderKind::KeepAlive => {

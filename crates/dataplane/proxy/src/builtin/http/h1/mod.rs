@@ -50,7 +50,7 @@ use tokio::net::TcpStream;
 use self::{
     body::BodyRelay,
     buffer::{ReadBuffer, WriteBuffer},
-    chunks::{BodyEncoding, BodySender},
+    chunks::{ChunkedBodyOrigin, OutgoingBodyEncoding},
     request::RequestProperties,
     socket::{Reader, Writer},
 };
@@ -62,9 +62,9 @@ use super::{
     non_http,
 };
 use crate::builtin::{
-    access_log::PendingAccessLogEntry, link::Socket, metrics::call_meter::CallMeter,
+    access_log::PendingAccessLogEntry, link::BorrowedProxyStream, metrics::call_meter::CallMeter,
     proxy_state::ProxyState, served_port::ServedPort, tcp::connection::ConnectedClient,
-    upstream::h1_pool::ConnectionLogin,
+    upstream::h1_pool::AuthenticatedConnectionGuard,
 };
 
 #[cfg(test)]
@@ -90,13 +90,13 @@ pub(super) enum ClientConnectionOutcome {
 
 /// What to do with a client's connection after a response.
 #[derive(Debug)]
-enum ConnectionNextStep {
+enum NextStepAfterResponse {
     /// Read another request. Holds the time at which the response was complete.
     Request(Instant),
     End(ClientConnectionOutcome),
 }
 
-impl ConnectionNextStep {
+impl NextStepAfterResponse {
     fn after_response(keeps_client: bool, now: Instant) -> Self {
         if keeps_client {
             Self::Request(now)
@@ -118,7 +118,7 @@ struct ClientConnection<'a> {
     shared: &'a ProxyState,
     read_buffer: ReadBuffer,
     timer: DeadlineTimer,
-    login: Option<ConnectionLogin>,
+    login: Option<AuthenticatedConnectionGuard>,
     /// Whether the client may be waiting for the server to speak first.
     may_expect_server_banner: bool,
 }
@@ -182,8 +182,8 @@ pub(super) async fn serve_connection(
         };
         is_first = false;
         match next.await {
-            ConnectionNextStep::Request(at) => since = at,
-            ConnectionNextStep::End(end) => return end,
+            NextStepAfterResponse::Request(at) => since = at,
+            NextStepAfterResponse::End(end) => return end,
         }
     }
 }
@@ -191,9 +191,12 @@ pub(super) async fn serve_connection(
 impl ClientConnection<'_> {
     /// Ends a connection on which no valid request was received. Sends an error response first if
     /// the request was malformed or too slow.
-    async fn close_after_read_error(&mut self, read_error: RequestReadError) -> ConnectionNextStep {
+    async fn close_after_read_error(
+        &mut self,
+        read_error: RequestReadError,
+    ) -> NextStepAfterResponse {
         let error = match read_error {
-            RequestReadError::End(end) => return ConnectionNextStep::End(end),
+            RequestReadError::End(end) => return NextStepAfterResponse::End(end),
             RequestReadError::Rejected(error) => error,
         };
         if let ProxyError::Malformed(error) = &error {
@@ -206,7 +209,7 @@ impl ClientConnection<'_> {
         response::write_error_head(&mut out, true, &error, text.len(), false);
         out.extend_from_slice(text.as_bytes());
         let (_, to) = self.split();
-        ConnectionNextStep::End(match to.write(&out).await {
+        NextStepAfterResponse::End(match to.write(&out).await {
             Ok(()) => ClientConnectionOutcome::Linger,
             Err(_) => ClientConnectionOutcome::Reset,
         })
@@ -216,7 +219,7 @@ impl ClientConnection<'_> {
         let counts = &self.port.counts;
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
         socket::split_with_byte_counters(
-            Socket::Tcp(self.client),
+            BorrowedProxyStream::Tcp(self.client),
             &mut self.read_buffer,
             received,
             sent,
@@ -295,7 +298,7 @@ impl ClientConnection<'_> {
                     };
                     let mut due = *since + interval;
                     while due < deadline && self.timer.poll(cx, Some(due)).is_ready() {
-                        if self.shared.has_waiting_clients() {
+                        if self.shared.has_clients_waiting_for_permit() {
                             return Poll::Ready(Err(RequestReadError::End(
                                 ClientConnectionOutcome::Closed,
                             )));
@@ -356,7 +359,11 @@ impl ClientConnection<'_> {
         let Some((request, mut out, record, started)) = read else {
             return Ok(None);
         };
-        let mut body = BodyRelay::new(BodySender::Client, request.framing, BodyEncoding::Chunks);
+        let mut body = BodyRelay::new(
+            ChunkedBodyOrigin::Client,
+            request.framing,
+            OutgoingBodyEncoding::Chunks,
+        );
         let advanced = body.move_buffered_bytes(&mut self.read_buffer, &mut out);
         let body_error = advanced.err().map(|_| ProxyError::ClientBroken);
         Ok(Some(PendingRequest {

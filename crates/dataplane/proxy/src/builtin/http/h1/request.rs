@@ -5,10 +5,10 @@
 use std::net::SocketAddr;
 
 use super::{
-    super::head_error::ParseResult,
+    super::head_error::HeadParseResult,
     head::{
-        Framing, HeaderSummary, check_head_length, with_field_buffers, write_field,
-        write_numeric_field,
+        Framing, ParsedHeaderProperties, check_head_within_size_limit,
+        parse_with_stack_or_heap_buffers, write_field, write_numeric_field,
     },
 };
 use crate::builtin::http::{
@@ -18,7 +18,7 @@ use crate::builtin::http::{
 
 /// Headers that ask an endpoint for trailers. TE is hop-by-hop, so Connection has to name it (RFC
 /// 9110, 10.1.4).
-pub(super) const TRAILER_REQUEST_HEADERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
+pub(super) const ACCEPT_TRAILERS_HEADER_LINES: &[u8] = b"te: trailers\r\nconnection: te\r\n";
 
 /// Properties of a request that are needed until its response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,23 +61,23 @@ pub(super) fn parse_and_rewrite_head(
     server: SocketAddr,
     out: &mut Vec<u8>,
     mut on_request_line: impl FnMut(RequestLine<'_>),
-) -> ParseResult<RequestProperties> {
-    with_field_buffers(|header_slots, kinds| {
+) -> HeadParseResult<RequestProperties> {
+    parse_with_stack_or_heap_buffers(|header_slots, kinds| {
         let mut head = httparse::Request::new(&mut []);
         let length = match head.parse_with_uninit_headers(bytes, header_slots)? {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
-                check_head_length(bytes)?;
+                check_head_within_size_limit(bytes)?;
                 return Ok(None);
             }
         };
-        check_head_length(&bytes[..length])?;
+        check_head_within_size_limit(&bytes[..length])?;
         let (Some(method), Some(target), Some(minor)) = (head.method, head.path, head.version)
         else {
             return Ok(None);
         };
         let is_1_1 = minor == 1;
-        let info = HeaderSummary::from_fields(head.headers, kinds, is_1_1)?;
+        let info = ParsedHeaderProperties::from_fields(head.headers, kinds, is_1_1)?;
         on_request_line(RequestLine {
             method,
             target,
@@ -108,7 +108,7 @@ pub(super) fn parse_and_rewrite_head(
             authenticates_connection: info.authenticates_connection,
             rejection: None,
         };
-        match target_for_endpoint(method, target, &info, is_1_1) {
+        match request_target_to_forward(method, target, &info, is_1_1) {
             Ok(target) => {
                 let from_to = (client, server);
                 write_forwarded_request_head(
@@ -128,10 +128,10 @@ pub(super) fn parse_and_rewrite_head(
 }
 
 /// Determines the request target for the endpoint.
-fn target_for_endpoint<'a>(
+fn request_target_to_forward<'a>(
     method: &str,
     target: &'a str,
-    info: &HeaderSummary<'_>,
+    info: &ParsedHeaderProperties<'_>,
     is_1_1: bool,
 ) -> Result<RequestTarget<'a>, RequestRejection> {
     if method == "CONNECT" {
@@ -154,7 +154,7 @@ fn write_forwarded_request_head(
     method: &str,
     target: &RequestTarget<'_>,
     fields: &[httparse::Header<'_>],
-    info: &HeaderSummary<'_>,
+    info: &ParsedHeaderProperties<'_>,
     request: &RequestProperties,
     (client, server): (&[u8], SocketAddr),
     out: &mut Vec<u8>,
@@ -183,7 +183,7 @@ fn write_forwarded_request_head(
         write_numeric_field(out, "max-forwards", hops.saturating_sub(1));
     }
     if info.takes_trailers && !request.asks_upgrade {
-        out.extend_from_slice(TRAILER_REQUEST_HEADERS);
+        out.extend_from_slice(ACCEPT_TRAILERS_HEADER_LINES);
     }
     if request.asks_upgrade {
         out.extend_from_slice(b"connection: upgrade\r\n");

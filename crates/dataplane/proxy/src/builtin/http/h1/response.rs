@@ -5,14 +5,14 @@
 use super::{
     super::{
         date,
-        head_error::{HeadError, ParseResult},
+        head_error::{HeadError, HeadParseResult},
         upload::is_success,
     },
-    chunks::BodyEncoding,
+    chunks::OutgoingBodyEncoding,
     folding::unfold_header_lines,
     head::{
-        Framing, HeaderSummary, check_head_length, with_field_buffers, write_field,
-        write_numeric_field,
+        Framing, ParsedHeaderProperties, check_head_within_size_limit,
+        parse_with_stack_or_heap_buffers, write_field, write_numeric_field,
     },
     request::RequestProperties,
 };
@@ -37,7 +37,7 @@ pub(super) struct ResponseProperties {
     pub(super) status: u16,
     /// Framing of the body as received. `encoding` is how it is sent to the client.
     pub(super) framing: Framing,
-    pub(super) encoding: BodyEncoding,
+    pub(super) encoding: OutgoingBodyEncoding,
     /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
     pub(super) keep_alive: Option<KeepAliveTimeout>,
     /// Whether the client's connection stays open.
@@ -69,7 +69,7 @@ pub(super) struct ParsedResponseHead<'a> {
     pub(super) status: u16,
     reason: &'a str,
     pub(super) fields: &'a [httparse::Header<'a>],
-    pub(super) info: &'a HeaderSummary<'a>,
+    pub(super) info: &'a ParsedHeaderProperties<'a>,
     pub(super) is_1_1: bool,
     pub(super) framing: Framing,
     /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
@@ -93,7 +93,7 @@ pub(super) fn parse_head<T>(
     bytes: &[u8],
     is_head: bool,
     mut on_head: impl FnMut(ParsedResponseHead<'_>) -> T,
-) -> ParseResult<T> {
+) -> HeadParseResult<T> {
     match parse_head_rejecting_folds(bytes, is_head, &mut on_head) {
         // httparse reports a folded line as an invalid header name, so only then is unfolding
         // needed.
@@ -134,7 +134,7 @@ fn copy_with_folded_lines_joined(head: &[u8]) -> Result<Vec<u8>, HeadError> {
 /// Converts the error with which [`parse_head`] has rejected `head` to an error for the client. The
 /// message quotes no header value, since values may be secrets.
 #[cold]
-pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
+pub(super) fn invalid_response_head_error(head: &[u8], error: HeadError) -> ProxyError {
     let fault = match error {
         HeadError::TooLarge | HeadError::LineTooLong => return ProxyError::ResponseTooLarge,
         HeadError::Length => "the field Content-Length is not one number on one line".to_owned(),
@@ -174,19 +174,19 @@ fn parse_head_rejecting_folds<T>(
     bytes: &[u8],
     is_head: bool,
     on_head: &mut impl FnMut(ParsedResponseHead<'_>) -> T,
-) -> ParseResult<T> {
-    with_field_buffers(|header_slots, kinds| {
+) -> HeadParseResult<T> {
+    parse_with_stack_or_heap_buffers(|header_slots, kinds| {
         let mut head = httparse::Response::new(&mut []);
         let parsed =
             parser_config().parse_response_with_uninit_headers(&mut head, bytes, header_slots)?;
         let length = match parsed {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
-                check_head_length(bytes)?;
+                check_head_within_size_limit(bytes)?;
                 return Ok(None);
             }
         };
-        check_head_length(&bytes[..length])?;
+        check_head_within_size_limit(&bytes[..length])?;
         let (Some(status), Some(minor)) = (head.code, head.version) else {
             return Ok(None);
         };
@@ -194,7 +194,7 @@ fn parse_head_rejecting_folds<T>(
             return Err(HeadError::Malformed(httparse::Error::Status));
         }
         let is_1_1 = minor == 1;
-        let info = HeaderSummary::from_fields(head.headers, kinds, is_1_1)?;
+        let info = ParsedHeaderProperties::from_fields(head.headers, kinds, is_1_1)?;
         let framing = match info.length {
             _ if is_head || matches!(status, 101 | 204 | 304) => Framing::Empty,
             _ if info.is_chunked => Framing::Chunked,
@@ -232,7 +232,7 @@ pub(super) fn parse_and_rewrite_head(
     request: &RequestProperties,
     reuse: ClientConnectionReuse,
     out: &mut Vec<u8>,
-) -> ParseResult<ResponseMessage> {
+) -> HeadParseResult<ResponseMessage> {
     parse_head(bytes, request.is_head, |head| {
         if head.is_interim_response() {
             return ResponseMessage::Interim(if request.is_1_1 {
@@ -243,11 +243,11 @@ pub(super) fn parse_and_rewrite_head(
         }
         let has_known_length = matches!(head.framing, Framing::Empty | Framing::Length(_));
         let encoding = if has_known_length || !request.is_1_1 {
-            BodyEncoding::Plain
+            OutgoingBodyEncoding::Plain
         } else if request.takes_trailers {
-            BodyEncoding::Chunks
+            OutgoingBodyEncoding::Chunks
         } else {
-            BodyEncoding::ChunksWithShortTrailers
+            OutgoingBodyEncoding::ChunksWithShortTrailers
         };
         let is_reused = match reuse {
             ClientConnectionReuse::Possible => true,
@@ -270,7 +270,7 @@ pub(super) fn parse_and_rewrite_head(
             keep_alive: head.keep_alive,
             keeps_client: is_reused
                 && request.keeps_alive
-                && (has_known_length || encoding != BodyEncoding::Plain),
+                && (has_known_length || encoding != OutgoingBodyEncoding::Plain),
         };
         out.clear();
         write_forwarded_response_head(&head, request, &response, out);
@@ -303,7 +303,7 @@ fn write_forwarded_response_head(
     }
     match (response.framing, head.info.length) {
         (Framing::Chunked | Framing::UntilEof, _) => {
-            if response.encoding != BodyEncoding::Plain {
+            if response.encoding != OutgoingBodyEncoding::Plain {
                 out.extend_from_slice(b"transfer-encoding: chunked\r\n");
             }
         }

@@ -8,12 +8,12 @@ use std::{
 };
 
 use super::buffer::ReadBuffer;
-use crate::builtin::link::Socket;
+use crate::builtin::link::BorrowedProxyStream;
 
 /// Receiving half of a connection.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
-    pub(super) half: Socket<'a>,
+    pub(super) half: BorrowedProxyStream<'a>,
     pub(super) buffer: &'a mut ReadBuffer,
     pub(super) counter: &'a AtomicU64,
 }
@@ -21,14 +21,14 @@ pub(super) struct Reader<'a> {
 /// Sending half of a connection.
 #[derive(Debug)]
 pub(super) struct Writer<'a> {
-    pub(super) half: Socket<'a>,
+    pub(super) half: BorrowedProxyStream<'a>,
     pub(super) counter: &'a AtomicU64,
 }
 
 /// Splits a connection into a reader and a writer, which count their bytes in `received` and
 /// `sent`.
 pub(super) fn split_with_byte_counters<'a>(
-    half: Socket<'a>,
+    half: BorrowedProxyStream<'a>,
     buffer: &'a mut ReadBuffer,
     received: &'a AtomicU64,
     sent: &'a AtomicU64,
@@ -79,7 +79,7 @@ impl Writer<'_> {
 /// Writes `bytes[*sent..]`, and adds the number of bytes written to both `sent` and `counter`.
 pub(super) fn poll_write(
     cx: &mut Context<'_>,
-    to: Socket<'_>,
+    to: BorrowedProxyStream<'_>,
     bytes: &[u8],
     sent: &mut usize,
     counter: &AtomicU64,

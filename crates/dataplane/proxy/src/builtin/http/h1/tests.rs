@@ -7,7 +7,7 @@ mod responses;
 use hyper::http::request::Parts;
 
 use super::{
-    super::head_error::ParseResult,
+    super::head_error::HeadParseResult,
     request::{self, RequestProperties},
 };
 use crate::builtin::http::h2_header_rewrite::RequestRejection;
@@ -32,7 +32,7 @@ pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), R
 }
 
 /// Parses a request of the client 10.1.2.3, and returns the head for the endpoint, too.
-fn read(bytes: &[u8]) -> (ParseResult<RequestProperties>, Vec<u8>) {
+fn read(bytes: &[u8]) -> (HeadParseResult<RequestProperties>, Vec<u8>) {
     let (server, mut out) = ("192.168.168.168:10000".parse().unwrap(), Vec::new());
     let outcome = request::parse_and_rewrite_head(bytes, b"10.1.2.3", server, &mut out, |_| ());
     (outcome, out)

@@ -25,9 +25,12 @@ use super::{
         box_cold_future,
         exchange::{ClientSide, HttpExchange},
         h1::bridge,
-        head_error::ParseResult,
+        head_error::HeadParseResult,
         retry::{Attempt, AttemptError, RetryState},
-        upload::{PostResponseUploadOutcome, Upload, UploadProgress, stall_timeout_after_response},
+        upload::{
+            PostResponseUploadOutcome, RequestBodyUpload, UploadProgress,
+            stall_timeout_after_response,
+        },
     },
     body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
@@ -44,7 +47,7 @@ use crate::builtin::{
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{connection::ConnectedClient, copy::CopyError},
-    upstream::h2_pool::{H1ConnectionPermit, H2ClientHandle},
+    upstream::h2_pool::{H1ConnectionPermit, H2ClientPoolOwner},
 };
 
 /// Time for a client to stop its upload after an error status, if the endpoint no longer reads the
@@ -61,7 +64,7 @@ pub(super) struct ClientConnection {
     pub(super) caller: ConnectedClient,
     /// Client address that endpoints receive in X-Forwarded-For.
     pub(super) forwarded_for: HeaderValue,
-    pub(super) connection_owner: Arc<H2ClientHandle>,
+    pub(super) connection_owner: Arc<H2ClientPoolOwner>,
     /// Number of uploads that continue after their response.
     pub(super) late_uploads: AtomicU64,
 }
@@ -184,7 +187,10 @@ impl ClientSide for H2Responder<'_> {
         outcome
     }
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+    fn poll_ready_for_response_head(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), AttemptError>> {
         Poll::Ready(match self.respond.poll_reset(cx) {
             Poll::Ready(_) => Err(ProxyError::ClientGone.into()),
             Poll::Pending => Ok(()),
@@ -196,7 +202,7 @@ impl ClientSide for H2Responder<'_> {
         bytes: &[u8],
         _: &UploadProgress,
         _: &mut Vec<u8>,
-    ) -> ParseResult<Option<Self::Head>> {
+    ) -> HeadParseResult<Option<Self::Head>> {
         bridge::parse_head_and_relay_if_1xx(bytes, self)
     }
 
@@ -236,7 +242,7 @@ impl H2Responder<'_> {
         &mut self,
         mut head: response::Parts,
         body: &mut impl BodySource,
-        upload: &mut Upload<'_>,
+        upload: &mut RequestBodyUpload<'_>,
         exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> bool {
@@ -277,7 +283,7 @@ impl H2Responder<'_> {
                 exchange.call.fail();
             }
         });
-        let mut outcome = upload.run_with_download(pin!(sending)).await;
+        let mut outcome = upload.run_alongside_response_download(pin!(sending)).await;
         let is_uploaded = upload.progress.is_complete();
         if keeps_uploading && !is_uploaded && outcome.is_ok() {
             outcome = box_cold_future(self.finish_upload(upload, &mut to, status, attempt)).await;
@@ -304,7 +310,7 @@ impl H2Responder<'_> {
     /// [`PostResponseUploadOutcome::Lost`].
     async fn finish_upload(
         &mut self,
-        upload: &mut Upload<'_>,
+        upload: &mut RequestBodyUpload<'_>,
         to: &mut SendStream<Bytes>,
         status: u16,
         attempt: &Attempt<'_>,

@@ -15,7 +15,7 @@ use super::{
     super::{
         exchange::{EndpointSide, HttpExchange},
         retry::{Attempt, AttemptError},
-        upload::{Upload, UploadProgress},
+        upload::{RequestBodyUpload, UploadProgress},
     },
     body::{self, BodyPart, BodySource as _, H2Body},
     client::{H2Request, H2Responder},
@@ -51,12 +51,12 @@ pub(super) async fn forward_over_http2(
             // 8.1).
             let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;
             if matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR))) {
-                progress.record_endpoint_closing();
+                progress.mark_endpoint_may_stop_reading();
             }
         }
         progress.record_upload_result(sent)
     });
-    let mut upload = Upload::new(sending, &progress);
+    let mut upload = RequestBodyUpload::new(sending, &progress);
     // The block ends the `wait_for_host_loss_failover` future as soon as the response head arrives.
     // That future may hold the lock of the host probe, which other requests wait for.
     let (head, body) = {

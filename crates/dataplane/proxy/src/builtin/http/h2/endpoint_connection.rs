@@ -20,16 +20,16 @@ use h2::client::SendRequest;
 use tokio::time::timeout;
 
 use super::{
-    super::MESSAGE_HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX,
-    STREAM_WINDOW_BYTES, StreamWindow, TRACKED_RESET_STREAMS_MAX,
+    super::MESSAGE_HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX,
+    STREAM_WINDOW_BYTES, StreamFlowControlWindow, TRACKED_RESET_STREAMS_MAX,
 };
 use crate::{
     builtin::{
-        http::counted_stream::{ByteCountTarget, ByteCountingStream, PROTOCOL_SNIFF_BYTES},
+        http::counted_stream::{ByteCountingStream, H2_FRAME_HEADER_BYTES, TrafficCounterOwner},
         link::ProxyStream,
         upstream::{
             Upstream,
-            h2_pool::{H2ClientHandle, PoolLookup, ReservedStream},
+            h2_pool::{H2ClientPoolOwner, H2PoolLookupResult, ReservedStream},
         },
     },
     lock,
@@ -51,20 +51,20 @@ const SETTINGS_FRAME_TYPE: u8 = 4;
 /// # Errors
 /// When the endpoint cannot be connected to.
 pub(super) async fn get_or_open_connection(
-    client: &Arc<H2ClientHandle>,
+    client: &Arc<H2ClientPoolOwner>,
     upstream: &Arc<Upstream>,
     dial: impl Future<Output = io::Result<ProxyStream>>,
 ) -> io::Result<Option<ReservedStream>> {
-    match upstream.h2_pool.lookup(client) {
-        Some(PoolLookup::Stream(reserved)) => return Ok(Some(reserved)),
-        Some(PoolLookup::Http1Only) => return Ok(None),
+    match upstream.h2_pool.find_connection_for_client(client) {
+        Some(H2PoolLookupResult::Stream(reserved)) => return Ok(Some(reserved)),
+        Some(H2PoolLookupResult::Http1Only) => return Ok(None),
         None => {}
     }
     let _connect_guard = client.connect_lock.lock().await;
     // Another request of the client may have opened a connection during the wait.
-    match upstream.h2_pool.lookup(client) {
-        Some(PoolLookup::Stream(reserved)) => return Ok(Some(reserved)),
-        Some(PoolLookup::Http1Only) => return Ok(None),
+    match upstream.h2_pool.find_connection_for_client(client) {
+        Some(H2PoolLookupResult::Stream(reserved)) => return Ok(Some(reserved)),
+        Some(H2PoolLookupResult::Http1Only) => return Ok(None),
         None => {}
     }
     let requests = Arc::<AtomicUsize>::default();
@@ -87,7 +87,7 @@ async fn handshake(
     let beginning = Arc::<Mutex<Vec<u8>>>::default();
     let io = ByteCountingStream {
         stream,
-        byte_counter: ByteCountTarget::Endpoint(upstream),
+        byte_counter: TrafficCounterOwner::Endpoint(upstream),
         prefetched: Bytes::new(),
         sniffed: Some(beginning.clone()),
     };
@@ -96,7 +96,7 @@ async fn handshake(
         .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
+        .data_frame_budget(DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX)
         .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
         .handshake(io)
         .await
@@ -105,7 +105,7 @@ async fn handshake(
     let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
         let beginning = lock(&beginning);
-        let is_complete = beginning.len() == PROTOCOL_SNIFF_BYTES;
+        let is_complete = beginning.len() == H2_FRAME_HEADER_BYTES;
         match is_complete.then(|| beginning[3] == SETTINGS_FRAME_TYPE) {
             Some(true) if !has_ended => Poll::Ready(Ok(())),
             Some(_) => Poll::Ready(Err(H2_RETRY_DELAY_IF_UNSUPPORTED)),
@@ -115,7 +115,7 @@ async fn handshake(
     });
     let settings = timeout(SETTINGS_FRAME_TIMEOUT, settings).await;
     settings.unwrap_or(Err(H2_RETRY_DELAY_IF_UNSUPPORTED))?;
-    let mut window = StreamWindow(STREAM_WINDOW_BYTES);
+    let mut window = StreamFlowControlWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
         // This task wakes for every new request, so the window follows the number of requests.
         window.adapt_to_stream_count(requests.load(Acquire), |bytes| {

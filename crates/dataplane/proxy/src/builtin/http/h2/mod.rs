@@ -30,31 +30,32 @@ use tokio::{
 use self::client::ClientConnection;
 use super::{
     MESSAGE_HEAD_BYTES_MAX,
-    counted_stream::{ByteCountTarget, ByteCountingStream},
+    counted_stream::{ByteCountingStream, TrafficCounterOwner},
     h2_header_rewrite,
 };
 use crate::builtin::{
     link::ProxyStream, metrics::call_meter::CallMeter, proxy_state::ProxyState,
-    served_port::ServedPort, tcp::connection::ConnectedClient, upstream::h2_pool::H2ClientHandle,
+    served_port::ServedPort, tcp::connection::ConnectedClient,
+    upstream::h2_pool::H2ClientPoolOwner,
 };
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 256;
-/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOW_STREAMS_MAX`] streams
-/// share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_PER_CONNECTION_MAX`]
-/// streams.
+/// Flow-control window of a stream in bytes, while at most [`STREAMS_BEFORE_WINDOWS_SHRINK`]
+/// streams share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at
+/// [`STREAMS_PER_CONNECTION_MAX`] streams.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
-const FULL_WINDOW_STREAMS_MAX: usize = 16;
+const STREAMS_BEFORE_WINDOWS_SHRINK: usize = 16;
 /// Flow-control window of a connection, in bytes. Slow receivers can hold at most 48 MiB of it: the
 /// sum of the initial windows of [`STREAMS_PER_CONNECTION_MAX`] streams opened one after the other.
 /// The remainder is always free for the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum memory overhead, in bytes, that one connection may spend on buffering small DATA frames
 /// until the proxy merges them.
-const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
+const DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// Maximum number of reset streams per connection that the crate `h2` remembers, so that it can
 /// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
 /// errors over a connection's lifetime close it. The limit is high because a client may repeatedly
@@ -63,9 +64,9 @@ const TRACKED_RESET_STREAMS_MAX: usize = 4 * STREAMS_PER_CONNECTION_MAX as usize
 
 /// Flow-control window of each stream on one connection, in bytes.
 #[derive(Debug)]
-struct StreamWindow(u32);
+struct StreamFlowControlWindow(u32);
 
-impl StreamWindow {
+impl StreamFlowControlWindow {
     /// Adapts the window to the number of streams, and calls `announce` to send the new size to the
     /// peer. `announce` fails until the peer has confirmed the previous change. The next call of
     /// this function then tries again.
@@ -88,7 +89,7 @@ impl StreamWindow {
 /// connection.
 fn window_bytes_per_stream(streams: usize) -> u32 {
     let share = streams
-        .div_ceil(FULL_WINDOW_STREAMS_MAX)
+        .div_ceil(STREAMS_BEFORE_WINDOWS_SHRINK)
         .max(1)
         .next_power_of_two();
     let share = u32::try_from(share).unwrap_or(u32::MAX);
@@ -107,7 +108,7 @@ pub(super) async fn serve(
 ) {
     let io = ByteCountingStream {
         stream: ProxyStream::Tcp(client),
-        byte_counter: ByteCountTarget::Client(port.clone()),
+        byte_counter: TrafficCounterOwner::Client(port.clone()),
         prefetched: already_read,
         sniffed: None,
     };
@@ -116,7 +117,7 @@ pub(super) async fn serve(
         .max_header_list_size(MESSAGE_HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
+        .data_frame_budget(DATA_FRAME_MEMORY_OVERHEAD_BYTES_MAX)
         .max_concurrent_reset_streams(TRACKED_RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(io);
     let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
@@ -130,13 +131,13 @@ pub(super) async fn serve(
         forwarded_for: h2_header_rewrite::address_header_value(
             shared.forwarded_client_address(caller.address.ip(), port),
         ),
-        connection_owner: Arc::new(H2ClientHandle::default()),
+        connection_owner: Arc::new(H2ClientPoolOwner::default()),
         late_uploads: AtomicU64::new(0),
     });
     let mut streams = JoinSet::new();
     let mut is_retiring = false;
     let mut pings = None;
-    let mut window = StreamWindow(STREAM_WINDOW_BYTES);
+    let mut window = StreamFlowControlWindow(STREAM_WINDOW_BYTES);
     loop {
         window.adapt_to_stream_count(streams.len(), |bytes| {
             connection.set_initial_window_size(bytes)
@@ -172,7 +173,7 @@ pub(super) async fn serve(
             }
             // Close an idle connection if other clients are waiting for capacity.
             () = sleep(shared.limits.idle_timeout_when_full()), if streams.is_empty() && !is_retiring => {
-                if shared.has_waiting_clients() {
+                if shared.has_clients_waiting_for_permit() {
                     is_retiring = true;
                     connection.graceful_shutdown();
                 }
@@ -201,7 +202,7 @@ mod tests {
 
     #[test]
     fn slow_streams_never_fill_the_window_of_their_connection() {
-        let mut window = StreamWindow(STREAM_WINDOW_BYTES);
+        let mut window = StreamFlowControlWindow(STREAM_WINDOW_BYTES);
         let mut follow = |streams| {
             window.adapt_to_stream_count(streams, |_| Ok(()));
             window.0

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::CopyError;
-use crate::{builtin::limits::client_capacity::pipes_max, lock};
+use crate::{builtin::limits::client_capacity::splice_pipes_max, lock};
 use sys::process::descriptors;
 
 /// Capacity of a pipe in bytes. It is four times Linux's default, so that each pair of `splice`
@@ -31,7 +31,7 @@ const IDLE_PIPES_MAX: usize = 32;
 static IDLE_PIPES: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
 /// Limits the number of open pipes, and so the file descriptors that they take.
 static PIPE_PERMITS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(pipes_max(descriptors::open_files_limit())));
+    LazyLock::new(|| Semaphore::new(splice_pipes_max(descriptors::open_files_limit())));
 
 /// A kernel pipe through which `splice` moves bytes. It is empty whenever it is in the pool.
 #[derive(Debug)]

@@ -170,7 +170,7 @@ async fn cookie_keeps_a_draining_instance_and_is_replaced_after_its_end() {
         &moved,
         &format!(
             "={:016x}; Path=/; HttpOnly; Secure; SameSite=None",
-            new[0].instance_token()
+            new[0].stable_instance_hash()
         ),
     );
 }
@@ -188,7 +188,8 @@ async fn connection_outlasts_its_route_and_ends_with_its_instance() {
             .into(),
         );
         rig.change(|routes| {
-            routes.retained_instances = Arc::new([route.endpoints[0].instance_token()].into());
+            routes.retained_instances =
+                Arc::new([route.endpoints[0].stable_instance_hash()].into());
         })
         .await;
         apply(&mut rig, route).await;
@@ -214,7 +215,7 @@ async fn connection_from_before_the_label_is_closed_too() {
 
     route.balancing.get_or_insert_default().closes = true;
     rig.change(|routes| {
-        routes.retained_instances = Arc::new([route.endpoints[0].instance_token()].into());
+        routes.retained_instances = Arc::new([route.endpoints[0].stable_instance_hash()].into());
     })
     .await;
     apply(&mut rig, route).await;
@@ -231,7 +232,9 @@ async fn connection_outlasts_its_instance_and_ends_with_its_home() {
     let (mut rig, mut peer) = Rig::scripted(quick()).await;
     let mut route = route("shop/db", ProxyMode::Tcp, &[peer.address]);
     route.home = Some(route.endpoints[0].hostname.clone());
-    let token = route.home_token(&route.endpoints[0]).unwrap();
+    let token = route
+        .home_hash_if_endpoint_on_home(&route.endpoints[0])
+        .unwrap();
     rig.change(|routes| routes.homes = Arc::new([token].into()))
         .await;
     apply(&mut rig, route).await;

@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{sim::go_sidecar::check_datagram, wire::limits::MESSAGES_AND_ERRORS_PER_PACKET_MAX};
+use crate::{
+    sim::go_sidecar::validate_and_unwrap_datagram, wire::limits::MESSAGES_AND_ERRORS_PER_PACKET_MAX,
+};
 
 fn any_name() -> impl Strategy<Value = String> {
     "[a-zA-Z0-9äß. -]{1,40}"
@@ -104,7 +106,7 @@ proptest! {
             prop_assert!(builder.push(&encode_message(message, &cluster)));
         }
         let datagram = builder.build_datagram(compress, crc);
-        prop_assert_eq!(check_datagram(&datagram, &cluster).err(), None);
+        prop_assert_eq!(validate_and_unwrap_datagram(&datagram, &cluster).err(), None);
         prop_assert_eq!(decode_packet(&datagram, &cluster_name_filter(&cluster)), good(messages));
     }
 

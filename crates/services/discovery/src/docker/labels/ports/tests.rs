@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::docker::{
-    fixtures::{context, parse},
+    fixtures::{default_conversion_context, parse},
     labels::convert_container_to_instance,
 };
 
@@ -31,7 +31,8 @@ fn container(bindings: &[(&str, u16, u16)]) -> Container {
 /// Returns the announced endpoints and the warnings.
 fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String) {
     let mut warnings = Vec::new();
-    let ports = collect_public_ports(container, advertise_ip.parse().unwrap(), &mut warnings);
+    let ports =
+        collect_published_or_direct_ports(container, advertise_ip.parse().unwrap(), &mut warnings);
     let endpoints = ports.announced.iter();
     let endpoints =
         endpoints.map(|port| format!("{} {} <- {}", port.ip, port.port, port.service_port));
@@ -41,7 +42,9 @@ fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String)
 
 /// The endpoints in the container behind a port of an IPv4 host.
 fn behind(container: &Container, port: u16) -> Vec<String> {
-    let bindings = collect_public_ports(container, IPV4.parse().unwrap(), &mut Vec::new()).bindings;
+    let bindings =
+        collect_published_or_direct_ports(container, IPV4.parse().unwrap(), &mut Vec::new())
+            .bindings;
     let binding = bindings.iter().find(|binding| binding.port == port);
     let endpoints = binding.unwrap().container_endpoints();
     endpoints.map(|endpoint| endpoint.to_string()).collect()
@@ -191,7 +194,7 @@ fn old_engines_serve_both_families_at_one_port() {
         let container = container(&[(listed, 80, 32768)]);
         let advertise_ip: IpAddr = advertise_ip.parse().unwrap();
         let announced = |container: &Container| {
-            let ports = collect_public_ports(container, advertise_ip, &mut Vec::new());
+            let ports = collect_published_or_direct_ports(container, advertise_ip, &mut Vec::new());
             ports.announced.first().map(|port| port.ip.clone())
         };
         assert_eq!(announced(&container), None);
@@ -202,7 +205,7 @@ fn old_engines_serve_both_families_at_one_port() {
 
 #[test]
 fn port_that_only_loopback_has_gets_a_tunnel_with_a_key() {
-    use PortAccess::{Public, Tunnel};
+    use PortReachability::{Public, Tunnel};
     let (loopback, everywhere) = (("127.0.0.1", 80, 8080), ("0.0.0.0", 80, 8081));
     for (bindings, has_gossip_key, expected) in [
         (&[loopback][..], true, &[Public, Tunnel][..]),
@@ -216,7 +219,7 @@ fn port_that_only_loopback_has_gets_a_tunnel_with_a_key() {
     ] {
         let context = ContainerConversionContext {
             has_gossip_key,
-            ..context()
+            ..default_conversion_context()
         };
         let instance = convert_container_to_instance(&container(bindings), context)
             .instance
@@ -245,12 +248,12 @@ fn locality_any_is_announced_only_where_it_is_not_the_default() {
         }));
         let context = ContainerConversionContext {
             has_gossip_key: true,
-            ..context()
+            ..default_conversion_context()
         };
         let instance = convert_container_to_instance(&container, context)
             .instance
             .unwrap();
-        let is_announced = instance.service.tags.prefers_any_locality();
+        let is_announced = instance.service.tags.has_any_locality_tag();
         assert_eq!(is_announced, expected, "{ip} {locality:?}");
     }
 }

@@ -27,7 +27,7 @@ use sys::process::descriptors::is_resource_exhaustion;
 const TESTED_PORTS_PER_CONTAINER_MAX: usize = 16;
 /// A port number on which no process can listen, so that the kernel always refuses connections to
 /// it.
-const CLOSED_PORT: u16 = 0;
+const ALWAYS_REFUSED_PORT: u16 = 0;
 
 /// A container whose private ports are to be tested.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(in crate::docker::watcher) struct ReachabilityTarget {
 
 /// How this host can reach a container, according to the connection tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::docker::watcher) struct Reachability {
+pub(in crate::docker::watcher) struct ContainerReachability {
     /// Address of the container; unspecified if it has none.
     pub(super) ip: IpAddr,
     /// Whether `ip` is on a bridge of this host.
@@ -84,7 +84,7 @@ enum ConnectOutcome {
     Accepted,
 }
 
-impl Reachability {
+impl ContainerReachability {
     /// Whether all ports are reachable without entering the container's namespace.
     pub(super) fn are_all_ports_directly_reachable(&self) -> bool {
         self.is_bridged && self.namespace.is_none() && self.unreachable.is_empty()
@@ -92,7 +92,7 @@ impl Reachability {
 
     /// Returns the container's IP address, if this host connects to it directly over a local
     /// bridge.
-    pub(in crate::docker::watcher) fn bridged_ip(&self) -> Option<IpAddr> {
+    pub(in crate::docker::watcher) fn directly_reachable_bridge_ip(&self) -> Option<IpAddr> {
         (self.is_bridged && self.namespace.is_none()).then_some(self.ip)
     }
 }
@@ -105,13 +105,13 @@ impl ReachabilityTarget {
         current: Option<IpAddr>,
         bridges: &[IpAddr],
         limit: Duration,
-    ) -> Reachability {
+    ) -> ContainerReachability {
         let direct = self.best_direct_address(current, bridges, limit).await;
         let listed = current.filter(|ip| self.addresses.contains(ip));
         let listed = listed.or_else(|| self.addresses.first().copied());
         let ip = direct.as_ref().map(|(ip, _)| *ip).or(listed);
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let mut reachability = Reachability {
+        let mut reachability = ContainerReachability {
             ip,
             is_bridged: direct.is_some(),
             is_ambiguous: direct.is_none()
@@ -132,7 +132,7 @@ impl ReachabilityTarget {
         if outcomes.as_deref().is_some_and(all_connections_accepted) {
             return reachability;
         }
-        match (self.find_namespace(ip), outcomes) {
+        match (self.find_container_network_namespace(ip), outcomes) {
             (Ok(netns), None) => {
                 reachability.namespace = Some(netns);
                 // Also test the ports from inside the container's network namespace, because the
@@ -243,7 +243,9 @@ impl ReachabilityTarget {
             tests.spawn(async move {
                 let test = |port| test_port(SocketAddr::new(ip, port), netns, limit);
                 let outcome = match test(port).await {
-                    ConnectOutcome::Silent if test(CLOSED_PORT).await != ConnectOutcome::Silent => {
+                    ConnectOutcome::Silent
+                        if test(ALWAYS_REFUSED_PORT).await != ConnectOutcome::Silent =>
+                    {
                         ConnectOutcome::Busy
                     }
                     outcome => outcome,
@@ -258,7 +260,10 @@ impl ReachabilityTarget {
 
     /// Finds the container's network namespace, and verifies that it can be entered and has the
     /// address `ip`.
-    fn find_namespace(&self, ip: IpAddr) -> Result<NetworkNamespace, EnterNamespaceError> {
+    fn find_container_network_namespace(
+        &self,
+        ip: IpAddr,
+    ) -> Result<NetworkNamespace, EnterNamespaceError> {
         use std::os::unix::fs::MetadataExt as _;
 
         let to_namespace_error = |error: io::Error| match error.kind() {

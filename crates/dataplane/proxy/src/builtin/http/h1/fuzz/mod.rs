@@ -18,9 +18,9 @@ use std::{
 
 use self::reference::{Head, MessageKind};
 use super::{
-    super::head_error::ParseResult,
+    super::head_error::HeadParseResult,
     body::BodyRelay,
-    chunks::{BodyEncoding, BodySender},
+    chunks::{ChunkedBodyOrigin, OutgoingBodyEncoding},
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, RequestProperties},
@@ -101,7 +101,7 @@ async fn forward_fuzz_input(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<Forwar
     relay.forwarded
 }
 
-fn rewrite_request_head(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<RequestProperties> {
+fn rewrite_request_head(bytes: &[u8], out: &mut Vec<u8>) -> HeadParseResult<RequestProperties> {
     request::parse_and_rewrite_head(bytes, b"10.1.2.3", SERVER_ADDRESS, out, |_| ())
 }
 
@@ -138,7 +138,11 @@ impl<'a> RelayHarness<'a> {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
-            let body = BodyRelay::new(BodySender::Client, request.framing, BodyEncoding::Chunks);
+            let body = BodyRelay::new(
+                ChunkedBodyOrigin::Client,
+                request.framing,
+                OutgoingBodyEncoding::Chunks,
+            );
             self.relay_and_check_body(&head, MessageKind::Request, body, out)
                 .await?;
             if !request.keeps_alive {
@@ -167,8 +171,11 @@ impl<'a> RelayHarness<'a> {
                 ResponseMessage::Response(response) => response,
                 ResponseMessage::Interim(interim) if interim.is_empty() => continue,
                 ResponseMessage::Interim(interim) => {
-                    let body =
-                        BodyRelay::new(BodySender::Endpoint, Framing::Empty, BodyEncoding::Plain);
+                    let body = BodyRelay::new(
+                        ChunkedBodyOrigin::Endpoint,
+                        Framing::Empty,
+                        OutgoingBodyEncoding::Plain,
+                    );
                     self.relay_and_check_body(&head, MessageKind::Bodiless, body, interim)
                         .await?;
                     continue;
@@ -183,7 +190,11 @@ impl<'a> RelayHarness<'a> {
             let ends_with_connection =
                 Head::read(&out).is_some_and(|sent| sent.is_eof_delimited(kind));
             assert!(!(ends_with_connection && response.keeps_client));
-            let body = BodyRelay::new(BodySender::Endpoint, response.framing, response.encoding);
+            let body = BodyRelay::new(
+                ChunkedBodyOrigin::Endpoint,
+                response.framing,
+                response.encoding,
+            );
             self.relay_and_check_body(&head, kind, body, out).await?;
             let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
             assert!(head.allows_keep_alive() && !head.is_eof_delimited(kind));
@@ -196,7 +207,7 @@ impl<'a> RelayHarness<'a> {
     /// is invalid or truncated.
     async fn receive_head<T>(
         &mut self,
-        mut parse: impl FnMut(&[u8]) -> ParseResult<T>,
+        mut parse: impl FnMut(&[u8]) -> HeadParseResult<T>,
     ) -> Option<(Head<'a>, T)> {
         let (mut from, mut examined) = (counting_reader(&mut self.link, &self.received), 0);
         let parsed = loop {
@@ -205,7 +216,7 @@ impl<'a> RelayHarness<'a> {
             }
             let count = self
                 .wire
-                .feed_until_ready(|cx| from.poll_fill_buffer(cx, false))
+                .send_input_until_read_completes(|cx| from.poll_fill_buffer(cx, false))
                 .await;
             count.ok().filter(|count| *count > 0)?;
         };
@@ -227,7 +238,7 @@ impl<'a> RelayHarness<'a> {
         let head_bytes = out.len();
         let mut from = counting_reader(&mut self.link, &self.received);
         while !relay_and_check_body.is_finished() {
-            let advancing = self.wire.feed_until_ready(|cx| {
+            let advancing = self.wire.send_input_until_read_completes(|cx| {
                 relay_and_check_body.poll_move_body_bytes(cx, &mut from, &mut out)
             });
             if advancing.await.is_err() {
@@ -236,7 +247,7 @@ impl<'a> RelayHarness<'a> {
         }
         let sent_head = Head::read(&out).expect("a complete head");
         assert_eq!(sent_head.bytes.len(), head_bytes);
-        sent_head.assert_unambiguous(kind);
+        sent_head.assert_head_has_one_interpretation(kind);
         let lines = sent_head.bytes.split(|byte| *byte == b'\n');
         let lines = lines.filter(|line| !line.starts_with(b"date: "));
         let lines = lines.map(<[u8]>::to_vec).collect();

@@ -4,15 +4,15 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{
     super::{
-        chunks::{BodyEncoding, BodySender, ChunkError, ChunkedDecoder},
+        chunks::{ChunkError, ChunkedBodyOrigin, ChunkedDecoder, OutgoingBodyEncoding},
         head::may_contain_head_end,
         response::{self, ClientConnectionReuse},
     },
     read, request,
 };
 
-fn pass(text: &[u8], form: BodyEncoding) -> Result<(String, usize, bool), ChunkError> {
-    let (mut chunks, mut out) = (ChunkedDecoder::new(BodySender::Client), Vec::new());
+fn pass(text: &[u8], form: OutgoingBodyEncoding) -> Result<(String, usize, bool), ChunkError> {
+    let (mut chunks, mut out) = (ChunkedDecoder::new(ChunkedBodyOrigin::Client), Vec::new());
     let used = chunks.decode(text, form, &mut out)?;
     Ok((String::from_utf8(out).unwrap(), used, chunks.is_finished()))
 }
@@ -36,35 +36,38 @@ fn chunks_are_forwarded_in_canonical_form() {
     ] {
         let expected = (passed.to_owned(), text.len(), true);
         assert_eq!(
-            pass(text.as_bytes(), BodyEncoding::Chunks).unwrap(),
+            pass(text.as_bytes(), OutgoingBodyEncoding::Chunks).unwrap(),
             expected,
             "{text:?}"
         );
         let more = format!("{text}GET / HTTP/1.1\r\n");
         assert_eq!(
-            pass(more.as_bytes(), BodyEncoding::Chunks).unwrap(),
+            pass(more.as_bytes(), OutgoingBodyEncoding::Chunks).unwrap(),
             expected,
             "{text:?}"
         );
     }
     let chunks = b"3\r\nabc\r\n2\r\nde\r\n0\r\nX: 7\r\n\r\n";
-    assert_eq!(pass(chunks, BodyEncoding::Plain).unwrap().0, "abcde");
+    assert_eq!(
+        pass(chunks, OutgoingBodyEncoding::Plain).unwrap().0,
+        "abcde"
+    );
 }
 
 #[test]
 fn long_trailers_reach_only_a_client_that_has_asked_for_trailers() {
     let text = format!("0\r\nlong: {}\r\nshort: 7\r\n\r\n", "x".repeat(5000));
     let passed = |form| pass(text.as_bytes(), form).unwrap().0;
-    assert_eq!(passed(BodyEncoding::Chunks), text);
-    let short = passed(BodyEncoding::ChunksWithShortTrailers);
+    assert_eq!(passed(OutgoingBodyEncoding::Chunks), text);
+    let short = passed(OutgoingBodyEncoding::ChunksWithShortTrailers);
     assert_eq!(short, "0\r\nshort: 7\r\n\r\n");
 }
 
 #[test]
 fn folded_trailers_of_an_endpoint_are_joined() {
-    let (mut chunks, mut out) = (ChunkedDecoder::new(BodySender::Endpoint), Vec::new());
+    let (mut chunks, mut out) = (ChunkedDecoder::new(ChunkedBodyOrigin::Endpoint), Vec::new());
     let text = b"0\r\nX: a\r\n b\r\n\r\n";
-    let used = chunks.decode(text, BodyEncoding::Chunks, &mut out);
+    let used = chunks.decode(text, OutgoingBodyEncoding::Chunks, &mut out);
     assert_eq!(used, Ok(text.len()));
     assert_eq!(out, b"0\r\nx: a   b\r\n\r\n");
 }
@@ -105,7 +108,7 @@ fn ambiguous_chunks_are_rejected() {
         (&format!("0\r\n{}\r\n", "x: 1\r\n".repeat(101)), Trailers),
     ] {
         assert_eq!(
-            pass(text.as_bytes(), BodyEncoding::Chunks),
+            pass(text.as_bytes(), OutgoingBodyEncoding::Chunks),
             Err(error),
             "{text:.100}"
         );
@@ -199,21 +202,21 @@ proptest! {
         }
         text.extend_from_slice(format!("0\r\nx-{trailer}\r\n\r\nmore").as_bytes());
         cuts.sort_unstable();
-        let (mut whole, mut expected) = (ChunkedDecoder::new(BodySender::Client), Vec::new());
-        let used = whole.decode(&text, BodyEncoding::Chunks, &mut expected).unwrap();
+        let (mut whole, mut expected) = (ChunkedDecoder::new(ChunkedBodyOrigin::Client), Vec::new());
+        let used = whole.decode(&text, OutgoingBodyEncoding::Chunks, &mut expected).unwrap();
         prop_assert_eq!(used, text.len() - 4);
         prop_assert_eq!(whole.data_bytes as usize, data.concat().len());
-        let (mut chunks, mut out, mut at) = (ChunkedDecoder::new(BodySender::Client), Vec::new(), 0);
+        let (mut chunks, mut out, mut at) = (ChunkedDecoder::new(ChunkedBodyOrigin::Client), Vec::new(), 0);
         for end in cuts.into_iter().chain([text.len()]) {
             let end = end.min(text.len()).max(at);
-            at += chunks.decode(&text[at..end], BodyEncoding::Chunks, &mut out).unwrap();
+            at += chunks.decode(&text[at..end], OutgoingBodyEncoding::Chunks, &mut out).unwrap();
         }
         prop_assert!(chunks.is_finished());
         prop_assert_eq!(at, used);
         prop_assert_eq!(&out, &expected);
         // The output is a body with the same data.
-        let (mut again, mut plain) = (ChunkedDecoder::new(BodySender::Client), Vec::new());
-        prop_assert_eq!(again.decode(&out, BodyEncoding::Plain, &mut plain).unwrap(), out.len());
+        let (mut again, mut plain) = (ChunkedDecoder::new(ChunkedBodyOrigin::Client), Vec::new());
+        prop_assert_eq!(again.decode(&out, OutgoingBodyEncoding::Plain, &mut plain).unwrap(), out.len());
         prop_assert_eq!(plain, data.concat());
     }
 
@@ -223,7 +226,7 @@ proptest! {
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
         let _ = response::parse_and_rewrite_head(&text, &request("GET / HTTP/1.1", "").0, ClientConnectionReuse::Possible, &mut Vec::new());
-        let _ = ChunkedDecoder::new(BodySender::Client).decode(&text, BodyEncoding::Chunks, &mut Vec::new());
+        let _ = ChunkedDecoder::new(ChunkedBodyOrigin::Client).decode(&text, OutgoingBodyEncoding::Chunks, &mut Vec::new());
         let _ = may_contain_head_end(&text, text.len() / 2);
     }
 }

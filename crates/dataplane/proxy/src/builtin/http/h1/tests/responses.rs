@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        chunks::BodyEncoding,
+        chunks::OutgoingBodyEncoding,
         head::Framing,
         request::RequestProperties,
         response::{self, ClientConnectionReuse, ResponseMessage, ResponseProperties},
@@ -51,7 +51,7 @@ fn verdict(text: &str, request: &RequestProperties) -> String {
     assert!(framings[0] + framings[1] <= 1, "{out}");
     // A body without a length is sent in chunks.
     let is_open = matches!(first.framing, Framing::Chunked | Framing::UntilEof);
-    let is_chunked = first.encoding != BodyEncoding::Plain;
+    let is_chunked = first.encoding != OutgoingBodyEncoding::Plain;
     assert_eq!(is_chunked, is_open);
     let framing = match first.framing {
         Framing::UntilEof => Framing::Chunked,
@@ -161,7 +161,7 @@ fn rejection_names_the_field_but_not_its_value() {
             &mut Vec::new(),
         )
         .unwrap_err();
-        let text = response::to_proxy_error(&head, error).body_text("web");
+        let text = response::invalid_response_head_error(&head, error).body_text("web");
         let expected = format!("web sent a malformed response: {fault}");
         assert!(
             text.contains(&expected) && !text.contains("secret"),
@@ -180,7 +180,7 @@ fn response_to_http_1_0_ends_with_the_connection() {
     ] {
         let (response, out) = response(&format!("HTTP/1.1 200 OK\r\n{fields}\r\n"), &old);
         assert_eq!(response.keeps_client, keeps);
-        assert_eq!(response.encoding, BodyEncoding::Plain);
+        assert_eq!(response.encoding, OutgoingBodyEncoding::Plain);
         assert!(out.starts_with("HTTP/1.0 200 OK\r\n"), "{out}");
         assert_eq!(out.contains("\nconnection: keep-alive\r"), keeps, "{out}");
         assert!(!out.contains("transfer-encoding"), "{out}");
