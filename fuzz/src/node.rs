@@ -15,9 +15,9 @@ use arbitrary::Unstructured;
 use bytes::Bytes;
 use memberlist::node::{
     Config, Event, LostMember, Member, MemberlistVariant, Node, STREAM_USER_MESSAGE_BYTES_MAX,
-    StreamRequest, TcpOutcome, Transmit,
+    StreamRequest, TcpPingOutcome, Transmit,
 };
-use memberlist::sim::go_sidecar::check_datagram;
+use memberlist::sim::go_sidecar::validate_and_unwrap_datagram;
 use memberlist::wire::{Message, NodeState, StreamDecoder, StreamMessage, decode_packet};
 
 use self::operation::{Answer, Operation};
@@ -212,7 +212,7 @@ impl Bench {
         };
         match answer {
             Answer::Unsent => self.node.handle_send_error(self.now, from),
-            Answer::Stream => self.node.handle_tcp_ping(seq_no, TcpOutcome::Answered),
+            Answer::Stream => self.node.handle_tcp_ping(seq_no, TcpPingOutcome::Answered),
             Answer::Ack | Answer::Nack => {
                 let datagram = operation::reply(answer == Answer::Ack, seq_no);
                 let _ = self.node.handle_datagram(self.now, from, &datagram);
@@ -270,7 +270,7 @@ impl Bench {
         let config = self.node.config();
         assert!(transmit.bytes.len() <= config.udp_buffer_size + BUDGET_EXCESS);
         assert_ne!(transmit.to.port(), 0);
-        if let Err(problem) = check_datagram(&transmit.bytes, CLUSTER) {
+        if let Err(problem) = validate_and_unwrap_datagram(&transmit.bytes, CLUSTER) {
             panic!("the fork would reject {:?}: {problem}", transmit.bytes);
         }
         let decoded = decode_packet(&transmit.bytes, &config.cluster_name_filter());

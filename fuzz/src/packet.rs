@@ -1,6 +1,6 @@
 //! Fuzz target for one datagram under several filters.
 
-use memberlist::sim::go_sidecar::check_datagram;
+use memberlist::sim::go_sidecar::validate_and_unwrap_datagram;
 use memberlist::wire::limits::{COMPOUND_PARTS_MAX, MESSAGES_AND_ERRORS_PER_PACKET_MAX};
 use memberlist::wire::{
     ClusterNameFilter, Message, PacketBuilder, WireError, decode_packet, encode_message,
@@ -46,7 +46,7 @@ fn reads_back(messages: &[&Message], filter: &ClusterNameFilter) {
     }
     for (compress, crc) in [(false, false), (true, false), (true, true)] {
         let datagram = builder.clone().build_datagram(compress, crc);
-        if let Err(problem) = check_datagram(&datagram, &filter.name) {
+        if let Err(problem) = validate_and_unwrap_datagram(&datagram, &filter.name) {
             panic!("the fork would reject {messages:?}: {problem}");
         }
         let again = decode_packet(&datagram, filter);

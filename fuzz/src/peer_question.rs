@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use catalog::{Snapshot, Timestamp};
 use cluster_state::{
-    data_homes::{HomesQuery, HomesResponse, machine_copy::MachineCopyQuery},
-    locks::Grantor,
+    data_homes::{HomesQuery, HomesResponse, machine_copy::ClonedMachineQuery},
+    locks::LockGrantor,
     peer_query::QueryResponder,
     sync::anti_entropy::{Message, MessageHeader},
 };
@@ -35,7 +35,7 @@ pub fn run(input: &[u8]) {
 
 fn responder() -> QueryResponder {
     let responder = QueryResponder::default();
-    let grantor = Grantor::load(StateDirectory::default());
+    let grantor = LockGrantor::load(StateDirectory::default());
     responder.add_handler(move |question| grantor.respond(&question));
     responder.add_handler(|question| {
         let checks_rx = watch::Sender::default().subscribe();
@@ -45,12 +45,14 @@ fn responder() -> QueryResponder {
             question,
         ))
     });
-    let own = MachineCopyQuery {
+    let own = ClonedMachineQuery {
         name: "us".to_owned(),
         address: [192, 0, 2, 1].into(),
         is_copy: false,
     };
-    responder.add_handler(move |other| Some(own.respond(other, &watch::Sender::default())));
+    responder.add_handler(move |other| {
+        Some(own.is_original_and_report_clone(other, &watch::Sender::default()))
+    });
     responder.add_handler(merge_homes);
     responder
 }

@@ -3,8 +3,8 @@
 //! Steps and output of a template are limited, not its time, so this target checks those limits.
 
 use gotemplate::{
-    Functions, OUTPUT_BYTES_MAX, ParameterType, Record, TEMPLATE_SOURCE_BYTES_MAX, Template, Time,
-    Value,
+    Functions, OUTPUT_BYTES_MAX, ParameterType, PlainStruct, TEMPLATE_SOURCE_BYTES_MAX, Template,
+    Time, Value,
 };
 
 /// Parses `input` and executes it.
@@ -25,7 +25,7 @@ pub fn run(input: &[u8]) {
 
 fn data() -> Value {
     let port = |number: i64| {
-        Value::object(Record::new(
+        Value::object(PlainStruct::new(
             "main.Port",
             [
                 ("Type", "tcp".into()),
@@ -36,7 +36,7 @@ fn data() -> Value {
         ))
     };
     let service = |id: &str| {
-        Value::object(Record::new(
+        Value::object(PlainStruct::new(
             "*main.Service",
             [
                 ("ID", id.into()),
@@ -54,7 +54,7 @@ fn data() -> Value {
         ],
         Value::list([]),
     );
-    Value::object(Record::new(
+    Value::object(PlainStruct::new(
         "struct { Services map[string][]*main.Service; User string; Group string }",
         [
             ("Services", services),

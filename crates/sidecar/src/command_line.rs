@@ -63,7 +63,7 @@ pub enum Command {
     /// Print a new key for SIDECAR_GOSSIP_KEY or a key file.
     Keygen {
         /// Length of the key in bytes: 16, 24 or 32 (AES-128, AES-192, AES-256).
-        #[arg(long, default_value_t = 32, value_parser = parse_key_bytes)]
+        #[arg(long, default_value_t = 32, value_parser = parse_gossip_key_length)]
         bytes: usize,
     },
     /// Validate static files without an agent.

@@ -99,7 +99,7 @@ fn run(cli: &Cli) -> anyhow::Result<CommandExitCode> {
         }
         Some(Command::Variables) => output.write_lines(config::variables::help_text().lines())?,
         Some(Command::ManPage) => {
-            output.write_unwrapped(&man_page::render_man_page(Cli::command()))?
+            output.write_unwrapped(&man_page::render_man_page(Cli::command()))?;
         }
         Some(Command::Version) => output.write_unwrapped(&Cli::command().render_version())?,
         #[cfg(feature = "demo")]

@@ -26,7 +26,7 @@ use keys::store::KeyStore;
 use net::{agent_port::AgentListenerKind, api_beacon, bind_address::reachable_ip_for_bound};
 use problem::ProblemReporter;
 use proxy::plane::PlaneReports;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{files::state_file::StateDirectory, journal::Cursor};
 use tokio::{
     net::TcpListener,
@@ -44,7 +44,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Everything that the API needs from other components: its data sources, and the channels on which
 /// it sends commands.
 pub(super) struct ApiDependencies {
-    pub(super) views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub(super) views_rx: watch::Receiver<Arc<RoutingView>>,
     pub(super) gossip: memberlist::Handle,
     pub(super) plane: ::api::schema::DataPlaneInfo,
     pub(super) reports: PlaneReports,
@@ -68,7 +68,7 @@ impl Agent {
     /// apply new routes, a stale catalog, or a cluster that rejects this host.
     pub(super) fn start_readiness_publisher(
         &self,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         are_routes_applied_rx: watch::Receiver<bool>,
         is_current_rx: watch::Receiver<bool>,
         is_excluded_rx: watch::Receiver<bool>,

@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use catalog::Protocol;
 use net::api_alias::ApiLoopbackAlias;
-use routes::{CatalogWithRoutes, Endpoint, PortMap, Route, Routes};
+use routes::{Endpoint, PortMap, Route, Routes, RoutingView};
 use tokio::sync::watch;
 
 use super::Agent;
@@ -22,10 +22,10 @@ impl Agent {
     /// In the rewritten routes, the address of this agent's API is replaced by its loopback alias.
     pub(super) fn start_api_route_rewriter(
         &self,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
-    ) -> watch::Receiver<Arc<CatalogWithRoutes>> {
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
+    ) -> watch::Receiver<Arc<RoutingView>> {
         let (api_alias, mut views_rx) = (self.api_loopback_alias(), views_rx.clone());
-        let first = CatalogWithRoutes::empty(&self.config.node_name, &self.config.cluster_name);
+        let first = RoutingView::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
         self.spawn_until_shutdown(async move {
             // Successive views often share the same `Arc` of routes. Rewrite the routes only when a
@@ -33,13 +33,13 @@ impl Agent {
             let (mut seen, mut routes) = (Arc::default(), Arc::default());
             views_rx.mark_changed();
             while views_rx.changed().await.is_ok() {
-                let view = CatalogWithRoutes::clone(&views_rx.borrow_and_update());
+                let view = RoutingView::clone(&views_rx.borrow_and_update());
                 if !Arc::ptr_eq(&seen, &view.routes) {
                     seen = view.routes.clone();
                     routes = Arc::new(routes_with_api_alias(&seen, api_alias));
                 }
                 let routes = routes.clone();
-                diverted_tx.send_replace(Arc::new(CatalogWithRoutes { routes, ..view }));
+                diverted_tx.send_replace(Arc::new(RoutingView { routes, ..view }));
             }
         });
         diverted_rx

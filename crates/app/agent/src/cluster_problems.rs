@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ::api::cluster_problems::{ClusterProblemCollector, HostReportQuery};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
 
@@ -14,7 +14,7 @@ impl Agent {
         &self,
         directory: StateDirectory,
         gossip: &RunningGossip,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> Arc<ClusterProblemCollector> {
         let reader = ClusterProblemCollector::with_saved_deploy_records(
             gossip.handle.clone(),

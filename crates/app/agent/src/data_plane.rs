@@ -21,7 +21,7 @@ use proxy::{
     builtin,
     plane::{DataPlane, DataPlaneRunner, PreviousProxy},
 };
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -36,7 +36,7 @@ impl Agent {
     /// Starts the configured data plane, and the xDS server beside it.
     pub(super) fn start_data_planes(
         &self,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         state_directory: Option<&Path>,
     ) -> (DataPlaneRunner, schema::DataPlaneInfo) {
         let planes = DataPlaneRunner {

@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use dns::{self, SharedDnsStatus, ZoneSettings};
 use net::bind_address::reachable_ip_for_bound;
-use routes::{CatalogWithRoutes, is_loopback};
+use routes::{RoutingView, is_loopback};
 use tokio::sync::watch;
 
 use super::Agent;
@@ -15,7 +15,7 @@ impl Agent {
     pub(super) fn start_dns(
         &self,
         services: Option<IpAddr>,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> Option<Arc<SharedDnsStatus>> {
         let config = &self.config.dns;
         let address = config.bind?;

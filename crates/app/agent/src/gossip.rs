@@ -22,7 +22,7 @@ use keys::{
 };
 use memberlist::StartError;
 use net::{advertise::AdvertisedAddress, agent_port::AgentListenerKind};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
 
 use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StateFromPreviousRun};
@@ -54,7 +54,7 @@ impl Agent {
         advertised: &AdvertisedAddress,
         selector: AddressSelector,
         stored: &StateFromPreviousRun,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> anyhow::Result<(RunningGossip, mpsc::Receiver<IncomingGuest>)> {
         let awake = Arc::new(SuspendDetector::new());
         let responder = Arc::new(QueryResponder::default());
@@ -204,7 +204,7 @@ impl Agent {
     pub(super) fn start_inbound_reachability_probes(
         &self,
         gossip: &memberlist::Handle,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         commands_tx: &mpsc::Sender<WriterCommand>,
         keys: Option<Arc<KeyStore>>,
     ) -> watch::Receiver<bool> {

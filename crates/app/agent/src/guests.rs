@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use guest::GuestServer;
 use keys::{guest_connection::IncomingGuest, store::KeyStore};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
 use traffic::HostTrafficHandle;
 
@@ -19,10 +19,7 @@ impl Agent {
         keys: Option<Arc<KeyStore>>,
         gossip: &memberlist::Handle,
         guests_rx: mpsc::Receiver<IncomingGuest>,
-        (views_rx, is_current_rx): (
-            watch::Receiver<Arc<CatalogWithRoutes>>,
-            watch::Receiver<bool>,
-        ),
+        (views_rx, is_current_rx): (watch::Receiver<Arc<RoutingView>>, watch::Receiver<bool>),
         traffic: &HostTrafficHandle,
     ) {
         let Some(store) = keys else { return };

@@ -8,7 +8,7 @@ use history::{
     HistoryRecorder,
     collect::{self, ClusterHistoryReader},
 };
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, SharedJournal},
@@ -26,7 +26,7 @@ impl Agent {
         gossip: &RunningGossip,
         changes: &SharedJournal<CatalogInstanceChange>,
         members: &SharedJournal<MemberJoinOrDeparture>,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> ClusterHistoryReader {
         let own = HistoryRecorder::load(directory.clone()).await;
         let recorder = HistoryRecorder {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster_state::inventories::InventoryReader;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use super::{Agent, gossip::RunningGossip};
@@ -12,7 +12,7 @@ impl Agent {
     pub(super) fn start_inventory_responder(
         &self,
         gossip: &RunningGossip,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> InventoryReader {
         let reader = InventoryReader {
             gossip: gossip.handle.clone(),

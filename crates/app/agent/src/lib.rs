@@ -2,8 +2,8 @@
 //!
 //! Discovery finds this host's instances and passes them to the health checker. The checked
 //! instances go to the catalog's writer, which exchanges records with other hosts by gossip. After
-//! each change the writer publishes a [`View`]: the catalog with its routes. The data planes, DNS,
-//! API and webhooks read that view.
+//! each change the writer publishes a [`RoutingView`]: the catalog with its routes. The data
+//! planes, DNS, API and webhooks read that view.
 
 mod address;
 mod api;
@@ -54,7 +54,7 @@ use net::{
     resolver::Resolver,
 };
 use problem::{Problem, ProblemReporter};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{
     journal::{Cursor, Journal, SharedJournal},
     process::{
@@ -256,7 +256,7 @@ impl Agent {
         selector: AddressSelector,
     ) -> anyhow::Result<(RunningAgent, JoinRequestHandler)> {
         let config = &self.config;
-        let first_view = CatalogWithRoutes::empty(&config.node_name, &config.cluster_name);
+        let first_view = RoutingView::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
         let stored = self.load_state().await;
         let (gossip, guests_rx) = self

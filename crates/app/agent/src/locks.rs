@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cluster_state::locks::{HolderRequest, LockGrantor, LockHolder};
 #[cfg(target_os = "linux")]
 use discovery::docker::stand_in_callers::StandInCallerTracker;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::sync::{mpsc, watch};
 
@@ -25,7 +25,7 @@ impl Agent {
         &self,
         directory: StateDirectory,
         gossip: &RunningGossip,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> mpsc::Sender<HolderRequest> {
         let stored = directory.clone();
         let own = run_blocking_work(move || LockGrantor::load(stored)).await;

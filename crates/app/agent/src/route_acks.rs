@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use cluster_state::route_ack::AppliedRoutes;
 use proxy::plane::{DataPlaneRunner, ServedRoutes};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -72,7 +72,7 @@ async fn report_applied_routes(
 
 /// Builds the report that tells the catalog writer that the data planes have applied the routes of
 /// `view`. It includes the ports and instances that they do not serve.
-fn build_applied_routes_report(view: &CatalogWithRoutes, served: ServedRoutes) -> AppliedRoutes {
+fn build_applied_routes_report(view: &RoutingView, served: ServedRoutes) -> AppliedRoutes {
     let excluded = view.routes.excluded.iter();
     let mut left_out = served.missing_instances;
     left_out.extend(excluded.map(|instance| (instance.hostname.clone(), instance.id.clone())));

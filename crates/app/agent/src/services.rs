@@ -9,7 +9,7 @@ use discovery::{SourceEvent, SourceName, WebhookUrls};
 use health::{HealthConfig, LocalInstanceUpdate};
 use keys::key_file::GossipKeySource;
 use net::{connector::Dialer, http_client::HttpClient};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 use tracing::info;
@@ -132,7 +132,7 @@ impl Agent {
     pub(super) fn start_webhooks(
         &self,
         changes: SharedJournal<CatalogInstanceChange>,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         listeners_rx: watch::Receiver<WebhookUrls>,
     ) {
         let settings = webhooks::WebhookSettings {

@@ -13,7 +13,7 @@ use config::{Config, Setting, variables};
 use keys::key_file::GossipKeySource;
 use net::advertise::AdvertisedAddress;
 use problem::shell_quote;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::version::Version;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -75,7 +75,7 @@ impl Agent {
         &self,
         api_logged: CancellationToken,
         mut ready_rx: watch::Receiver<Vec<&'static str>>,
-        mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
         join_state_rx: watch::Receiver<JoinState>,
     ) {
         let join_advice = advice_for_adding_host(&self.config, self.advertised_ip());

@@ -9,7 +9,7 @@ use memberlist::{
     PortSharingOptions, StartError,
 };
 use net::host_key::derive_gossip_proof_key;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::{mpsc, watch};
 
 use super::Agent;
@@ -22,7 +22,7 @@ impl Agent {
         &self,
         config: Config,
         delegate: Arc<dyn Delegate>,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
         connections_tx: mpsc::Sender<NonGossipConnection>,
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         // The proxy worker process of an earlier agent may still hold the gossip port, so take the

@@ -18,7 +18,7 @@ use cluster_state::{
 };
 use discovery::SourceName;
 use health::LocalInstanceUpdate;
-use routes::{CatalogWithRoutes, RouteDeriver};
+use routes::{RouteDeriver, RoutingView};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 
@@ -26,7 +26,7 @@ use super::{Agent, gossip::RunningGossip, stored_state::StateFromPreviousRun};
 
 /// The channels on which the writer publishes views, instance changes and member changes.
 type SharedWriterOutputs = (
-    watch::Sender<Arc<CatalogWithRoutes>>,
+    watch::Sender<Arc<RoutingView>>,
     SharedJournal<CatalogInstanceChange>,
     SharedJournal<MemberJoinOrDeparture>,
 );
@@ -141,7 +141,7 @@ impl Agent {
 
     fn start_home_manager(
         &self,
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         gossip: &RunningGossip,
         stored: &StateFromPreviousRun,
     ) -> HomeManager {

@@ -25,7 +25,7 @@ use std::{
 use catalog::Status;
 use cluster_state::state_machine::ClusterCounters;
 use problem::Problem;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::version::Version;
 use tokio::sync::watch;
 
@@ -35,7 +35,7 @@ use crate::local_status::ComponentStatusReceivers;
 #[derive(Debug)]
 pub struct Metrics {
     /// The newest catalog.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The gossip node.
     pub gossip: memberlist::Handle,
     /// Counters of the catalog writer, such as the records received and sent.

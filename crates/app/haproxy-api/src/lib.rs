@@ -33,7 +33,7 @@ use net::{
 };
 use problem::ProblemReporter;
 use proxy::plane::DataPlaneRunner;
-use routes::{CatalogWithRoutes, RouteDeriver};
+use routes::{RouteDeriver, RoutingView};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
     net::TcpListener,
@@ -76,7 +76,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
-    let (views_tx, views_rx) = watch::channel(Arc::new(CatalogWithRoutes::empty("", "")));
+    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
     let planes = DataPlaneRunner::new(views_rx, shutdown.clone());
     let api = HandlerState {
         mirror: Arc::new(Mutex::new(CatalogMirror::new(settings.subscribe.clone()))),
@@ -178,7 +178,7 @@ async fn refetch_state_on_request(
 async fn publish_to_haproxy_driver(
     api: HandlerState,
     mut changes_rx: mpsc::Receiver<()>,
-    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
 ) {
     let mut deriver = RouteDeriver::with_advertised_ip(Ipv4Addr::UNSPECIFIED.into());
     let mut unpublished = ProblemReporter::default();
@@ -189,11 +189,11 @@ async fn publish_to_haproxy_driver(
                 .map(UnroutableServicePort::to_problem),
         );
         if let Some(snapshot) = api.lock_catalog_mirror().snapshot() {
-            views_tx.send_replace(Arc::new(CatalogWithRoutes {
+            views_tx.send_replace(Arc::new(RoutingView {
                 routes: deriver.derive_routes_and_report_problems(&snapshot, &LocalHost::default()),
                 is_routing: true,
                 pending_steps: Vec::new(),
-                ..CatalogWithRoutes::from_snapshot(snapshot)
+                ..RoutingView::from_snapshot(snapshot)
             }));
         }
     }

@@ -37,7 +37,7 @@ use tracing::info;
 
 use net::agent_port::AgentListenerKind;
 use problem::Problem;
-use routes::{CatalogWithRoutes, Routes};
+use routes::{Routes, RoutingView};
 pub use status::{DnsStatus, SharedDnsStatus};
 use zone::Zone;
 pub use zone::ZoneSettings;
@@ -49,7 +49,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub fn run(
     address: SocketAddr,
     settings: ZoneSettings,
-    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     status: &Arc<SharedDnsStatus>,
     shutdown: &CancellationToken,
 ) {
@@ -69,7 +69,7 @@ pub fn run(
 async fn serve(
     address: SocketAddr,
     settings: ZoneSettings,
-    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     status: &Arc<SharedDnsStatus>,
 ) -> io::Result<()> {
     let (datagrams, streams) = bind_with_retry(address, status).await;
@@ -96,7 +96,7 @@ async fn serve(
 /// Rebuilds the zone whenever routes or UDP ports may have changed. Returns when the agent stops
 /// publishing routing updates.
 async fn rebuild_zone_on_changes(
-    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     zones_tx: &watch::Sender<Arc<Zone>>,
     status: &SharedDnsStatus,
 ) {

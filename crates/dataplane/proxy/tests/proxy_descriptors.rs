@@ -8,7 +8,7 @@ use proxy::{
     builtin::{self, ListenState},
     plane::DataPlaneRunner,
 };
-use routes::{CatalogWithRoutes, Endpoint, Route, Routes};
+use routes::{Endpoint, Route, Routes, RoutingView};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -79,7 +79,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     timeout(STEP_TIMEOUT, plane).await.unwrap().unwrap();
 }
 
-fn view(address: SocketAddr, port: u16) -> Arc<CatalogWithRoutes> {
+fn view(address: SocketAddr, port: u16) -> Arc<RoutingView> {
     let endpoint = Endpoint {
         hostname: "host".into(),
         id: "1".into(),
@@ -95,7 +95,7 @@ fn view(address: SocketAddr, port: u16) -> Arc<CatalogWithRoutes> {
         ..Route::default()
     };
     let by_port = [(port, Arc::new(route))].into();
-    CatalogWithRoutes::from_routes_without_catalog(Routes {
+    RoutingView::from_routes_without_catalog(Routes {
         by_port,
         ..Routes::default()
     })

@@ -10,7 +10,7 @@ use crate::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus};
 use api_types::Instance;
 use discovery::docker::images::{self, ServiceImage};
 use docker::DockerClient;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::{
     files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
@@ -51,7 +51,7 @@ struct DeploysFile {
 /// This host's deploy records. Methods return `None` if the Docker daemon does not respond.
 #[derive(Debug)]
 pub struct DeployStore {
-    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     docker: Option<DockerClient>,
     directory: StateDirectory,
     records: Mutex<DeploysFile>,
@@ -62,7 +62,7 @@ pub struct DeployStore {
 
 impl DeployStore {
     pub async fn load(
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         docker: Option<DockerClient>,
         directory: StateDirectory,
     ) -> Self {

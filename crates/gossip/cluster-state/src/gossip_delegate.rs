@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catalog::json;
 use futures_util::future::BoxFuture;
 use memberlist::Member;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Debug)]
 pub struct CatalogDelegate {
     /// The published catalog.
-    pub view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub view_rx: watch::Receiver<Arc<RoutingView>>,
     /// Detects that this process was stopped or suspended for too long.
     pub suspend_detector: Arc<SuspendDetector>,
     /// Responds to queries from other agents.

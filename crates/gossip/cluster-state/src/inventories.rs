@@ -9,7 +9,7 @@ use discovery::docker::{
 };
 use memberlist::Handle;
 use net::resolver::Resolver;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::timeout};
 
@@ -39,7 +39,7 @@ pub struct InventoryReader {
     /// Gossip handle, used to query peers.
     pub gossip: Handle,
     /// Provides this host's name and the list of dead hosts.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// This host's discovery sources. If Docker is not among them, its inventory is empty.
     pub sources_rx: watch::Receiver<discovery::DiscoveryStatus>,
     /// Endpoint of the local Docker daemon.

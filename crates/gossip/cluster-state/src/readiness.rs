@@ -16,7 +16,7 @@ use std::{
 };
 
 use catalog::{LocalHost, Snapshot};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
@@ -62,13 +62,11 @@ pub(crate) fn pending_homes_sync_condition(
 
 /// Waits until the first join was attempted and restarting peers have had time to return. Returns
 /// `false` if the writer exits first.
-pub(crate) async fn wait_for_first_join(
-    views_rx: &mut watch::Receiver<Arc<CatalogWithRoutes>>,
-) -> bool {
-    let is_joined = |view: &Arc<CatalogWithRoutes>| {
+pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> bool {
+    let is_joined = |view: &Arc<RoutingView>| {
         !view.pending_steps.iter().any(|part| {
             [
-                CatalogWithRoutes::PENDING_STEP_AGENT_START,
+                RoutingView::PENDING_STEP_AGENT_START,
                 AWAITING_FIRST_JOIN_CONDITION,
                 AWAITING_RESTARTING_PEERS_CONDITION,
             ]
@@ -189,7 +187,7 @@ pub const AWAITING_ADMISSION_CONDITION: &str = "admission to the cluster";
 /// applied the newest routes, [`View::PENDING_STEP_CATALOG_SYNC`] if the catalog is stale, and
 /// [`AWAITING_ADMISSION_CONDITION`] if this host is excluded from its cluster.
 pub async fn publish_unmet_readiness_conditions(
-    mut view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    mut view_rx: watch::Receiver<Arc<RoutingView>>,
     mut following_rx: watch::Receiver<bool>,
     mut is_current_rx: watch::Receiver<bool>,
     mut is_excluded_rx: watch::Receiver<bool>,
@@ -203,7 +201,7 @@ pub async fn publish_unmet_readiness_conditions(
             pending.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            pending.push(CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC);
+            pending.push(RoutingView::PENDING_STEP_CATALOG_SYNC);
         }
         if *is_excluded_rx.borrow_and_update() {
             pending.push(AWAITING_ADMISSION_CONDITION);
@@ -276,7 +274,7 @@ mod tests {
 
     #[tokio::test]
     async fn proxy_is_awaited_last_and_whenever_it_lags() {
-        let view = CatalogWithRoutes::empty("a", "lab");
+        let view = RoutingView::empty("a", "lab");
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
@@ -289,7 +287,7 @@ mod tests {
         ));
         let awaits = |part| move |pending: &Vec<&str>| *pending == [part];
         ready_rx.wait_for(awaits("start")).await.unwrap();
-        view_tx.send_replace(Arc::new(CatalogWithRoutes {
+        view_tx.send_replace(Arc::new(RoutingView {
             is_routing: true,
             pending_steps: Vec::new(),
             ..view

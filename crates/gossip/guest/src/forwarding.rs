@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use catalog::{GuestScope, Protocol, ProxyMode, Timestamp};
-use routes::{CatalogWithRoutes, Endpoint, PortKey, Route, Routes};
+use routes::{Endpoint, PortKey, Route, Routes, RoutingView};
 
 use crate::{
     ports::{LocalPortAssignment, PortAddressingMode, PortForward, PortState, PortsByService},
@@ -68,7 +68,7 @@ impl GuestOutputChannels {
         let number = self.proxy_views_tx.borrow().routes.number + 1;
         routes.number = number;
         self.proxy_views_tx
-            .send_replace(CatalogWithRoutes::from_routes_without_catalog(routes));
+            .send_replace(RoutingView::from_routes_without_catalog(routes));
         let status = GuestStatus {
             member: Some(hostname.to_owned()),
             until: Timestamp::EPOCH,

@@ -8,7 +8,7 @@ use keys::{
     store::KeyStore, trust::TrustRejection,
 };
 use memberlist::Handle;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -45,7 +45,7 @@ pub struct GuestServer {
     /// Gossip handle, which provides the members.
     pub gossip: Handle,
     /// The published view, which contains the catalog.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Whether this host's catalog is current.
     pub is_current_rx: watch::Receiver<bool>,
     /// Records the call counts that guests report.

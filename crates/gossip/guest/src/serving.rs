@@ -10,7 +10,7 @@ use catalog::{CatalogInstanceChange, LocalHost, Snapshot, Timestamp, TunnelAuthC
 use keys::guest_line::GuestJoinLine;
 use memberlist::Member;
 use proxy::builtin::{BuiltinProxyStatus, ListenError, ListenState};
-use routes::{CatalogWithRoutes, Endpoint, Route, RouteDeriver, Routes};
+use routes::{Endpoint, Route, RouteDeriver, Routes, RoutingView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sys::journal::{Journal, SharedJournal};
@@ -51,9 +51,9 @@ pub(crate) struct GuestNetworkPaths<'a> {
 #[derive(Debug)]
 pub struct GuestOutputChannels {
     /// The catalog, with routes keyed by the cluster's ports.
-    pub views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    pub views_tx: watch::Sender<Arc<RoutingView>>,
     /// The catalog, with routes keyed by local ports, for the proxy.
-    pub proxy_views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    pub proxy_views_tx: watch::Sender<Arc<RoutingView>>,
     /// The members of the cluster.
     pub members_tx: watch::Sender<Arc<Vec<Member>>>,
     /// The readiness conditions that are still pending.
@@ -66,12 +66,12 @@ pub struct GuestOutputChannels {
 impl GuestOutputChannels {
     /// Creates the channels, with a journal that keeps up to `changes_max` instance changes.
     pub fn new(changes_max: usize) -> Self {
-        let no_view = || watch::Sender::new(Arc::new(CatalogWithRoutes::empty("", "")));
+        let no_view = || watch::Sender::new(Arc::new(RoutingView::empty("", "")));
         Self {
             views_tx: no_view(),
             proxy_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            pending_tx: watch::Sender::new(vec![CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC]),
+            pending_tx: watch::Sender::new(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -165,7 +165,7 @@ impl GuestPublisher {
         } = LocalPortAssignment::assign(&self.forwards, only, &ports_by_service(&catalog), &routes);
         add_fallbacks_via_member(&mut local, link.address);
         local.number = self.version;
-        let view = CatalogWithRoutes {
+        let view = RoutingView {
             catalog: catalog.clone(),
             routes,
             host: Arc::new(self.host.clone()),
@@ -174,12 +174,10 @@ impl GuestPublisher {
         };
         let outputs = &self.outputs;
         let routes = Arc::new(local);
-        outputs
-            .proxy_views_tx
-            .send_replace(Arc::new(CatalogWithRoutes {
-                routes,
-                ..view.clone()
-            }));
+        outputs.proxy_views_tx.send_replace(Arc::new(RoutingView {
+            routes,
+            ..view.clone()
+        }));
         outputs
             .members_tx
             .send_replace(Arc::new(mirror.members.values().cloned().collect()));
@@ -224,7 +222,7 @@ impl GuestPublisher {
     pub(crate) fn mark_disconnected(&self) {
         self.outputs
             .pending_tx
-            .send_replace(vec![CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC]);
+            .send_replace(vec![RoutingView::PENDING_STEP_CATALOG_SYNC]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;

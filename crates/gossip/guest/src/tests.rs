@@ -8,7 +8,7 @@ use catalog::{
     ServicePortOwnership, Status, Tags, Timestamp, WallAndMonotonicTime,
 };
 use keys::guest_line::GuestJoinLine;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use crate::{
@@ -61,7 +61,7 @@ struct Pair {
     mirror: ClusterMirror,
     serving: GuestPublisher,
     status_reader: GuestStatusReader,
-    plane_views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    plane_views_rx: watch::Receiver<Arc<RoutingView>>,
 }
 
 impl Pair {

@@ -6,7 +6,7 @@ use catalog::{CatalogInstanceChange, Status, Timestamp};
 use cluster_state::state_machine::MemberJoinOrDeparture;
 use health::{CheckResultReport, CheckStatuses};
 use memberlist::NodeState;
-use routes::{CatalogWithRoutes, wait_for_routing};
+use routes::{RoutingView, wait_for_routing};
 use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, MissedEntryCount},
@@ -25,7 +25,7 @@ const FILE_WRITE_DEBOUNCE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct HistoryRecorder {
     /// The published view, whose catalog shows what changed while this agent was not running.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Changes of instances.
     pub changes: Cursor<CatalogInstanceChange>,
     /// Members that have joined or are gone.
@@ -156,9 +156,9 @@ mod tests {
     async fn changes_in_the_first_view_are_not_recorded() {
         let mut state = catalog::CatalogState::new("a", "lab");
         let old = apply(&mut state, record("old", now(), Status::Alive));
-        let view = CatalogWithRoutes {
+        let view = RoutingView {
             is_routing: true,
-            ..CatalogWithRoutes::from_snapshot(state.snapshot().clone())
+            ..RoutingView::from_snapshot(state.snapshot().clone())
         };
         let changes = SharedJournal::new(Journal::new(8));
         let members = SharedJournal::new(Journal::new(8));

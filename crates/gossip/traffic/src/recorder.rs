@@ -16,7 +16,7 @@ use proxy::{
     },
     plane::PlaneReports,
 };
-use routes::{CatalogWithRoutes, Routes};
+use routes::{Routes, RoutingView};
 use sys::lock;
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -62,7 +62,7 @@ pub struct HostTrafficHandle {
 #[derive(Debug)]
 pub struct TrafficRecorder {
     /// The published view, which contains the catalog and the routes.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Discovery's view of this host's containers, used to identify callers.
     pub sources_rx: watch::Receiver<DiscoveryStatus>,
     /// Handle for reading the call counters of this host's data planes.
@@ -397,7 +397,7 @@ mod tests {
         let (traffic, readings) = (HostTrafficHandle::default(), Arc::<AtomicU64>::default());
         let sources_tx = watch::Sender::new(DiscoveryStatus::default());
         let recorder = TrafficRecorder {
-            views_rx: watch::channel(Arc::new(CatalogWithRoutes::empty("here", "lab"))).1,
+            views_rx: watch::channel(Arc::new(RoutingView::empty("here", "lab"))).1,
             sources_rx: sources_tx.subscribe(),
             planes: PlaneReports::default(),
             member_tx: None,

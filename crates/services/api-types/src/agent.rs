@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use discovery::SourceStatus;
 use problem::Problem;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ impl AgentStatus {
         let is_stale = self
             .awaited
             .iter()
-            .any(|part| part == CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC);
+            .any(|part| part == RoutingView::PENDING_STEP_CATALOG_SYNC);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
                 .with_cause("no cluster member responds")

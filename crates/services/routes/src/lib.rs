@@ -77,7 +77,7 @@ pub use tunnels::{
     Destination, GuestAccessiblePort, NextHop, TunnelProxyConfig, TunnelTarget, TunneledPort,
 };
 pub use unrouted_problems::{PrivatePortReason, only_backup_instances_problem};
-pub use view::{CatalogWithRoutes, RouteDeriver, wait_for_routing};
+pub use view::{RouteDeriver, RoutingView, wait_for_routing};
 
 use std::{
     collections::{BTreeMap, BTreeSet},

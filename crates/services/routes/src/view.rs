@@ -1,4 +1,4 @@
-//! The [`CatalogWithRoutes`] that the agent publishes to its components: a snapshot of the catalog,
+//! The [`RoutingView`] that the agent publishes to its components: a snapshot of the catalog,
 //! and the routes derived from that snapshot.
 
 use std::{
@@ -19,7 +19,7 @@ use super::{
 /// A catalog snapshot and the routes derived from it, shared by all readers. Its version is the
 /// catalog's.
 #[derive(Debug, Clone)]
-pub struct CatalogWithRoutes {
+pub struct RoutingView {
     /// Snapshot of the catalog.
     pub catalog: Arc<Snapshot>,
     /// The routes derived from `catalog`; empty until routing begins. Consecutive views share this
@@ -33,7 +33,7 @@ pub struct CatalogWithRoutes {
     pub pending_steps: Vec<&'static str>,
 }
 
-impl CatalogWithRoutes {
+impl RoutingView {
     /// The only entry of `pending_steps` until the catalog writer has published its first view.
     pub const PENDING_STEP_AGENT_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
@@ -162,9 +162,7 @@ impl RouteDeriver {
 }
 
 /// Waits until routing begins; `None` if the catalog writer exits first.
-pub async fn wait_for_routing(
-    views_rx: &mut watch::Receiver<Arc<CatalogWithRoutes>>,
-) -> Option<()> {
+pub async fn wait_for_routing(views_rx: &mut watch::Receiver<Arc<RoutingView>>) -> Option<()> {
     views_rx
         .wait_for(|view| view.is_routing)
         .await

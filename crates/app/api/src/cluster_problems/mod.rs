@@ -35,7 +35,7 @@ use docker::DockerClient;
 use futures_util::future::join_all;
 use memberlist::{Handle, PeerRequestErrorKind};
 use problem::Problem;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::StateDirectory;
 use tokio::{
@@ -83,7 +83,7 @@ impl peer_query::PeerQuery for HostReportQuery {
 #[derive(Debug)]
 pub struct ClusterProblemCollector {
     gossip: Handle,
-    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     pub deploys: DeployStore,
     /// The cached response body and its expiry time.
     latest: Mutex<Option<(String, Instant)>>,
@@ -93,7 +93,7 @@ impl ClusterProblemCollector {
     /// Creates the collector, and loads the deploy records that earlier agent processes saved.
     pub async fn with_saved_deploy_records(
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         engine: Option<DockerSettings>,
         directory: StateDirectory,
     ) -> Self {

@@ -12,7 +12,7 @@ use cluster_state::{
     drains::drains_file::StoredDrains,
     writer::{ConfirmRoutingRequest, DrainOperation, HostDrainRequest},
 };
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::text::format_list_up_to;
 use tokio::{
     sync::oneshot,
@@ -131,23 +131,20 @@ pub async fn await_clients_moved_to_other_hosts(api: &Api, within: Duration) {
 
 /// Returns whether every healthy proxied instance that remains on this host belongs to a service
 /// that no other host serves.
-fn serves_only_services_unique_to_host(view: &CatalogWithRoutes) -> bool {
+fn serves_only_services_unique_to_host(view: &RoutingView) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
     let last = services_served_only_here(&serving, view);
     serving.iter().all(|record| last.contains(&*record.name))
 }
 
-fn current_view(api: &Api) -> Arc<CatalogWithRoutes> {
+fn current_view(api: &Api) -> Arc<RoutingView> {
     api.views_rx.borrow().clone()
 }
 
 /// Waits until the agent has finished starting, so that its catalog includes both the local
 /// instances and those of other hosts.
-async fn await_view_after_startup(
-    api: &Api,
-    until: Instant,
-) -> HandlerResult<Arc<CatalogWithRoutes>> {
+async fn await_view_after_startup(api: &Api, until: Instant) -> HandlerResult<Arc<RoutingView>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
         Ok(Ok(view)) => Ok(view.clone()),
@@ -159,7 +156,7 @@ async fn await_view_after_startup(
 }
 
 /// Returns this host's instances that have a proxied port, without those that are gone.
-fn proxied_local_instances(view: &CatalogWithRoutes) -> Vec<Arc<Service>> {
+fn proxied_local_instances(view: &RoutingView) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
     let records = records.filter(|record| {
@@ -170,7 +167,7 @@ fn proxied_local_instances(view: &CatalogWithRoutes) -> Vec<Arc<Service>> {
 
 /// Whether all proxied instances of this host are healthy, apart from those that were drained
 /// individually.
-fn are_local_instances_healthy(view: &CatalogWithRoutes) -> bool {
+fn are_local_instances_healthy(view: &RoutingView) -> bool {
     let mut instances = proxied_local_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
@@ -179,7 +176,7 @@ fn are_local_instances_healthy(view: &CatalogWithRoutes) -> bool {
 /// serves. An instance on another host counts only if this host can connect to that host.
 fn services_served_only_here<'a>(
     instances: &'a [Arc<Service>],
-    view: &'a CatalogWithRoutes,
+    view: &'a RoutingView,
 ) -> BTreeSet<&'a str> {
     let mut ports = BTreeSet::from_iter(
         instances
@@ -212,7 +209,7 @@ fn routable_service_ports(record: &Service) -> impl Iterator<Item = (&str, &str,
 /// Fails if one of these instances belongs to a service that no other host serves.
 fn require_other_serving_hosts(
     instances: &[Arc<Service>],
-    view: &CatalogWithRoutes,
+    view: &RoutingView,
 ) -> HandlerResult<()> {
     let services = services_served_only_here(instances, view);
     if services.is_empty() {

@@ -81,7 +81,7 @@ use limits::ConnectionLimits;
 use net::http_connection::Stream;
 pub use profile::ProfilerLock;
 use request_handler::RequestHandler;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use socket2::{SockRef, TcpKeepalive};
 use sys::{files::state_file::StateDirectory, log::repeated_failure::FailureStreak};
 pub use tls::{CertificateReloader, TlsFiles, TlsTerminator};
@@ -120,7 +120,7 @@ const CHECK_FAILURES_PER_RESPONSE_MAX: usize = 8;
 #[derive(Clone)]
 pub struct Api {
     /// The newest catalog with its routes.
-    pub views_rx: channel::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: channel::Receiver<Arc<RoutingView>>,
     /// The status of each component of the agent.
     pub local: ComponentStatusReceivers,
     /// Settings of Envoy's v1 API.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::{Protocol, Service};
 use net::connections::{InstancePort, OpenConnection, OpenConnectionLister};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::task::run_blocking_work;
 use tokio::time::{Instant, sleep};
 
@@ -18,7 +18,7 @@ pub(super) type OpenConnections = Option<BTreeSet<OpenConnection>>;
 /// Waits until every instance has had no open connection at least once, or until the deadline
 /// `until`. Returns each instance's remaining connections.
 pub(super) async fn await_connections_closed(
-    view: &CatalogWithRoutes,
+    view: &RoutingView,
     instances: &[Arc<Service>],
     until: Instant,
 ) -> Vec<OpenConnections> {
@@ -56,7 +56,7 @@ pub(super) async fn await_connections_closed(
 }
 
 /// Returns an instance's proxied TCP ports.
-fn tcp_ports(view: &CatalogWithRoutes, record: &Service) -> Vec<InstancePort> {
+fn tcp_ports(view: &RoutingView, record: &Service) -> Vec<InstancePort> {
     // The ports of a container that is isolated from the host do not count as relayed. The proxy
     // connects to such a container directly, from inside the container's network namespace.
     let container = view.host.containers.get(&record.id);

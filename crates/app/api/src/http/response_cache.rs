@@ -22,7 +22,7 @@ use super::{
     service_responses::{CatalogTotals, encode_instances, encode_summaries},
 };
 use crate::local_state;
-use routes::{CatalogWithRoutes, Routes};
+use routes::{Routes, RoutingView};
 
 /// The kinds of response body that cover the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub(super) struct SnapshotBodyCache {
 }
 
 impl SnapshotBodyCache {
-    fn from_view(view: &CatalogWithRoutes) -> Self {
+    fn from_view(view: &RoutingView) -> Self {
         Self {
             snapshot: view.catalog.clone(),
             routes: view.routes.clone(),
@@ -163,7 +163,7 @@ impl SnapshotBodyCache {
 /// Caches the response bodies of the newest snapshot.
 #[derive(Debug)]
 pub(super) struct ResponseCache {
-    pub(super) views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub(super) views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The cache entry of the newest snapshot. The lock is held only to read or replace the
     /// pointer, never while encoding or writing.
     latest: Mutex<Arc<SnapshotBodyCache>>,
@@ -172,7 +172,7 @@ pub(super) struct ResponseCache {
 }
 
 impl ResponseCache {
-    pub(super) fn new(views_rx: watch::Receiver<Arc<CatalogWithRoutes>>) -> Self {
+    pub(super) fn new(views_rx: watch::Receiver<Arc<RoutingView>>) -> Self {
         let first = views_rx.borrow().clone();
         Self {
             views_rx,
@@ -230,7 +230,7 @@ mod tests {
     async fn document_is_encoded_once_per_snapshot() {
         let mut snapshot = Snapshot::empty("web-01", "lab");
         let (views_tx, views_rx) =
-            watch::channel(Arc::new(CatalogWithRoutes::from_snapshot(snapshot.clone())));
+            watch::channel(Arc::new(RoutingView::from_snapshot(snapshot.clone())));
         let cache = ResponseCache::new(views_rx);
         let state = async || {
             cache
@@ -242,13 +242,13 @@ mod tests {
         assert_eq!(state().await.as_ptr(), state().await.as_ptr());
         snapshot.version += 1;
         snapshot.cluster_name = "other".into();
-        views_tx.send_replace(Arc::new(CatalogWithRoutes::from_snapshot(snapshot)));
+        views_tx.send_replace(Arc::new(RoutingView::from_snapshot(snapshot)));
         assert!(String::from_utf8_lossy(&state().await).contains("other"));
     }
 
     #[test]
     fn new_routes_alone_renew_the_documents() {
-        let mut view = CatalogWithRoutes::empty("web-01", "lab");
+        let mut view = RoutingView::empty("web-01", "lab");
         let (views_tx, views_rx) = watch::channel(Arc::new(view.clone()));
         let cache = ResponseCache::new(views_rx);
         Arc::make_mut(&mut view.routes).number = 7;
@@ -258,9 +258,9 @@ mod tests {
 
     #[test]
     fn only_large_documents_are_compressed_and_only_once() {
-        let bodies = SnapshotBodyCache::from_view(&CatalogWithRoutes::from_snapshot(
-            recorded_state("api-state.json"),
-        ));
+        let bodies = SnapshotBodyCache::from_view(&RoutingView::from_snapshot(recorded_state(
+            "api-state.json",
+        )));
         let [plain, first, second] =
             [false, true, true].map(|gzip| bodies.get_or_encode(CatalogBodyKind::Services, gzip));
         assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_BODY_BYTES_MIN);
@@ -272,9 +272,9 @@ mod tests {
 
     #[test]
     fn service_document_is_encoded_once_per_snapshot() {
-        let bodies = SnapshotBodyCache::from_view(&CatalogWithRoutes::from_snapshot(
-            recorded_state("api-state.json"),
-        ));
+        let bodies = SnapshotBodyCache::from_view(&RoutingView::from_snapshot(recorded_state(
+            "api-state.json",
+        )));
         for form in [ServiceBodyKind::Listing, ServiceBodyKind::Instances] {
             let first = bodies
                 .cached_service_response_body(form, "frontend")

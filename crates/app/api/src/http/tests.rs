@@ -109,7 +109,7 @@ const WATCHERS: usize = 8;
 
 /// The agent's side of an [`Api`].
 struct Agent {
-    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     ready_tx: watch::Sender<Vec<&'static str>>,
     drain_rx: mpsc::Receiver<DrainRequest>,
     host_drain_rx: mpsc::Receiver<HostDrainRequest>,
@@ -238,7 +238,7 @@ const SETTINGS: &str = r#"{"settings":[{"name":"SIDECAR_SEEDS","value":"10.0.0.1
     "warnings":[],"directory":"/","network":null}"#;
 
 fn api(snapshot: Snapshot) -> (Api, Agent) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(CatalogWithRoutes::from_snapshot(snapshot)));
+    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::from_snapshot(snapshot)));
     let (ready_tx, ready_rx) = watch::channel(Vec::new());
     let (members_tx, members_rx) = watch::channel(Arc::default());
     let (drain_tx, drain_rx) = mpsc::channel(4);

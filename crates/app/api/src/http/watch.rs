@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::watch;
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
 pub(super) struct CatalogWatchStream {
     kind: CatalogBodyKind,
     response_cache: Arc<ResponseCache>,
-    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The catalog's change counter in the last document that was sent; `None` before the first
     /// one.
     last_sent_version: Option<u64>,

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use catalog::{Service, Snapshot};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 use super::{MetricsText, escape_label};
 use crate::schema::{
@@ -17,7 +17,7 @@ const SERVICES_IN_METRICS_MAX: usize = 2000;
 
 type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
 
-pub(super) fn write_outage_metrics(view: &CatalogWithRoutes, text: &mut MetricsText) {
+pub(super) fn write_outage_metrics(view: &RoutingView, text: &mut MetricsText) {
     let snapshot = &*view.catalog;
     let by_name = instances_by_service(snapshot);
     text.begin_family("Name of this host, as a label; the value is always 1.")
@@ -53,7 +53,7 @@ pub(super) fn write_outage_metrics(view: &CatalogWithRoutes, text: &mut MetricsT
 }
 
 fn write_outage_cause_metrics(
-    view: &CatalogWithRoutes,
+    view: &RoutingView,
     by_name: &InstancesByService<'_>,
     text: &mut MetricsText,
 ) {
@@ -154,10 +154,7 @@ pub(super) mod tests {
         services.push(("sick".to_owned(), Status::Unhealthy));
         services.push(("removed".to_owned(), Status::Tombstone));
         let mut text = MetricsText::default();
-        write_outage_metrics(
-            &CatalogWithRoutes::from_snapshot(cluster(&services)),
-            &mut text,
-        );
+        write_outage_metrics(&RoutingView::from_snapshot(cluster(&services)), &mut text);
         for line in [
             "sidecar_host_dead{host=\"b\"} 1\n",
             "sidecar_service_healthy_instances{service=\"a0\"} 1\n",

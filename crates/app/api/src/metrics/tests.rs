@@ -31,7 +31,7 @@ async fn metrics(status: ComponentStatusReceivers) -> (Metrics, impl Sized) {
     config.allow_from = vec!["127.0.0.1".parse().unwrap()];
     let (gossip, events_rx) = memberlist::start(config, Arc::new(NoState)).await.unwrap();
     let metrics = Metrics {
-        views_rx: watch::channel(Arc::new(CatalogWithRoutes::from_snapshot(
+        views_rx: watch::channel(Arc::new(RoutingView::from_snapshot(
             outages::tests::cluster(&[]),
         )))
         .1,

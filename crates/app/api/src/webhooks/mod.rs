@@ -33,7 +33,7 @@ use tracing::{info, warn};
 use self::delivery::WebhookWorker;
 use discovery::WebhookUrls;
 use net::http_client::{HttpClient, without_credentials};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::journal::SharedJournal;
 
 /// Maximum number of listeners, configured or discovered; further ones are ignored and logged.
@@ -76,7 +76,7 @@ pub struct WebhookSettings {
     /// capacity misses the oldest changes, but never the latest.
     pub changes: SharedJournal<CatalogInstanceChange>,
     /// The newest catalog state, which each request carries.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// HTTP client for the requests.
     pub client: HttpClient,
     /// Channel on which each webhook's status is published, by name.

@@ -91,7 +91,7 @@ struct Fixture {
     state: CatalogState,
     now: WallAndMonotonicTime,
     changes: SharedJournal<CatalogInstanceChange>,
-    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     listeners_tx: watch::Sender<WebhookUrls>,
     status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
     _task: AbortOnDropHandle<()>,
@@ -106,7 +106,7 @@ impl Fixture {
         let mut state = CatalogState::new("web-01", "lab");
         state.mark_member_up("web-01", RecordExpiryPolicy::Membership, now);
         let changes = SharedJournal::new(sys::journal::Journal::new(256));
-        let view = CatalogWithRoutes::from_snapshot(state.snapshot().clone());
+        let view = RoutingView::from_snapshot(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
         let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let status_tx = watch::Sender::<BTreeMap<String, ListenerStatus>>::default();
@@ -154,9 +154,7 @@ impl Fixture {
         let catalog::MergeOutcome::New(Some(change)) = applied else {
             panic!("{applied:?}")
         };
-        let view = Arc::new(CatalogWithRoutes::from_snapshot(
-            self.state.snapshot().clone(),
-        ));
+        let view = Arc::new(RoutingView::from_snapshot(self.state.snapshot().clone()));
         self.views_tx.send_replace(view);
         self.changes.send_modify(|journal| journal.push(change));
     }

@@ -13,8 +13,8 @@ use api::schema::{DataPlaneInfo, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
 use guest::{ForwardablePort, ForwardableService, GuestOutputChannels, PortForward};
 use problem::{CommandExitCode, Error, Problem};
-use routes::CatalogWithRoutes;
 use routes::PortKey;
+use routes::RoutingView;
 
 use crate::api_client::{
     address::{ConnectionFlags, local_connect_address},
@@ -97,7 +97,7 @@ impl LocalMemberAgent {
         // agent.
         let mut pending = overview.status.awaited.iter();
         if let Some(part) = pending.find(|part| {
-            !["proxy", CatalogWithRoutes::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str())
+            !["proxy", RoutingView::PENDING_STEP_CATALOG_SYNC].contains(&part.as_str())
         }) {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem

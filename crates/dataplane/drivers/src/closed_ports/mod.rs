@@ -23,7 +23,7 @@ use std::{
 use catalog::{Protocol, ProxyMode, Service};
 use futures_util::future::{BoxFuture, OptionFuture};
 
-use routes::{CatalogWithRoutes, InterceptionMode, PortKey};
+use routes::{InterceptionMode, PortKey, RoutingView};
 use tokio::time::{Instant, sleep_until};
 
 use self::syn_socket::{SynSocket, WATCHED_PORTS_MAX};
@@ -148,7 +148,7 @@ fn is_port_handled_by_a_proxy(planes: &DataPlaneRunner, port: u16) -> bool {
 
 /// Returns the ServicePorts that appear in the catalog's service records but have no route.
 fn find_ports_without_route(
-    view: &CatalogWithRoutes,
+    view: &RoutingView,
     bind: IpAddr,
 ) -> BTreeMap<PortKey, UnroutedServicePort> {
     let mut owners = BTreeMap::<PortKey, &Service>::new();

@@ -38,7 +38,7 @@ use std::{
 use futures_util::future::OptionFuture;
 use net::resolver::{DnsNameTracker, Resolver};
 use problem::{Problem, ProblemReporter};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::time::Instant;
 
 pub use self::traffic::EnvoyAdminClient;
@@ -179,7 +179,7 @@ fn dns_lookup_problem(name: &str, reason: &str) -> Problem {
 impl DataPlane for EnvoyPlane {
     const NAME: &'static str = "envoy";
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         if self.published.is_none() {
             self.reload_settings_if_changed().await;
         }

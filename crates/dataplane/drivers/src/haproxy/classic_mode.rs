@@ -17,7 +17,7 @@ use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
 use problem::{Problem, ProblemReporter};
-use routes::{CatalogWithRoutes, Routes};
+use routes::{Routes, RoutingView};
 use sys::files::{file_fingerprint::FileFingerprint, user_file};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
@@ -63,7 +63,7 @@ impl ClassicMode {
     pub(super) async fn reconcile(
         &mut self,
         haproxy: &mut HaproxyProcessAndStatus,
-        view: &CatalogWithRoutes,
+        view: &RoutingView,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         haproxy.status.is_running = haproxy.process.is_running();
@@ -304,7 +304,7 @@ mod tests {
         std::fs::write(&template_file, "global\n    daemon").unwrap();
         let mut config = classic_mode_test_config(dir.path());
         config.template_file = Some(template_file);
-        let view = Arc::new(CatalogWithRoutes::empty("here", "lab"));
+        let view = Arc::new(RoutingView::empty("here", "lab"));
         plane_for_test(&config).apply_routing_view(&view).await;
         let text = std::fs::read_to_string(&config.config_file).unwrap();
         assert_eq!(text, "global\n    daemon\n");
@@ -333,11 +333,11 @@ mod tests {
             let routes = deriver
                 .derive_routes_and_report_problems(catalog.snapshot(), &LocalHost::default());
             let number = routes.number;
-            let view = Arc::new(CatalogWithRoutes {
+            let view = Arc::new(RoutingView {
                 catalog: Arc::new(catalog.snapshot().clone()),
                 routes,
                 is_routing: true,
-                ..CatalogWithRoutes::empty("here", "lab")
+                ..RoutingView::empty("here", "lab")
             });
             plane.apply_routing_view(&view).await;
             assert_eq!(plane.report().served.unwrap().routes, number);

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use problem::ProblemReporter;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
@@ -37,7 +37,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct HaproxyPlane {
     haproxy: HaproxyProcessAndStatus,
     mode: ClassicOrRuntimeMode,
-    view: Option<Arc<CatalogWithRoutes>>,
+    view: Option<Arc<RoutingView>>,
     syslog_due: Instant,
     _missing_capability: ProblemReporter,
     _tasks: JoinSet<()>,
@@ -134,8 +134,8 @@ impl HaproxyPlane {
 impl DataPlane for HaproxyPlane {
     const NAME: &'static str = "haproxy";
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
-        let is_same = |old: Arc<CatalogWithRoutes>| match self.mode {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
+        let is_same = |old: Arc<RoutingView>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates can also read the catalog's records, so in classic mode any catalog change
             // may alter the configuration.

@@ -55,7 +55,7 @@ pub(super) fn runtime_mode_test_config(dir: &Path, binary: &str) -> HaproxyConfi
 
 pub(super) fn plane_for_test(config: &HaproxyConfig) -> HaproxyPlane {
     let (_, views_rx) =
-        tokio::sync::watch::channel(Arc::new(routes::CatalogWithRoutes::empty("here", "lab")));
+        tokio::sync::watch::channel(Arc::new(routes::RoutingView::empty("here", "lab")));
     let planes = DataPlaneRunner::new(views_rx, tokio_util::sync::CancellationToken::new());
     let bind = [192, 168, 168, 168].into();
     HaproxyPlane::new(config.clone(), bind, Vec::new(), &planes)

@@ -27,7 +27,7 @@ use net::{
     linux::{rtnetlink, sock_diag},
 };
 use proxy::bpf::KernelError;
-use routes::{CatalogWithRoutes, PortKey, Route, Routes};
+use routes::{PortKey, Route, Routes, RoutingView};
 
 /// The attached BPF programs, and the routes written to their maps.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl KernelBalancer {
     pub(super) fn new(
         settings: KernelPlaneSettings,
         sockets: Option<&MapData>,
-        view: &CatalogWithRoutes,
+        view: &RoutingView,
     ) -> Result<Self, KernelError> {
         let attachment = BpfAttachment::new(&settings, sockets)?;
         let tables = BpfMaps::open(&attachment.directory)?;

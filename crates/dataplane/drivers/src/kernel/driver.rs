@@ -26,7 +26,7 @@ use proxy::{
         PlaneSpecificStatus, ServedRoutes,
     },
 };
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 /// Interval between counter reads.
 const BPF_COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ const BPF_LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct KernelPlane {
     settings: KernelPlaneSettings,
-    view: Option<Arc<CatalogWithRoutes>>,
+    view: Option<Arc<RoutingView>>,
     /// The attached BPF programs with their routes; `None` while no programs are attached.
     balancer: Option<KernelBalancer>,
     /// The BPF socket map, kept after another process has detached the programs. The programs reuse
@@ -71,9 +71,9 @@ impl KernelPlane {
         }
     }
 
-    async fn attach_bpf_programs(&mut self, view: &Arc<CatalogWithRoutes>) {
+    async fn attach_bpf_programs(&mut self, view: &Arc<RoutingView>) {
         let (settings, sockets) = (self.settings.clone(), self.sockets.clone());
-        let first = CatalogWithRoutes::clone(view);
+        let first = RoutingView::clone(view);
         let attached = sys::task::spawn_blocking(move || {
             KernelBalancer::new(settings, sockets.as_deref(), &first)
         });
@@ -117,7 +117,7 @@ impl KernelPlane {
     }
 
     /// Updates the BPF maps from the view, if programs are attached.
-    fn update_bpf_maps(&mut self, view: &CatalogWithRoutes) {
+    fn update_bpf_maps(&mut self, view: &RoutingView) {
         let (Some(balancer), status) = (&mut self.balancer, &mut self.status) else {
             return;
         };
@@ -160,7 +160,7 @@ impl KernelPlane {
 impl DataPlane for KernelPlane {
     const NAME: &'static str = "kernel";
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         match self.view.replace(view.clone()) {
             None => self.attach_bpf_programs(view).await,
             Some(_) => self.update_bpf_maps(view),

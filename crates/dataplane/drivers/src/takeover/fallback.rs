@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use catalog::LocalHost;
-use routes::{CatalogWithRoutes, InterceptionMode, PortMap, PortProxyPlacement, Route, Routes};
+use routes::{InterceptionMode, PortMap, PortProxyPlacement, Route, Routes, RoutingView};
 use tokio::{sync::watch, time::timeout};
 
 use super::OLD_AND_NEW_PLANE_OVERLAP_TIME;
@@ -57,7 +57,7 @@ pub struct FallbackPlane<P> {
     predecessor_rx: watch::Receiver<PreviousProxy>,
     is_started: bool,
     /// The newest routes and catalog state; `None` before the first update.
-    view: Option<Arc<CatalogWithRoutes>>,
+    view: Option<Arc<RoutingView>>,
     /// The TCP routes of the last update before conversion, used to find the ports that changed.
     last_input_routes: PortMap<Route>,
     /// The TCP routes of the last update, as converted and sent to the built-in proxy.
@@ -120,7 +120,7 @@ impl<P: DataPlane> FallbackPlane<P> {
         self.last_input_routes = view.routes.by_port.clone();
         routes.by_port = self.last_sent_routes.clone();
         self.proxy
-            .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(routes))
+            .apply_routing_view(&RoutingView::from_routes_without_catalog(routes))
             .await
     }
 
@@ -132,7 +132,7 @@ impl<P: DataPlane> FallbackPlane<P> {
 impl<P: DataPlane> DataPlane for FallbackPlane<P> {
     const NAME: &'static str = P::NAME;
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         if self.routes_version() == view.routes.number {
             return None;
         }
@@ -192,7 +192,7 @@ impl<P: DataPlane> DataPlane for FallbackPlane<P> {
 pub fn hold_routes_until_builtin_applies(
     planes: &DataPlaneRunner,
 ) -> (DataPlaneRunner, impl Future<Output = Option<()>> + use<>) {
-    let (views_tx, views_rx) = watch::channel(Arc::new(CatalogWithRoutes::empty("", "")));
+    let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("", "")));
     let mut source = planes.clone();
     source.views_rx.mark_changed();
     let forward = async move {
@@ -293,8 +293,7 @@ mod tests {
             PortProxyPlacement::default(),
             PortProxyPlacement::builtin_proxy(InterceptionMode::Redirected),
         );
-        let (views_tx, views_rx) =
-            watch::channel(Arc::new(CatalogWithRoutes::empty("here", "lab")));
+        let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "lab")));
         let planes = DataPlaneRunner::new(views_rx, CancellationToken::new());
         let serve = |routes| {
             let mut report =
@@ -324,7 +323,7 @@ mod tests {
                 placement,
                 ..Route::default()
             };
-            views_tx.send_replace(CatalogWithRoutes::from_routes_without_catalog(Routes {
+            views_tx.send_replace(RoutingView::from_routes_without_catalog(Routes {
                 by_port: [(port, Arc::new(route))].into(),
                 number,
                 ..Routes::default()
@@ -366,9 +365,7 @@ mod tests {
             ..Routes::default()
         };
         fallback
-            .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(
-                routes.clone(),
-            ))
+            .apply_routing_view(&RoutingView::from_routes_without_catalog(routes.clone()))
             .await;
         fallback.repair_route_drift().await;
         assert_eq!(served(&fallback), 6);
@@ -376,7 +373,7 @@ mod tests {
         routes.udp.insert(25_514, Arc::default());
         routes.number = 7;
         fallback
-            .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(routes))
+            .apply_routing_view(&RoutingView::from_routes_without_catalog(routes))
             .await;
         assert_eq!(served(&fallback), 7);
         let listen = status_rx.borrow().udp[&25_514].listen.clone();
@@ -414,7 +411,7 @@ mod tests {
                 ..Routes::default()
             };
             fallback
-                .apply_routing_view(&CatalogWithRoutes::from_routes_without_catalog(routes))
+                .apply_routing_view(&RoutingView::from_routes_without_catalog(routes))
                 .await;
             assert_eq!(
                 std::net::TcpListener::bind(address).is_ok(),

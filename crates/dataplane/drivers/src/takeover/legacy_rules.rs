@@ -27,7 +27,7 @@ use net::linux::nft::{
     table::{decode_socket_address, read_set_elements, remove_table},
 };
 use proxy::nft::table_names::table_name;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 use crate::kernel::{
     host_probe::unreachable_hosts,
@@ -76,7 +76,7 @@ impl LegacyNatTable {
     /// its last connection has closed, or at once when the host is `leaving` the cluster.
     pub async fn drain_and_remove(
         self,
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         ready: CancellationToken,
         leaving: CancellationToken,
     ) {
@@ -101,7 +101,7 @@ impl LegacyNatTable {
     /// Waits until no connection needs the table. Ends the connections to dead endpoints meanwhile.
     async fn wait_until_connections_close(
         &self,
-        views_rx: &watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: &watch::Receiver<Arc<RoutingView>>,
     ) -> io::Result<()> {
         let began = Instant::now();
         loop {

@@ -35,7 +35,7 @@ use proxy::{
     plane::PreviousProxy,
     plane::{DataPlane, NextCheckTime, PlaneCounters, PlaneReport},
 };
-use routes::{CatalogWithRoutes, Routes};
+use routes::{Routes, RoutingView};
 use sys::process::exits_with_parent;
 use sys::{backoff::Backoff, log::repeated_failure::FailureStreak};
 
@@ -99,7 +99,7 @@ pub struct WorkerPlane {
     /// Cancelled when the agent shuts down. It interrupts any wait for an unresponsive worker.
     shutdown: CancellationToken,
     state: WorkerConnectionState,
-    view: Option<Arc<CatalogWithRoutes>>,
+    view: Option<Arc<RoutingView>>,
     has_connected: bool,
     restarts: Backoff,
     exits: FailureStreak,
@@ -136,7 +136,7 @@ struct WorkerConnection {
 impl DataPlane for WorkerPlane {
     const NAME: &'static str = BuiltinPlane::NAME;
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         self.view = Some(view.clone());
         let shutdown = self.shutdown.clone();
         shutdown

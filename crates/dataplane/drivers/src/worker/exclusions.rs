@@ -20,7 +20,7 @@ use std::{
 
 use catalog::{Timestamp, TunnelAuthConfig};
 use net::{connections, port_owner::process_ids};
-use routes::{CatalogWithRoutes, Routes};
+use routes::{Routes, RoutingView};
 use rustix::process::{Pid, Signal, kill_process};
 use sys::{log::repeated_failure::FailureStreak, task::run_blocking_work};
 use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
@@ -66,7 +66,7 @@ pub(super) async fn receive_peer_revocations(gossip_port: u16, acceptor: TunnelA
 /// inherited from the previous worker.
 pub(super) fn revoke_peers_in_old_workers(
     gossip_port: u16,
-    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     end: CancellationToken,
 ) -> impl Future<Output = ()> {
     let inherited = views_rx.borrow().routes.clone();
@@ -118,7 +118,7 @@ pub(super) fn revoke_peers_in_old_workers(
 /// exits or the current worker is itself replaced.
 async fn send_peer_revocations(
     mut stream: UnixStream,
-    mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    mut views_rx: watch::Receiver<Arc<RoutingView>>,
     end: CancellationToken,
 ) {
     let (mut sent, mut byte) = (TunnelAuthConfig::default(), [0]);

@@ -27,7 +27,7 @@ use std::{
 
 use catalog::TunnelKey;
 use proxy::builtin::TunnelAcceptor;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use serde::Deserialize as _;
 use sys::{backoff::Backoff, log::repeated_failure::FailureStreak};
 use tokio::{
@@ -119,7 +119,7 @@ impl WorkerGossipPortSharing {
         mut self,
         listener: StdTcpListener,
         mut tunnels_rx: mpsc::Receiver<TcpStream>,
-        mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
     ) {
         // A tunnel that waits for a worker, with its deadline.
         let mut waiting: Option<(TcpStream, Instant)> = None;

@@ -45,7 +45,7 @@ use proxy::{
     calls::CallCountsSample,
     plane::DataPlaneRunner,
 };
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::log::repeated_failure::FailureStreak;
 
 /// After a panic of the data plane, how long the worker waits before exiting, so that the agent
@@ -161,7 +161,7 @@ struct AgentControlSession {
     hello: WorkerHello,
     gossip_port: u16,
     logs: LogQueue,
-    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     meters: CallMeterRegistry,
     /// Stops the worker.
@@ -175,7 +175,7 @@ impl Worker {
         mut inherited: ListeningSockets,
         logs: LogQueue,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(CatalogWithRoutes::from_routes_without_catalog(
+        let (views_tx, views_rx) = watch::channel(RoutingView::from_routes_without_catalog(
             state.into_routes(),
         ));
         let (successor_tx, listeners_rx) = oneshot::channel();
@@ -267,7 +267,7 @@ impl Worker {
             if inherited.homes.is_empty() {
                 return;
             }
-            let has_moved = |view: &Arc<CatalogWithRoutes>| {
+            let has_moved = |view: &Arc<RoutingView>| {
                 handover::has_stateful_service_changed_home(&inherited, &view.routes)
             };
             tokio::select! {

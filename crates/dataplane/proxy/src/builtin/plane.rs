@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::{CatalogWithRoutes, PortKey, Routes};
+use routes::{PortKey, Routes, RoutingView};
 use sys::{backoff::Backoff, process::descriptors};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -87,7 +87,7 @@ pub struct BuiltinPlane {
 impl DataPlane for BuiltinPlane {
     const NAME: &'static str = "proxy";
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         let before = std::mem::replace(&mut self.routes, view.routes.clone());
         *lock(&self.shared.host) = view.routes.host;
         let tunnels = &view.routes.tunnels;

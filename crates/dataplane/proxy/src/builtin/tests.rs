@@ -28,7 +28,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use routes::{CatalogWithRoutes, Route, Routes};
+use routes::{Route, Routes, RoutingView};
 
 use super::{proxy_state::ProxyState, served_port::ServedPort, *};
 use crate::{
@@ -83,7 +83,7 @@ struct Rig {
     /// Bind address and ServicePort.
     address: SocketAddr,
     mode: ProxyMode,
-    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     status_rx: watch::Receiver<Arc<BuiltinProxyStatus>>,
     shutdown: CancellationToken,
     plane: JoinHandle<()>,
@@ -105,9 +105,8 @@ impl Rig {
         options: &BuiltinProxyOptions,
         handover: Option<ListenerHandover>,
     ) -> Self {
-        let (views_tx, views_rx) = watch::channel(CatalogWithRoutes::from_routes_without_catalog(
-            Routes::default(),
-        ));
+        let (views_tx, views_rx) =
+            watch::channel(RoutingView::from_routes_without_catalog(Routes::default()));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
         let acceptor = plane.tunnel_acceptor();
@@ -144,7 +143,7 @@ impl Rig {
         routes.number += 1;
         let number = routes.number;
         self.views_tx
-            .send_replace(CatalogWithRoutes::from_routes_without_catalog(routes));
+            .send_replace(RoutingView::from_routes_without_catalog(routes));
         let is_served =
             |status: &Arc<BuiltinProxyStatus>| status.report().served.unwrap().routes == number;
         succeed("the routes", self.status_rx.wait_for(is_served)).await;
@@ -575,9 +574,7 @@ async fn drain_ends_at_its_deadline() {
 #[tokio::test]
 async fn routes_outlive_their_sender() {
     let mut rig = Rig::tcp(quick(), &[echo("A").await]).await;
-    rig.views_tx = watch::Sender::new(CatalogWithRoutes::from_routes_without_catalog(
-        Routes::default(),
-    ));
+    rig.views_tx = watch::Sender::new(RoutingView::from_routes_without_catalog(Routes::default()));
     assert_eq!(rig.exchange("hello").await, "helloA");
     rig.stop().await;
 }

@@ -5,9 +5,9 @@
 //! the web UI read only its [`PlaneReport`], so they work with any kind of data plane.
 //!
 //! Several data planes can share the ports of a host, such as the kernel data plane and the
-//! built-in proxy. Each receives every routing update (`View`) and picks the routes that it serves.
-//! Each has its own task, so a slow HAProxy reload delays no UDP route. The host reports as served
-//! the oldest version of the routes that any data plane still uses.
+//! built-in proxy. Each receives every routing update (`RoutingView`) and picks the routes that it
+//! serves. Each has its own task, so a slow HAProxy reload delays no UDP route. The host reports as
+//! served the oldest version of the routes that any data plane still uses.
 
 mod counters;
 mod predecessor;
@@ -19,7 +19,7 @@ mod tests;
 use std::{sync::Arc, time::Duration};
 
 use problem::ProblemReporter;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::backoff::Backoff;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -47,7 +47,7 @@ pub trait DataPlane: Send + 'static {
     /// routes of the previous agent stay in force.
     fn apply_routing_view(
         &mut self,
-        view: &Arc<CatalogWithRoutes>,
+        view: &Arc<RoutingView>,
     ) -> impl Future<Output = NextCheckTime> + Send;
 
     /// Compares the data plane with the last applied routes, repairs differences, and retries
@@ -107,7 +107,7 @@ impl Default for DriftRepairSchedule {
 pub struct DataPlaneRunner {
     /// Receives the newest routing update. If the sender is dropped, the last update stays in
     /// force.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Newest report of each data plane.
     pub reports: PlaneReports,
     /// Cancelled when the data planes of earlier agents have released the ports. No routing update
@@ -125,10 +125,7 @@ pub struct DataPlaneRunner {
 impl DataPlaneRunner {
     /// Creates a runner that applies routes at once, without waiting for an earlier agent to
     /// release the ports.
-    pub fn new(
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
-        shutdown: CancellationToken,
-    ) -> Self {
+    pub fn new(views_rx: watch::Receiver<Arc<RoutingView>>, shutdown: CancellationToken) -> Self {
         let vacated = CancellationToken::new();
         vacated.cancel();
         Self {

@@ -34,7 +34,7 @@ impl Recorder {
 impl DataPlane for Recorder {
     const NAME: &'static str = "recorder";
 
-    async fn apply_routing_view(&mut self, view: &Arc<CatalogWithRoutes>) -> NextCheckTime {
+    async fn apply_routing_view(&mut self, view: &Arc<RoutingView>) -> NextCheckTime {
         self.record(&format!("apply {}", view.routes.number));
         tokio::time::sleep(Duration::from_millis(600)).await;
         None
@@ -69,15 +69,14 @@ impl DataPlane for Recorder {
 
 struct Rig {
     planes: DataPlaneRunner,
-    views_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    views_tx: watch::Sender<Arc<RoutingView>>,
     calls_rx: mpsc::UnboundedReceiver<String>,
     fails: Arc<AtomicBool>,
 }
 
 impl Rig {
     fn start() -> Self {
-        let (views_tx, views_rx) =
-            watch::channel(Arc::new(CatalogWithRoutes::empty("here", "lab")));
+        let (views_tx, views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "lab")));
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
         let planes = DataPlaneRunner {
             ports_released: CancellationToken::new(),
@@ -99,7 +98,7 @@ impl Rig {
 
     fn route(&self, number: u64) {
         self.views_tx
-            .send_replace(CatalogWithRoutes::from_routes_without_catalog(Routes {
+            .send_replace(RoutingView::from_routes_without_catalog(Routes {
                 number,
                 ..Routes::default()
             }));

@@ -9,7 +9,7 @@ use std::{
 use catalog::{HomeError, HomeReason, Homes, LocalHost};
 use memberlist::Handle;
 use problem::{Problem, ProblemReporter};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{files::state_file::StateDirectory, lock, task::sleep_until_or_forever};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +27,7 @@ use crate::{peer_query, readiness, writer::now};
 #[derive(Debug, Clone)]
 pub struct HomeManager {
     gossip: Handle,
-    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     host_tx: watch::Sender<LocalHost>,
     directory: StateDirectory,
     table: Arc<Mutex<DataHomesTable>>,
@@ -41,7 +41,7 @@ impl HomeManager {
     /// has synced the table with peers.
     pub fn new(
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         host_tx: watch::Sender<LocalHost>,
         directory: StateDirectory,
         stored: StoredHomes,
@@ -256,7 +256,7 @@ impl HomeManager {
             self.update_and_publish_table(|table, context| {
                 home_sync.start_round_early_if_needed(table, context);
             });
-            let is_changed = |next: &Arc<CatalogWithRoutes>| {
+            let is_changed = |next: &Arc<RoutingView>| {
                 !Arc::ptr_eq(&next.host.homes, &view.host.homes)
                     || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
                     || !next.catalog.departed.ptr_eq(&view.catalog.departed)

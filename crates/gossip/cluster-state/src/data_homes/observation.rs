@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use catalog::WallAndMonotonicTime;
 use memberlist::Member;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 use crate::member_meta::{self, Feature, Kind, MemberMeta};
 
@@ -12,7 +12,7 @@ use crate::member_meta::{self, Feature, Kind, MemberMeta};
 #[derive(Debug)]
 pub struct DataHomesClusterSnapshot {
     /// The catalog and the routes, which may still be based on an older homes table.
-    pub view: Arc<CatalogWithRoutes>,
+    pub view: Arc<RoutingView>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The advertised address of this host.

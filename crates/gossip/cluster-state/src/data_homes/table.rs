@@ -4,7 +4,7 @@
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
 use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, Service};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
@@ -283,10 +283,7 @@ impl DataHomesTable {
 
 /// Returns the services with data that have no recorded home, each with the host that it is
 /// currently routed to.
-pub(super) fn services_without_home(
-    view: &CatalogWithRoutes,
-    homes: &Homes,
-) -> Vec<(String, String)> {
+pub(super) fn services_without_home(view: &RoutingView, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
     // Check the view's own homes table too. If an operator has just cleared a service's home, the
     // view's routes still name the old host, which must not be recorded again.

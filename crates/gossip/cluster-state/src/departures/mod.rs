@@ -18,7 +18,7 @@ use catalog::{DepartedHost, DepartureKind, Snapshot, Timestamp};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use serde::{Deserialize, Serialize};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::{
@@ -66,7 +66,7 @@ pub struct DepartedHostsSync {
     /// Gossip handle, used to query peers.
     pub gossip: Handle,
     /// The published view, whose catalog contains the departed hosts.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// Sends commands to the catalog writer task. Weak, because that task exits when its last
     /// sender is dropped.
     pub commands_tx: mpsc::WeakSender<WriterCommand>,
@@ -162,7 +162,7 @@ impl DepartedHostsSync {
             .await;
         let mut views_rx = self.views_rx.clone();
         let is_applied =
-            |view: &Arc<CatalogWithRoutes>| !dead_host_names(&view.catalog).contains(&dead.name);
+            |view: &Arc<RoutingView>| !dead_host_names(&view.catalog).contains(&dead.name);
         let applied = timeout(DEPARTURES_QUERY_TIMEOUT, views_rx.wait_for(is_applied))
             .await
             .is_ok();
@@ -200,8 +200,7 @@ impl DepartedHostsSync {
         let mut is_running = true;
         while is_running {
             let next_change = async {
-                let is_changed =
-                    |view: &Arc<CatalogWithRoutes>| !view.catalog.departed.ptr_eq(&stored);
+                let is_changed = |view: &Arc<RoutingView>| !view.catalog.departed.ptr_eq(&stored);
                 let has_writer = views_rx.wait_for(is_changed).await.is_ok();
                 sleep(SYNC_DELAY_AFTER_CHANGE).await;
                 has_writer
@@ -244,7 +243,7 @@ impl DepartedHostsSync {
             }
             compared = dead;
             let mut checked = snapshot.departed.clone();
-            let has_other_deaths = |view: &Arc<CatalogWithRoutes>| {
+            let has_other_deaths = |view: &Arc<RoutingView>| {
                 // Skip views in which the departed hosts are unchanged; most views differ only in
                 // their service records.
                 if view.catalog.departed.ptr_eq(&checked) {

@@ -11,7 +11,7 @@ use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 use catalog::{Protocol, Service, SilentHost};
 use futures_util::future::join_all;
 use net::half_open;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::{
     net::TcpStream,
     time::{Instant, sleep_until, timeout},
@@ -27,7 +27,7 @@ const PROBED_DEAD_HOSTS_MAX: usize = 64;
 /// Probes the dead hosts that are still in their grace period, until the catalog writer task exits.
 pub async fn probe_silent_hosts(departures: DepartedHostsSync, is_expelled: impl Fn(&str) -> bool) {
     let mut views_rx = departures.views_rx.clone();
-    let has_silent = |view: &Arc<CatalogWithRoutes>| !view.catalog.silent.is_empty();
+    let has_silent = |view: &Arc<RoutingView>| !view.catalog.silent.is_empty();
     while views_rx.wait_for(has_silent).await.is_ok() {
         let silent = views_rx.borrow().catalog.silent.clone();
         let members = departures.gossip.members();

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use catalog::{InstanceDiff, Service, Snapshot, json};
 use futures_util::future::BoxFuture;
 use memberlist::Handle;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::lock;
 use tokio::sync::{Semaphore, watch};
 
@@ -38,7 +38,7 @@ const RETAINED_BASE_SNAPSHOTS_MAX: usize = 32;
 /// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
 pub struct ChangeFeed {
-    view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    view_rx: watch::Receiver<Arc<RoutingView>>,
     /// The gossip handle; set once gossip has started.
     gossip: OnceLock<Handle>,
     long_poll_permits: Semaphore,
@@ -48,7 +48,7 @@ pub struct ChangeFeed {
 
 impl ChangeFeed {
     /// Creates a feed that serves the catalog published on `view_rx`.
-    pub fn new(view_rx: watch::Receiver<Arc<CatalogWithRoutes>>) -> Self {
+    pub fn new(view_rx: watch::Receiver<Arc<RoutingView>>) -> Self {
         Self {
             view_rx,
             gossip: OnceLock::new(),

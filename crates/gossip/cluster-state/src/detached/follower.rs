@@ -21,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use memberlist::{Handle, PeerRequestError, PeerRequestErrorKind};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{backoff::Backoff, lock};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -72,7 +72,7 @@ pub struct CatalogFollower {
     /// This host's gossip handle.
     pub gossip: Handle,
     /// The published view, which contains the catalog.
-    pub view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub view_rx: watch::Receiver<Arc<RoutingView>>,
     /// This host's advertised address. Open connections do not survive a change of it.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Whether this host takes part in gossip, and how well peers can reach it.

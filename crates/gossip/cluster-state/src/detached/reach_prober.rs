@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::{sync::watch, time::sleep_until};
 use tracing::{debug, info};
 
@@ -44,7 +44,7 @@ pub struct ReachProber {
     /// This host's gossip handle.
     pub gossip: memberlist::Handle,
     /// The published view, which contains the catalog.
-    pub view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub view_rx: watch::Receiver<Arc<RoutingView>>,
     /// Address at which peers reach this host.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Publishes the reachability results.

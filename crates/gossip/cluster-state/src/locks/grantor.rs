@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::join_all;
 use memberlist::Handle;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::{
     files::state_file::{StaleOrCorruptFilePolicy, StateDirectory, StateFile},
     lock,
@@ -70,7 +70,7 @@ impl LockGrantor {
     pub async fn run_lock_expiry(
         self,
         gossip: Handle,
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
     ) {
         let mut results = Vec::new();
         loop {

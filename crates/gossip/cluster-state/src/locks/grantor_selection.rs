@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 /// Number of members that are asked for every lock; these are the first members in name order. With
 /// three, at least one of them still knows about a lock after two members have joined or failed.
@@ -63,10 +63,7 @@ pub(super) fn choose_grantors<'a>(
 
 /// Returns the host that has a service's data, even if it is dead. A service now running without
 /// data has no home, even if it once had one.
-pub(super) fn host_with_service_data<'a>(
-    view: &'a CatalogWithRoutes,
-    service: &str,
-) -> Option<&'a str> {
+pub(super) fn host_with_service_data<'a>(view: &'a RoutingView, service: &str) -> Option<&'a str> {
     let Some(named) = view.routes.named.get(service) else {
         return view.host.homes.host_of(service);
     };

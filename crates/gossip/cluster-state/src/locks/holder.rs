@@ -11,7 +11,7 @@ use discovery::docker::jobs::LocalComposeJobs;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use memberlist::Handle;
 use problem::{Problem, ProblemReporter};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use sys::task::{run_blocking_work, sleep_until_or_forever};
 use tokio::sync::{mpsc, watch};
 
@@ -33,7 +33,7 @@ pub struct LockHolder {
     /// This host's own lock grantor, which is called directly instead of over the network.
     pub own: LockGrantor,
     /// The published view, which says which hosts have each service's data.
-    pub views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    pub views_rx: watch::Receiver<Arc<RoutingView>>,
     /// The job containers on this host.
     pub jobs_rx: watch::Receiver<LocalComposeJobs>,
 }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc, time::Instant};
 use discovery::docker::jobs::{ComposeJobState, LocalComposeJobs};
 use memberlist::Member;
 use problem::Problem;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 use super::{
     grant_table::GrantorRequest,
@@ -20,7 +20,7 @@ use crate::member_meta::{Feature, MemberMeta};
 #[derive(Debug)]
 pub struct LockContext {
     /// The published view, which says which hosts have each service's data.
-    pub view: Arc<CatalogWithRoutes>,
+    pub view: Arc<RoutingView>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The gossip address of this host.

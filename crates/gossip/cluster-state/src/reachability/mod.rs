@@ -42,7 +42,7 @@ use crate::{
     peer_query::{PeerQuery, QueryTopic},
 };
 use net::half_open;
-use routes::{CatalogWithRoutes, is_loopback};
+use routes::{RoutingView, is_loopback};
 
 /// Timeout for a peer's reachability report. It covers connecting to the peer, plus the 2.5 s that
 /// a failing test takes.
@@ -162,7 +162,7 @@ pub(crate) fn announced_endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<A
 
 /// Returns the endpoints of `host` that this host connects to directly. There are none if either
 /// host requires tunnels, as their ports may be closed.
-fn untunneled_endpoints_of_host(view: &CatalogWithRoutes, host: &str) -> Vec<AnnouncedEndpoint> {
+fn untunneled_endpoints_of_host(view: &RoutingView, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
         true => Vec::new(),
@@ -231,7 +231,7 @@ impl PeerQuery for ReachabilityTestQuery {
 pub fn reachability_query_handler(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,
-    view_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    view_rx: watch::Receiver<Arc<RoutingView>>,
 ) -> impl Fn(ReachabilityTestQuery) -> Option<ReachabilityTestReport> {
     let tests = Semaphore::new(CONCURRENT_REACH_TESTS_MAX);
     move |query| {
@@ -397,7 +397,7 @@ mod tests {
                     is_private,
                 }),
             );
-            let mut view = CatalogWithRoutes::from_snapshot(state.snapshot().clone());
+            let mut view = RoutingView::from_snapshot(state.snapshot().clone());
             Arc::make_mut(&mut view.host).is_private = is_own_private;
             assert_eq!(untunneled_endpoints_of_host(&view, "b").len(), count);
         }

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{CatalogInstanceChange, DepartedHost, LocalHost, WallAndMonotonicTime};
-use routes::{CatalogWithRoutes, RouteDeriver};
+use routes::{RouteDeriver, RoutingView};
 use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -163,7 +163,7 @@ pub struct WriterReceivers {
 #[derive(Debug)]
 pub struct CatalogWriterOutputChannels {
     /// The catalog with its routes, for all readers.
-    pub view_tx: watch::Sender<Arc<CatalogWithRoutes>>,
+    pub view_tx: watch::Sender<Arc<RoutingView>>,
     /// Journal of instance changes. Each is added after the view that contains it has been
     /// published.
     pub changes: SharedJournal<CatalogInstanceChange>,
@@ -516,7 +516,7 @@ impl CatalogWriter {
                 || view.pending_steps != pending
                 || *view.host != host;
             if is_newer {
-                *view = Arc::new(CatalogWithRoutes {
+                *view = Arc::new(RoutingView {
                     catalog: Arc::new(catalog.clone()),
                     routes,
                     host: Arc::new(host),

@@ -16,7 +16,7 @@ use catalog::LocalHost;
 use memberlist::{Member, sim::HostId};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
-use routes::{CatalogWithRoutes, Router};
+use routes::{Router, RoutingView};
 
 use super::{SECOND, machines::Machines, pick, seeds};
 use crate::simulated_cluster::{host_name, initial_instance};
@@ -37,7 +37,7 @@ type Event = Box<dyn FnOnce(&mut LockSimulation)>;
 /// The in-memory state that a host loses when its agent stops.
 struct Agent {
     router: Router,
-    view: Arc<CatalogWithRoutes>,
+    view: Arc<RoutingView>,
     members: Arc<Vec<Member>>,
     members_version: Option<u64>,
 }
@@ -177,7 +177,7 @@ impl LockSimulation {
         self.machines.start(id, &seeds, 0);
         self.agents[id] = Ok(Agent {
             router: Router::default(),
-            view: Arc::new(CatalogWithRoutes::empty(&host_name(id), "default")),
+            view: Arc::new(RoutingView::empty(&host_name(id), "default")),
             members: Arc::default(),
             members_version: None,
         });
@@ -293,11 +293,11 @@ impl LockSimulation {
             ..LocalHost::default()
         };
         agent.router.set_host(&host);
-        agent.view = Arc::new(CatalogWithRoutes {
+        agent.view = Arc::new(RoutingView {
             routes: Arc::new(agent.router.apply_snapshot(catalog).clone()),
             host: Arc::new(host),
             is_routing,
-            ..CatalogWithRoutes::from_snapshot(catalog.clone())
+            ..RoutingView::from_snapshot(catalog.clone())
         });
         true
     }

@@ -103,14 +103,11 @@ fn readers_wait_until_routing_begins_or_the_writer_ends() {
     let routes = routes([&instance("a", "1", "web", 1, &[(80, 8080)])]);
     let mut context = Context::from_waker(Waker::noop());
     for has_routes in [true, false] {
-        let (views_tx, mut views_rx) =
-            watch::channel(Arc::new(CatalogWithRoutes::empty("here", "test")));
+        let (views_tx, mut views_rx) = watch::channel(Arc::new(RoutingView::empty("here", "test")));
         let mut beginning = pin!(wait_for_routing(&mut views_rx));
         assert!(beginning.as_mut().poll(&mut context).is_pending());
         if has_routes {
-            views_tx.send_replace(CatalogWithRoutes::from_routes_without_catalog(
-                routes.clone(),
-            ));
+            views_tx.send_replace(RoutingView::from_routes_without_catalog(routes.clone()));
             assert_eq!(*views_tx.borrow().routes, routes);
         }
         drop(views_tx);

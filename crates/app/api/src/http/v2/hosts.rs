@@ -20,12 +20,12 @@ use tokio::sync::watch;
 
 use crate::schema::{self, Host, HostCounts, HostKind, HostState, InstanceCounts};
 use cluster_state::member_meta::{Kind, MemberMeta};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 /// Builds and caches the list of all hosts that this agent knows.
 #[derive(Debug)]
 pub struct HostListCache {
-    views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+    views_rx: watch::Receiver<Arc<RoutingView>>,
     pub(super) members_rx: watch::Receiver<Arc<Vec<Member>>>,
     latest: Mutex<Option<Arc<HostListSnapshot>>>,
 }
@@ -100,7 +100,7 @@ impl HostListSnapshot {
 impl HostListCache {
     /// Creates the cache. Its list combines the gossip members with the hosts in the catalog.
     pub fn new(
-        views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        views_rx: watch::Receiver<Arc<RoutingView>>,
         members_rx: watch::Receiver<Arc<Vec<Member>>>,
     ) -> Self {
         Self {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Protocol, Service};
 use proxy::builtin::BuiltinProxyStatus;
-use routes::{CatalogWithRoutes, Endpoint, RouteExclusion, Routes};
+use routes::{Endpoint, RouteExclusion, Routes, RoutingView};
 
 use super::uncached_json;
 use crate::{
@@ -68,7 +68,7 @@ pub(super) async fn handle_instance_detail(
 
 fn ports_reached_by_proxy(
     service: &Service,
-    view: &CatalogWithRoutes,
+    view: &RoutingView,
     proxy: &BuiltinProxyStatus,
 ) -> BTreeSet<u16> {
     // Return no ports for a remote or removed instance, because its address may belong to a

@@ -14,7 +14,7 @@ use cluster_state::{
     writer::{ConfirmRoutingRequest, InstanceKey},
 };
 
-use routes::{CatalogWithRoutes, RouteExclusion, Routes};
+use routes::{RouteExclusion, Routes, RoutingView};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -96,7 +96,7 @@ impl WaitCondition {
         Vec::from_iter(all().filter(|record| matches_id_prefix(&self.subject, &record.id)))
     }
 
-    fn evaluate_against_view(&self, view: &CatalogWithRoutes) -> WaitConditionStatus {
+    fn evaluate_against_view(&self, view: &RoutingView) -> WaitConditionStatus {
         let mut expected = self.matching_instances(&view.catalog);
         if self.is_gone {
             if expected.is_empty() {
@@ -125,7 +125,7 @@ impl WaitCondition {
 
     /// Returns whether the condition has stopped holding in `view`. `met` are the instances that
     /// satisfied it earlier.
-    fn is_no_longer_met(&self, view: &CatalogWithRoutes, met: &[InstanceKey]) -> bool {
+    fn is_no_longer_met(&self, view: &RoutingView, met: &[InstanceKey]) -> bool {
         if self.is_gone {
             return self.evaluate_against_view(view) == WaitConditionStatus::Pending;
         }
@@ -199,7 +199,7 @@ async fn await_condition_confirmed_by_hosts(
                 // Sending fails only if the agent is stopping.
                 api.routing_tx.send(request).await.ok()?;
                 let is_outdated =
-                    |view: &Arc<CatalogWithRoutes>| condition.is_no_longer_met(view, &instances);
+                    |view: &Arc<RoutingView>| condition.is_no_longer_met(view, &instances);
                 tokio::select! {
                     applied = &mut applied_rx => return applied.ok(),
                     outdated = views_rx.wait_for(is_outdated) => Ok(outdated.map(drop)),
@@ -214,7 +214,7 @@ async fn await_condition_confirmed_by_hosts(
 async fn encode_wait_response(
     api: &Api,
     condition: &WaitCondition,
-    view: &CatalogWithRoutes,
+    view: &RoutingView,
     applied: Option<RouteAckResult>,
     audience: ClientTrustLevel,
 ) -> String {

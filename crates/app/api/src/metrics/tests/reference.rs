@@ -158,7 +158,7 @@ fn table(text: &str) -> String {
 async fn full_scrape() -> String {
     let (mut metrics, _events_rx) = metrics(status()).await;
     // The families of calls have a sample for each route.
-    let mut view = CatalogWithRoutes::clone(&metrics.views_rx.borrow());
+    let mut view = RoutingView::clone(&metrics.views_rx.borrow());
     Arc::make_mut(&mut view.routes)
         .by_port
         .insert(80, Arc::default());

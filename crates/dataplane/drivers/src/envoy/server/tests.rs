@@ -13,7 +13,7 @@ use proxy::{
     plane::DataPlane as _,
     test_data::{self, eventually, within_timeout},
 };
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 struct Server {
     server: XdsServer,
@@ -137,10 +137,10 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     plane.server = Server::start().await.server;
     let web = test_data::service("far", "1", "web", &[(80, 8080)]);
     let catalog = Arc::new(test_data::snapshot([web]));
-    let view = CatalogWithRoutes {
+    let view = RoutingView {
         routes: Arc::new(routes::Routes::from_snapshot(&catalog)),
         catalog,
-        ..CatalogWithRoutes::empty("", "")
+        ..RoutingView::empty("", "")
     };
     plane.apply_routing_view(&Arc::new(view)).await;
     let status = plane.server.status.current_status();

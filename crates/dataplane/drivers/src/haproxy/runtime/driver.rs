@@ -14,7 +14,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -108,7 +108,7 @@ impl RuntimeMode {
     pub(in crate::haproxy) async fn reconcile(
         &mut self,
         haproxy: &mut HaproxyProcessAndStatus,
-        view: &CatalogWithRoutes,
+        view: &RoutingView,
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         if scope == ReconcileScope::Change {
@@ -476,7 +476,7 @@ mod tests {
             }
         };
         let mut plane = test_script::plane_for_test(&config);
-        let view = CatalogWithRoutes::from_routes_without_catalog(routes::Routes::default());
+        let view = RoutingView::from_routes_without_catalog(routes::Routes::default());
         tokio::join!(serving, plane.apply_routing_view(&view));
         let status = plane.report();
         let trouble = status.error.unwrap().cause;

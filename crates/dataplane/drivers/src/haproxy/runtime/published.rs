@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::Protocol;
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 use tokio::sync::{Notify, watch};
 
 use sys::lock;
@@ -35,7 +35,7 @@ impl ListeningPorts {
     pub(in crate::haproxy) async fn close_ports_containers_need(
         self,
         bind: IpAddr,
-        mut views_rx: watch::Receiver<Arc<CatalogWithRoutes>>,
+        mut views_rx: watch::Receiver<Arc<RoutingView>>,
     ) {
         let mut before = BTreeSet::new();
         loop {
@@ -58,7 +58,7 @@ impl ListeningPorts {
 /// Returns the ports on which HAProxy must not listen, because a container on this host publishes
 /// them or may be about to. A port that has a route is included only once a container is known to
 /// publish it.
-pub(in crate::haproxy) fn ports_reserved_for_containers(view: &CatalogWithRoutes) -> BTreeSet<u16> {
+pub(in crate::haproxy) fn ports_reserved_for_containers(view: &RoutingView) -> BTreeSet<u16> {
     let published = view.host.published_ports.iter();
     let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
     let expected = view.host.pending_service_ports.iter();
@@ -80,7 +80,7 @@ mod tests {
     async fn port_published_during_a_start_is_closed_after_it() {
         let listener = std::net::TcpListener::bind("127.77.3.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let mut view = CatalogWithRoutes::empty("here", "lab");
+        let mut view = RoutingView::empty("here", "lab");
         let host = Arc::make_mut(&mut view.host);
         host.published_ports.insert((Protocol::Tcp, address.port()));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));

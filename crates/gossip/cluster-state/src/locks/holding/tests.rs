@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use catalog::{HomeDecisionMetadata, HomeReason, Homes, Timestamp};
 use discovery::docker::jobs::{ComposeJobState, LocalComposeJobs};
-use routes::CatalogWithRoutes;
+use routes::RoutingView;
 
 use super::*;
 
@@ -27,7 +27,7 @@ impl Rig {
         homes
             .record_decision("shop/db", Some("b"), occasion)
             .unwrap();
-        let mut view = CatalogWithRoutes::empty("a", "lab");
+        let mut view = RoutingView::empty("a", "lab");
         view.is_routing = true;
         Arc::make_mut(&mut view.host).homes = Arc::new(homes);
         let seen = LockContext {
