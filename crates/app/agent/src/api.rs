@@ -214,9 +214,9 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
-        // Close the API to public addresses only if `sidecar join` or `sidecar invite` has stored a
-        // join line. On a host that is configured through environment variables, the API stays
-        // open, because scripts may rely on it.
+        // Require a token from clients with public addresses only if this host was set up with
+        // `sidecar join` or `sidecar invite`, which store a join line. On a host that is configured
+        // through environment variables, the API stays open, because scripts may rely on it.
         AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
             .with_token_required_for_public_ips(self.config.has_stored_join_line)
     }
@@ -243,9 +243,10 @@ impl Agent {
             let mut listeners = vec![listener];
             match TcpListener::bind(entrance).await {
                 Ok(listener) => listeners.push(listener),
-                // Binding the API's loopback alias is expected to fail if the first listener is
-                // bound to all addresses. Other failures need no warning either: the data planes'
-                // connections to the API are then refused, and the data planes report that.
+                // The second listener, at the loopback address for proxied clients, could not be
+                // bound. That is expected if the first listener is bound to all addresses. Other
+                // failures need no warning either: the data planes' connections to the API are then
+                // refused, and the data planes report that.
                 Err(error) => debug!(%entrance, %error, "no second listener of the API"),
             }
             let beacon = api_beacon::publish_api_address(address);
@@ -253,8 +254,9 @@ impl Agent {
             api_logged.cancel();
             let ends = shutdown.clone();
             let serve = http::serve(listeners, api, shutdown);
-            // Stop publishing the API's address as soon as shutdown begins: the next agent
-            // publishes its own while this one's last connections drain.
+            // Stop publishing the API's address as soon as shutdown begins. The next agent may
+            // start, and publish its own address, while this agent's last connections are still
+            // finishing.
             let withdraw = async {
                 ends.cancelled().await;
                 drop(beacon);

@@ -19,7 +19,8 @@ impl Agent {
     }
 
     /// Starts the task that rewrites each view (the catalog with its routes) for the data planes.
-    /// In the rewritten routes, the address of this agent's API is replaced by its loopback alias.
+    /// In the rewritten routes, the address of this agent's API is replaced by a separate loopback
+    /// address, so that proxied clients do not count as local.
     pub(super) fn start_api_route_rewriter(
         &self,
         views_rx: &watch::Receiver<Arc<RoutingView>>,
@@ -46,8 +47,9 @@ impl Agent {
     }
 }
 
-/// Returns the routes with every address of the API replaced by the loopback address for data
-/// planes.
+/// Returns a copy of the routes in which every address of this agent's API is replaced by
+/// `api_alias`. That is the separate loopback address by which the API recognises clients that come
+/// through a proxy.
 fn routes_with_api_alias(routes: &Routes, api_alias: ApiLoopbackAlias) -> Routes {
     let is_api = api_alias.connection_reaches_api_matcher(routes.host);
     // Never rewrite an address that lies in a container's own network namespace. Even if it equals

@@ -96,8 +96,9 @@ impl Agent {
         )
     }
 
-    /// Chooses and returns the address on which services are served, and starts the data plane
-    /// `kind` there. The built-in proxy is not started here, but by `start_builtin_proxy`.
+    /// Starts the data plane `kind`, and returns the address that was chosen for it to serve the
+    /// services at. For the built-in proxy, this function only chooses the address;
+    /// `start_builtin_proxy` starts that proxy.
     fn start_external_data_plane(&self, kind: DataPlaneKind, planes: &DataPlaneRunner) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
@@ -152,9 +153,9 @@ impl Agent {
         };
     }
 
-    /// Starts the xDS server for Envoy. As in Go Sidecar, the server runs by default even with
-    /// another data plane. `bind` is the services' bind address if Envoy is the data plane, and
-    /// `None` otherwise.
+    /// Starts the xDS server for Envoy. As in Go Sidecar, the server runs by default even if Envoy
+    /// is not the data plane. If Envoy is the data plane, `bind` is the address at which it serves
+    /// the services; otherwise it is `None`.
     fn start_xds(&self, planes: &DataPlaneRunner, bind: Option<IpAddr>) {
         let config = &self.config.envoy;
         let settings = envoy::Settings {
@@ -286,8 +287,9 @@ impl Agent {
         bind
     }
 
-    /// Publishes the services' bind address and the interception methods available on it. The
-    /// routes depend on both.
+    /// Publishes the address at which this host serves the services. Also publishes whether the
+    /// kernel can redirect or steer connections for that address to the proxy. The routes depend on
+    /// both.
     fn publish_bind_address(&self, bind: IpAddr) {
         self.host_tx.send_modify(|host| {
             host.bind = Some(bind);

@@ -37,8 +37,8 @@ pub(super) struct RunningGossip {
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) suspend_detector: Arc<SuspendDetector>,
     /// The result of checking whether this machine is a clone of a host that holds a stateful
-    /// service's data. The value doubles as the query sent to other hosts, so it includes this
-    /// host's name and address.
+    /// service's data. The same value is sent to other hosts as the query of that check, which is
+    /// why it includes this host's name and address.
     pub(super) clone_check: ClonedMachineQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
@@ -84,8 +84,9 @@ impl Agent {
             .start_machine_clone_check(&handle, &responder, stored)
             .await;
         if clone_check.is_copy {
-            // A clone of another host must stay out of gossip even if members contact it. They may
-            // do so because its address is among their seeds.
+            // A machine that was cloned from another host must stay out of gossip. Not joining is
+            // not enough, because members may contact the clone if its address is among their
+            // seeds. So also tell the gossip node to stay out of the cluster.
             handle.set_detached(true).await;
         } else {
             self.reconnect_stored_members(&handle, stored).await;
@@ -198,9 +199,9 @@ impl Agent {
         })
     }
 
-    /// Starts the tasks that test whether other hosts can reach this one. While they cannot, the
-    /// tasks fetch catalog changes from those hosts instead. Returns a channel that says whether
-    /// the catalog is up to date.
+    /// Starts the tasks that test whether other hosts can connect to this one. While other hosts
+    /// cannot, gossip does not reach this host, so the tasks fetch the catalog's changes from those
+    /// hosts instead. Returns a channel that says whether the catalog is up to date.
     pub(super) fn start_inbound_reachability_probes(
         &self,
         gossip: &memberlist::Handle,

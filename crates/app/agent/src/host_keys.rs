@@ -34,8 +34,9 @@ use tokio::{
 
 use super::Agent;
 
-/// Interval between checks for guests whose invitation has expired. The proxy rejects an expired
-/// guest at once by itself. The check only removes the guest's tunnel targets from the proxy.
+/// Interval between checks for guests whose invitation has expired. The proxy itself rejects a
+/// guest as soon as it expires. This check only cleans up: it makes the proxy forget the addresses
+/// to which the guest was allowed to open tunnels.
 const GUEST_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// This host's key pair and gossip key store. Exists only if gossip has a key.
@@ -48,8 +49,8 @@ pub(super) struct HostKeys {
 
 impl Agent {
     /// Loads the gossip keys and this host's key pair, and passes the key pair to the proxy.
-    /// Returns `None` if there is no gossip key, because peers need one in order to trust a key
-    /// pair.
+    /// Returns `None` if there is no gossip key: without a shared gossip key, peers have no way to
+    /// trust this host's key pair.
     pub(super) async fn load_host_keys(
         &self,
         directory: StateDirectory,

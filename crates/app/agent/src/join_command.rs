@@ -68,7 +68,7 @@ pub(super) struct JoinTokenAwaitingRestart {
     /// The agent's configuration with the new join line.
     pub(super) config: Config,
     /// How to stop the running agent: [`StopMode::Restart`] if the host stays in its current
-    /// cluster.
+    /// cluster, and [`StopMode::Leave`] if it leaves that cluster.
     pub(super) stop: StopMode,
 }
 
@@ -137,8 +137,8 @@ impl JoinRequestHandler {
         std::future::pending().await
     }
 
-    /// Prepares the state directory for the new join line. Call this only after the agent has
-    /// stopped writing to the directory.
+    /// Deletes the stored list of members if the new join line makes this host leave its current
+    /// cluster. Call this only after the agent has stopped writing to the state directory.
     pub(super) async fn forget_members_if_leaving(self, new_line: &JoinTokenAwaitingRestart) {
         if new_line.stop == StopMode::Leave {
             run_blocking_work(move || KnownMembers::delete_file(&self.directory)).await;
@@ -199,11 +199,12 @@ impl JoinRequestHandler {
         address: Option<IpAddr>,
     ) -> Result<JoinRequestDecision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
-        // The new join line normally lists no seeds: this host remembers the hosts that join it.
+        // The new join line normally lists no seeds, because this host remembers the hosts that
+        // join it.
         //
-        // The exception is when this host should advertise a different `address`. That address then
-        // becomes the only seed, because a host that finds one of its own addresses among its seeds
-        // advertises that address.
+        // The exception is when `address` is one of this host's addresses but not the advertised
+        // one. It then becomes the only seed, which makes this host advertise it: an agent that
+        // finds one of its own addresses among its seeds advertises that address.
         let address = address
             .filter(|ip| *ip != agent.advertised_ip() && bind_address::host_has_address(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
@@ -299,9 +300,9 @@ impl JoinRequestHandler {
                 .as_ref()
                 .is_some_and(|keys| keys.require_membership().is_ok());
         let is_own_line = has_its_keys && hosts.has_this_host;
-        // Having the join line's key does not prove that this host is in that cluster, because the
-        // key may have been copied with a machine image. So also require that the line lists this
-        // host or one of its peers.
+        // This host has the join line's key, but that does not prove that it is already in the
+        // line's cluster: the key may have been copied with a machine image. So also require that
+        // the line lists this host or one of its peers.
         let is_in_its_cluster = uses_its_keys && (hosts.has_peer || hosts.has_this_host);
         let present = &agent.config.gossip_security;
         let is_line_in_use = present.keys == GossipKeySource::Token(token.clone());

@@ -152,9 +152,9 @@ async fn run_until_reconfigured(
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
     startup_log::log_settings(&config, version);
-    // Lock the gossip port before the directories, so that its lock is released after theirs. A new
-    // agent that gets the port's lock then never finds the directories still locked by the previous
-    // agent.
+    // Lock the gossip port before the directories, so that on exit the port is unlocked after them.
+    // A new agent that gets the port's lock then never finds the directories still locked by the
+    // previous agent.
     #[cfg(target_os = "linux")]
     let _instance_lock = instance_lock::lock_gossip_port(config.gossip_bind)?;
     let (config, _directory_locks) = stored_state::lock_non_root_agent_directories(config, flags)?;
@@ -296,8 +296,8 @@ impl Agent {
         let traffic = self.start_traffic_stats(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
-        // A machine that is a clone of another host stays out of gossip, so its catalog is never
-        // current. As a result, it never becomes ready and serves no guests.
+        // A machine that was cloned from another host stays out of gossip, so report its catalog as
+        // permanently out of date. As a result, the agent never becomes ready and serves no guests.
         let is_current_rx = if is_copy {
             watch::channel(false).1
         } else {
@@ -342,8 +342,9 @@ impl Agent {
             writer,
         });
         if is_copy {
-            // A clone of another host does not join the cluster, so tell the catalog writer not to
-            // wait for that. Sending cannot fail: the writer runs until `commands_tx` is dropped.
+            // A machine that was cloned from another host does not join the cluster. Send `Joined`
+            // anyway, so that the catalog writer does not wait for a join. Sending cannot fail: the
+            // writer runs until `commands_tx` is dropped.
             let _ = commands_tx.send(WriterCommand::Joined).await;
         } else {
             self.start_joining_cluster(handle.clone(), commands_tx.clone(), keys, stored.members);

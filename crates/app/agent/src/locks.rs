@@ -1,5 +1,6 @@
-//! Start-up of the job locks: the handler for other agents' queries, and the socket for this host's
-//! lock containers.
+//! Start-up of the cluster-wide locks for one-off Compose jobs and deploys. It starts the handler
+//! for other agents' queries, and the socket through which containers on this host request a job's
+//! lock.
 
 use std::sync::Arc;
 

@@ -62,17 +62,17 @@ fn find_service_name_routing_faults(
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
         unconnected.remove(&connected.service);
     }
-    // This host runs two stand-in containers for each remote service, so one may be connected to
-    // the proxy while the other is stopped. Therefore also report the services for which discovery
-    // has found a stand-in stopped or missing.
+    // Besides the services without a connected stand-in, report those for which discovery has found
+    // a stand-in container stopped or missing. This host runs two stand-in containers for each
+    // remote service, so one may be connected to the proxy while the other is stopped.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
     let mut faults =
         BTreeSet::from_iter(stand_ins.map(|name| (ServiceNameRoutingFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
     // Report a fault only for a service that has a route. Without a route, an unconnected stand-in
-    // can be normal for two reasons. The proxy may not start until it has its first route. And the
-    // stand-in may belong to a `sidecar connect` guest of another cluster.
+    // can be normal, for two reasons. First, the proxy may not start until it has its first route.
+    // Second, the stand-in may belong to a `sidecar connect` guest of another cluster.
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {

@@ -21,7 +21,8 @@ use super::Agent;
 /// and for open connections to close. It matches the time that open connections get when an agent
 /// leaves the cluster.
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// File in the unit's runtime directory whose creation lets the shutdown continue.
+/// Name of the marker file that the agent creates in its systemd runtime directory once its
+/// instances are out of rotation. The host's shutdown waits for this file.
 const SHUTDOWN_DRAIN_DONE_MARKER_FILE: &str = "withdrawn";
 
 impl Agent {
@@ -33,9 +34,9 @@ impl Agent {
         let file =
             directory.map(|directory| Path::new(&directory).join(SHUTDOWN_DRAIN_DONE_MARKER_FILE));
         if let Some(file) = &file {
-            // Remove a leftover marker file. Usually there is none, so errors are ignored. The file
-            // exists only if the previous agent withdrew its instances and the host has not
-            // rebooted since.
+            // Remove a leftover marker file. Errors are ignored, because usually there is no such
+            // file. It exists only if the previous agent took its instances out of rotation for a
+            // shutdown, and the host has not rebooted since.
             let _ = fs::remove_file(file);
         }
         let withdrawal = self.withdrawal.clone();

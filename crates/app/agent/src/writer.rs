@@ -1,5 +1,5 @@
-//! Start-up of the catalog's writer, and of the state files that preserve drains and port owners
-//! across restarts.
+//! Start-up of the catalog's writer and of its state files. The files preserve two things across
+//! restarts: what is drained, and which service each service port is assigned to.
 
 use std::sync::Arc;
 

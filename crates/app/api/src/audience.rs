@@ -3,7 +3,7 @@
 //! A check's command line, header or URL may hold a password. Errors, check output and suggested
 //! fixes may repeat that password in any form, so searching for it would be unreliable. Instead,
 //! every text that derives from a check is replaced as a whole. Each function that returns such a
-//! text takes an [`ClientTrustLevel`].
+//! text takes a [`ClientTrustLevel`].
 
 use health::{CheckResultReport, CheckStatus};
 use problem::Problem;

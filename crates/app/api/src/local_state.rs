@@ -68,8 +68,8 @@ pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
 
 /// Returns the loopback address for each port that a local client should reach over loopback.
 ///
-/// A port qualifies if it belongs to a healthy instance on this host, and this host reaches it at
-/// the address to which the host's own name resolves.
+/// These are the ports of this host's healthy instances whose static file entry names the host
+/// itself. The loopback address is the one to which the host's own name resolves.
 fn loopback_addresses<'a>(
     snapshot: &'a Snapshot,
     host: &LocalHost,
@@ -105,8 +105,9 @@ fn with_port_addresses(
             .copied()
             .filter(|_| !port.has_host_only_address())
     };
-    // Leave a record without a `Locality` unchanged. Its static file entry has an explicit address
-    // instead of this host's name.
+    // Leave a record without a `Locality` unchanged. Only a static file entry that names the host
+    // itself should get a loopback address, and such an entry always has a `Locality`. An entry
+    // with an explicit address keeps that address.
     if record.locality.is_none()
         || record
             .port_list()

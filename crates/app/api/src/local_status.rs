@@ -100,8 +100,8 @@ impl ComponentStatusReceivers {
             sources,
             remarks: match audience {
                 ClientTrustLevel::Operator => self.sources_rx.borrow().diagnostics(),
-                // The diagnostics repeat the sources' problems as plain text, which cannot be
-                // redacted.
+                // Omit the discovery diagnostics for a remote client without a token. They repeat
+                // the discovery sources' problems as plain text, which cannot be redacted.
                 ClientTrustLevel::Anonymous => Vec::new(),
             },
             checks,

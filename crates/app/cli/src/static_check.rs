@@ -3,7 +3,8 @@
 //! The preview matches what an agent would do, because it uses the agent's code and the
 //! configuration from this environment: the static source reads the file, the `health` crate plans
 //! the checks, and the `routes` crate derives the routes. The services of other hosts are unknown
-//! here, so the preview cannot tell if one of them already owns a ServicePort.
+//! here, so the preview cannot tell if one of them already uses a ServicePort that the file asks
+//! for.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,6 @@
-//! The Unix socket through which containers on this host send requests to the agent. A job's lock
-//! container requests the job's lock there, and a stand-in asks whether it may exit.
+//! The Unix socket through which containers on this host send requests to the agent. There are two
+//! kinds of request. A helper container asks for the cluster-wide lock that a one-off Compose job
+//! needs in order to run. A stand-in asks whether it may exit.
 
 use std::{
     convert::Infallible,

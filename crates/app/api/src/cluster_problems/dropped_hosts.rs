@@ -5,9 +5,9 @@
 //! that host never learns of its removal. Only the other hosts that took part in its last deploy
 //! know.
 //!
-//! A host counts as dropped if one of those other hosts reports a completed `up` or `down` that did
-//! not include it. Such a command must be newer than the deploy in which both took part, so no
-//! clocks need to be compared.
+//! A host counts as dropped if one of those other hosts reports a completed `up` or `down` that
+//! left the host out. No clocks need to be compared: the reported command can only have run after
+//! the deploy in which both hosts took part.
 
 use deploy_state::ServiceStatus;
 

@@ -8,8 +8,9 @@ use catalog::{Service, Snapshot};
 use problem::Problem;
 use sys::text::format_list_up_to;
 
-/// If an instance stopped at most this long before its host left the cluster, it counts as lost
-/// because of the departure, not as stopped on purpose.
+/// Maximum time between an instance's stop and its host's departure from the cluster for the two to
+/// count as related. Within this time, the instance counts as lost with its host, and not as
+/// stopped on purpose.
 const STOPPED_WITH_HOST_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of departed hosts that get a problem, and of services named in each problem.
 const DEPARTED_HOSTS_REPORTED_MAX: usize = 16;

@@ -230,7 +230,8 @@ impl ClusterProblemCollector {
         Some(own?.into_iter().chain(of_peers).collect())
     }
 
-    /// Returns the deploy status of all projects on this host.
+    /// Returns, for each service deployed to this host, how its containers compare with its last
+    /// deploy. Projects that no longer use this host are left out.
     ///
     /// A project without a running container here may have been moved off this host. To find out,
     /// the function asks the project's other hosts.

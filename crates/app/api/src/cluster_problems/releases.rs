@@ -63,8 +63,8 @@ impl ServiceRelease {
                 .iter()
                 .any(|digest| other_image.digests.contains(digest));
         let is_unmanaged = |release: &Self| !release.image.is_built && !release.revision.is_known();
-        // Compare pulled images even if the revisions match: a tag such as `latest` may have moved
-        // between the two pulls.
+        // If both images were pulled from a registry, require the same image and not just the same
+        // revision. A tag such as `latest` may have moved between the two pulls.
         let must_be_same_image = (self.is_pulled_from_registry()
             && other.is_pulled_from_registry())
             || is_unmanaged(self)
@@ -75,8 +75,8 @@ impl ServiceRelease {
     /// Returns whether the image was pulled from a registry.
     ///
     /// Having a digest is not enough, because containerd's image store gives local builds one too.
-    /// So the digest must also name a registry or an owner, which those of local builds usually do
-    /// not.
+    /// So the digest must also contain a `/`, as in `registry/image` or `owner/image`. The digests
+    /// of local builds usually have none.
     fn is_pulled_from_registry(&self) -> bool {
         !self.image.is_built && self.image.digests.iter().any(|digest| digest.contains('/'))
     }
@@ -127,9 +127,9 @@ fn project_of(service: &str) -> &str {
     service.rsplit_once('/').unwrap_or_default().0
 }
 
-/// Finds the services for which some host runs a release other than the most recently deployed one.
-/// Returns two texts: the list of these services' names, and a description of the releases that the
-/// first service has on its hosts.
+/// Describes the services for which some host runs a release (an image and revision) other than the
+/// most recently deployed one. Returns two texts. The first lists the names of these services. The
+/// second says, for the first of them only, which release each host runs.
 fn describe_release_mismatches(
     services: &[(&str, Vec<HostRelease<'_>>)],
     now: Timestamp,

@@ -74,8 +74,8 @@ impl ExplainContext {
     /// name first, then as a port, and then as an ID prefix.
     pub(super) fn instances_matching_subject(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
-        // Keep the instances of dead hosts, although they are tombstones. Only removed instances
-        // are left out.
+        // Leave out only the instances that their own host has removed. The instances of dead hosts
+        // are tombstones in the catalog too, but they should still be explained.
         let mut named = Vec::from_iter(self.instances.iter());
         named.retain(|instance| instance.name == subject && !instance.is_removed_by_live_host());
         if named.is_empty() {
@@ -144,7 +144,8 @@ impl ExplainContext {
         check.filter(|_| !instance.is_tombstone())
     }
 
-    /// Returns all routes of a service: TCP, UDP, and those of its Compose project.
+    /// Returns all routes of a service: those at its TCP and UDP service ports, and those by which
+    /// its Compose project reaches it by name.
     pub(super) fn routes_of(&self, service: &str) -> impl Iterator<Item = &Route> {
         let all = &self.routes;
         let routes = all
@@ -281,8 +282,8 @@ impl ExplainContext {
         steps.map(|step| DiagnosticStep { state, ..step }).collect()
     }
 
-    /// Reports the containers, pods and files of this host whose problems or discovery diagnostics
-    /// mention one of `names`.
+    /// Returns explanation steps for the problems and diagnostics of this host's discovery sources
+    /// that mention one of `names`. Such messages concern a container, a pod or a file.
     pub(super) fn discovery_diagnostic_steps(&self, names: &[&str]) -> Vec<DiagnosticStep> {
         let is_named = |text: &str| names.iter().any(|name| contains_whole_word(text, name));
         let problems = self.local.problems.iter().filter(|problem| {

@@ -81,8 +81,8 @@ pub(super) fn explain_instance(
     ));
     steps.extend(balancing::instance_load_balancing_steps(instance, context));
     let mut part = section_from_steps(display_name(instance), steps);
-    // A backup that gets no traffic does not count as routed. Otherwise the service would look
-    // routed even if this host cannot reach its primary instance.
+    // A backup instance that is on standby gets no traffic, so it does not count as routed. If it
+    // did, the service would look routed even when this host cannot reach the primary instance.
     part.routed &= !balancing::is_standby_backup(instance, context);
     part
 }
@@ -349,8 +349,9 @@ fn service_port_steps(instance: &Instance, context: &ExplainContext) -> Vec<Diag
         claims.filter_map(|claim| loopback::loopback_tunnel_step([instance], claim.service_port)),
     );
     steps.extend(project::compose_name_port_steps(instance));
-    // Warn about a missing tunnel only for a local instance. For a remote one, the missing tunnel
-    // is already reported as the reason why its route excludes it.
+    // A port whose address is valid only on its own host needs a tunnel for other hosts to reach
+    // it. Warn about a missing tunnel only for a local instance. For a remote instance, the missing
+    // tunnel is already reported as the reason for its exclusion from the route.
     if context.is_announced_locally(instance) && instance.has_untunnelled_private_port() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .with_cause("its port is not published, and without a gossip key there is no tunnel");
@@ -416,8 +417,9 @@ fn service_port_mapping_step(claim: &Port) -> DiagnosticStep {
     }
 }
 
-/// Reports the service ports whose routes exclude the instance for a reason of their own. These
-/// exclusions would remain even if the instance's other failures were fixed.
+/// Warns about each service port whose route explicitly excludes the instance, for example because
+/// another service uses that port. Such an exclusion would remain even if the instance's other
+/// failures were fixed.
 fn route_exclusion_steps(instance: &Instance, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let excluded = context.routes.excluded.iter();
     let own =

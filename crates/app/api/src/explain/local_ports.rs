@@ -45,8 +45,8 @@ pub(super) fn forwarded_localhost_port_steps(
     downgrade_failures_if_any_served(steps.collect())
 }
 
-/// Turns the failed steps into warnings if at least one step has not failed, which means that a
-/// port is served.
+/// Turns the failed steps into warnings if any other step has not failed. Each step describes one
+/// port, so the service is then still reachable at some port.
 pub(super) fn downgrade_failures_if_any_served(
     mut steps: Vec<DiagnosticStep>,
 ) -> Vec<DiagnosticStep> {

@@ -38,7 +38,8 @@ use crate::schema::{Explanation, ExplanationSection};
 /// Maximum number of one service's instances that get an explanation. Any further instances are
 /// only counted.
 const INSTANCES_EXPLAINED_MAX: usize = 50;
-/// Maximum number of endpoints, port claims or problems in one list of an explanation.
+/// Maximum number of items, such as endpoints, port conflicts or problems, in one list of an
+/// explanation.
 const ITEMS_PER_EXPLANATION_LIST_MAX: usize = 16;
 /// The command that diagnoses a host.
 const DOCTOR_COMMAND: &str = "sidecar doctor";

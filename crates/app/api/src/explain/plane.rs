@@ -23,8 +23,10 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
     }
     let ip = context.overview.proxy.bind_ip;
     let at = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
-    // Even with another data plane (such as HAProxy or Envoy), the built-in proxy serves UDP
-    // routes, private routes, and any ports that the other data plane does not take.
+    // Even if another data plane (such as HAProxy or Envoy) is configured, the built-in proxy
+    // serves some routes: UDP routes, routes that need a tunnel or lead to an address that is valid
+    // only on its own host, routes with load-balancing labels, and any ports that the other data
+    // plane does not take.
     let other = external_data_plane_state(plane, context)
         .filter(|_| route.mode != Mode::Udp && !needs_builtin_proxy(route));
     let mut steps = match (proxy_port_of(route, context), other) {
@@ -90,8 +92,9 @@ pub(super) fn data_plane_steps(route: &Route, context: &ExplainContext) -> Vec<D
     steps
 }
 
-/// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The agent
-/// cannot tell whether `haproxy-api` runs on this host, so it warns even if it does not.
+/// Warns about the route's instances that `sidecar haproxy-api` cannot reach because their port is
+/// private (its address is valid only on the instance's own host). The agent cannot tell whether
+/// `haproxy-api` runs on this host, so it always warns.
 fn haproxy_api_private_port_steps(route: &Route, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let instances = context.instances.iter();
     let serving =
@@ -150,13 +153,14 @@ fn proxy_port_of<'a>(route: &Route, context: &'a ExplainContext) -> Option<&'a P
     };
     ports
         .iter()
-        // Return `None` for `sidecar connect`, because its proxy's local port numbers may differ
-        // from the service ports.
+        // In `sidecar connect`, do not look for the route's port in the proxy. That proxy may serve
+        // a route at a local port number other than the service port.
         .filter(|_| context.overview.guest.is_none())
         .find(|port| port.service_port == route.service_port)
 }
 
-/// Reports an error of the kernel data plane as a warning, since the port still works.
+/// Reports an error of the kernel data plane. It is only a warning, because the service port still
+/// works.
 fn kernel_error_steps(context: &ExplainContext) -> Vec<DiagnosticStep> {
     let kernel = context.local.kernel.as_ref();
     let Some(error) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {

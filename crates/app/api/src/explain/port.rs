@@ -1,4 +1,4 @@
-//! Explanation of a service port: the instances that claim it, and its route.
+//! Explanation of a service port: the instances that ask to be served at it, and its route.
 
 use problem::{DiagnosticStep, FindingStatus, Problem, shell_quote};
 use sys::text::format_list;
@@ -95,8 +95,9 @@ pub(super) fn explain_service_port(port: u16, context: &ExplainContext) -> Expla
     section_from_steps(format!("service port {port}"), steps)
 }
 
-/// Reports the instances of other services that are left out of the routes because they use the
-/// same service port as `claim`.
+/// Reports the port conflicts at the service port of `claim`. If several services ask for the same
+/// service port, only one gets it, and the instances of the others are left out of the routes. The
+/// steps describe those instances.
 pub(super) fn port_conflict_steps(claim: &Port, context: &ExplainContext) -> Vec<DiagnosticStep> {
     let excluded = context.routes.excluded.iter();
     let conflicts = excluded.filter(|other| {

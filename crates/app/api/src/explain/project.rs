@@ -17,8 +17,8 @@ use crate::{
     schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, Transport, UnroutedReason},
 };
 
-/// Reports the instance's named ports: those at which the other services of its Compose project
-/// reach it.
+/// Reports the ports at which the other services of the instance's Compose project reach it by
+/// service name.
 pub(super) fn compose_name_port_steps(instance: &Instance) -> Vec<DiagnosticStep> {
     let Some(project) = &instance.project else {
         return Vec::new();
@@ -41,8 +41,8 @@ pub(super) fn compose_name_port_steps(instance: &Instance) -> Vec<DiagnosticStep
 }
 
 /// Reports a stateful service's home (the host that holds its data), and any extra copies of the
-/// data on other hosts. If `host` has an extra copy, the step is a failure, because an instance
-/// with such a copy gets no traffic.
+/// data on other hosts. An extra copy on `host` is reported as a failure, because an instance that
+/// uses such a copy gets no traffic.
 pub(super) fn data_home_steps(
     service: &str,
     host: Option<&str>,
@@ -61,9 +61,9 @@ pub(super) fn data_home_steps(
         let runs_there = instances.any(|instance| {
             instance.name == service && instance.hostname == home.host && !instance.is_tombstone()
         });
-        // A problem with the service's home is only a warning, because an instance that was started
-        // on another host with `--force` may still serve. The other steps show whether any instance
-        // does.
+        // If the service does not run on its home (the host that holds its data), report only a
+        // warning. An instance that was started on another host with `--force` may still serve
+        // clients, and the other steps show whether one does.
         let fault = Problem::warning("home", &what);
         steps.push(match (home.is_member, runs_there) {
             (true, true) => DiagnosticStep::ok("home", what),

@@ -1,5 +1,8 @@
-//! Explanation steps for clients that the built-in proxy has rejected: other machines that connect
-//! to a private route, and clients that do not speak HTTP to a route in mode http.
+//! Explanation steps for clients that the built-in proxy has rejected. There are two kinds:
+//!
+//! - Other machines that connect to a private route. Such a route leads through a tunnel, or to an
+//!   address that is valid only on the instance's own host.
+//! - Clients that do not speak HTTP to a route in `http` mode.
 
 use std::net::IpAddr;
 
@@ -10,7 +13,8 @@ use sys::text::pluralize;
 use super::ExplainContext;
 use crate::schema::{BuiltinProxyStats, Mode, ProxyPort, Route};
 
-/// Returns a warning about the latest clients that the proxy has rejected on a private route.
+/// Returns a warning about the latest clients that the proxy has rejected because `route` is
+/// private, that is, closed to clients on other machines.
 pub fn rejected_clients_warning(route: &Route, proxy: &BuiltinProxyStats) -> Option<Problem> {
     let (ports, protocol) = match route.mode {
         Mode::Udp => (&proxy.udp_ports, "UDP port"),
@@ -59,8 +63,9 @@ pub(super) fn non_http_clients_warning(
     }
     let count = |status| port.own_answers.get(&status).copied().unwrap_or(0);
     let (malformed, connects) = (count(400), count(405));
-    // `requests_total` does not count requests that could not be parsed (status 400), so they need
-    // not be subtracted.
+    // Count the requests that the service answered, by subtracting the proxy's own error responses
+    // from the total. Responses with status 400 need not be subtracted, because `requests_total`
+    // does not include requests that could not be parsed.
     let served = port
         .requests_total
         .saturating_sub([405, 502, 503, 504].map(count).iter().sum());

@@ -30,9 +30,14 @@ pub(super) fn explain_unknown_subject(
         .filter(is_meant)
         .take(ITEMS_PER_EXPLANATION_LIST_MAX);
     let mut steps = context.discovery_diagnostic_steps(&[subject]);
-    // List the steps in this order: the containers that have a known reason for not being
-    // announced, the diagnostics of the discovery sources, and the containers that should have been
-    // announced. The last group comes after the diagnostics because those say more about it.
+    // List the steps in this order:
+    //
+    // 1. the containers that have a known reason for not being announced
+    // 2. the diagnostics of the discovery sources
+    // 3. the containers that should have been announced
+    //
+    // The diagnostics come before the last group because they say more about why those containers
+    // are missing.
     let (absent, present): (Vec<_>, Vec<_>) = containers
         .map(|related| unannounced_container_step(related, subject))
         .partition(|step| step.state == FindingStatus::Failed);
@@ -125,8 +130,8 @@ fn is_in_known_project(subject: &str, context: &ExplainContext) -> bool {
         .is_some_and(|(name, _)| projects.any(|project| project.name == name))
 }
 
-/// Returns a problem that lists the services which `subject` may mean. This applies if `subject` is
-/// a project name, or a service name that several projects use.
+/// If `subject` is ambiguous, returns a problem that lists the services that it may mean. It is
+/// ambiguous if it is a project name, or a service name that several projects use.
 fn ambiguous_subject_problem(subject: &str, context: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
         context.project_qualified_service_names(subject),

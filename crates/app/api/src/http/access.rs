@@ -93,9 +93,9 @@ pub struct AccessPolicy {
     closed_to_public: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
-    /// State of the warning that a reverse proxy's clients count as local: the time of the last
-    /// such request, and the reporter that holds the warning. Dropping the reporter clears the
-    /// warning.
+    /// State of the warning that clients which come through a reverse proxy on this host are
+    /// trusted as local clients. It holds the time of the last request from such a client, and the
+    /// reporter that keeps the warning active. Dropping the reporter clears the warning.
     forwarded: Mutex<Option<(Instant, ProblemReporter)>>,
 }
 
@@ -138,15 +138,15 @@ pub(super) enum AccessError {
     Misdirected(String),
     /// Only clients on this host may make the request, as no tokens are configured.
     NotLocal,
-    /// The API is closed to public addresses and the client may have one. No token can grant
-    /// access, because none is configured.
+    /// The client may have a public IP address, and such clients need a token. But no tokens are
+    /// configured, so the client cannot get access at all.
     Closed,
     /// The client may have a public address, and the request has no token.
     PublicWithoutToken,
     /// The request has no token.
     NoToken,
-    /// A reverse proxy has forwarded a request that has no token, and that would change a deploy
-    /// lock, a traffic hold, or the host that holds a service's data.
+    /// A reverse proxy has forwarded a request without a token, and the request is one that needs a
+    /// token in that case; see `needs_token_via_reverse_proxy`.
     Forwarded,
     /// The token is invalid.
     WrongToken,
@@ -213,8 +213,9 @@ impl AccessPolicy {
         })
     }
 
-    /// Maintains the warning that a reverse proxy's clients count as local. A forwarded local
-    /// request raises the warning, and any request clears it once it has expired.
+    /// Raises or clears the warning that clients which come through a reverse proxy on this host
+    /// are trusted as local clients. A request from such a client raises the warning. Once the
+    /// warning has expired, the next request from any client clears it.
     ///
     /// Expiry needs no timer: the warning can only be read with an API request, and every request
     /// calls this function first.
@@ -245,8 +246,8 @@ impl AccessPolicy {
         if client.is_some_and(ConnectionAddresses::is_local) || self.accepts_token(token) {
             return ClientTrustLevel::Operator;
         }
-        // Log a wrong token even though the request is permitted. A client can tell from the
-        // redaction whether its token was right, so it could use such requests to guess tokens.
+        // Log a wrong token even though the request is permitted without one. Only a valid token
+        // gets an unredacted response, so a client could use such requests to test guessed tokens.
         if token.is_some() && self.tokens_rx.is_some() {
             self.log_wrong_token(client);
         }
@@ -310,8 +311,8 @@ impl AccessPolicy {
         }
         let token = bearer_token(&head.headers);
         let has_good_token = self.accepts_token(token);
-        // Skip the `Host` check if the request has a valid token. The check protects against
-        // foreign web pages, which cannot have one.
+        // Skip the `Host` check if the request has a valid token. The check protects against web
+        // pages of other sites, and such a page cannot know a token.
         if permission != Permission::Read && !has_good_token {
             self.check_host_header(&head.headers)?;
         }
@@ -424,7 +425,12 @@ fn is_from_reverse_proxy(headers: &HeaderMap) -> bool {
     headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for")
 }
 
-/// Returns `true` for the paths that change data homes, deploy locks or traffic holds.
+/// Returns whether a request for `path` needs a token if it comes through a reverse proxy on this
+/// host. That is the case for the paths that change:
+///
+/// - a service's home (the host that holds its data)
+/// - a deploy lock
+/// - a traffic hold, which keeps traffic away from new instances during a deploy
 fn needs_token_via_reverse_proxy(path: &str) -> bool {
     path.starts_with("/api/v2/homes/")
         || path.starts_with("/api/v2/turns/")

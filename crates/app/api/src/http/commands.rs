@@ -173,8 +173,8 @@ async fn await_instance_idle(api: &Api, id: &str, within: Duration) -> Option<us
     open.first()?.as_ref().map(|open| open.len())
 }
 
-/// Waits until this revision of the drain state is saved to disk. Returns `false` if saving fails
-/// or takes too long.
+/// Waits until the record of what is drained has been saved to disk, up to at least the change with
+/// the number `revision`. Returns `false` if saving fails or takes too long.
 pub(super) async fn await_drain_state_saved(member: &AgentCommandChannels, revision: u64) -> bool {
     let mut written_rx = member.drains_written_rx.clone();
     let written = written_rx.wait_for(|written| written.revision >= revision);

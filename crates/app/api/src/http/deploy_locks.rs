@@ -13,7 +13,8 @@ use super::{
 };
 use crate::schema::{DeployLockOutcome, DeployLockResponse, encode};
 
-/// Makes one attempt to acquire the deploy lock. Repeating the request renews it.
+/// Makes one attempt to acquire a service's cluster-wide deploy lock. If this host already holds
+/// the lock, the request renews it.
 pub(super) async fn handle_acquire_deploy_lock(
     member: &AgentCommandChannels,
     service: String,

@@ -17,8 +17,8 @@ pub struct EnvoyV1Settings {
     pub bind: IpAddr,
     /// Whether to list instances by host name instead of IP address.
     pub use_hostnames: bool,
-    /// The replacement address for instances that point at the agent's own API, so that proxied
-    /// clients do not count as local.
+    /// The address that is listed in place of the address of this agent's own API, if an instance
+    /// has that address. It lets the API tell clients that come through Envoy from local ones.
     pub api_alias: ApiLoopbackAlias,
 }
 

@@ -1,5 +1,5 @@
-//! Commands for holds. With a hold, `sidecar deploy` keeps traffic away from this host's new
-//! instances of a service.
+//! Commands for traffic holds. `sidecar deploy` takes such a hold to keep traffic away from a
+//! service's new instances on this host.
 
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};

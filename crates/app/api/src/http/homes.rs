@@ -22,8 +22,9 @@ fn home_manager(api: &Api) -> Option<&HomeManager> {
     api.agent_command_channels().ok()?.homes.as_ref()
 }
 
-/// Returns the table of homes. It is read from the `HomeManager` if there is one, because the
-/// manager's table is updated before a command returns, whereas the published view may lag behind.
+/// Returns the table of homes, which says which host holds each stateful service's data. It is read
+/// from the `HomeManager` if there is one, and otherwise from the published view. The manager's
+/// table is updated before a command returns, whereas the view may lag behind.
 fn latest_homes_table(api: &Api) -> Arc<catalog::Homes> {
     home_manager(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
@@ -133,9 +134,9 @@ pub(super) async fn handle_set_home(
     let snapshot = api.views_rx.borrow().catalog.clone();
     let known = current_homes(api);
     let known = known.for_service(&service);
-    // Reject an unknown service only if the request comes from `sidecar home`, where the user typed
-    // the name. `sidecar compose` takes the name from a Compose file, so its name is valid even if
-    // the cluster has forgotten all instances of the service.
+    // Check that the service is a known stateful one only if the request comes from `sidecar home`,
+    // where the user may have mistyped the name. `sidecar compose` takes the name from a Compose
+    // file, so the name is valid even if the cluster has forgotten all instances of the service.
     let is_known = known.is_some()
         || running_stateful_instances(&snapshot, &service)
             .next()
@@ -158,9 +159,9 @@ pub(super) async fn handle_set_home(
             &format!("a member: {members}"),
         ));
     }
-    // Check that the host has a copy of the service's data. The check is skipped with `force`. It
-    // is also skipped if the reason is a move or a restore, because `sidecar compose` has then
-    // already inspected the data.
+    // Check that the new home host has a copy of the service's data. Skip the check if the request
+    // has `force`. Also skip it if the home changes because of a move or a restore, since `sidecar
+    // compose` has then already inspected the data.
     let is_vouched_for = query.parse_bool("force")? || reason != HomeReason::Command;
     if !is_vouched_for
         && !was_home

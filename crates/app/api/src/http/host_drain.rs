@@ -58,8 +58,9 @@ pub(super) async fn handle_drain_host(
     let stored_drains = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
     let instances = proxied_local_instances(&current_view(api));
     let applied = collect_routing_confirmations(api, &instances, false, until).await?;
-    // Check again for an outage now that the drain is in force. The other hosts that serve these
-    // services may have been drained at the same time.
+    // Now that the drain is in force, check again that other hosts still serve this host's
+    // services, and undo the drain if they do not. Those hosts may have been drained at the same
+    // time.
     if let Err(rejection) = require_other_serving_hosts(&protected, &current_view(api)) {
         send_drain_operation(member, DrainOperation::Undrain).await?;
         return Err(rejection);
@@ -129,8 +130,9 @@ pub async fn await_clients_moved_to_other_hosts(api: &Api, within: Duration) {
     await_connections_closed(&view, &instances, until).await;
 }
 
-/// Returns whether every healthy proxied instance that remains on this host belongs to a service
-/// that no other host serves.
+/// Returns whether this host is left with only services whose clients cannot move elsewhere. That
+/// is so if each of its healthy proxied instances belongs to a service with a port that no other
+/// host serves.
 fn serves_only_services_unique_to_host(view: &RoutingView) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
@@ -172,8 +174,9 @@ fn are_local_instances_healthy(view: &RoutingView) -> bool {
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
 
-/// Returns the names of the services in `instances` that have a ServicePort which only this host
-/// serves. An instance on another host counts only if this host can connect to that host.
+/// Returns the names of the services in `instances` that have at least one port which no other host
+/// serves. Another host serves a port only if it has a healthy, routed instance with that port, and
+/// this host can connect to it.
 fn services_served_only_here<'a>(
     instances: &'a [Arc<Service>],
     view: &'a RoutingView,

@@ -83,7 +83,8 @@ pub(super) async fn handle_key_change(
     })))
 }
 
-/// Authorises a request by its proof file, and parses the command from that file's content.
+/// Authorises a request by the single-use file that the client has written to the state directory,
+/// and parses the command from that file's content.
 async fn parse_command_from_proof_file<T: DeserializeOwned>(
     member: &AgentCommandChannels,
     query: &QueryParameters,
@@ -181,8 +182,8 @@ pub(super) async fn handle_expel(
         Ok(Err(error)) => return reject(StatusCode::CONFLICT, error),
         Err(error) => return reject(StatusCode::SERVICE_UNAVAILABLE, error),
     };
-    // If the expelled host was already dead, forget it, so that it is no longer reported as
-    // missing.
+    // If the expelled host was already dead, treat it as having left the cluster, so that it is no
+    // longer reported as missing.
     let snapshot = api.views_rx.borrow().catalog.clone();
     let dead = snapshot
         .departed
@@ -220,8 +221,9 @@ fn to_api_key_change_problems(
     hosts.collect()
 }
 
-/// Returns the hosts that the user allows to lose contact through a key change. They come from the
-/// query parameter `without`, which may be repeated, and may hold a comma-separated list.
+/// Returns the hosts that a key change need not reach: the user accepts that they may lose contact
+/// with the cluster. They come from the query parameter `without`, which may be repeated, and may
+/// hold a comma-separated list.
 fn hosts_allowed_to_miss_key_change(query: &QueryParameters) -> BTreeSet<String> {
     let list = query.values_of("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());

@@ -194,8 +194,8 @@ pub struct AgentCommandChannels {
     /// token that holds a cluster's key and seeds), because only then does it manage the keys
     /// itself.
     pub keys: Option<Arc<keys::store::KeyStore>>,
-    /// The agent's state directory. Clients authorise key commands by writing single-use proof
-    /// files there.
+    /// The agent's state directory. To authorise a command that changes the gossip keys, a client
+    /// writes a single-use file there, which proves that it has access to the directory.
     pub state_directory: StateDirectory,
     /// Channel for requests to join a cluster.
     pub join_tx: mpsc::Sender<JoinRequest>,
@@ -244,9 +244,9 @@ impl Api {
                 .fetch_last_check_failure(checks_rx, snapshot, service)
                 .await;
         }
-        // This client may not see secrets, so only a local check's failure is returned, in redacted
-        // form. Another host sends its failure as a single string, which cannot be redacted because
-        // any part of it may hold a secret.
+        // This client may not see secrets. So return the failure only if the health check runs on
+        // this host, where it can be redacted. Another host sends its failure as a single string,
+        // which cannot be redacted because any part of it may hold a secret.
         let is_own = *service.hostname == *snapshot.hostname;
         let check = self
             .local

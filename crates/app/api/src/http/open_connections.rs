@@ -57,8 +57,9 @@ pub(super) async fn await_connections_closed(
 
 /// Returns an instance's proxied TCP ports.
 fn tcp_ports(view: &RoutingView, record: &Service) -> Vec<InstancePort> {
-    // The ports of a container that is isolated from the host do not count as relayed. The proxy
-    // connects to such a container directly, from inside the container's network namespace.
+    // A port whose address is valid only on this host normally counts as reached only through the
+    // proxy. That does not apply to a container that is isolated from the host's network: the proxy
+    // connects to it directly, from inside the container's network namespace.
     let container = view.host.containers.get(&record.id);
     let is_isolated = container.is_some_and(|container| container.namespace.is_some());
     let ports = record.port_list().iter();

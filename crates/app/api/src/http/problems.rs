@@ -59,9 +59,9 @@ pub(super) async fn deploy_status(
     };
     if services.iter().any(|status| status.calls.is_some()) {
         let catalog = api.views_rx.borrow().catalog.clone();
-        // Query the traffic once for all services instead of once per service. The unfiltered
-        // summary lists the instances of every service that has errors, so it includes any failing
-        // new container.
+        // Query the traffic once for all services instead of once per service. This misses no
+        // failing new container, because the summary of all services lists the instances of each
+        // service that has errors.
         let summary = api
             .traffic
             .collect_summary(

@@ -142,7 +142,8 @@ pub(super) fn accepts_gzip(head: &Parts) -> bool {
 /// is given.
 pub(super) fn encoded_json(content: EncodedBody, tag: Option<&str>) -> Response {
     let mut response = json(content.bytes);
-    // Go Sidecar sends no `Vary` header with its uncompressed responses.
+    // Omit the `Vary` header from an uncompressed response without an entity tag, to match Go
+    // Sidecar's responses.
     if content.is_gzipped || tag.is_some() {
         response = with_header(response, header::VARY, "Accept-Encoding");
     }

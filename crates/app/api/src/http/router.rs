@@ -38,8 +38,8 @@ pub(super) enum ApiEndpoint {
     Preflight,
     /// A known resource with an unsupported file extension.
     UnknownExtension {
-        /// Whether the error response gets CORS headers. This is true for the resources whose
-        /// `.json` variant has them.
+        /// Whether the error response gets CORS headers. It gets them if the same resource,
+        /// requested with the extension `.json`, would be served with them.
         cross_origin: bool,
     },
     /// A request below `/api/v2`.

@@ -49,8 +49,8 @@ impl ChunkSource for CatalogWatchStream {
         while self.last_sent_version == Some(self.response_cache.latest().snapshot.changes) {
             self.views_rx.changed().await.ok()?;
         }
-        // Record the version of the snapshot that is actually sent. It may be newer than the one
-        // checked above.
+        // Record the version of the snapshot that is actually sent. The cache may return a newer
+        // snapshot than the one whose version was checked above.
         let (bodies, content) = self
             .response_cache
             .get_or_encode_latest(self.kind, false)

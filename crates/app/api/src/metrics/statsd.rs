@@ -95,8 +95,9 @@ impl StatsdSender {
             }
             Err(error) => {
                 self.consecutive_successes = 0;
-                // "Connection refused" means that the host exists, so there is no need to resolve
-                // its name again.
+                // After an error, drop the socket so that the server's name is resolved again.
+                // "Connection refused" is the exception, since it shows that the host at this
+                // address exists.
                 if error.kind() != io::ErrorKind::ConnectionRefused {
                     self.open = None;
                 }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{GossipKeyChangeHostProblem, GuestState, InvitationState};
 
-/// The recent invitations and guests, and all expulsions, oldest first. Empty for an agent without
-/// a join line.
+/// The recent invitations and guests, and all expulsions, oldest first. The lists are empty if the
+/// agent was started without a join line (the token that holds a cluster's key and seeds).
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Admissions")]

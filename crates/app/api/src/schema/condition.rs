@@ -48,8 +48,8 @@ impl<'a> ServiceConditionInputs<'a> {
     /// the instance itself is removed.
     fn has_potential_callers_in_project(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
-        // Ignore ports that refuse connections: a background worker inherits the exposed ports of
-        // its image without listening on them.
+        // A port that refuses connections does not indicate callers. For example, a background
+        // worker inherits the exposed ports of its image without listening on them.
         ports.any(|port| port.is_routed_by_name() && !record.tags.is_non_listening_port(port.port))
             && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }
@@ -63,8 +63,9 @@ impl ServiceCondition {
         context: &ServiceConditionInputs<'_>,
         has_failing_calls: bool,
     ) -> Self {
-        // Tell labelled containers from unlabelled ones: without Sidecar labels, a container's
-        // service is named after its image and has no service port.
+        // Find out whether the service's containers have Sidecar labels. A container without them
+        // can be recognised in the catalog: its service is named after its image, and it has no
+        // service port.
         let is_labelled = |record: &&Arc<Service>| {
             let mut ports = record.port_list().iter();
             record.name != record.image || ports.any(|port| port.service_port > 0)
@@ -93,7 +94,8 @@ impl ServiceCondition {
 
 impl ServiceSummary {
     /// Returns the service's condition. Agents before 0.5.0 do not send one, so it is then derived
-    /// from the instance counts, assuming that a service with ports has Sidecar labels.
+    /// from the instance counts. That derivation needs to know whether the service has Sidecar
+    /// labels, and assumes that it does if it has ports.
     pub fn condition(&self) -> ServiceCondition {
         let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
         self.condition

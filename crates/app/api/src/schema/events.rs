@@ -96,7 +96,8 @@ pub struct TrafficEvent {
 #[schemars(rename = "TrafficPort")]
 pub struct ServicePortTraffic {
     pub service_port: u16,
-    /// Name of the service. Present only in the entries of `named_ports`.
+    /// Name of the service. Present only in the entries of `named_ports`, which describe the
+    /// traffic through stand-ins.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,
     /// True for a UDP entry of `named_ports`; otherwise missing.

@@ -54,8 +54,9 @@ pub struct Route {
     /// clients or sticky sessions are still waiting for them. Missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<Endpoint>,
-    /// Whether the route leads to private ports or through tunnels. Such a route is always served
-    /// by the built-in proxy, whichever data plane is configured. Missing if false.
+    /// Whether the route leads through a tunnel, or to a private port (one whose address is valid
+    /// only on the instance's own host). Such a route is always served by the built-in proxy,
+    /// whichever data plane is configured. Missing if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
     /// Load-balancing settings. Missing unless an instance has the label `Sticky`, `SidecarBackup`
@@ -183,8 +184,8 @@ pub struct ProxyPort {
     pub connections_open: u64,
     pub connections_total: u64,
     pub connections_unserved: u64,
-    /// Number of connections, requests and datagrams from other machines that were refused because
-    /// the route is private.
+    /// Number of connections, requests and datagrams that were refused because they came from
+    /// another machine, and the route is private (not open to other machines).
     pub refused_total: u64,
     /// Address of the client that was refused last; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -136,9 +136,9 @@ pub struct Services {
 pub struct ServiceSummary {
     pub name: String,
     pub state: ServiceState,
-    /// The condition that the CLI and the web UI show; missing before version 0.5.0. A stopped
-    /// service whose calls fail is also down, but only the traffic summary shows that, in its field
-    /// `down`.
+    /// The condition that the CLI and the web UI show; missing before version 0.5.0. This field
+    /// does not take failing calls into account. A stopped service whose calls fail is also down,
+    /// but that shows only in the field `down` of the traffic summary.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "ServiceCondition")]
     pub condition: Option<ServiceCondition>,

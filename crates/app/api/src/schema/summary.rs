@@ -46,8 +46,8 @@ impl ServiceSummary {
         let named = named
             .filter_map(|((protocol, _), route)| (*protocol == Protocol::Tcp).then_some(route));
         let route = named.chain(numbered).find(|route| route.service == name);
-        // Find the instance with the highest-priority claim to a service port. Its proxy mode is
-        // the one that the summary shows if the service has no route.
+        // If the service has no route, the summary shows the proxy mode of one of its instances.
+        // Pick the instance that would take precedence in a conflict over a service port.
         let strongest = instances.iter().min_by_key(|record| {
             let claims = record.port_list().iter();
             let claims = claims.filter(|port| port.service_port > 0);

@@ -238,8 +238,11 @@ fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
     Ok((is_tls, address))
 }
 
-/// Returns the API address of this host's agent, and those of its other agents. `SIDECAR_HTTP_BIND`
-/// takes precedence, then the default port, then the only agent there is.
+/// Chooses which of this host's agents to use. Returns its API address, and the addresses of the
+/// other agents.
+///
+/// `SIDECAR_HTTP_BIND` decides if it is set. Otherwise, if exactly one agent is running, that agent
+/// is used. In all other cases, the default port is used.
 fn local_agent_address(
     http_bind: Option<&String>,
     agents: &[SocketAddr],

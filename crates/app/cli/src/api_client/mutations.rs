@@ -1,6 +1,6 @@
 //! The API operations that change an agent or its cluster. Operations on gossip keys need a
-//! [`CommandProof`]: a single-use file in the agent's state directory, which authorises the request
-//! and holds its details.
+//! [`KeyCommandProof`]: a single-use file in the agent's state directory, which authorises the
+//! request and holds its details.
 
 use std::{fmt, time::Duration};
 
@@ -22,7 +22,7 @@ use super::{
 /// Extra response time for a host drain: the agent saves the drain to disk, and counts the open
 /// connections.
 const HOST_DRAIN_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
-/// Extra time for the agent to tell all others to forget a host.
+/// Extra timeout for forgetting a dead host. The agent has to inform all other agents.
 const FORGET_HOST_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Extra response time for a key change, which has to reach all hosts.
 const KEY_CHANGE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,7 +51,8 @@ pub(crate) struct DrainTimeouts {
     pub(crate) timeout: Option<Duration>,
     /// Longest wait for the confirmations of all hosts.
     pub(crate) wait: Option<Duration>,
-    /// Longest wait for open connections to close, after the confirmations.
+    /// Longest wait for the open connections to close. It begins after the hosts have confirmed the
+    /// drain.
     pub(crate) idle: Option<Duration>,
 }
 
@@ -193,8 +194,9 @@ impl AgentClient {
     }
 }
 
-/// Appends the query parameter that identifies the proof file to `path`. The caller must keep the
-/// proof until the agent has responded, because dropping it removes the file.
+/// Appends to `path` the query parameter that identifies `proof`, the single-use file that
+/// authorises the request. The caller must keep `proof` until the agent has responded, because
+/// dropping it removes the file.
 fn path_with_proof_parameter(path: &str, proof: Option<&KeyCommandProof>) -> String {
     format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
 }

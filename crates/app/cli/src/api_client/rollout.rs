@@ -19,7 +19,7 @@ use crate::api_client::{
     queries::{InstanceFilter, WaitCondition},
 };
 
-/// Extra time for the agent to ask the hosts that grant the deploy lock.
+/// Extra timeout for acquiring a deploy lock. The agent has to ask other hosts to grant the lock.
 const DEPLOY_LOCK_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Extra timeout for a deploy status request. The agent first queries Docker, and then asks all
 /// hosts for their traffic statistics.

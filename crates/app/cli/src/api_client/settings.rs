@@ -137,8 +137,8 @@ impl LocalAgentSettings {
         let agents = api_beacon::published_api_addresses();
         let mut variables = read_unquoted_env_vars();
         variables.remove("SIDECAR_ADDR");
-        // This process's configuration may be meant for an agent that is yet to start, with another
-        // API address. So prefer the address of the only running agent.
+        // If exactly one agent is running, use its address and ignore `SIDECAR_HTTP_BIND`. That
+        // variable may be meant for another agent that the user has yet to start.
         if agents.len() == 1 {
             variables.remove("SIDECAR_HTTP_BIND");
         }

@@ -50,8 +50,9 @@ impl<'a> ResolvedServiceOrContainerArg<'a> {
     /// Returns the container that the argument selects. Returns `None` if the argument selects a
     /// service, even if a container has the same name.
     pub(crate) fn selected_container(&self) -> Option<&AgentHostContainer> {
-        // The argument also counts as a service name if it equals the name of the container's
-        // service. A container that has just started may have no announced instance yet.
+        // The argument selects a service if the catalog has instances of that name, or if the
+        // container's own service has that name. The second test is needed because a container that
+        // has just started may not be announced as an instance yet.
         let is_service = |container: &AgentHostContainer| {
             self.named.instances > 0 || container.service == self.argument
         };
@@ -64,8 +65,8 @@ impl<'a> ResolvedServiceOrContainerArg<'a> {
         self.named.container.as_ref()
     }
 
-    /// Returns the removed container that had the argument as its name. Returns `None` if the
-    /// argument selects a service.
+    /// Returns the container that had the argument as its name and has since been removed. Returns
+    /// `None` if there is no such container, or if the argument selects a service.
     pub(crate) fn removed_container_with_name(&self) -> Option<&AgentHostContainer> {
         let removed = self.named.removed.as_ref();
         removed.filter(|container| self.named.instances == 0 && container.service != self.argument)

@@ -37,9 +37,9 @@ pub async fn print_config(
         .any(|finding| finding.state == FindingStatus::Failed);
     let agent = LocalAgentSettings::find().await;
     let outcome = match &service {
-        // A failed finding is an error even if every setting has a valid value. For example, the
-        // settings may hold a join line that the agent would ignore, so that it would not join its
-        // cluster.
+        // If a check of the systemd service has failed, return an error even if every setting has a
+        // valid value. For example, the settings may hold a join line that the agent would ignore,
+        // so that it would not join its cluster.
         Some(service) if has_failed => service.resolve_config().and(Err(Vec::new())),
         Some(service) => service.resolve_config(),
         None => agent.as_ref().map_or_else(

@@ -222,9 +222,9 @@ impl MemberAgent for ConnectionFlags {
 
     async fn has_instance_received_calls(&self, service: &str, id: &str) -> Result<bool, Error> {
         let agent = AgentClient::from_connection(self)?;
-        // Look for calls in two places, because each has a gap. The traffic statistics cover only
-        // the last minute. `called_ports` covers the container's whole life, but is available only
-        // while the container runs.
+        // Look for evidence that the container has been called in two places, because neither is
+        // complete. The traffic statistics cover only the last minute. `called_ports` covers the
+        // container's whole life, but is available only while the container runs.
         let traffic = agent.fetch_last_minute_traffic(service).await?.services;
         let mut instances = traffic.iter().flat_map(|service| &service.instances);
         let has_answered = instances.any(|calls| calls.id == id && calls.total > calls.errors);

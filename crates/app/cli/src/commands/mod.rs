@@ -106,10 +106,14 @@ async fn run_until_ctrl_c(
 }
 
 /// Runs a command to completion. `root_command` returns the clap definition of the whole command
-/// line. `advice` is [`run_on_project_host_advice`], passed in so that the minimal build does not
-/// link the parser of `sidecar.yaml`.
+/// line.
+///
+/// `advice` supplies the advice to show if no agent is reachable. It is normally
+/// [`run_on_project_host_advice`], and is a parameter so that the minimal build does not link the
+/// parser of `sidecar.yaml`.
 ///
 /// # Errors
+///
 /// If the command fails.
 pub fn run<'a>(
     command: &'a ClientCommand,

@@ -19,7 +19,7 @@ const NON_HTTP_PORTS: [u16; 14] = [
 /// the service belongs to no project.
 ///
 /// Agents of version 0.4.0 do not report the project. So a service also counts as part of a project
-/// if it has named ports (ports that are reached by Compose service name).
+/// if it has ports that are reached by Compose service name.
 pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str)> {
     let is_in_project = service.project.is_some() || !service.named_ports.is_empty();
     service.name.rsplit_once('/').filter(|_| is_in_project)
@@ -78,9 +78,9 @@ pub(super) fn http_mode_hints(
         let listed = abbreviated_list(&Vec::from_iter(
             services.iter().map(|(name, _)| name.to_string()),
         ));
-        // The suggested command names a specific service only in two cases: the service is the only
-        // candidate, or some hosts already run it in `http` mode. In other cases only the operator
-        // knows which services speak HTTP.
+        // The suggested `--http` flag names a specific service if some hosts already run that
+        // service in `http` mode, or if it is the only candidate. Otherwise the flag gets the
+        // placeholder `SERVICE`, because only the operator knows which services speak HTTP.
         let mixed = services
             .iter()
             .find(|(_, service)| !service.tcp_hosts.is_empty());

@@ -76,7 +76,8 @@ fn public_address_reaching_socket(
         return Some(bound);
     }
     let direct = own.iter().copied().filter(|_| bound.is_unspecified());
-    // An advertised address that no interface has is forwarded by NAT, possibly with all its ports.
+    // If no interface has the advertised address, NAT forwards that address to this host. It may
+    // forward all ports, including the API's.
     let forwarded = advertised.filter(|ip| !own.contains(ip));
     // A socket that is bound to `::` accepts IPv4 connections too.
     let has_family = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();

@@ -56,7 +56,7 @@ enum StatusFilter {
     Unhealthy,
     Unknown,
     Draining,
-    // Includes the instances that are down, as it does in the API.
+    // This filter also matches the instances of dead hosts, as the API's status `tombstone` does.
     #[value(name = "gone", aliases = ["tombstone", "removed"])]
     Tombstone,
     Down,
@@ -74,9 +74,9 @@ impl StatusFilter {
         }
     }
 
-    /// Returns whether an instance matches this filter, given that it already has the status
-    /// [`Self::api_status`]. Only `Down` needs this extra test, because the API reports such
-    /// instances as tombstones.
+    /// Returns whether an instance matches this filter. The caller has already selected the
+    /// instances with the status [`Self::api_status`]. That is enough for every filter but `Down`,
+    /// because the API reports both removed instances and those of dead hosts as tombstones.
     fn matches_instance(self, instance: &Instance) -> bool {
         self != Self::Down || instance.down
     }
@@ -304,8 +304,8 @@ impl ListingPrinter<'_> {
     }
 }
 
-/// Warns about services that this host needs but that are missing from the table. Only the projects
-/// of the `listed` services are considered.
+/// Warns about services that this host needs but that are missing from the printed table of
+/// services. Only the projects that have a service in that table (`listed`) are considered.
 async fn warn_missing_project_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
@@ -330,8 +330,8 @@ async fn warn_missing_project_services(agent: &AgentClient, listed: &[&ServiceSu
     }
 }
 
-/// Takes a list of removed `instances`, and prints a warning for each of their services that is
-/// down.
+/// Prints a warning for each service that is down and has an instance in `instances`. The caller
+/// passes instances that were removed.
 async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Result<(), Error> {
     let Services { services, .. } = agent.fetch_services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
@@ -530,8 +530,8 @@ fn instances_table(
 }
 
 /// Formats a space-separated list of ports such as `10080→10.0.0.1:8300/tcp`. Each entry has the
-/// service port, if there is one, and the instance's address. The marker of a private port is
-/// appended without a space, so that the entry stays one word.
+/// service port, if there is one, and the instance's address. If that address is valid only on the
+/// instance's own host, `(private)` is appended, without a space so that the entry stays one word.
 fn format_ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {

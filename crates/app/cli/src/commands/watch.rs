@@ -110,9 +110,10 @@ impl Options {
 struct InstancesOnDeadHosts(BTreeSet<(String, String)>);
 
 impl InstancesOnDeadHosts {
-    /// Marks the instance in `change` as down if its host is dead. Returns whether the instance was
-    /// down before this change. The result is meaningful only if the instance's previous status was
-    /// `Tombstone`.
+    /// Marks the instance in `change` as down if its host is dead.
+    ///
+    /// Returns whether the instance was down, rather than removed, before this change. The result
+    /// is meaningful only if the instance's previous status was `Tombstone`, which stands for both.
     async fn mark_down_if_host_is_dead(
         &mut self,
         change: &mut InstanceChange,

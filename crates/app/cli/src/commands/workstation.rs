@@ -62,8 +62,8 @@ fn ssh_command_advice(directory: &Path, args: &[String]) -> Option<Problem> {
         | "wait" | "drain" | "undrain" => ("ssh", "sidecar"),
         "top" => ("ssh -t", "sidecar"),
         "invite" | "expel" | "join-token" => ("ssh -t", "sudo sidecar"),
-        // Do not suggest running the other commands over SSH, because they act on this machine. In
-        // addition, `join` has a secret argument that must not be printed.
+        // The remaining commands are meant to act on this machine, so do not suggest running them
+        // on another host. In addition, `join` has a secret argument that must not be printed.
         _ => return None,
     };
     let file = find_sidecar_yaml(directory)?;

@@ -130,10 +130,10 @@ impl LocalApi {
     }
 }
 
-/// Responds to the requests for routing confirmations that `sidecar wait` causes, by confirming
-/// each at once.
+/// Confirms each routing request at once. The API sends such a request for `sidecar wait`, to ask
+/// whether all hosts route to certain instances.
 ///
-/// No further check is needed. A request arrives only after this process's own routes meet the wait
+/// No check is needed here. A request arrives only after this process's own routes meet the wait
 /// condition, and `sidecar connect` does not ask other hosts.
 async fn auto_confirm_routing_requests(
     host: String,

@@ -2,7 +2,8 @@
 //! agent knows the services, and the agent's proxy serves them.
 //!
 //! Service ports are forwarded to the proxy's bind address, which every user of the host can reach
-//! anyway. The ports of Compose projects need privileges: see the module `shared_socket`.
+//! anyway. Forwarding a port that a Compose project reaches by service name needs privileges: see
+//! the module `shared_socket`.
 
 use std::{
     net::SocketAddr,
@@ -21,8 +22,8 @@ use crate::api_client::{
     agent::AgentClient,
 };
 
-/// Interval at which the agent is polled for services and routes. It does not delay changes of
-/// individual instances, because the agent's proxy applies those itself.
+/// Interval at which the agent is polled for services and routes. A change of an individual
+/// instance takes effect without waiting for the next poll, because the agent's proxy applies it.
 const AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait until an agent that has just started has its routes.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
@@ -181,9 +182,9 @@ impl LocalMemberAgent {
     }
 }
 
-/// Returns the port from which a Compose service's metrics are scraped, if the user asked to
-/// forward that port number. This port needs special handling because the service's `ports` do not
-/// include it.
+/// Returns the port at which the proxy lists a Compose service's instances as Prometheus targets,
+/// if the user asked to forward that port number. This port needs special handling because the
+/// service's `ports` do not include it.
 fn forwarded_metrics_port(
     service: &str,
     ports: &[ForwardablePort],

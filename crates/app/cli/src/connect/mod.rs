@@ -109,8 +109,8 @@ struct ConnectSession {
 }
 
 enum GuestOrMemberSession {
-    /// Runs as a guest of the cluster. The settings are kept because they hold the lock on the
-    /// directory for stand-in sockets.
+    /// The process runs as a guest of the cluster. `GuestSettings` is kept here because it holds
+    /// the lock on the directory for the stand-ins' sockets.
     Guest(Box<(LocalApi, GuestSettings)>),
     /// Runs on a cluster member; holds this host's name.
     Member(String),
@@ -282,14 +282,16 @@ fn invitation_rejected_error(rejection: TrustRejection) -> Error {
     )
 }
 
-/// Fails if a port requested on the command line cannot work until the user does something. If a
-/// program is to be run (the command after `--`), also fails if another process occupies a port,
-/// because the program would reach that process instead of the service.
+/// Fails if the local ports are not usable enough to continue. That is so in two cases:
+///
+/// - A port that was requested on the command line cannot work until the user does something.
+/// - A program is given after `--`, and another process occupies a port. The program would reach
+///   that process instead of the service.
 fn require_usable_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
-    // Count a port as taken only if another process occupies it. A port number can also be taken
-    // because two services of the cluster want it. That is not an error here, because no host
-    // serves the losing service at that number either.
+    // Distinguish the two reasons why a port can be `Taken`. If another process occupies the port,
+    // that is an error. If another service of the cluster got the same port number, it is not,
+    // because no host serves this service at that number either.
     let is_foreign = |port: &GuestPort| {
         let mut same = ports
             .iter()

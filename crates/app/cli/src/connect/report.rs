@@ -43,8 +43,9 @@ pub(super) fn port_change_lines(before: &[GuestPort], after: &[GuestPort]) -> Ve
         .iter()
         .filter(|port| !before.contains(port))
         .map(port_row_cells);
-    // Never report a port that was requested on the command line as gone. Such a port always stays
-    // in the list. Only its state may change, and it may gain or lose its port number.
+    // Do not report a port as gone if its entry has only gained or lost its port number. That
+    // happens to a port that was requested on the command line: it always stays in the list,
+    // although its state and number may change.
     let has_successor = |old: &GuestPort| {
         let mut same = after.iter().filter(|new| new.service == old.service);
         same.any(|new| new.port == old.port || new.port.is_none() || old.port.is_none())

@@ -120,7 +120,8 @@ impl ProxyServedSocket {
             partners: Vec::new(),
         };
         channel.send(&hello, None).await?;
-        // The proxy starts by requesting a socket for each port that the hello message lists.
+        // The proxy responds to the hello message by requesting a socket for each port that the
+        // message lists. Wait for its request for this port.
         match timeout(SOCKET_HANDOVER_TIMEOUT, channel.receive()).await?? {
             (Message::Open(port), _) if port == self.port => {}
             (Message::Refused(reason), _) => {

@@ -169,8 +169,9 @@ impl SystemdService {
             .collect()
     }
 
-    /// Returns a note if the service's settings file does not apply to the agent that the user
-    /// means.
+    /// Returns a note that the settings file applies only to the systemd service. The note is for a
+    /// user who runs an agent outside that service, or is about to start one by hand. There is no
+    /// note if the file sets nothing.
     fn settings_file_not_applied_note(&self) -> Option<DiagnosticStep> {
         let whose = match self.role {
             SystemdAgentRelevance::Running | SystemdAgentRelevance::NextToStart => return None,

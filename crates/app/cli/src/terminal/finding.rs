@@ -16,7 +16,8 @@ use super::{
 /// even in a wider terminal.
 const SINGLE_LINE_FINDING_WIDTH_MAX: usize = 100;
 
-/// Formats a finding as one item for [`Output::lines`], in the form `✗ port  result: cause → fix`.
+/// Formats a finding as one item for [`Output::write_lines`], in the form `✗ port  result: cause →
+/// fix`.
 pub(crate) fn format_finding(finding: &DiagnosticStep, output: &Output) -> String {
     let label = format!(
         "{} {:<8}",
@@ -31,7 +32,7 @@ pub(crate) fn format_finding(finding: &DiagnosticStep, output: &Output) -> Strin
     format!("{label} {}{fix}", text_with_cause(finding, ": "))
 }
 
-/// Formats the error that ends a command as one item for [`Output::lines`].
+/// Formats the error that ends a command as one item for [`Output::write_lines`].
 pub fn error_line(error: &Error, output: &Output) -> String {
     let line = format!("sidecar: {error}");
     if !output.is_terminal() || fits_on_one_line(&line, output) {

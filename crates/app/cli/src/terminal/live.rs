@@ -10,11 +10,12 @@ use sys::lock;
 /// Height of a terminal that reports none.
 const DEFAULT_HEIGHT: usize = 24;
 
-/// The number of live lines on the screen; `None` while no command draws any.
+/// The number of live lines (the redrawn lines at the bottom of the terminal) that are on the
+/// screen; `None` while no command draws any.
 static LIVE_LINE_COUNT: Mutex<Option<usize>> = Mutex::new(None);
 
-/// Returns how many live lines fit on the terminal. One row stays free for the cursor, which rests
-/// below them.
+/// Returns how many redrawn lines fit on the terminal. One row stays free for the cursor, which
+/// rests below them.
 pub(crate) fn max_live_lines() -> usize {
     let height =
         rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));
@@ -56,8 +57,9 @@ fn overwrite_lines(count: usize, lines: &[String]) {
     if count == 0 && lines.is_empty() {
         return;
     }
-    // Erase the lines one by one instead of erasing to the end of the screen. If that sequence is
-    // used in the top row, tmux keeps the erased lines in its scrollback history.
+    // Erase the lines one by one, and not with the escape sequence that erases to the end of the
+    // screen. If that sequence is used in the top row, tmux keeps the erased lines in its
+    // scrollback history.
     let surplus = count.saturating_sub(lines.len());
     let up = "\u{1b}[A\u{1b}[2K".repeat(surplus) + &"\u{1b}[A".repeat(count - surplus);
     let text = String::from_iter(lines.iter().map(|line| format!("{line}\u{1b}[K\n")));

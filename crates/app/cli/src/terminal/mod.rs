@@ -1,7 +1,7 @@
 //! Output of the commands: text, tables, full-screen display and exit codes.
 //!
-//! Text from the network passes through `text::printable`, so no control character reaches a
-//! terminal.
+//! Text from the network passes through `text::escape_for_terminal`, so no control character
+//! reaches a terminal.
 
 mod exit;
 pub(crate) mod finding;

@@ -16,8 +16,8 @@ use crate::{
     },
 };
 
-/// Returns the admissions response with all its lists empty. Only the field `exclusion` may be set:
-/// it says why this host does not have its cluster's keys.
+/// Returns a response for `/api/v2/admissions` that lists no invitations, guests or expulsions. If
+/// this host does not have its cluster's keys, the field `exclusion` says why.
 pub(super) fn admissions_with_only_exclusion_reason(api: &Api) -> ClusterAccessRecords {
     let exclusion = match api.agent_command_channels() {
         Ok(member) => {

@@ -35,7 +35,8 @@ use crate::{
 pub const RETAINED_CHANGES_MAX: usize = 4096;
 /// Maximum number of changes that a client takes from the journal at a time.
 const CHANGES_PER_CLIENT_READ_MAX: usize = 16;
-/// How long the event log sleeps per client after it has woken a group of clients.
+/// How long the event log sleeps after it has woken a group of clients, for each client in that
+/// group.
 ///
 /// The sleep limits the CPU time spent on clients. Waking a client and writing to it takes less
 /// than half of this delay, so all clients together use at most half a CPU, however many events
@@ -171,8 +172,9 @@ impl EventLog {
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
                 EventTopic::Changes => from,
-                // Replay the latest `hosts` event. Unlike the other state topics, it is kept up to
-                // date even while no client subscribes.
+                // Start the cursor at 0, so that a new client receives the latest `hosts` event.
+                // That event is kept up to date even while no client subscribes. The latest status
+                // and traffic events are not, so they are not replayed.
                 EventTopic::Hosts => 0,
                 _ => lasts[topic as usize],
             };

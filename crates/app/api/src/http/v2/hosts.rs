@@ -4,8 +4,9 @@
 //! lists the members that have died or left. Finally, instance records may name hosts that are in
 //! neither list.
 //!
-//! A host of the third kind is `alive` while it has a live instance. After that, it is `left` if
-//! all its instances were explicitly withdrawn, and `dead` if this agent inferred that one is gone.
+//! A host that is known only from instance records is `alive` while it has a live instance. After
+//! that, it is `left` if the removal of each of its instances was announced. It is `dead` if this
+//! agent had to infer that an instance is gone.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -33,9 +34,8 @@ pub struct HostListCache {
 /// The list of hosts at one point in time.
 #[derive(Debug)]
 pub(super) struct HostListSnapshot {
-    /// Version of the catalog snapshot from which the list was built. It differs from
-    /// `list.version`: this number increases with every snapshot, and that one only with changes
-    /// that matter to clients.
+    /// Version of the catalog snapshot from which the list was built. It increases with every
+    /// snapshot, unlike `list.version`, which increases only with changes that matter to clients.
     publication: u64,
     /// The gossip members from which the list was built.
     members: Arc<Vec<Member>>,
@@ -69,8 +69,8 @@ impl HostListSnapshot {
                 name: &host.name,
                 state: &host.state,
                 address: host.address.as_deref(),
-                // Ignore `last_heard` for a suspect host: it is recomputed each time, and varies
-                // slightly.
+                // Track `last_heard` only for a dead host. For a suspect host, the value is
+                // recomputed each time and varies slightly, which would trigger needless events.
                 last_heard: host
                     .last_heard
                     .as_deref()
@@ -149,7 +149,8 @@ fn build_host_list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -
         let member = members.get(name).copied();
         let mut host = build_host(name, member, snapshot);
         // Gossip no longer lists this member, but the catalog does not know yet whether it died or
-        // left. Keep the host's previous state for that short time.
+        // left. Until the catalog catches up, which takes only a moment, keep the host's previous
+        // state.
         if member.is_none()
             && snapshot.members.contains_key(name)
             && let Some(before) = previous.iter().find(|host| host.name == name)

@@ -71,8 +71,9 @@ fn ports_reached_by_proxy(
     view: &RoutingView,
     proxy: &BuiltinProxyStatus,
 ) -> BTreeSet<u16> {
-    // Return no ports for a remote or removed instance, because its address may belong to a
-    // different container on this host.
+    // Report no ports as reached if the instance is on another host or was removed. The proxy's
+    // statistics are looked up by address, and on this host the instance's address may belong to a
+    // different container.
     if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
         return BTreeSet::new();
     }

@@ -77,9 +77,10 @@ pub(super) enum V2Endpoint {
     Hosts,
     /// The homes of stateful services: the hosts that hold their data.
     Homes,
-    /// The containers and data of the named project on all hosts.
+    /// The containers and data that a project has on each host. Holds the project's name.
     Inventories(String),
-    /// The state of the named project's services, compared with what its last deploy intended.
+    /// The state of a project's services, compared with what the project's last deploy intended.
+    /// Holds the project's name.
     DeployStatus(String),
     /// The identity of this host's Docker daemon.
     Engine,
@@ -229,8 +230,9 @@ impl RequestHandler {
 
     /// Returns the entity tag of a response built from a catalog snapshot.
     ///
-    /// The tag is based on the snapshot's version, not on its count of changes. Refreshing a record
-    /// alters timestamps in the response, but does not count as a change.
+    /// The tag is based on the snapshot's version, which increases with every snapshot. The
+    /// snapshot's count of changes would not do: when a host announces an unchanged record again,
+    /// the timestamps in the response change but that count does not.
     fn snapshot_etag(&self, bodies: &SnapshotBodyCache) -> String {
         let epoch = &self.api.event_log.epoch;
         let (catalog, routes) = bodies.catalog_and_routes_version();
@@ -306,8 +308,9 @@ impl RequestHandler {
     }
 
     fn handle_routes(&self, head: &Parts) -> Response {
-        // Read the version before the routes. The response promises routes that are at least as new
-        // as its version, and this order ensures that the version is never the newer of the two.
+        // Read the catalog version before the routes. The response promises that its routes are at
+        // least as new as the version that it states. If the catalog changes between the two reads,
+        // this order keeps that promise.
         let version = self.response_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
         let document = ServedRoutes {

@@ -26,8 +26,8 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_EVENT_REPUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// Minimum ratio of the interval between `traffic` events to the time that it takes to collect one
-/// event's statistics. It limits the load on a large data plane, where collecting is slow.
+/// The interval between `traffic` events is at least this many times as long as it takes to collect
+/// one event's statistics. This limits the load on a large data plane, where collecting is slow.
 const TRAFFIC_INTERVAL_TO_FETCH_RATIO: u32 = 10;
 /// Limit on the average data rate of `traffic` events, in bytes per second. An event has about 300
 /// bytes per endpoint, so hosts with many endpoints send events less often.

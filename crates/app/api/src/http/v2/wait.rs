@@ -102,9 +102,9 @@ impl WaitCondition {
             if expected.is_empty() {
                 return WaitConditionStatus::Unknown;
             }
-            // An instance counts as gone only if it is not healthy, and the other hosts apply this
-            // rule too. It is not enough that the routes exclude the instance, because a healthy
-            // instance may return to its route at any time.
+            // Keep waiting while any of the instances is healthy, even if the routes exclude it: a
+            // healthy instance may return to its route at any time. The other hosts use the same
+            // rule when they confirm that an instance is gone.
             if expected.iter().any(|record| record.is_alive()) {
                 return WaitConditionStatus::Pending;
             }
@@ -114,8 +114,8 @@ impl WaitCondition {
                 return WaitConditionStatus::Pending;
             }
         }
-        // If there are too many instances, ask the other hosts to confirm only the newest. They
-        // have long known the older ones.
+        // If there are too many instances, ask the other hosts to confirm only the most recently
+        // updated ones. The hosts have had more time to learn about the rest.
         expected.sort_by_key(|record| std::cmp::Reverse(record.updated));
         expected.truncate(INSTANCES_PER_WAIT_MAX);
         let keys = expected.into_iter();

@@ -54,9 +54,9 @@ pub(super) fn print_script(
     Ok(CommandExitCode::Ok)
 }
 
-/// Prints one completion candidate per line, with its description after a tab. Returns [`Exit::No`]
-/// to tell the shell script that it should complete a file name instead. `program` is the clap
-/// definition of the whole command line.
+/// Prints one completion candidate per line, with its description after a tab. Returns
+/// [`CommandExitCode::No`] to tell the shell script that it should complete a file name instead.
+/// `program` is the clap definition of the whole command line.
 pub(super) async fn print_completion_candidates(
     line: &PartialCommandLine,
     mut program: Command,

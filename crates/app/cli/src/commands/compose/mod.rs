@@ -80,8 +80,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     connection
         .report_deploy_event(&project.name, DeployEvent::Withdrawn)
         .await;
-    // Put the files that `sidecar up` sent to this host in place. The labels in the override file
-    // refer to them, and plain Compose would not install them.
+    // If `sidecar up` has sent files for the containers to mount, install them now. The labels in
+    // the override file refer to these files, and plain Compose would not install them.
     if let Some(mut sent) = inputs.source.sent.clone() {
         sent.update_mounted_files_for_phase(MountedFileUpdatePhase::Start, None)?;
     }
@@ -137,9 +137,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Comman
     let risk = format!(
         "without {path}, Compose would start {services} on this host too, with separate data"
     );
-    // If the Compose files were given with `-f`, report a warning instead of an error. A script
-    // that uses `-f` here also passes its files to Compose, and this command cannot see whether the
-    // override file is among them.
+    // Compose may not pick up the override file. That is normally an error, but only a warning if
+    // the Compose files were given with `-f`. A script that uses `-f` here also passes its files to
+    // Compose, and this command cannot see whether the override file is among them.
     if files.selection == ComposeFileSelection::Flags {
         STDERR_CONSOLE.warn([Problem::warning("compose", risk)
             .with_remedy(format!("add `-f {path}` to every `docker compose` command"))]);

@@ -2,7 +2,7 @@
 //!
 //! The submodule `phases` calls `compose::preparation` and then `compose::deploy`. It prints
 //! through the submodules `progress` and `report`. `sidecar up` runs the same phases on each host,
-//! in several stages (see the submodule `stage`).
+//! but asks for only a group of steps at a time (see the submodule `stage`).
 
 mod phases;
 pub(crate) mod progress;

@@ -54,9 +54,9 @@ pub(super) async fn deploy(
         .is_none()
         .then(|| git::current_commit(&source.files.absolute_directory()));
     let mut plan = inputs.plan(invocation)?;
-    // This deploy passes the override file to Compose itself, so the new containers will list it
-    // among their Compose files. Record this fact. Otherwise the next `sidecar compose` would
-    // conclude from those containers that the user passes the file to Compose too.
+    // Record that this deploy itself passes the override file to Compose. The new containers will
+    // list that file among their Compose files. Without the record, the next `sidecar compose`
+    // would see that list, and wrongly conclude that the user passes the file to Compose too.
     plan.placement.was_listed = true;
     let provide_image = async {
         if options.dry_run {
@@ -72,8 +72,8 @@ pub(super) async fn deploy(
         project: &meant,
     };
     let engine = source.docker_engine(draft.path());
-    // When `sidecar up` runs this deploy as one of its stages, it has already run these checks on
-    // all hosts and printed the warnings.
+    // Skip these checks if this run is only one part (a stage) of a `sidecar up`. That command has
+    // already run them on all hosts, and printed the warnings.
     if stage.is_none() {
         validate_service_selection(&release, options)?;
         images::build_and_pull(&engine, &release, options, progress, STDERR_CONSOLE).await?;
@@ -112,8 +112,8 @@ pub(super) async fn deploy(
         .persist_plan_and_data_homes(&plan, draft, connection)
         .await?
     {
-        // Print nothing for a service whose data `sidecar up` is moving: that command has already
-        // reported the new host.
+        // Tell the user that a service's data is now on another host, unless `sidecar up` is moving
+        // that data. In that case, `sidecar up` has already reported the new host.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
         if !moving.any(|name| release.qualified_name(name) == change.service) {
             progress.print_lines(&home::home_change_lines(&change, &inputs.cluster.instances));
@@ -229,8 +229,9 @@ async fn roll_out(
             release,
             &containers,
         ));
-        // Skip the table if this deploy is one stage of `sidecar up`. A stage does not know what
-        // earlier stages have replaced, so `sidecar up` prints the table itself.
+        // Print the table of services only for a complete deploy. `sidecar up` splits a deploy into
+        // stages, each a separate run of this code that does not know what the earlier runs have
+        // replaced. So `sidecar up` prints the table itself.
         if is_whole {
             let instances = rollout
                 .agent
@@ -254,8 +255,11 @@ async fn roll_out(
     Err(error)
 }
 
-/// Rejects two mistakes in the selection of services: removing a service's last instance without
-/// `--remove-orphans`, and recreating a service that this host does not run.
+/// Rejects two mistakes in the selection of services:
+///
+/// - The deploy would remove a service from the last host that runs it, and `--remove-orphans` was
+///   not given.
+/// - `--recreate` names a service that this host does not run.
 fn validate_service_selection(
     release: &ProjectReleaseOnHost<'_>,
     options: &DeployOptions,

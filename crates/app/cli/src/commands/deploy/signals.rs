@@ -19,8 +19,8 @@ pub(super) struct DeployInterruptState {
     /// Whether a signal has requested a rollback of the current step. A second signal exits at
     /// once.
     pub(super) is_requested: Cell<bool>,
-    /// Whether this deploy is run by `sidecar up`. That command then sends the signal, and informs
-    /// the user itself.
+    /// Whether this deploy is run by `sidecar up`. If so, an interrupting signal comes from
+    /// `sidecar up`, which also tells the user about the interruption.
     pub(super) is_remote: bool,
 }
 

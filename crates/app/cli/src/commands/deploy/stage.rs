@@ -1,5 +1,6 @@
-//! Runs one stage of a deploy for a `sidecar up` session. The request and the responses are frames
-//! on standard input and output; progress goes to standard error.
+//! Runs one stage of a deploy: the group of steps that `sidecar up` asks this host to carry out at
+//! a time. The request and the responses are framed messages on standard input and output. Progress
+//! goes to standard error.
 
 use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 
@@ -55,7 +56,7 @@ pub(in crate::commands) async fn run_remote_deploy_stage(
                 preflight::run(scratch, &invocation, agent, &progress, STDERR_CONSOLE).await
             }
             None => {
-                // Ignore the `--recreate` flag: the stage from `sidecar up` already lists the
+                // Ignore the `--recreate` flag: the request from `sidecar up` already lists the
                 // containers to recreate.
                 invocation.options.recreate.clear();
                 phases::deploy(&invocation, agent, &progress, &interruption).await

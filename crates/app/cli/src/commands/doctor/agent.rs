@@ -20,8 +20,8 @@ use crate::{
     commands::status,
 };
 
-/// Maximum number of warnings about clients that private services have rejected. Each service port
-/// gets at most one.
+/// Maximum number of warnings about clients that the proxy has rejected because a service is closed
+/// to other machines. Each service port gets at most one.
 const REJECTION_WARNINGS_MAX: usize = 8;
 
 /// The API responses of a running agent; all are empty if it rejects the requests.
@@ -43,8 +43,8 @@ pub(super) async fn check_running_agent(
     let (overview, local): (Overview, LocalStatusResponse) = match responses {
         Ok(responses) => responses,
         Err(failure) => {
-            // The request failed, but an agent may be running all the same. In that case, `doctor`
-            // must not report the agent's ports as taken by another program.
+            // The request failed, so find out whether an agent is running all the same. If one is,
+            // `doctor` must not report the agent's ports as taken by another program.
             let has_answered = match failure.exit {
                 CommandExitCode::Unreachable => false,
                 CommandExitCode::Refused => true,
@@ -106,8 +106,9 @@ pub(super) async fn check_running_agent(
     )
 }
 
-/// Returns warnings about the clients that private services have rejected. The agent does not
-/// register these as problems, as a rejection may be just what the operator wants.
+/// Returns warnings about clients that the proxy has rejected because the service is closed to
+/// other machines. The agent does not register these as problems, as a rejection may be just what
+/// the operator wants.
 async fn rejected_client_warnings(agent: &AgentClient) -> Vec<Problem> {
     // A host without the built-in proxy has no proxy status.
     let proxy = agent.fetch_builtin_proxy_stats().await.unwrap_or_default();

@@ -6,8 +6,8 @@ use config::Config;
 use problem::Problem;
 
 /// Returns a problem if the agent is known to have its own network namespace instead of the host's.
-/// `is_in_other_netns` says that a running agent is in a different network namespace than this
-/// process.
+/// `is_in_other_netns` is true if an agent is running, and in a different network namespace than
+/// this process.
 pub(super) fn check_host_networking(config: &Config, is_in_other_netns: bool) -> Option<Problem> {
     if !is_in_other_netns && !is_in_container_netns() {
         return None;

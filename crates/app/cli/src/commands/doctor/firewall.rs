@@ -63,7 +63,8 @@ pub(super) async fn check_container_firewall(
     let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
-    // Skip the ports for which the kernel data plane connects containers directly to the instances.
+    // Do not test the ports for which the kernel data plane connects containers directly to the
+    // instances. Those connections do not go to the services' bind address.
     let is_direct = |port: u16| {
         let port = kernel.and_then(|kernel| kernel.ports.get(&port));
         port.is_some_and(|port| !port.host_only)

@@ -86,7 +86,8 @@ fn no_route_warning(client: &BridgeOnlyContainer, config: &Config) -> Problem {
         "it tried to connect outside its network {}, which is internal or lacks {family}",
         client.networks.join(", ")
     );
-    // With the kernel data plane, a container connects to other hosts directly, so its network
+    // Suggest a network without NAT, so that the container gains no internet access. That is not
+    // possible with the kernel data plane: containers then connect to other hosts directly, which
     // needs NAT.
     let (option, effect) = match config.proxy {
         DataPlaneKind::Kernel => ("", "also gives it internet access"),

@@ -44,8 +44,8 @@ pub(super) fn replace_new_key_advice(
         let advice = Problem::default();
         let advice =
             match (has_key, finding.step == "keys") {
-                // Keep the suggestion. The agent already has a key, so `join-token` only prints
-                // this cluster's join line and generates no new key.
+                // Keep the suggestion to run `sidecar join-token`. The agent already has a key, so
+                // that command only prints this cluster's join line and generates no new key.
                 (true, false) => None,
                 (true, true) if is_set(TOKEN_ENV_VAR) => Some(
                     advice
@@ -65,8 +65,9 @@ pub(super) fn replace_new_key_advice(
     }
 }
 
-/// On a single host, replaces the remaining `join-token` suggestions with `sidecar invite`.
-/// `join-token` is needed only to add a key to a cluster that already has several hosts.
+/// If this host is alone and has no gossip key, makes the findings that still suggest `sidecar
+/// join-token` suggest `sidecar invite` instead. `join-token` is needed only to add a key to a
+/// cluster that already has several hosts.
 pub(super) fn suggest_invite_on_single_host(findings: &mut [DiagnosticStep], overview: &Overview) {
     if !overview.is_single_host() || overview.status.encrypted != Some(false) {
         return;

@@ -80,8 +80,9 @@ pub(super) async fn run(
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
-        // Replace only the "no agent" finding with the advice. The other findings still matter if
-        // this machine is about to join a cluster.
+        // Replace the finding that no agent is reachable with the advice to run the command on one
+        // of the project's hosts. Keep the other findings, which still matter if this machine is
+        // about to join a cluster.
         findings.remove(index);
         findings.insert(0, problem.into());
     }
@@ -116,8 +117,8 @@ fn count_findings_with_status(findings: &[DiagnosticStep], mark: FindingStatus) 
     findings.iter().filter(|step| step.state == mark).count()
 }
 
-/// Runs all checks. `own` is the configuration of this shell. Without `flags`, this machine's
-/// systemd service is not checked.
+/// Runs all checks. `own` is the configuration from this shell's environment. If `flags` is `None`,
+/// the checks of this machine's systemd service are skipped.
 async fn run_all_checks(
     endpoint: Option<AgentEndpoint>,
     own: Result<Config, Vec<ConfigError>>,

@@ -105,8 +105,9 @@ pub(super) async fn check_dns_in_containers(
     );
     let problem =
         add_dns_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
-    // Warn only if the lookup fails in every container. If it works in some, the containers in
-    // which it fails probably do not need to resolve service names.
+    // Make this a warning only if the lookup fails in every container. If it works in some, show
+    // the finding as passed: the containers in which it fails probably do not need to resolve
+    // service names.
     Some(match names.len() == results.len() {
         true => problem.into(),
         false => DiagnosticStep::from(problem).into_passed(),
@@ -147,10 +148,10 @@ async fn add_dns_cause_and_fix(
         .chain(others)
         .take(RESOLVER_NAME_SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
-    // If a container with musl libc is on Docker's default network, advise moving it to another
-    // network. musl queries all name servers at once and takes the first answer. On any other
-    // network, the container uses Docker's embedded DNS server, which tries the name servers in
-    // order.
+    // If the container uses musl libc and is on Docker's default network, advise moving it to
+    // another network. On the default network, musl queries all name servers at once and takes the
+    // first answer, which may not be the agent's. On any other network, the container uses Docker's
+    // embedded DNS server, which tries the name servers in order.
     let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
     let network = (lookup.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
     let place = network.map_or("", |_| ", outside of the default network");

@@ -93,7 +93,8 @@ async fn fetch_clock_offset_seconds(address: Address) -> Option<f64> {
 }
 
 /// Compares the local clock with the seeds' clocks. `offsets` holds how many seconds each seed is
-/// ahead. The check uses their lower median, as the agents do.
+/// ahead. Like the agents, the check uses the median offset, or the lower of the two middle ones if
+/// their number is even.
 fn check_clock_against_seeds(mut offsets: Vec<f64>) -> Option<DiagnosticStep> {
     offsets.sort_unstable_by(f64::total_cmp);
     let median = *offsets.get(offsets.len().checked_sub(1)? / 2)?;

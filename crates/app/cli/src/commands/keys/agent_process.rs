@@ -12,10 +12,11 @@ use config::Config;
 pub(super) struct AgentProcess(u32);
 
 impl AgentProcess {
-    /// Finds the agent as the process that owns the gossip port; `None` if this user or this
-    /// container cannot see it.
+    /// Finds the agent by looking up which process has bound the gossip port. Returns `None` if
+    /// that process is not visible to this user, or from this container.
     pub(super) fn find(config: &Config) -> Option<Self> {
-        // Look up the UDP port, because the proxy process may own the TCP port.
+        // Look up the UDP gossip port. The TCP port with the same number may be held by the proxy
+        // process instead of the agent.
         let owner = net::port_owner::find_owner(catalog::Protocol::Udp, config.gossip_bind)?;
         Some(Self(owner.pid))
     }

@@ -128,8 +128,11 @@ pub(crate) async fn run(
     }
 }
 
-/// Makes an agent without a key create a private cluster. If the agent is the cluster's only host,
-/// `--via` also sets its advertised address.
+/// Makes sure that the cluster has a gossip key, which an invitation needs. An agent without a key
+/// is asked to generate one, and so to start a new encrypted cluster.
+///
+/// If the agent is the only host of its cluster and the invitation is for a host, the agent is also
+/// asked to advertise the first `--via` address.
 async fn ensure_cluster_has_gossip_key(
     running: LocalAgentHandle,
     options: &Options,
@@ -249,8 +252,8 @@ async fn invite_host(
     let token = JoinToken {
         key: InvitationCredentials { secret, inviter }.pack_into_token_key(),
         is_invitation: true,
-        // This field does not matter in an invitation. The new host learns whether gossip is
-        // encrypted when it receives the keys.
+        // Whether the cluster still gossips in plain text does not matter in an invitation. The new
+        // host learns that when it receives the keys.
         is_open: false,
         is_private: running.config.gossip_security.is_private,
         cluster_name: running.config.cluster_name.clone(),

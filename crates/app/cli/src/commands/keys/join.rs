@@ -166,9 +166,9 @@ pub(super) async fn send_join_request_to_agent(
              over this join line; `sudo sidecar doctor` shows how to fix it",
         ));
     }
-    // Lock out concurrent key commands, because the agent's restart would break their requests. A
-    // failure to lock is ignored: writing the proof file then fails too, and that error gives the
-    // reason.
+    // Keep other commands that change keys from running at the same time, because the agent's
+    // restart would break their requests. A failure to lock is ignored: writing the file that
+    // authorises this request then fails too, and that error gives the reason.
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = run_blocking_work(move || command_proof::lock_key_commands(&directory)).await;
     let before = running.agent.fetch_overview().await?;
@@ -204,9 +204,9 @@ pub(super) async fn send_join_request_to_agent(
     ))
 }
 
-/// Waits until the agent is ready and, with `has_peers`, sees other live members. Once the timeout
-/// has passed, an agent that has joined counts as a success even if it still waits for a local
-/// component.
+/// Waits until the agent is ready and has joined its cluster. With `has_peers`, it has joined once
+/// it sees another live member. If the wait times out, an agent that has joined but is not ready
+/// yet still counts as a success.
 async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
     match poll_overview_until(agent, |overview| {

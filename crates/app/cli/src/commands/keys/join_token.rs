@@ -154,11 +154,13 @@ async fn current_join_token(
     }
 }
 
-/// Returns the configuration of the systemd service if it has a gossip key that no agent uses yet.
+/// Returns the configuration of the systemd service if its settings contain a gossip key that no
+/// running agent uses yet.
 ///
 /// # Errors
-/// If the service's settings file contains a key that the agent would ignore. Generating a new key
-/// would then create a second cluster.
+///
+/// If the service's settings file contains a key that the agent would ignore. Carrying on would
+/// generate a new key, and so create a second cluster instead of joining the intended one.
 pub(super) async fn systemd_config_with_unused_key(
     flags: &AgentFlags,
     is_running: bool,
@@ -298,9 +300,9 @@ impl LocalAgentHandle {
             let Some(keys) = keys else { continue };
             reason = match self.test_agent_accepts_key(&keys).await {
                 GossipKeyProbeResult::Accepted => return Ok(self.join_token_for_keys(&keys)),
-                // The agent did not respond to the test, perhaps because `SIDECAR_GOSSIP_ALLOW`
-                // excludes this host. Trust the key anyway, because it was read from the same file
-                // that the agent uses.
+                // The agent did not respond to the test of the key, perhaps because
+                // `SIDECAR_GOSSIP_ALLOW` excludes this host. Trust the key anyway, because it was
+                // read from the same file that the agent uses.
                 GossipKeyProbeResult::Unanswered if is_shared == Some(true) => {
                     return Ok(self.join_token_for_keys(&keys));
                 }
@@ -457,9 +459,9 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
 /// the cluster already runs and gossips in plain text.
 fn load_or_create_gossip_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
-    // If the cluster gossips in plain text, stored keys that require encryption are leftovers, so
-    // ignore them. An agent that started with them would lose contact with the cluster. Besides,
-    // other hosts may have newer keys.
+    // Reuse the stored keys, unless they require encryption while the cluster gossips in plain
+    // text. Such keys are leftovers, and an agent that started with them would lose contact with
+    // the cluster. Besides, other hosts may have newer keys.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.encryption_mode == EncryptionMode::Open)
     {
         return Ok(keys);

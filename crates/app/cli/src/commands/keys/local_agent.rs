@@ -39,7 +39,8 @@ pub(super) struct LocalAgentHandle {
     pub(super) config: Config,
     /// The cluster's live members, this host first.
     pub(super) hosts: Vec<Host>,
-    /// Why the agent does not have its cluster's keys, if it is excluded.
+    /// If the cluster has rejected or expelled this host, the reason why the agent does not have
+    /// the cluster's keys.
     pub(super) exclusion: Option<String>,
     process: Option<AgentProcess>,
     /// The user's command line without the leading `sidecar`, for suggested fixes.
@@ -101,8 +102,9 @@ impl LocalAgentHandle {
             Err(failure) if failure.exit != CommandExitCode::Unreachable => return Err(failure),
             Err(failure) => failure,
         };
-        // The API is unreachable, but an agent may still be running, for example if this process
-        // lacks its TLS certificate. So check whether an agent has published this API port.
+        // The API is unreachable, but an agent may still be running. For example, this process may
+        // lack the TLS certificate that it needs to connect. So check whether an agent on this host
+        // has announced that it uses this API port.
         if !api_beacon::published_api_addresses()
             .iter()
             .any(|api| api.port() == port)
@@ -125,8 +127,8 @@ impl LocalAgentHandle {
             .require_started_with_join_token()
     }
 
-    /// Checks two conditions, and fails if either does not hold: the agent was started with a join
-    /// line (the token with a cluster's key and seeds), and the cluster has not excluded this host.
+    /// Fails if the agent was started without a join line (the token with a cluster's key and
+    /// seeds), or if the cluster has rejected or expelled this host.
     pub(super) fn require_started_with_join_token(self) -> Result<Self, Error> {
         let running = self.require_not_refused_or_expelled()?;
         if running.has_secret_setting(TOKEN_ENV_VAR) {
@@ -157,9 +159,9 @@ impl LocalAgentHandle {
         let mut hosts = agent.fetch_hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
-        // The agent's process is found as the owner of the gossip port. That does not work if the
-        // agent runs in another network namespace, because the port's owner on this host is then
-        // Docker's port forwarder.
+        // Find the agent's process by looking up which process has bound the gossip port. Discard
+        // the result if the agent runs in another network namespace, because the port on this host
+        // is then bound by Docker's port forwarder.
         let process = AgentProcess::find(&config).filter(|_| !settings.is_in_other_netns());
         Ok(Self {
             agent,
@@ -217,8 +219,8 @@ impl LocalAgentHandle {
         }
         match KeyCommandProof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
-            // The agent has no directory for proof files. Send the request without one, so that the
-            // agent reports the reason.
+            // The directory for the files that authorise requests does not exist. Send the request
+            // without such a file, so that the agent rejects it and reports the reason.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(keys_file_error(directory, &error)),
         }

@@ -20,9 +20,11 @@ pub(super) struct PortNameEntries {
 /// Returns a named entry for each service's ServicePort. Unhealthy services are included, because a
 /// service keeps its port as long as it exists.
 ///
-/// If several services claim a port, the service that the agent routes it to gets the entry. If the
-/// port has no route, the oldest claim wins. Claims that the agent has excluded in favour of
-/// another service are ignored.
+/// If several services ask for the same port, only one of them gets the entry:
+///
+/// - If the port has a route, it is the service to which the agent routes the port.
+/// - Otherwise it is the service with the oldest instance. Services to which the agent has denied
+///   the port in favour of another service are not considered.
 pub(super) fn build_port_name_entries(instances: &Instances, routes: &Routes) -> PortNameEntries {
     let mut entries = PortNameEntries::default();
     add_protocol_entries(&mut entries, Protocol::Tcp, instances, routes);

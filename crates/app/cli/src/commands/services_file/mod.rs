@@ -7,8 +7,8 @@
 //! - `block`: separates sidecar's lines from the rest of the file
 //! - `replace`: replaces the content of a file
 //!
-//! Go programs built without cgo read the file only once, and find only names of up to 25
-//! characters.
+//! Go programs built without cgo make limited use of these names: they read `/etc/services` only
+//! once, and find only names of up to 25 characters.
 
 mod block;
 mod entries;

@@ -161,8 +161,8 @@ pub(super) fn cluster_problems_warning(responses: &StatusResponses) -> Option<Pr
     Some(Problem::warning("cluster", what).with_command("sidecar status"))
 }
 
-/// Returns the command or advice to suggest for a problem. For a problem that one host reports
-/// about itself, this is `sidecar doctor`, which shows the full fix.
+/// Returns the command or advice to show next to a problem. If a host reports the problem about
+/// itself, the advice is to run `sidecar doctor` on that host, which shows the full fix.
 fn suggested_command(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
     let says_more = ["sidecar explain ", "sidecar members"]
         .iter()
@@ -262,9 +262,9 @@ fn problems_with_causes_first(responses: &StatusResponses) -> Vec<ClusterProblem
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
-    // List seed failures and missing services after the other failures, because they are usually
-    // only effects. A seed failure usually means that the peers are dead, and a missing service can
-    // result from any other failure.
+    // List unreachable seeds and missing services after the other failures, because they are
+    // usually caused by those. An unreachable seed usually means that the peers are dead, and a
+    // missing service can result from any other failure.
     let (effects, failures): (Vec<_>, Vec<_>) = failures
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(ProblemCode::MissingService));

@@ -6,7 +6,8 @@ use compose::output::{self, BUILD_ACTION, PULL_ACTION, STAND_IN_NOUN, StepLine, 
 
 use super::DeployOutcome;
 
-/// Maximum number of rows on the board. Once it is full, further steps are printed as plain lines.
+/// Maximum number of rows in the live progress display. Once it is full, further steps are printed
+/// as plain lines.
 const ROWS_MAX: usize = 2000;
 
 #[derive(Debug, Default)]

@@ -1,5 +1,8 @@
-//! Drops a deploy's repeated warnings and notes, and collects the services whose new containers got
-//! no requests while they were watched. No I/O.
+//! Filters the output of a deploy. No I/O.
+//!
+//! The filter drops repeated warnings and notes. It also collects the services whose new containers
+//! got no requests while the deploy monitored them, so that they can be reported together at the
+//! end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +21,8 @@ pub(super) struct RepeatFilter {
     /// with its host and so printed once per host, because the user has to act on each host. A note
     /// is stored without a host, and printed once per deploy.
     printed: BTreeSet<(Option<String>, String)>,
-    /// Whether each service's new containers got requests while the deploy watched them, by service
-    /// name.
+    /// By service name: whether the service's new containers got requests during the time in which
+    /// the deploy monitored their health.
     watches: BTreeMap<String, NewContainerTrafficResult>,
 }
 

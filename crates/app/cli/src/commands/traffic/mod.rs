@@ -24,9 +24,9 @@ use crate::{
 const OPTIONAL_TRAFFIC_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
 pub(super) const FAILING_CALLS_WINDOW: &str = "1m";
-/// A second, shorter traffic window, which reveals an outage sooner. In the one-minute window,
-/// failures count only once they reach 5 % of the calls. Reaching that share can take long, because
-/// blocked clients make few calls.
+/// A second, shorter time window for traffic statistics, which reveals an outage sooner. In the
+/// one-minute window, a service counts as failing only once 5 % of its calls have failed. Reaching
+/// that share can take a long time, because clients that are stuck waiting make few calls.
 const SHORT_TRAFFIC_WINDOW: &str = "10s";
 
 /// The traffic of the last minute, from which commands report the failing calls.

@@ -25,7 +25,9 @@ use crate::terminal::{Output, finding, text::escape_log_line_for_terminal};
 
 const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
 
-/// Command line options.
+/// Connects to the hosts, and validates the service names. If only some hosts fail, returns the
+/// hosts that did respond, together with an error about the others. The command then continues with
+/// the responding hosts, and exits with that error at the end.
 #[derive(Debug, Args)]
 pub struct PsOptions {
     /// Services to show; default: all.
@@ -173,10 +175,10 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<CommandExitCode
         .transpose()?;
     let (mut hosts, completeness) = connect_to_hosts(&checkout, &options.target, service)?;
     hosts.close();
-    // Unless the user chose a host, skip a stateful service's container if it is not on the
-    // service's home (the host that holds the current data). Such a container may have outdated
-    // data. It can exist on a host that was down and has returned, even if the local `sidecar.yaml`
-    // no longer places it there.
+    // Unless the user chose a host, use a stateful service's container only on the service's home
+    // (the host that holds the current data). A container elsewhere may have outdated data. Such a
+    // container can remain on a host that was down and has returned, even if the local
+    // `sidecar.yaml` no longer assigns the service to that host.
     let is_meant = |(host, container): &(&Host, &Container)| {
         container.service == service[0]
             && container.is_running
@@ -248,8 +250,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<CommandExitCode
 }
 
 /// Returns Docker's `--env` flag for `variable`, which is `NAME=VALUE` or just `NAME`. In the
-/// second form, the value is taken from this process's environment, because Docker would look it up
-/// on the remote host.
+/// second form, the value is filled in from this process's environment. Otherwise Docker would take
+/// it from the environment on the remote host.
 fn docker_env_flag(variable: &str) -> Option<String> {
     Some(match variable.contains('=') {
         true => format!("--env={variable}"),

@@ -40,8 +40,9 @@ pub(super) fn with_recovery_advice(
     error
 }
 
-/// Returns the advice after a failed deploy. `--no-jobs` is suggested only for a rollback: skipping
-/// a new migration would run the new code on the old schema.
+/// Returns the advice after a failed deploy. It suggests `--no-jobs` only for rolling back. When
+/// deploying the new version again, that flag could skip a new migration, and the new code would
+/// then run on the old schema.
 fn recovery_advice(
     old_commit: Option<&str>,
     rollback: &RollbackAdvice,
@@ -60,8 +61,8 @@ fn recovery_advice(
         |old| format!("the previously deployed commit {old}"),
     );
     match old_commit {
-        // The rollback command pins the old image, so it would not deploy a fixed version.
-        // Therefore suggest it only for rolling back, and not for deploying again after a fix.
+        // The suggested command selects the old image explicitly, so it would not deploy a repaired
+        // version. Therefore word the advice so that the command applies only to rolling back.
         _ if rollback.command.is_some() => format!(
             "{repair} and deploy again; or, to roll back{note}, check out {version}, and then run"
         ),

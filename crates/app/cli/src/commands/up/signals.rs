@@ -1,4 +1,5 @@
-//! Ctrl-C during the steps of `sidecar up`. Before they begin, it terminates the process as usual.
+//! Handles Ctrl-C while `sidecar up` carries out its deploy steps. Before the first step, Ctrl-C
+//! terminates the process as usual.
 
 use std::{process, thread};
 
@@ -19,8 +20,8 @@ pub(super) fn forward_ctrl_c(interruption: DeployInterruptHandle) {
             "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
             interruption.describe_effect()
         ));
-        // Call `request` on another thread, so that this one can still receive a second Ctrl-C. The
-        // call waits for a write, which a slow host may block.
+        // Interrupt the hosts from another thread, so that this thread can still receive a second
+        // Ctrl-C. The call writes to each host, and a slow host may block that write.
         thread::spawn(move || interruption.interrupt_hosts());
         ctrl_c().await.ok()
     };
